@@ -87,7 +87,7 @@ class BackupTools:
         thread = threading.Thread(target=receiver.run, args=(stop,))
         thread.start()
         try:
-            flushed = WalServer(self._url).flushed()
+            flushed = WalServer(self._url).flush_lsn()
             wait_until(lambda: receiver.progress.stored >= flushed, "the WAL is archived")
             yield
         finally:

@@ -71,7 +71,7 @@ def move(values: dict[str, str], servers: dict[str, int]) -> Found:
         lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.SEAL])
         report = lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.CHECK])[0].report
         lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.COPY, MoveStep.VERIFY, MoveStep.COMMIT])
-        receipt = lifecycle.receipt(stores, move_id)
+        receipt = lifecycle.read_receipt(stores, move_id)
         seconds = time.perf_counter() - began
         processor = {name: total - before[name] for name, total in used().items()}
     assert receipt.state == "COMMITTED", receipt
@@ -150,7 +150,7 @@ def _move_documents(stores: Any, dataset: Any, transition: Any) -> Found:
     # This also retires the source, which the ledger's time for the commit leaves out.
     lifecycle.run_moves(stores, [move_id], NOW, OWNER, [MoveStep.COMMIT])
     done = time.perf_counter()
-    receipt = lifecycle.receipt(stores, move_id)
+    receipt = lifecycle.read_receipt(stores, move_id)
     assert receipt.state == "COMMITTED", receipt
     stages = dict(receipt.stage_seconds)
     return {
@@ -168,25 +168,28 @@ def documents_copy(values: dict[str, str], days: int) -> Found:
 
     from benchmarks.world import NOW, opened_documents
     from tiering.lifecycle.documents import collections
-    from tiering.policy.spans import unit_of
+    from tiering.policy.spans import unit_bounds
     from tiering.stores.bson.columns import document_columns
-    from tiering.stores.bson.typed import typed
+    from tiering.stores.bson.typed import to_lake_batch
     from tiering.stores.parquet import file as parquet
-    from tiering.stores.pipe import map_behind, read_ahead
+    from tiering.stores.pipe import map_in_background, read_ahead
 
     with opened_documents(settings_of(values)) as (stores, dataset):
         from tiering.model import Unit
 
-        source = collections.hot(stores, dataset)
-        unit = Unit(dataset.name, *unit_of(NOW + timedelta(days=days), dataset.unit))
+        source = collections.hot_collection(stores, dataset)
+        unit = Unit(dataset.name, *unit_bounds(NOW + timedelta(days=days), dataset.unit))
         began = time.perf_counter()
         tally = collections.DocumentTally()
-        read = tally.passing(read_ahead(source.read(unit)))
-        for _ in map_behind(lambda batch: source.documents.insert_missing("copy", batch), read):
+        read = tally.tally_batches(read_ahead(source.read(unit)))
+        for _ in map_in_background(lambda batch: source.documents.insert_missing("copy", batch), read):
             pass
         source.documents.drop("copy")
         with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
-            rows = (typed(batch, dataset)[0] for batch in collections.DocumentTally().passing(source.read(unit)))
+            rows = (
+                to_lake_batch(batch, dataset)[0]
+                for batch in collections.DocumentTally().tally_batches(source.read(unit))
+            )
             parquet.write_parquet(rows, document_columns(dataset), dataset.key, file, scratch=stores.scratch_dir)
         return {"seconds": time.perf_counter() - began, "rows": tally.fingerprint.row_count}
 
@@ -226,7 +229,7 @@ def backup(url: str, store: dict[str, str], key: str, kind: str) -> Found:
     catalogue = Catalogue(Vault(objects, Keyring(SecretStr(key))))
     catalogue.entries()  # the bucket's client is made once in a process, as other code is loaded once
     began = time.perf_counter()
-    found = backup_postgres.backup(catalogue, SecretStr(url), "main", BackupKind(kind), datetime.now(UTC))
+    found = backup_postgres.take_backup(catalogue, SecretStr(url), "main", BackupKind(kind), datetime.now(UTC))
     return {"seconds": time.perf_counter() - began, "backup_id": found.backup_id}
 
 
@@ -319,7 +322,7 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
 
     at, before, moved = datetime.fromisoformat(now), _work(servers), 0
     with opened(settings_of(values), YEAR) as (stores, _):
-        for dataset in (moves.dataset_named(stores, name) for name in DATASETS):
+        for dataset in (moves.require_dataset(stores, name) for name in DATASETS):
             for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
                 plan = moves.plan_dataset(stores, dataset, at, [transition])
                 move_ids = moves.begin_moves(stores, plan)
@@ -327,9 +330,9 @@ def tier(values: dict[str, str], now: str, servers: list[int]) -> Found:
                 for group in ([next(waiting) for _ in group] for group in group_moves(plan.moves, 1)):
                     for step in MoveStep:
                         run_step(stores, step, group, at, OWNER, print)
-                assert not (left := [one for one in moves.receipts(stores, move_ids) if one.state != "COMMITTED"]), (
-                    left[0]
-                )
+                assert not (
+                    left := [one for one in moves.read_receipts(stores, move_ids) if one.state != "COMMITTED"]
+                ), left[0]
                 moved += len(move_ids)
                 so_far = f"{_work(servers) - before:.0f} s and {peak_mb():.0f} MB so far"
                 print(f"  {dataset.name}, {transition}: {len(move_ids)} units; {so_far}", file=sys.stderr)

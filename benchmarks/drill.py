@@ -12,7 +12,7 @@ from tiering.embedded import Stack
 from tiering.ingest.seed.api import SeedScale
 from tiering.model.recovery import Incident
 from tiering.recovery.drill import run_drill
-from tiering.recovery.plan.report import codes_of
+from tiering.recovery.plan.report import failure_codes
 
 SECONDS_MAX = 120.0
 SYMBOLS, DAYS = 20, 4
@@ -29,7 +29,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         report = run_drill(kit, 1, Incident.COMPLETE_OUTAGE, seed=20)
     took = (report.ended_at - report.began_at).total_seconds()
     first = max((one.rto.total_seconds() for one in report.measured if one.rto), default=0.0)
-    told = "passed" if report.passed else f"FAILED: {', '.join(codes_of(report))}"
+    told = "passed" if report.passed else f"FAILED: {', '.join(failure_codes(report))}"
     note = f"{told}; RTO {first:.0f} s of 900 s with 60 s of detection in it; then a random and the oldest point"
     row = at_most("backup.drill_tier1_seconds", "s", took, SECONDS_MAX, note, None, "promised RTO 900 s")
     yield row if report.passed else replace(row, ok=False)

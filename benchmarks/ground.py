@@ -24,7 +24,7 @@ from benchmarks.world import DATASET, NOW, PROJECT, YEAR, begin, carry_out, open
 from tiering.embedded import Stack
 from tiering.lifecycle import install
 from tiering.model import Dataset, Transition, Unit
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import identifier
@@ -137,7 +137,7 @@ class BenchmarkContext:
         settings = self.create(name)
         with opened(settings, YEAR) as (stores, dataset):
             lay_out(stores, dataset)
-            unit = Unit(DATASET, *unit_of(OLD, YEAR))
+            unit = Unit(DATASET, *unit_bounds(OLD, YEAR))
             fill(stores, dataset, unit, bars.sessions(OLD, rows, self.seed))
             carry_out(stores, begin(stores, dataset, Transition.HOT_TO_WARM))
             (table,) = [record.location for record in stores.ledger.units(DATASET)]

@@ -17,10 +17,10 @@ from benchmarks.ground import BenchmarkContext, as_values
 from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from benchmarks.world import YEAR, opened
 from tests.support.setups.platform_database import HOURS, identity
-from tiering.ingest.platform.api import make_ready
-from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ingest.platform.api import install_targets
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 from tiering.lifecycle import install
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
 
@@ -84,7 +84,7 @@ def measure_adopt(ground: BenchmarkContext) -> Iterator[Row]:
         what = f"{BARS // times:,} bars, {REPORTS // times:,} reports and {others:,} other documents"
         ground.say(f"{what} are in the platform's database")
         adopted = ground.child("adopt", **arguments)
-        client.drop_database(HOME)
+        client.drop_database(MAIN_DATABASE)
     ground.say(f"adopted: {adopted}")
     assert (adopted["rows"], adopted["wrong"]) == (BARS // times + REPORTS // times + others, 0)
     tiered = ground.child("tier", now=(FIRST + timedelta(days=YEAR_DAYS)).isoformat(), **arguments)
@@ -104,8 +104,8 @@ def _servers(ground: BenchmarkContext, *names: str) -> list[int]:
 
 def _make_ready(settings: Settings) -> None:
     with opened(settings, YEAR) as (stores, _):
-        make_ready(stores)
-        install.create_units(stores, dataset_named(stores, "index_bars"), [(FIRST, FIRST.replace(year=2025))])
+        install_targets(stores)
+        install.create_units(stores, require_dataset(stores, "index_bars"), [(FIRST, FIRST.replace(year=2025))])
 
 
 def _series(count: int, seed: int, first: datetime = FIRST) -> Iterator[tuple[str, list[str], Any, Any]]:
@@ -128,7 +128,7 @@ def _write_csv(file: Path, count: int, seed: int) -> None:
 
 
 def _fill(client: MongoClient[dict[str, Any]], bars: int, reports: int, seed: int) -> None:
-    home, part = client[HOME], list[dict[str, Any]]()
+    home, part = client[MAIN_DATABASE], list[dict[str, Any]]()
     written = datetime(2025, 12, 1, tzinfo=UTC)
     for symbol, days, cents, volumes in _series(bars, seed, FIRST_BAR):
         part += [
@@ -162,7 +162,7 @@ def _fill_the_rest(client: MongoClient[dict[str, Any]], days: int) -> int:
     for day in range(days):
         for collection, count in A_DAY.items():
             times = [FIRST + timedelta(days=day, hours=1, seconds=30 * order) for order in range(count)]
-            client[HOME][collection].insert_many(
+            client[MAIN_DATABASE][collection].insert_many(
                 {"_id": identity(at, own)} | _document(collection, at, own) for own, at in enumerate(times, number)
             )
             number += count

@@ -16,7 +16,7 @@ from benchmarks.ground import BenchmarkContext, lay_out
 from benchmarks.rows import WITH_MONGO, Group, Row, at_most
 from benchmarks.world import DAY, opened
 from tests.monitor import decade
-from tiering.backup.api import take
+from tiering.backup.api import take_backup
 from tiering.backup.catalogue import open_catalogue
 from tiering.context import load_policies
 from tiering.embedded import Stack
@@ -72,7 +72,7 @@ def run_overview(ground: BenchmarkContext) -> Iterator[Row]:
         "postgresql": {"full": "daily 02:00 UTC", "log": "continuous", "retention": {"full": "30d", "log": "7d"}}
     }
     settings = decade.lay_out(ground.create("decade"), ground.directory, now, backup_strategy=strategy)
-    take(settings, open_catalogue(settings), StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
+    take_backup(settings, open_catalogue(settings), StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
     ground.settle()
     servers = [psutil.Process(process.pid) for process in ground.stack.status().values() if process]
     with open_stores(settings, load_policies(settings.policies)) as stores:

@@ -14,7 +14,7 @@ from tests.faults.regions.switches import switch_once
 from tests.support.setups.two_regions import POLICY
 from tiering.embedded.stack import SERVICES
 from tiering.model.regions import Step
-from tiering.regions.failover import open_failover, switch
+from tiering.regions.failover import open_failover, run_switch
 from tiering.regions.stores.redis import RegionRedis
 from tiering.stores.redis.errors import connect_redis
 
@@ -37,7 +37,7 @@ def measure(ground: BenchmarkContext) -> Iterator[Row]:
             writer.end()
         failover = open_failover(pair.settings, POLICY, pair.follower, lambda _: None)
         plan = failover.plan()
-        steps = switch(pair.settings, failover, plan, "the bench", plan.phrase).seconds
+        steps = run_switch(pair.settings, failover, plan, "the bench", plan.phrase).seconds
         seconds = sum(took for step, took in steps if step not in (Step.LOOK, Step.OPEN, Step.TOLD))
         note = "from the approval until a write was read back from all four stores; no lease is left to wait for"
         yield at_most("regions.failover_s", "s", seconds, FAILOVER_MAX, note, None, "")

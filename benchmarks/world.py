@@ -11,7 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from tiering.lifecycle.planning.survey import dataset_named, plan_dataset
+from tiering.lifecycle.planning.survey import plan_dataset, require_dataset
 from tiering.model import Dataset, Receipt, Span, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
@@ -33,7 +33,7 @@ def opened(settings: Settings, unit: Span) -> Iterator[tuple[Stores, Dataset]]:
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     changed = tuple(replace(d, unit=unit) if d.name == DATASET else d for d in policies.datasets)
     with open_stores(settings, replace(policies, datasets=changed)) as stores:
-        yield stores, dataset_named(stores, DATASET)
+        yield stores, require_dataset(stores, DATASET)
 
 
 def begin(
@@ -62,4 +62,4 @@ def opened_documents(settings: Settings) -> Iterator[tuple[Stores, Dataset]]:
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     changed = tuple(replace(d, state="moves") if d.name == "news" else d for d in policies.datasets)
     with open_stores(settings, replace(policies, datasets=changed)) as stores:
-        yield stores, dataset_named(stores, "news")
+        yield stores, require_dataset(stores, "news")

@@ -66,55 +66,57 @@ def deploy(
         reset: names or patterns of the deployments whose parameters and schedules return to the policy's.
 
     Raises:
-        AlreadyExists: as `DeployPlan.require_possible`; nothing has been changed.
+        AlreadyExists: as `DeployPlan.require_deployable`; nothing has been changed.
     """
     zoneinfo.reset_tzpath(())  # as in `runtime.prefect_settings.SERVER_TUNING`
-    project, (lines, exported), found = Path.cwd(), read_variables(), ServerSurvey(server)
+    project, (lines, exported), survey = Path.cwd(), read_variables(), ServerSurvey(server)
     settings = lines | exported
-    default = choose_pool(found.pools.values(), found.deployments.values(), if_unused=not forward)
+    default = choose_pool(survey.pools.values(), survey.deployments.values(), if_unused=not forward)
     pool = pool or settings.get("TIERING_PREFECT_POOL") or default
     variables, notes = exported_settings(lines, exported) if forward else ({}, [])
     for name, value in settings.items():
         if name.startswith("TIERING_") and is_reference(value):
             read_block(name, value)  # without the settings, `derive` cannot tell which stores there are
-    derived = derive(project, pool, found.our_keys())
+    derived = derive(project, pool, survey.our_keys())
     document = derived.document | {
-        "deployments": [resolve_names(one, server) for one in derived.document["deployments"]]
+        "deployments": [resolve_names(entry, server) for entry in derived.document["deployments"]]
     }
     plan = DeployPlan(
-        found, InstallationIdentity(str(project), lake_of(settings)), pool, document, variables, choices(), reset
+        survey, InstallationIdentity(str(project), lake_of(settings)), pool, document, variables, form_choices(), reset
     )
-    plan.require_possible(take_over)
+    plan.require_deployable(take_over)
 
-    is_plain = definitions.is_plain(document)
-    pools, rest = plan.pool_changes(), [*plan.removals(), *plan.limit_removals(former_limits())]
+    is_plain = definitions.is_plain_document(document)
+    pools, removals = plan.pool_changes(), [*plan.removals(), *plan.limit_removals(former_limits())]
     deployments = (
         plan.deployment_changes()
         if is_plain
         else [
-            ServerChange("deployment", name, CHANGED if name in plan.ours else CREATED, "by `prefect deploy`")
+            ServerChange(
+                "deployment", name, CHANGED if name in plan.our_deployments else CREATED, "by `prefect deploy`"
+            )
             for name in plan.entries
         ]
     )
     if dry_run:
-        ids = [plan.ours[name]["id"] if name in plan.ours else name for name in plan.entries]
+        ids = [plan.our_deployments[name]["id"] if name in plan.our_deployments else name for name in plan.entries]
     else:
-        emptied, recorded = plan.inventory_changes()
-        send(server, [*pools, *emptied, *deployments])
+        inventory_reset, inventory_update = plan.inventory_changes()
+        send_changes(server, [*pools, *inventory_reset, *deployments])
         if not is_plain:
             deploy_with_prefect(plan)
-        send(server, [*rest, *recorded])
-        ids = [one["id"] for one in server.read_ours()]
+        send_changes(server, [*removals, *inventory_update])
+        ids = [entry["id"] for entry in server.read_own_deployments()]
     automations = plan.automation_changes(ids)
-    send(server, [] if dry_run else automations)
+    send_changes(server, [] if dry_run else automations)
     if edits := plan.kept_edits():
         name = edits[0].name.rpartition(" ")[0]
         notes.append(f"To discard what was set in Prefect: `tiering deploy --reset {name}`, or --reset '*' for all.")
-    changes = [*pools, *deployments, *edits, *plan.kept(), *rest, *automations]
+    changes = [*pools, *deployments, *edits, *plan.kept_pauses_and_additions(), *removals, *automations]
     return DeployResult(pool, changes, [*derived.notes, *notes], edits)
 
 
-def send(server: PrefectServer, changes: Iterable[ServerChange]) -> None:
+def send_changes(server: PrefectServer, changes: Iterable[ServerChange]) -> None:
     """Make the changes, in order."""
     for change in changes:
         for method, path, body in change.requests:
@@ -130,21 +132,21 @@ def send(server: PrefectServer, changes: Iterable[ServerChange]) -> None:
 def deploy_with_prefect(plan: DeployPlan) -> None:
     """Run `prefect deploy` on a copy of the document that keeps pauses, users' edits and references to blocks."""
     server, entries = plan.found.server, []
-    for name, defined in plan.entries.items():
-        entry = defined | {"parameters": plan.merged[name].parameters, "schedules": plan.merged[name].schedules}
-        if found := plan.ours.get(name):
-            send(server, [ServerChange("deployment", name, CHANGED, "", plan.schedule_updates(name))])
-            slugs, path = plan.our_schedules(name), f"/deployments/{found['id']}/schedules"
-            pairs = definitions.match_schedules(found, entry["schedules"], slugs)
-            adopted = {there["id"]: one["slug"] for one, there, _ in pairs if there}
-            for there in found["schedules"]:
-                if there["slug"] is None:  # Prefect replaces all schedules unless each has a slug
-                    slug = adopted.get(there["id"], f"added-{there['id'][:8]}")
-                    server.request("PATCH", f"{path}/{there['id']}", {"slug": slug})
-            for there in definitions.outdated_schedules(found, entry["schedules"], slugs):
-                server.request("DELETE", f"{path}/{there['id']}")
-            schedules = [one | {"active": one.get("active", True) if is_on else False} for one, _, is_on in pairs]
-            entry = entry | {"schedules": schedules} | ({"paused": True} if found["paused"] else {})
+    for name, definition in plan.entries.items():
+        entry = definition | {"parameters": plan.merged[name].parameters, "schedules": plan.merged[name].schedules}
+        if deployment := plan.our_deployments.get(name):
+            send_changes(server, [ServerChange("deployment", name, CHANGED, "", plan.schedule_updates(name))])
+            slugs, path = plan.our_schedules(name), f"/deployments/{deployment['id']}/schedules"
+            pairs = definitions.match_schedules(deployment, entry["schedules"], slugs)
+            slug_by_id = {remote["id"]: spec["slug"] for spec, remote, _ in pairs if remote}
+            for remote in deployment["schedules"]:
+                if remote["slug"] is None:  # Prefect replaces all schedules unless each has a slug
+                    slug = slug_by_id.get(remote["id"], f"added-{remote['id'][:8]}")
+                    server.request("PATCH", f"{path}/{remote['id']}", {"slug": slug})
+            for remote in definitions.outdated_schedules(deployment, entry["schedules"], slugs):
+                server.request("DELETE", f"{path}/{remote['id']}")
+            schedules = [spec | {"active": spec.get("active", True) if is_on else False} for spec, _, is_on in pairs]
+            entry = entry | {"schedules": schedules} | ({"paused": True} if deployment["paused"] else {})
         entries.append(definitions.hide_blocks(entry))
     with tempfile.TemporaryDirectory() as directory:
         file = Path(directory, "prefect.yaml")
@@ -155,8 +157,12 @@ def deploy_with_prefect(plan: DeployPlan) -> None:
     for name, entry in plan.entries.items():
         if stored := server.find("/deployments/name", name):
             variables = definitions.reveal_blocks(stored["job_variables"])
-            before = (read_mark(plan.ours[name]) or {}).get(merge.APPLIED, {}) if name in plan.ours else {}
-            variables[TAG][merge.APPLIED] = merge.record_evaluated(entry, plan.merged[name], before, stored)
+            last_applied = (
+                (read_mark(plan.our_deployments[name]) or {}).get(merge.APPLIED, {})
+                if name in plan.our_deployments
+                else {}
+            )
+            variables[TAG][merge.APPLIED] = merge.record_evaluated(entry, plan.merged[name], last_applied, stored)
             form = plan.describe_form(name, stored["parameters"])
             form["enforce_parameter_schema"] &= stored["enforce_parameter_schema"]
             server.request("PATCH", f"/deployments/{stored['id']}", {"job_variables": variables} | form)
@@ -169,10 +175,10 @@ def resolve_names(entry: Entry, server: PrefectServer) -> Entry:
         SettingsError: one of them refers to a variable that is not set, or a schedule is malformed.
     """
 
-    def value_of(found: re.Match[str]) -> str:
-        if found[1] == "$":
-            return inherited_environment().get(found[2], found[0])
-        return str((server.find("/variables/name", found[2]) or {"value": found[0]})["value"])
+    def value_of(match: re.Match[str]) -> str:
+        if match[1] == "$":
+            return inherited_environment().get(match[2], match[0])
+        return str((server.find("/variables/name", match[2]) or {"value": match[0]})["value"])
 
     def resolve(key: str, text: object) -> str:
         resolved = re.sub(r"\{\{\s*(\$|prefect\.variables\.)([\w-]+)\s*}}", value_of, str(text))
@@ -188,14 +194,14 @@ def resolve_names(entry: Entry, server: PrefectServer) -> Entry:
 
 def exported_settings(lines: dict[str, str], exported: dict[str, str]) -> tuple[dict[str, str], list[str]]:
     """Choose the exported settings that runs would not find in `.env`; secrets are only named, in a note."""
-    own = {name: value for name, value in sorted(exported.items()) if name.startswith("TIERING_")}
-    own = {name: value for name, value in own.items() if value != lines.get(name, "")}
+    settings = {name: value for name, value in sorted(exported.items()) if name.startswith("TIERING_")}
+    settings = {name: value for name, value in settings.items() if value != lines.get(name, "")}
     variables = {
         name: value
-        for name, value in own.items()
+        for name, value in settings.items()
         if not value or BLOCK.fullmatch(value) or (is_plain_setting(name) and not re.search("://[^/]*@", value))
     }
-    if not (secrets := ", ".join(name for name in own if name not in variables)):
+    if not (secrets := ", ".join(name for name in settings if name not in variables)):
         return variables, []
     return variables, [
         f"Not stored in the deployments: {secrets}. Set them in the worker's environment or in `.env`, or refer to "
@@ -210,7 +216,7 @@ def lake_of(settings: dict[str, str]) -> str:
     return "" if is_local else f"{host}/{settings.get('TIERING_LAKE_BUCKET', 'tiering-lake')}"
 
 
-def choices() -> dict[str, list[str]]:
+def form_choices() -> dict[str, list[str]]:
     """Return the values that the forms offer for the parameters `data_class` and `dataset`."""
     policies = load_policies(configured_policies())
     return {
@@ -242,20 +248,20 @@ def main() -> int:
     try:
         with closing(require_prefect_server()) as server:
             server.check()
-            done = deploy(
+            result = deploy(
                 server, options.pool, take_over=options.take_over, forward=options.forward, reset=options.reset
             )
             if options.reconcile:
-                print(f"flow runs left by a dead worker: {reconcile(server, done.pool)}", file=sys.stderr)
+                print(f"flow runs left by a dead worker: {reconcile(server, result.pool)}", file=sys.stderr)
     except errors.TieringError as exc:
         print(exc, file=sys.stderr)
         return 1
-    for edit in done.edits:
+    for edit in result.edits:
         verdict = "CONFLICT, kept" if edit.action == CONFLICT else "kept"
         print(one_line(f"{verdict} the {edit.kind} {edit.name}: {edit.detail}"))
-    for note in done.notes:
+    for note in result.notes:
         print(one_line(note))
-    actions = [change.action for change in done.changes if change.kind == "deployment" and change.action != "left"]
+    actions = [change.action for change in result.changes if change.kind == "deployment" and change.action != "left"]
     print(f"{len(actions) - actions.count('unchanged')} of {len(actions)} changed")
     return 0
 

@@ -18,7 +18,7 @@ from tiering.settings import read_text
 
 FILE = Path("deployments", "automations.yaml")
 SHIPPED = ("crash-runs-without-heartbeat", "crash-runs-that-never-beat", "start-abandoned-runs-again")
-"""The automations that `limit_to` applies to, also in a copy of an earlier release's file."""
+"""The automations that `limit_to_deployments` applies to, also in a copy of an earlier release's file."""
 
 
 def read_automations(project: Path) -> list[Entry]:
@@ -39,33 +39,33 @@ def read_automations(project: Path) -> list[Entry]:
         raise SettingsError("read", str(file), " ".join(str(exc).split()), "Correct the file.") from exc
 
 
-def limit_to(automation: Entry, deployments: Collection[str]) -> Entry:
+def limit_to_deployments(automation: Entry, deployments: Collection[str]) -> Entry:
     """Make an automation match only the runs of the deployments with these ids.
 
     Heartbeats and state changes both name the deployment. Flow names, pools and tags may be shared with others.
     """
-    ids = [f"prefect.deployment.{one}" for one in sorted(deployments)]
+    ids = [f"prefect.deployment.{deployment_id}" for deployment_id in sorted(deployments)]
     related = {"prefect.resource.role": "deployment", "prefect.resource.id": ids}
     return automation | {"trigger": automation["trigger"] | {"match_related": related}}
 
 
-def merge(wanted: Entry, found: Entry | None) -> Entry:
+def merge(definition: Entry, existing: Entry | None) -> Entry:
     """Add our tag, and what somebody has changed on the server: that it is disabled, and further actions and tags."""
-    found = found or {}
-    merged = wanted | {
-        "enabled": wanted["enabled"] and found.get("enabled", True),
-        "tags": sorted({AUTOMATION_TAG, *wanted["tags"], *(found.get("tags") or [])}),
+    existing = existing or {}
+    merged = definition | {
+        "enabled": definition["enabled"] and existing.get("enabled", True),
+        "tags": sorted({AUTOMATION_TAG, *definition["tags"], *(existing.get("tags") or [])}),
     }
     for key in ("actions", "actions_on_trigger", "actions_on_resolve"):
-        ours, added = Counter(action["type"] for action in wanted[key]), []
-        for action in found.get(key, []):
-            ours[action["type"]] -= 1
-            if ours[action["type"]] < 0:
-                added.append(action)
-        merged[key] = [*wanted[key], *added]
+        type_counts, extra_actions = Counter(action["type"] for action in definition[key]), []
+        for action in existing.get(key, []):
+            type_counts[action["type"]] -= 1
+            if type_counts[action["type"]] < 0:
+                extra_actions.append(action)
+        merged[key] = [*definition[key], *extra_actions]
     return merged
 
 
-def is_same(one: Entry, other: Entry) -> bool:
+def is_same_automation(first: Entry, second: Entry) -> bool:
     """Compare two automations, ignoring ids and the order of event names."""
-    return AutomationCore.model_validate(one).model_dump() == AutomationCore.model_validate(other).model_dump()
+    return AutomationCore.model_validate(first).model_dump() == AutomationCore.model_validate(second).model_dump()

@@ -67,7 +67,7 @@ def load_flow(entrypoint: str) -> Flow[..., Any]:
         raise errors.SettingsError("load the flow", entrypoint, str(exc), "Correct it, or prefect.yaml.") from exc
 
 
-def name_of(entry: Entry) -> str:
+def deployment_name_of(entry: Entry) -> str:
     """Return `flow/deployment` for an entry of prefect.yaml."""
     return f"{load_flow(entry['entrypoint']).name}/{entry['name']}"
 
@@ -77,7 +77,8 @@ def shipped_slugs() -> dict[str, list[str]]:
     """Map `key_of` each deployment of the releases and of the shipped prefect.yaml to the slugs in that file."""
     releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
     slugs = {
-        key_of(one): [s.get("slug") for s in one.get("schedules") or []] for one in shipped.get("deployments") or []
+        key_of(entry): [s.get("slug") for s in entry.get("schedules") or []]
+        for entry in shipped.get("deployments") or []
     }
     return {key: [] for release in releases.values() for key in release} | slugs
 
@@ -86,11 +87,11 @@ def shipped_slugs() -> dict[str, list[str]]:
 def released_checksums() -> dict[str, list[str]]:
     """Map `key_of` a deployment to its checksums in each prefect.yaml that was shipped, including the present one."""
     releases, shipped = (read_yaml(read_text(Path(PROJECT, file))) or {} for file in SHIPPED_FILES)
-    found: dict[str, list[str]] = {}
+    by_key: dict[str, list[str]] = {}
     for release in (*releases.values(), shipped.get(CHECKSUMS) or {}):
         for key, checksums in release.items():
-            found.setdefault(key, []).append(checksums)
-    return found
+            by_key.setdefault(key, []).append(checksums)
+    return by_key
 
 
 class ServerSurvey:
@@ -101,7 +102,10 @@ class ServerSurvey:
         self.pools = {pool["name"]: pool for pool in server.read_all("work_pools")}
         self.our_pools = {name for name, pool in self.pools.items() if ownership.is_our_pool(pool)}
         flows = {flow["id"]: flow["name"] for flow in server.read_all("flows")}
-        self.deployments = {f"{flows.get(one['flow_id'])}/{one['name']}": one for one in server.read_all("deployments")}
+        self.deployments = {
+            f"{flows.get(deployment['flow_id'])}/{deployment['name']}": deployment
+            for deployment in server.read_all("deployments")
+        }
         self.automations = server.read_all("automations")
         self.inventory = server.find("/variables/name", INVENTORY)
         self.limits = {limit["name"]: limit for limit in server.read_all("v2/concurrency_limits")}
@@ -109,9 +113,12 @@ class ServerSurvey:
     def our_keys(self) -> set[str]:
         """Return `key_of` the deployments that have our mark, or that a release created."""
         return {
-            key_of(one)
-            for one in self.deployments.values()
-            if read_mark(one) or ownership.is_unmarked_ours(one, None, key_of(one) in shipped_slugs(), self.our_pools)
+            key_of(deployment)
+            for deployment in self.deployments.values()
+            if read_mark(deployment)
+            or ownership.is_our_unmarked_deployment(
+                deployment, None, key_of(deployment) in shipped_slugs(), self.our_pools
+            )
         }
 
 
@@ -141,17 +148,19 @@ class DeployPlan:
     @cached_property
     def entries(self) -> dict[str, Entry]:
         """The wanted deployments by name, complete with their mark and slugs."""
-        return {name_of(entry): self._complete(entry) for entry in self.document.get("deployments") or []}
+        return {
+            deployment_name_of(entry): self._complete_entry(entry) for entry in self.document.get("deployments") or []
+        }
 
     @cached_property
-    def ours(self) -> dict[str, Entry]:
+    def our_deployments(self) -> dict[str, Entry]:
         """Our deployments on the server, by name."""
         return {
-            name: one
-            for name, one in self.found.deployments.items()
-            if read_mark(one)
-            or ownership.is_unmarked_ours(
-                one, self.entries.get(name), key_of(one) in shipped_slugs(), self.found.our_pools
+            name: deployment
+            for name, deployment in self.found.deployments.items()
+            if read_mark(deployment)
+            or ownership.is_our_unmarked_deployment(
+                deployment, self.entries.get(name), key_of(deployment) in shipped_slugs(), self.found.our_pools
             )
         }
 
@@ -161,41 +170,45 @@ class DeployPlan:
         return {name: self._merge(name, entry) for name, entry in self.entries.items()}
 
     def _merge(self, name: str, entry: Entry) -> MergedDeployment:
-        found, names = self.ours.get(name), load_flow(entry["entrypoint"]).parameters.properties
+        deployment, names = self.our_deployments.get(name), load_flow(entry["entrypoint"]).parameters.properties
         defined = dict.fromkeys((schedule["slug"] for schedule in entry["schedules"]), True)
-        if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.reset) or not (found or self._was_deleted(name)):
+        if any(fnmatch.fnmatchcase(name, pattern) for pattern in self.reset) or not (
+            deployment or self._was_deleted(name)
+        ):
             return MergedDeployment(entry.get("parameters") or {}, entry["schedules"])
-        if found is None:  # it returns, but its schedules stay deleted
+        if deployment is None:  # it returns, but its schedules stay deleted
             return merge.merge_deployment(entry, {"parameters": {}, "schedules": []}, {}, defined, names)
-        applied = merge.last_applied(found, read_mark(found), released_checksums().get(key_of(found), []))
-        if mark := read_mark(found):
+        applied = merge.last_applied(
+            deployment, read_mark(deployment), released_checksums().get(key_of(deployment), [])
+        )
+        if mark := read_mark(deployment):
             created = mark["schedules"]
         elif "schedules" in applied:
             created = dict.fromkeys(applied["schedules"], True)
         else:  # nothing says which schedules it had, so a missing one may have been deleted
             created = {schedule["slug"]: schedule.get("active") is not False for schedule in entry["schedules"]}
-        return merge.merge_deployment(entry, found, applied, created, names)
+        return merge.merge_deployment(entry, deployment, applied, created, names)
 
     def _was_deleted(self, name: str) -> bool:
         """Return whether somebody has deleted a deployment. Deleting all of them starts afresh."""
         inventory = self.found.inventory
-        return bool(self.ours and inventory and checksum_of(name) in str(inventory["value"]).split())
+        return bool(self.our_deployments and inventory and checksum_of(name) in str(inventory["value"]).split())
 
     @cached_property
     def automations(self) -> list[Entry]:
         return automations.read_automations(self.project)
 
-    def _complete(self, entry: Entry) -> Entry:
-        given = entry.get("schedules") or [one for one in [entry.get("schedule")] if one]
-        stem = re.sub(r"[^a-z0-9]+", "-", name_of(entry).lower())
-        schedules = [one | {"slug": one.get("slug") or f"{stem}-{at}"} for at, one in enumerate(given, 1)]
+    def _complete_entry(self, entry: Entry) -> Entry:
+        specs = entry.get("schedules") or [spec for spec in [entry.get("schedule")] if spec]
+        stem = re.sub(r"[^a-z0-9]+", "-", deployment_name_of(entry).lower())
+        schedules = [spec | {"slug": spec.get("slug") or f"{stem}-{at}"} for at, spec in enumerate(specs, 1)]
         pool = entry["work_pool"]
-        variables, there = dict(pool.get("job_variables") or {}), self.found.pools.get(pool["name"])
-        if there and there["type"] == "process" and pool["name"] not in self.found.our_pools:
+        variables, server_pool = dict(pool.get("job_variables") or {}), self.found.pools.get(pool["name"])
+        if server_pool and server_pool["type"] == "process" and pool["name"] not in self.found.our_pools:
             # Its workers may run in another virtual environment and directory.
-            offered = there["base_job_template"].get("variables", {}).get("properties", {})
-            ours = {"command": COMMAND, "working_dir": str(self.project)}
-            variables = {key: value for key, value in ours.items() if key in offered} | variables
+            properties = server_pool["base_job_template"].get("variables", {}).get("properties", {})
+            defaults = {"command": COMMAND, "working_dir": str(self.project)}
+            variables = {key: value for key, value in defaults.items() if key in properties} | variables
         pool = self._with_backup_queue(entry)
         if self.variables:
             variables["env"] = self.variables | (variables.get("env") or {})
@@ -205,17 +218,17 @@ class DeployPlan:
             "directory": self.installation.directory,
             "lake": self.installation.lake,
             "pool": self.pool,
-            "schedules": {one["slug"]: one.get("active") is not False for one in schedules},
+            "schedules": {spec["slug"]: spec.get("active") is not False for spec in schedules},
             merge.APPLIED: merge.record_definition(entry | {"schedules": schedules}),
         }
-        rest = {key: value for key, value in entry.items() if key != "schedule"}
-        return rest | {"schedules": schedules, "work_pool": pool | {"job_variables": variables}}
+        fields = {key: value for key, value in entry.items() if key != "schedule"}
+        return fields | {"schedules": schedules, "work_pool": pool | {"job_variables": variables}}
 
     def _with_backup_queue(self, entry: Entry) -> Entry:
         """Return an entry's `work_pool`, with the queue for backups if the pool is ours and nobody chose another."""
         pool: Entry = entry["work_pool"]
         is_ours = pool["name"] in self.found.our_pools or pool["name"] not in self.found.pools
-        queue = self.found.deployments.get(name_of(entry), {}).get("work_queue_name")
+        queue = self.found.deployments.get(deployment_name_of(entry), {}).get("work_queue_name")
         is_unassigned = not pool.get("work_queue_name") and queue in (None, "default", backup_queue.QUEUE)
         if is_ours and is_unassigned and entry["entrypoint"].startswith(backup_queue.FLOWS):
             return pool | {"work_queue_name": backup_queue.QUEUE}
@@ -226,14 +239,16 @@ class DeployPlan:
 
         One that somebody has edited is no longer ours to change.
         """
-        found = self.ours[name]
-        slugs = ownership.our_schedules(found, [] if read_mark(found) else shipped_slugs().get(key_of(found), []))
-        edited = {edit.name for edit in self.merged[name].edits if edit.kind == "schedule"}
-        return {slug: is_active for slug, is_active in slugs.items() if slug not in edited}
+        deployment = self.our_deployments[name]
+        slugs = ownership.our_schedules(
+            deployment, [] if read_mark(deployment) else shipped_slugs().get(key_of(deployment), [])
+        )
+        edited_slugs = {edit.name for edit in self.merged[name].edits if edit.kind == "schedule"}
+        return {slug: is_active for slug, is_active in slugs.items() if slug not in edited_slugs}
 
     def schedule_updates(self, name: str) -> list[Request]:
         """Build the requests for the schedules of one of our deployments that are otherwise left alone."""
-        path = f"/deployments/{self.ours[name]['id']}/schedules"
+        path = f"/deployments/{self.our_deployments[name]['id']}/schedules"
         return [("PATCH", f"{path}/{schedule}", body) for schedule, body in self.merged[name].updates.items()]
 
     def describe_form(self, name: str, parameters: Entry) -> Entry:
@@ -242,7 +257,7 @@ class DeployPlan:
         is_shipped = key_of(entry).partition("/")[0] in {key.partition("/")[0] for key in shipped_slugs()}
         return definitions.describe_form(load_flow(entry["entrypoint"]), parameters, self.choices if is_shipped else {})
 
-    def require_possible(self, take_over: bool) -> None:
+    def require_deployable(self, take_over: bool) -> None:
         """Refuse what would harm somebody else's objects, or fail halfway.
 
         Raises:
@@ -255,25 +270,33 @@ class DeployPlan:
             if not fnmatch.filter(self.entries, pattern):
                 hint = "Write flow/deployment as `tiering schedules` lists it, or a pattern such as 'expire/*'."
                 raise errors.BadArgument("reset", pattern, "there is no such deployment", hint)
-        others = [
-            one for one in map(ownership.installation_of, self.ours.values()) if not one.may_be(self.installation)
+        other_owners = [
+            owner
+            for owner in map(ownership.installation_of, self.our_deployments.values())
+            if not owner.may_equal(self.installation)
         ]
-        if others and not take_over:
-            cause = f"it has the deployments of the installation in {others[0]}, and this one is in {self.installation}"
+        if other_owners and not take_over:
+            cause = f"it has the deployments of the installation in {other_owners[0]}, and this one is in {self.installation}"
             hint = "Each installation needs its own server or workspace. If it has moved: `tiering deploy --take-over`."
             raise errors.AlreadyExists(*where, cause, hint)
-        taken = [f"deployment {name}" for name in self.entries if name in self.found.deployments.keys() - self.ours]
-        for wanted in self.automations:
-            if any(one["name"] == wanted["name"] for one in self.found.automations) and not self._ours_for(wanted):
-                taken.append(f"automation {wanted['name']}")
-        if taken:
-            cause = f"another project has the {', the '.join(taken)}; nothing was changed"
+        clashes = [
+            f"deployment {name}"
+            for name in self.entries
+            if name in self.found.deployments.keys() - self.our_deployments
+        ]
+        for automation in self.automations:
+            if any(
+                rule["name"] == automation["name"] for rule in self.found.automations
+            ) and not self._find_our_automation(automation):
+                clashes.append(f"automation {automation['name']}")
+        if clashes:
+            cause = f"another project has the {', the '.join(clashes)}; nothing was changed"
             raise errors.AlreadyExists(*where, cause, "Rename or delete these, or use another server or workspace.")
         for name, entry in self.entries.items():
             if (pool := entry["work_pool"]["name"]) not in (self.pool, *self.found.pools):
                 cause = f"{name} is assigned to the work pool {pool}, which does not exist"
                 raise errors.SettingsError(*where, cause, "Create the pool, or correct prefect.yaml.")
-            for schedule in entry["schedules"] if definitions.is_plain({"deployments": [entry]}) else ():
+            for schedule in entry["schedules"] if definitions.is_plain_document({"deployments": [entry]}) else ():
                 try:
                     CronSchedule(cron=schedule["cron"], timezone=schedule.get("timezone"))
                 except ValidationError as exc:
@@ -288,32 +311,32 @@ class DeployPlan:
         """
         changes = []
         for name in sorted({entry["work_pool"]["name"] for entry in self.entries.values()}):
-            found = self.found.pools.get(name)
-            if found and name not in self.found.our_pools:
+            pool = self.found.pools.get(name)
+            if pool and name not in self.found.our_pools:
                 changes.append(
-                    ServerChange("work pool", name, LEFT, f"not ours: used as it is, of type {found['type']}")
+                    ServerChange("work pool", name, LEFT, f"not ours: used as it is, of type {pool['type']}")
                 )
                 continue
             template = copy.deepcopy(
-                found["base_job_template"] if found else ProcessWorker.get_default_base_job_template()
+                pool["base_job_template"] if pool else ProcessWorker.get_default_base_job_template()
             )
             properties = template["variables"]["properties"]
             properties.pop("command", None)
             properties.setdefault("working_dir", {"type": "string"})["default"] = str(self.project)
             template["job_configuration"]["command"] = COMMAND
             body: Entry = {"base_job_template": template}
-            if not found:
+            if not pool:
                 body |= {"name": name, "type": "process", "description": ownership.POOL_DESCRIPTION}
                 changes.append(
                     ServerChange("work pool", name, CREATED, "of type process", [("POST", "/work_pools/", body)])
                 )
-            elif template != found["base_job_template"]:
+            elif template != pool["base_job_template"]:
                 update: Request = ("PATCH", f"/work_pools/{quote(name)}", body)
                 changes.append(ServerChange("work pool", name, CHANGED, "command and directory", [update]))
             else:
                 changes.append(ServerChange("work pool", name, UNCHANGED))
             queues = f"/work_pools/{quote(name)}/queues"
-            if not (found and self.found.server.find(queues, backup_queue.QUEUE)):
+            if not (pool and self.found.server.find(queues, backup_queue.QUEUE)):
                 create: Request = ("POST", queues, {"name": backup_queue.QUEUE, "priority": 1})
                 changes.append(ServerChange("work queue", f"{name} {backup_queue.QUEUE}", CREATED, "", [create]))
         return changes
@@ -323,26 +346,26 @@ class DeployPlan:
         version = asyncio.run(get_inferred_version_info())  # the commit, if the project is a Git repository
         changes = []
         for name, entry in self.entries.items():
-            flow, found = load_flow(entry["entrypoint"]), self.ours.get(name)
+            flow, deployment = load_flow(entry["entrypoint"]), self.our_deployments.get(name)
             merged = self.merged[name]
-            defined = entry | {"parameters": merged.parameters}
-            wanted = definitions.describe_deployment(defined, flow, self.project, self.document.get("pull"))
-            wanted |= self.describe_form(name, wanted["parameters"])
-            wanted |= {"version": version.version} if version else {}
-            if found is None:
+            definition = entry | {"parameters": merged.parameters}
+            spec = definitions.describe_deployment(definition, flow, self.project, self.document.get("pull"))
+            spec |= self.describe_form(name, spec["parameters"])
+            spec |= {"version": version.version} if version else {}
+            if deployment is None:
                 schedules = [
-                    definitions.describe_schedule(one) | {"active": one.get("active") is not False}
-                    for one in merged.schedules
+                    definitions.describe_schedule(schedule) | {"active": schedule.get("active") is not False}
+                    for schedule in merged.schedules
                 ]
-                body = wanted | {"name": entry["name"], "schedules": schedules}
+                body = spec | {"name": entry["name"], "schedules": schedules}
                 changes.append(ServerChange("deployment", name, CREATED, "", [("POST", "/deployments/", body)]))
                 continue
             # The schedules go first, because the deployment's mark records which of them are ours.
-            requests = definitions.schedule_requests(found, merged.schedules, self.our_schedules(name))
+            requests = definitions.schedule_requests(deployment, merged.schedules, self.our_schedules(name))
             requests += self.schedule_updates(name)
-            fields = definitions.differences(found, wanted)
+            fields = definitions.differing_fields(deployment, spec)
             detail = ", ".join([*fields, *(["schedules"] if requests else [])])
-            requests += [("PATCH", f"/deployments/{found['id']}", wanted)] if fields else []
+            requests += [("PATCH", f"/deployments/{deployment['id']}", spec)] if fields else []
             changes.append(ServerChange("deployment", name, CHANGED if requests else UNCHANGED, detail, requests))
         return changes
 
@@ -354,20 +377,20 @@ class DeployPlan:
             for edit in merged.edits
         ]
 
-    def kept(self) -> list[ServerChange]:
+    def kept_pauses_and_additions(self) -> list[ServerChange]:
         """List what somebody has paused or added in our deployments."""
         changes = []
         for name, merged in self.merged.items():
-            if found := self.ours.get(name):
+            if deployment := self.our_deployments.get(name):
                 slugs = {*self.our_schedules(name), *(edit.name for edit in merged.edits)}
-                pairs = definitions.match_schedules(found, merged.schedules, self.our_schedules(name))
-                paused = [one["slug"] for one, _, is_on in pairs if not is_on and one.get("active") is not False]
-                known = [there for _, there, _ in pairs]
-                added = [one for one in found["schedules"] if one not in known and one["slug"] not in slugs]
-                changes += [ServerChange("deployment", name, LEFT, "paused")] if found["paused"] else []
+                pairs = definitions.match_schedules(deployment, merged.schedules, self.our_schedules(name))
+                paused = [spec["slug"] for spec, _, is_on in pairs if not is_on and spec.get("active") is not False]
+                matched = [remote for _, remote, _ in pairs]
+                added = [spec for spec in deployment["schedules"] if spec not in matched and spec["slug"] not in slugs]
+                changes += [ServerChange("deployment", name, LEFT, "paused")] if deployment["paused"] else []
                 changes += [ServerChange("schedule", f"{name} {slug}", LEFT, "paused") for slug in paused]
                 changes += [
-                    ServerChange("schedule", f"{name} {one['slug'] or one['id']}", LEFT, "not ours") for one in added
+                    ServerChange("schedule", f"{name} {spec['slug'] or spec['id']}", LEFT, "not ours") for spec in added
                 ]
         return changes
 
@@ -377,15 +400,19 @@ class DeployPlan:
         One that is running only loses its schedules: deleting it would take the run's concurrency slot.
         """
         changes = []
-        for name in sorted(self.ours.keys() - self.entries.keys()):
-            found, path = self.ours[name], f"/deployments/{self.ours[name]['id']}"
-            runs = read_runs(self.found.server, [found], ["SCHEDULED", "PAUSED", *UNFINISHED])
-            waiting = [run for run in runs if run["state_type"] == "SCHEDULED"]
-            requests: list[Request] = [("DELETE", f"{path}/schedules/{one['id']}", None) for one in found["schedules"]]
-            requests += [("DELETE", f"/flow_runs/{run['id']}", None) for run in waiting]
-            if len(waiting) < len(runs):
-                if mark := read_mark(found):  # or its schedules would count as deleted by a person, should it return
-                    variables = found["job_variables"] | {TAG: mark | {"schedules": {}}}
+        for name in sorted(self.our_deployments.keys() - self.entries.keys()):
+            deployment, path = self.our_deployments[name], f"/deployments/{self.our_deployments[name]['id']}"
+            runs = read_runs(self.found.server, [deployment], ["SCHEDULED", "PAUSED", *UNFINISHED])
+            scheduled_runs = [run for run in runs if run["state_type"] == "SCHEDULED"]
+            requests: list[Request] = [
+                ("DELETE", f"{path}/schedules/{spec['id']}", None) for spec in deployment["schedules"]
+            ]
+            requests += [("DELETE", f"/flow_runs/{run['id']}", None) for run in scheduled_runs]
+            if len(scheduled_runs) < len(runs):
+                if mark := read_mark(
+                    deployment
+                ):  # or its schedules would count as deleted by a person, should it return
+                    variables = deployment["job_variables"] | {TAG: mark | {"schedules": {}}}
                     requests.append(("PATCH", path, {"job_variables": variables}))
                 detail = "no longer defined: unscheduled now, and removed by a deploy after its run has ended"
                 changes.append(ServerChange("deployment", name, CHANGED, detail, requests))
@@ -405,49 +432,52 @@ class DeployPlan:
             body = {"name": INVENTORY, "value": value, "tags": [TAG]}
             return [ServerChange("variable", INVENTORY, CHANGED, "", [(method, path, body)])]
 
-        found = self.found.inventory
+        variable = self.found.inventory
         value = " ".join(sorted(map(checksum_of, self.entries))[:INVENTORY_MAX])
-        if found is None:
+        if variable is None:
             return [], change("POST", "/variables/", value)
-        path = f"/variables/{found['id']}"
-        if TAG not in found["tags"] or (self.ours and found["value"] == value):
+        path = f"/variables/{variable['id']}"
+        if TAG not in variable["tags"] or (self.our_deployments and variable["value"] == value):
             return [], []
-        return [] if self.ours else change("PATCH", path, ""), change("PATCH", path, value)
+        return [] if self.our_deployments else change("PATCH", path, ""), change("PATCH", path, value)
 
     def limit_removals(self, names: list[str]) -> list[ServerChange]:
         """Delete the concurrency limits of these names, when upgrading from a release that created them.
 
         A limit has no room for a mark. One that appears later, or that somebody has changed, is not ours to delete.
         """
-        if all("version" in (read_mark(deployment) or {}) for deployment in self.ours.values()):
+        if all("version" in (read_mark(deployment) or {}) for deployment in self.our_deployments.values()):
             return []
         changes = []
         for name in names:
-            if (found := self.found.limits.get(name)) and found["limit"] == 1:
-                delete: Request = ("DELETE", f"/v2/concurrency_limits/{found['id']}", None)
+            if (limit := self.found.limits.get(name)) and limit["limit"] == 1:
+                delete: Request = ("DELETE", f"/v2/concurrency_limits/{limit['id']}", None)
                 changes.append(ServerChange("concurrency limit", name, REMOVED, "no longer used", [delete]))
         return changes
 
     def automation_changes(self, deployments: list[str]) -> list[ServerChange]:
         """Create and update the automations; the shipped ones match the runs of the deployments with these ids."""
         changes = []
-        for defined in self.automations:
-            name, found = defined["name"], self._ours_for(defined)
+        for definition in self.automations:
+            name, existing = definition["name"], self._find_our_automation(definition)
             body = automations.merge(
-                automations.limit_to(defined, deployments) if name in automations.SHIPPED else defined, found
+                automations.limit_to_deployments(definition, deployments)
+                if name in automations.SHIPPED
+                else definition,
+                existing,
             )
-            if found is None:
+            if existing is None:
                 changes.append(ServerChange("automation", name, CREATED, "", [("POST", "/automations/", body)]))
-            elif automations.is_same(found, body):
+            elif automations.is_same_automation(existing, body):
                 changes.append(ServerChange("automation", name, UNCHANGED))
             else:
                 changes.append(
-                    ServerChange("automation", name, CHANGED, "", [("PUT", f"/automations/{found['id']}", body)])
+                    ServerChange("automation", name, CHANGED, "", [("PUT", f"/automations/{existing['id']}", body)])
                 )
-            if defined["enabled"] and not body["enabled"]:
+            if definition["enabled"] and not body["enabled"]:
                 changes.append(ServerChange("automation", name, LEFT, "disabled"))
         return changes
 
-    def _ours_for(self, wanted: Entry) -> Entry | None:
-        named = (one for one in self.found.automations if one["name"] == wanted["name"])
-        return next((one for one in named if ownership.is_our_automation(one, wanted)), None)
+    def _find_our_automation(self, definition: Entry) -> Entry | None:
+        namesakes = (rule for rule in self.found.automations if rule["name"] == definition["name"])
+        return next((rule for rule in namesakes if ownership.is_our_automation(rule, definition)), None)

@@ -27,7 +27,7 @@ Request = tuple[str, str, object]
 """The method, path and body of a request that changes the server."""
 
 
-def is_plain(document: Entry) -> bool:
+def is_plain_document(document: Entry) -> bool:
     """Return whether the file has nothing that `prefect deploy` must evaluate or run.
 
     Workers evaluate pull steps, and references to blocks in job variables.
@@ -46,8 +46,8 @@ def hide_blocks(entry: Entry) -> Entry:
     """Disguise the references to blocks in job variables: `prefect deploy` would store their values."""
     pool = entry.get("work_pool") or {}
     text = json.dumps(pool.get("job_variables") or {}, default=str)
-    hidden = json.loads(BLOCK.sub(lambda found: f"<<{found[0][2:-2]}>>", text))
-    return entry | {"work_pool": pool | {"job_variables": hidden}}
+    variables = json.loads(BLOCK.sub(lambda match: f"<<{match[0][2:-2]}>>", text))
+    return entry | {"work_pool": pool | {"job_variables": variables}}
 
 
 def reveal_blocks(variables: Entry) -> Entry:
@@ -59,7 +59,7 @@ def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull:
     """Convert an entry of prefect.yaml, without its schedules and its form, to the format of Prefect's API."""
     pool, limit = entry.get("work_pool") or {}, entry.get("concurrency_limit")
     limit = limit if isinstance(limit, dict) else {"limit": limit}
-    wanted = {
+    body = {
         "version": flow.version,
         "description": entry.get("description") or flow.description,
         "tags": entry.get("tags") or [],
@@ -71,8 +71,8 @@ def describe_deployment(entry: Entry, flow: Flow[..., Any], project: Path, pull:
         "concurrency_options": {key: value for key, value in limit.items() if key != "limit"} or None,
         "pull_steps": pull or [{SET_DIRECTORY: {"directory": str(project)}}],
     }
-    wanted |= {"work_queue_name": pool["work_queue_name"]} if pool.get("work_queue_name") else {}
-    return dict(json.loads(json.dumps(wanted, default=str)))  # YAML has dates
+    body |= {"work_queue_name": pool["work_queue_name"]} if pool.get("work_queue_name") else {}
+    return dict(json.loads(json.dumps(body, default=str)))  # YAML has dates
 
 
 def describe_form(flow: Flow[..., Any], parameters: Entry, choices: Mapping[str, Sequence[str]]) -> Entry:
@@ -82,8 +82,8 @@ def describe_form(flow: Flow[..., Any], parameters: Entry, choices: Mapping[str,
     lost. Prefect would refuse the deployment, and dropping the value would widen its runs. They fail instead.
     """
     schema = parameter_schema(flow).model_dump(mode="json", exclude_unset=True)
-    for name, described in schema.get("properties", {}).items():
-        for alternative in described.get("anyOf", [described]):
+    for name, field in schema.get("properties", {}).items():
+        for alternative in field.get("anyOf", [field]):
             if choices.get(name) and alternative.get("type") == "string":
                 alternative["enum"] = list(choices[name])
     is_valid = not validate(parameters, schema, ignore_required=True)
@@ -97,60 +97,70 @@ def describe_schedule(schedule: Entry) -> Entry:
     return {"slug": schedule["slug"], "schedule": times, "parameters": parameters}
 
 
-def differences(found: Entry, wanted: Entry) -> list[str]:
+def differing_fields(deployment: Entry, spec: Entry) -> list[str]:
     """List the wanted fields that a deployment on the server lacks. Others, such as a pause, are ignored."""
-    limit, options = found["global_concurrency_limit"], found["concurrency_options"] or {}
-    found = found | {
+    limit, options = deployment["global_concurrency_limit"], deployment["concurrency_options"] or {}
+    deployment = deployment | {
         "concurrency_limit": limit and limit["limit"],
         "concurrency_options": {key: value for key, value in options.items() if value is not None} or None,
     }
-    return [key for key, value in wanted.items() if found.get(key) != value]
+    return [key for key, value in spec.items() if deployment.get(key) != value]
 
 
-def match_schedules(found: Entry, wanted: list[Entry], ours: dict[str, bool]) -> list[tuple[Entry, Entry | None, bool]]:
+def match_schedules(
+    deployment: Entry, specs: list[Entry], our_slugs: dict[str, bool]
+) -> list[tuple[Entry, Entry | None, bool]]:
     """Pair each wanted schedule with the one on the server, if any, and decide whether it is to be active.
 
     A pause on the server outlasts every change, even of the slug, unless it was the definition that asked for it.
     """
 
-    def is_paused(there: Entry) -> bool:
-        return not there["active"] and ours.get(there["slug"], True)
+    def is_paused(remote: Entry) -> bool:
+        return not remote["active"] and our_slugs.get(remote["slug"], True)
 
-    by_slug = {there["slug"]: there for there in found["schedules"]}
-    unnamed = [there for there in found["schedules"] if there["slug"] is None]
-    replaced = outdated_schedules(found, wanted, ours)
+    by_slug = {remote["slug"]: remote for remote in deployment["schedules"]}
+    unnamed = [remote for remote in deployment["schedules"] if remote["slug"] is None]
+    replaced = outdated_schedules(deployment, specs, our_slugs)
     pairs = []
-    for schedule in wanted:
-        there = by_slug.get(schedule["slug"]) or next((one for one in unnamed if _is_same(one, schedule)), None)
-        unnamed = [one for one in unnamed if one is not there]
-        similar = [one for one in replaced if one["parameters"] == (schedule.get("parameters") or {})]
-        is_active = schedule.get("active") is not False and not any(map(is_paused, [there] if there else similar))
-        pairs.append((schedule, there, is_active))
+    for schedule in specs:
+        remote = by_slug.get(schedule["slug"]) or next(
+            (item for item in unnamed if _is_same_schedule(item, schedule)), None
+        )
+        unnamed = [item for item in unnamed if item is not remote]
+        similar = [item for item in replaced if item["parameters"] == (schedule.get("parameters") or {})]
+        is_active = schedule.get("active") is not False and not any(map(is_paused, [remote] if remote else similar))
+        pairs.append((schedule, remote, is_active))
     return pairs
 
 
-def _is_same(there: Entry, schedule: Entry) -> bool:
+def _is_same_schedule(remote: Entry, schedule: Entry) -> bool:
     """Return whether a schedule without a slug is the one that `prefect deploy` made from this definition."""
     keys = [key for key in ("cron", "interval", "timezone") if schedule.get(key)]
     if rule := schedule.get("rrule"):
-        return str(there["schedule"].get("rrule")).endswith(rule)
-    is_same_time = all(there["schedule"].get(key) == schedule[key] for key in keys)
-    return is_same_time and there["parameters"] == (schedule.get("parameters") or {})
+        return str(remote["schedule"].get("rrule")).endswith(rule)
+    is_same_time = all(remote["schedule"].get(key) == schedule[key] for key in keys)
+    return is_same_time and remote["parameters"] == (schedule.get("parameters") or {})
 
 
-def outdated_schedules(found: Entry, wanted: list[Entry], ours: dict[str, bool]) -> list[Entry]:
+def outdated_schedules(deployment: Entry, specs: list[Entry], our_slugs: dict[str, bool]) -> list[Entry]:
     """List the schedules that we created and no longer want. Those that somebody else added are not among them."""
-    return [there for there in found["schedules"] if there["slug"] in ours.keys() - {one["slug"] for one in wanted}]
+    return [
+        remote
+        for remote in deployment["schedules"]
+        if remote["slug"] in our_slugs.keys() - {item["slug"] for item in specs}
+    ]
 
 
-def schedule_requests(found: Entry, wanted: list[Entry], ours: dict[str, bool]) -> list[Request]:
+def schedule_requests(deployment: Entry, specs: list[Entry], our_slugs: dict[str, bool]) -> list[Request]:
     """Build the requests that give a deployment the wanted cron schedules. Deletions come last, to keep a pause."""
-    path = f"/deployments/{found['id']}/schedules"
+    path = f"/deployments/{deployment['id']}/schedules"
     requests: list[Request] = []
-    for schedule, there, is_active in match_schedules(found, wanted, ours):
+    for schedule, remote, is_active in match_schedules(deployment, specs, our_slugs):
         body = describe_schedule(schedule) | {"active": is_active}
-        if there is None:
+        if remote is None:
             requests.append(("POST", path, [body]))
-        elif changed := [key for key, value in body.items() if there[key] != value]:
-            requests.append(("PATCH", f"{path}/{there['id']}", {key: body[key] for key in changed}))
-    return requests + [("DELETE", f"{path}/{one['id']}", None) for one in outdated_schedules(found, wanted, ours)]
+        elif changed_keys := [key for key, value in body.items() if remote[key] != value]:
+            requests.append(("PATCH", f"{path}/{remote['id']}", {key: body[key] for key in changed_keys}))
+    return requests + [
+        ("DELETE", f"{path}/{item['id']}", None) for item in outdated_schedules(deployment, specs, our_slugs)
+    ]

@@ -18,11 +18,11 @@ from deployments.edits import (
     Checksums,
     Entry,
     FileEdits,
+    apply_edits,
     checksums_of,
     find_edits,
     full_name,
     key_of,
-    lay_over,
 )
 from tiering.context import load_policies
 from tiering.errors import SettingsError
@@ -107,44 +107,51 @@ def _derive(
     for _, error, is_mistake in check_schedules(text, str(policy_file), deployments):
         if is_mistake:
             raise error
-    offered = {f"{one.entrypoint}/{one.name}": one for one in deployments}
-    lacks = {key: [VARIABLES[need] for need in sorted(one.needs) if need in missing] for key, one in offered.items()}
-    switched_off = _switched_off()
-    kept = [key for key, unset in lacks.items() if unset and key in deployed and switched_off.isdisjoint(unset)]
-    left_out = _find_left_out(offered, policies, {key: lacks[key] for key in lacks if key not in kept}, edits)
+    specs = {f"{spec.entrypoint}/{spec.name}": spec for spec in deployments}
+    lacks = {key: [VARIABLES[need] for need in sorted(spec.needs) if need in missing] for key, spec in specs.items()}
+    switched_off = _disabled_server_urls()
+    kept_keys = [key for key, unset in lacks.items() if unset and key in deployed and switched_off.isdisjoint(unset)]
+    left_out = _find_left_out(specs, policies, {key: lacks[key] for key in lacks if key not in kept_keys}, edits)
     omitted = left_out.keys() - edits.removed  # a removed one keeps its checksums, so that an export keeps the edit
-    generated = {key: _describe(one, pool) for key, one in offered.items() if key not in omitted}
-    merged = lay_over(generated, edits)
-    found = {key: _adopt(entry, pool) for key, entry in merged.items() if key not in left_out}
-    edited = {key: _differences(one, generated.get(key)) for key, one in found.items() if one != generated.get(key)}
+    generated = {key: _describe_entry(spec, pool) for key, spec in specs.items() if key not in omitted}
+    merged = apply_edits(generated, edits)
+    entries = {key: _with_tag_and_pool(entry, pool) for key, entry in merged.items() if key not in left_out}
+    edited = {
+        key: _differing_keys(spec, generated.get(key)) for key, spec in entries.items() if spec != generated.get(key)
+    }
 
     remarks = {
         key: f"{', '.join(keys)} changed in {FILE}" if keys else f"added in {FILE}" for key, keys in edited.items()
     }
-    for key, one in offered.items():
+    for key, spec in specs.items():
         if key in generated and key in edits.removed:
             remarks[key] = f"removed from {FILE}, so not deployed"
-        elif one.obstacle and key in found and key not in edited:
-            remarks[key] = f"not scheduled, because {one.obstacle}"
-    notes = list(_summarise(remarks | left_out))
+        elif spec.obstacle and key in entries and key not in edited:
+            remarks[key] = f"not scheduled, because {spec.obstacle}"
+    notes = list(_summarise_remarks(remarks | left_out))
     doubt = "kept without {}; unless the workers have that, delete in Prefect"
-    notes += _summarise({key: doubt.format(" and ".join(lacks[key])) for key in kept if key in found})
+    notes += _summarise_remarks({key: doubt.format(" and ".join(lacks[key])) for key in kept_keys if key in entries})
     if steps := [step for step in ("build", "push", "pull") if edits.document.get(step)]:
         notes.append(f"steps from {FILE}: {', '.join(steps)}")
-    document = {"name": NAME, "prefect-version": PREFECT_VERSION, **edits.document, "deployments": list(found.values())}
+    document = {
+        "name": NAME,
+        "prefect-version": PREFECT_VERSION,
+        **edits.document,
+        "deployments": list(entries.values()),
+    }
     return DerivedDeployments(document, checksums_of(generated), edited, notes)
 
 
 def _find_left_out(
-    offered: Mapping[str, Deployment], policies: Policies, lacks: Mapping[str, Sequence[str]], edits: FileEdits
+    specs: Mapping[str, Deployment], policies: Policies, lacks: Mapping[str, Sequence[str]], edits: FileEdits
 ) -> dict[str, str]:
     """Return the deployments of the policy or of the user's file that could not run, each with the reason."""
     left_out = {key: f"not deployed without {' and '.join(unset)}" for key, unset in lacks.items() if unset}
     for key in edits.changed:
-        if key not in offered:
+        if key not in specs:
             left_out[key] = f"changed in {FILE}, but not deployed, because the policy does not call for it"
     for key, entry in edits.added.items():
-        if subject := _unknown_subject(entry, policies, offered.values()):
+        if subject := _unknown_subject(entry, policies, specs.values()):
             left_out[key] = f"added in {FILE}, but not deployed, because the policy has no {subject}"
     return left_out
 
@@ -155,8 +162,8 @@ def _missing_settings() -> list[str]:
         settings = load_settings()
     except SettingsError:
         return []
-    present = {MONGODB: settings.hot_mongo_url, REDIS: settings.redis_url, BACKUP_KEY: settings.backup_key}
-    return [need for need, value in present.items() if not value]
+    values = {MONGODB: settings.hot_mongo_url, REDIS: settings.redis_url, BACKUP_KEY: settings.backup_key}
+    return [need for need, value in values.items() if not value]
 
 
 def _has_platform() -> bool:
@@ -165,18 +172,18 @@ def _has_platform() -> bool:
     return False
 
 
-def _switched_off() -> set[str]:
+def _disabled_server_urls() -> set[str]:
     """Return the servers' URLs that are exported without a value, which says that there is no such server."""
     _, exported = read_variables()
     return {VARIABLES[server] for server in (MONGODB, REDIS) if exported.get(VARIABLES[server]) == ""}
 
 
-def _describe(deployment: Deployment, pool: str) -> Entry:
+def _describe_entry(deployment: Deployment, pool: str) -> Entry:
     """Write an entry of prefect.yaml. Its schedules have no `active`, which would undo a pause made in the UI."""
 
-    def describe_schedule(one: Schedule) -> Entry:
-        parameters = {"parameters": dict(one.parameters)} if one.parameters else {}
-        return {"cron": one.cron, "timezone": one.timezone, "slug": one.slug, **parameters}
+    def describe_schedule(schedule: Schedule) -> Entry:
+        parameters = {"parameters": dict(schedule.parameters)} if schedule.parameters else {}
+        return {"cron": schedule.cron, "timezone": schedule.timezone, "slug": schedule.slug, **parameters}
 
     return {
         "name": deployment.name,
@@ -186,11 +193,11 @@ def _describe(deployment: Deployment, pool: str) -> Entry:
         "parameters": dict(deployment.parameters),
         "work_pool": {"name": pool, "job_variables": {"env": dict(ENVIRONMENT)}},
         "concurrency_limit": None if deployment.pauses else dict(ONE_AT_A_TIME),
-        "schedules": [] if deployment.obstacle else [describe_schedule(one) for one in deployment.schedules],
+        "schedules": [] if deployment.obstacle else [describe_schedule(schedule) for schedule in deployment.schedules],
     }
 
 
-def _adopt(entry: Entry, pool: str) -> Entry:
+def _with_tag_and_pool(entry: Entry, pool: str) -> Entry:
     """Give an entry that the user may have written our tag, and the chosen pool in place of the default one."""
     tags = entry.get("tags") or []
     tags = tags if isinstance(tags, list) else [tags]
@@ -199,42 +206,42 @@ def _adopt(entry: Entry, pool: str) -> Entry:
     return entry | {"tags": tags if TAG in tags else [TAG, *tags], "work_pool": work_pool | {"name": name}}
 
 
-def _differences(entry: Entry, original: Entry | None) -> list[str]:
+def _differing_keys(entry: Entry, original: Entry | None) -> list[str]:
     return [key for key in original | entry if original.get(key) != entry.get(key)] if original else []
 
 
 def _unknown_subject(entry: Entry, policies: Policies, deployments: Collection[Deployment]) -> str:
     """Return the class, dataset or store that the user's deployment of one of our flows names and the policy lacks."""
     flow = key_of(entry).partition("/")[0]
-    known: dict[str, Collection[object]] = {}
+    choices: dict[str, Collection[object]] = {}
     if flow.startswith(("flows.lifecycle.", "flows.placement.", "flows.compact.", "flows.scrub.")):
         moving = [dataset for dataset in policies.datasets if dataset.is_tiered]
-        known = {"data_class": {one.policy.name for one in moving}, "dataset": {one.name for one in moving}}
+        choices = {"data_class": {item.policy.name for item in moving}, "dataset": {item.name for item in moving}}
     elif flow == "flows.backup.backup":
-        known = {"store": {one.parameters["store"] for one in deployments if one.entrypoint == flow}}
-    for parameter, values in known.items():
+        choices = {"store": {item.parameters["store"] for item in deployments if item.entrypoint == flow}}
+    for parameter, values in choices.items():
         value = (entry.get("parameters") or {}).get(parameter)
         if isinstance(value, str) and "{{" not in value and value not in values:
             return f"{'backups of' if parameter == 'store' else parameter.replace('_', ' ')} {value}"
     return ""
 
 
-def _summarise(remarks: Mapping[str, str]) -> Iterator[str]:
+def _summarise_remarks(remarks: Mapping[str, str]) -> Iterator[str]:
     """Write one line for each remark, with the deployments that it applies to."""
     names = defaultdict(list)
     for key, remark in remarks.items():
         names[remark].append(full_name(key))
     for remark, all_names in names.items():
-        more = f" and {len(all_names) - NAMED_MAX} more" if len(all_names) > NAMED_MAX else ""
-        yield f"{remark}: {', '.join(all_names[:NAMED_MAX])}{more}"
+        suffix = f" and {len(all_names) - NAMED_MAX} more" if len(all_names) > NAMED_MAX else ""
+        yield f"{remark}: {', '.join(all_names[:NAMED_MAX])}{suffix}"
 
 
 def _read_edits() -> FileEdits:
     """Find the edits in the working directory's prefect.yaml, unless it is another project's, or else in ours."""
-    ours = _read_document(Path(PROJECT, FILE))
-    own = _read_document(Path(FILE))
+    shipped_file = _read_document(Path(PROJECT, FILE))
+    user_file = _read_document(Path(FILE))
     released = read_yaml(read_text(Path(PROJECT, "deployments", "released.yaml")))
-    return find_edits(own or ours, [*released.values(), ours.get(CHECKSUMS) or {}])
+    return find_edits(user_file or shipped_file, [*released.values(), shipped_file.get(CHECKSUMS) or {}])
 
 
 def _read_document(file: Path) -> Entry:
@@ -260,6 +267,6 @@ def _read_document(file: Path) -> Entry:
         if not all(isinstance(entry.get(key) or {}, dict) for key in ("parameters", "work_pool")):
             raise refuse(f"in deployment {number}, `parameters` and `work_pool` must be mappings")
         schedules = entry.get("schedules") or []
-        if not isinstance(schedules, list) or not all(isinstance(one, dict | str) for one in schedules):
+        if not isinstance(schedules, list) or not all(isinstance(item, dict | str) for item in schedules):
             raise refuse(f"in deployment {number}, `schedules` must be a list of schedules")
     return document

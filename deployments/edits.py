@@ -59,37 +59,37 @@ def checksums_of(entries: Mapping[str, Entry]) -> dict[str, str]:
 
 def find_edits(document: Entry, originals: Sequence[Checksums]) -> FileEdits:
     """Compare a file with its own checksums or, if it has none, with the most similar of `originals` (oldest first)."""
-    carried = {key: value for key, value in document.items() if key not in NOT_CARRIED}
+    top_level = {key: value for key, value in document.items() if key not in NOT_CARRIED}
     if document.get("deployments") is None:
-        return FileEdits(document=carried)
+        return FileEdits(document=top_level)
     entries = {key_of(entry): entry for entry in document["deployments"]}
     sums = checksums_of(entries)
 
-    def unchanged(name: str, original: Checksums) -> set[str]:
+    def unchanged_keys(name: str, original: Checksums) -> set[str]:
         pairs = zip(KEYS, sums[name].split(), str(original.get(name, "")).split(), strict=False)
         return {key for key, now, before in pairs if now == before}
 
     original = document.get(CHECKSUMS) or max(
-        reversed(originals), key=lambda one: sum(len(unchanged(name, one)) for name in entries)
+        reversed(originals), key=lambda release: sum(len(unchanged_keys(name, release)) for name in entries)
     )
     changed = {}
     for name, entry in entries.items():
-        same = unchanged(name, original) | {"name"}
-        same |= {"entrypoint"} if entry["entrypoint"] == _import_path(entry) else set()
-        if name in original and (keys := [key for key in dict.fromkeys((*KEYS, *entry)) if key not in same]):
+        same_keys = unchanged_keys(name, original) | {"name"}
+        same_keys |= {"entrypoint"} if entry["entrypoint"] == _import_path(entry) else set()
+        if name in original and (keys := [key for key in dict.fromkeys((*KEYS, *entry)) if key not in same_keys]):
             changed[name] = {key: entry.get(key) for key in keys}
     added = {name: entry for name, entry in entries.items() if name not in original}
-    return FileEdits(changed, added, frozenset(original.keys() - entries.keys()), carried)
+    return FileEdits(changed, added, frozenset(original.keys() - entries.keys()), top_level)
 
 
-def lay_over(entries: Mapping[str, Entry], edits: FileEdits) -> dict[str, Entry]:
+def apply_edits(entries: Mapping[str, Entry], edits: FileEdits) -> dict[str, Entry]:
     """Apply the edits to the deployments of the policy. A change to one that the policy lacks has no effect."""
-    found = {name: entry for name, entry in entries.items() if name not in edits.removed}
-    for name in found.keys() & edits.changed.keys():
-        entry = found[name] | edits.changed[name]
+    result = {name: entry for name, entry in entries.items() if name not in edits.removed}
+    for name in result.keys() & edits.changed.keys():
+        entry = result[name] | edits.changed[name]
         deleted = {key for key, value in edits.changed[name].items() if value is None and key in KEYS}
-        found[name] = {key: value for key, value in entry.items() if key not in deleted}
-    return found | dict(edits.added)
+        result[name] = {key: value for key, value in entry.items() if key not in deleted}
+    return result | dict(edits.added)
 
 
 def _import_path(entry: Entry) -> str:
@@ -99,13 +99,15 @@ def _import_path(entry: Entry) -> str:
 
 def checksum_of(value: object) -> str:
     """Return six hexadecimal digits that depend on a YAML value, but not on the order of its keys."""
-    return hashlib.sha256(json.dumps(_plain(value)).encode()).hexdigest()[:6]
+    return hashlib.sha256(json.dumps(_canonical_value(value)).encode()).hexdigest()[:6]
 
 
-def _plain(value: object) -> object:
+def _canonical_value(value: object) -> object:
     """Make a YAML value serialisable and independent of the order of its keys."""
     if isinstance(value, dict):
-        return dict(sorted(((str(key), _plain(one)) for key, one in value.items()), key=lambda item: item[0]))
+        return dict(
+            sorted(((str(key), _canonical_value(item)) for key, item in value.items()), key=lambda item: item[0])
+        )
     if isinstance(value, list):
-        return [_plain(one) for one in value]
+        return [_canonical_value(item) for item in value]
     return value if isinstance(value, str | int | float | None) else repr(value)

@@ -27,38 +27,38 @@ class _Dumper(yaml.SafeDumper):
 
 def render(document: Entry, checksums: Checksums) -> str:
     """Write a document with a line for each key of a deployment, and a line for each schedule."""
-    entries, shared = document["deployments"], {}
+    entries, anchored = document["deployments"], {}
     for key in ANCHORS:
         if values := [entry[key] for entry in entries if isinstance(entry.get(key), dict) and entry[key]]:
-            shared[key] = max(values, key=values.count)
-    parts = [HEADER + _block({key: value for key, value in document.items() if key != "deployments"})]
-    if shared:
-        anchors = (f"  {ANCHORS[key]}: &{ANCHORS[key]}\n{_block(value, 4)}" for key, value in shared.items())
+            anchored[key] = max(values, key=values.count)
+    parts = [HEADER + _block_yaml({key: value for key, value in document.items() if key != "deployments"})]
+    if anchored:
+        anchors = (f"  {ANCHORS[key]}: &{ANCHORS[key]}\n{_block_yaml(value, 4)}" for key, value in anchored.items())
         parts.append("definitions:\n" + "".join(anchors))
-    listed = "\n".join("  - " + "    ".join(_lines(entry, shared)) for entry in entries)
-    parts += [f"deployments:\n{listed}" if entries else "deployments: []\n", FOOTER + _block({CHECKSUMS: checksums})]
+    body = "\n".join("  - " + "    ".join(_entry_lines(entry, anchored)) for entry in entries)
+    parts += [f"deployments:\n{body}" if entries else "deployments: []\n", FOOTER + _block_yaml({CHECKSUMS: checksums})]
     return "\n".join(parts)
 
 
-def _lines(entry: Entry, shared: Entry) -> Iterator[str]:
+def _entry_lines(entry: Entry, anchored: Entry) -> Iterator[str]:
     for key, value in entry.items():
-        if key in shared and value == shared[key]:
+        if key in anchored and value == anchored[key]:
             yield f"{key}: *{ANCHORS[key]}\n"
         elif key == "schedules" and value:
             yield "schedules:\n"
-            yield from (f"  - {_inline(schedule)}\n" for schedule in value)
+            yield from (f"  - {_inline_yaml(schedule)}\n" for schedule in value)
         elif isinstance(value, str) and value.isprintable():
-            yield _block({key: value})
+            yield _block_yaml({key: value})
         else:
-            yield f"{_inline(key)}: {_inline(value)}\n"
+            yield f"{_inline_yaml(key)}: {_inline_yaml(value)}\n"
 
 
-def _block(value: object, indent: int = 0) -> str:
+def _block_yaml(value: object, indent: int = 0) -> str:
     text = yaml.dump(value, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=math.inf)
     return "".join(f"{' ' * indent}{line}\n" for line in text.removesuffix("\n").split("\n"))
 
 
-def _inline(value: object) -> str:
+def _inline_yaml(value: object) -> str:
     """Write a value in YAML's flow style, on one line."""
     text = yaml.dump(
         [value], Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=math.inf, default_flow_style=True

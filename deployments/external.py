@@ -40,14 +40,14 @@ class WorkerTarget:
 
 def find_external(stack_dir: Path, env_file: Path) -> PrefectServer | None:
     """Return the user's server, if the environment or `.env` names one. Prefect's profile can only add its login."""
-    lines, exported = (without_ours(source, stack_dir) for source in read_variables(env_file))
+    lines, exported = (without_embedded_variables(source, stack_dir) for source in read_variables(env_file))
     return find_server(lines | exported) if (lines | exported).get(URL) else None
 
 
-def without_ours(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str]:
+def without_embedded_variables(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str]:
     """Leave out the variables that an `up` has written for an embedded server, this stack's or another one's."""
-    state, home = StackState(stack_dir.resolve()), Path(variables.get("PREFECT_HOME", ""))
-    has_our_home = is_embedded(variables) or home == state.directory / "prefect"
+    state, prefect_home = StackState(stack_dir.resolve()), Path(variables.get("PREFECT_HOME", ""))
+    has_our_home = is_embedded(variables) or prefect_home == state.directory / "prefect"
     port = re.fullmatch(r"http://127\.0\.0\.1:(\d+)/api", variables.get(URL, ""))
     # Unless the stack has run a server, it has no login to compare with.
     has_our_login = bool(state.known_port(SERVER)) and variables.get(AUTH_STRING) in (
@@ -57,25 +57,27 @@ def without_ours(variables: Mapping[str, str], stack_dir: Path) -> dict[str, str
     if port is None:
         has_our_url = False
     elif has_our_home:  # that stack may have been deleted
-        has_our_url = StackState(home.parent).known_port(SERVER) in (None, int(port[1]))
+        has_our_url = StackState(prefect_home.parent).known_port(SERVER) in (None, int(port[1]))
     else:  # the user's own server may have Prefect's usual port too
         has_our_url = state.known_port(SERVER) == int(port[1]) and (has_our_login or is_running(state.process(SERVER)))
-    ours = [URL] if has_our_url else []
-    ours += [AUTH_STRING] if has_our_url or has_our_login else []
+    our_names = [URL] if has_our_url else []
+    our_names += [AUTH_STRING] if has_our_url or has_our_login else []
     if (has_our_url or has_our_home) and re.fullmatch(rf"http://127\.0\.0\.1:\d+{UI_PATH}", variables.get(UI_URL, "")):
-        ours.append(UI_URL)
+        our_names.append(UI_URL)
     if has_our_home:
-        ours += ["PREFECT_HOME", "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED", "PREFECT_WORKER_QUERY_SECONDS"]
-        ours += ["PREFECT_API_SSL_CERT_FILE"] if is_embedded(variables) else []
-    return {name: value for name, value in variables.items() if name not in ours}
+        our_names += ["PREFECT_HOME", "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED", "PREFECT_WORKER_QUERY_SECONDS"]
+        our_names += ["PREFECT_API_SSL_CERT_FILE"] if is_embedded(variables) else []
+    return {name: value for name, value in variables.items() if name not in our_names}
 
 
-def remove_ours(env_file: Path, stack_dir: Path) -> None:
+def remove_embedded_variables(env_file: Path, stack_dir: Path) -> None:
     """Remove the embedded server's lines from `.env`. Prefect would apply its login and CA bundle to any server."""
     lines, _ = read_variables(env_file)
-    if ours := lines.keys() - without_ours(lines, stack_dir).keys():
-        kept = [line for line in read_text(env_file).splitlines() if line.partition("=")[0].strip() not in ours]
-        write_private(env_file, "\n".join(kept) + "\n")
+    if our_names := lines.keys() - without_embedded_variables(lines, stack_dir).keys():
+        kept_lines = [
+            line for line in read_text(env_file).splitlines() if line.partition("=")[0].strip() not in our_names
+        ]
+        write_private(env_file, "\n".join(kept_lines) + "\n")
 
 
 def worker_name(state: StackState, process: str = WORKER) -> str:
@@ -91,6 +93,6 @@ def apply_options(
     options = ["--pool", target.pool, *([] if external else ["--take-over"]), *([] if has_worker else ["--forward"])]
     may_be_alive = not has_worker or is_running(state.process(WORKER))
     if external and not may_be_alive and external.find("/work_pools", target.pool):
-        ours = {worker_name(state), worker_name(state, BACKUP_WORKER)}
-        may_be_alive = bool(set(external.online_workers(target.pool)) - ours)
+        our_names = {worker_name(state), worker_name(state, BACKUP_WORKER)}
+        may_be_alive = bool(set(external.online_workers(target.pool)) - our_names)
     return options if may_be_alive else [*options, "--reconcile"]

@@ -67,13 +67,13 @@ def record_definition(entry: Entry) -> Entry:
     }
 
 
-def record_evaluated(entry: Entry, merged: MergedDeployment, before: Entry, found: Entry) -> Entry:
+def record_evaluated(entry: Entry, merged: MergedDeployment, before: Entry, deployment: Entry) -> Entry:
     """Complete `record_definition` with the values that `prefect deploy` has stored, or for an edit the earlier one."""
     record, edited = record_definition(entry), {edit.name for edit in merged.edits}
-    defined = {"parameters": entry.get("parameters") or {}, "schedules": [one["slug"] for one in entry["schedules"]]}
+    defined = {"parameters": entry.get("parameters") or {}, "schedules": [spec["slug"] for spec in entry["schedules"]]}
     stored = {
-        "parameters": found["parameters"],
-        "schedules": {schedule["slug"]: _stored_schedule(schedule) for schedule in found["schedules"]},
+        "parameters": deployment["parameters"],
+        "schedules": {schedule["slug"]: _stored_schedule(schedule) for schedule in deployment["schedules"]},
     }
     for part, names in defined.items():
         for name in set(names) - record[part].keys():
@@ -83,7 +83,7 @@ def record_evaluated(entry: Entry, merged: MergedDeployment, before: Entry, foun
     return record
 
 
-def last_applied(found: Entry, mark: Entry | None, released: Collection[str]) -> Entry:
+def last_applied(deployment: Entry, mark: Entry | None, released: Collection[str]) -> Entry:
     """Return what the last deploy applied. A part is missing if that is unknown, and then every difference is an edit.
 
     Releases up to 0.3.0 and `prefect deploy` record nothing. If the server has exactly what a shipped prefect.yaml
@@ -98,17 +98,17 @@ def last_applied(found: Entry, mark: Entry | None, released: Collection[str]) ->
         return any(checksums.split()[KEYS.index(key)] == checksum_of(value) for checksums in released)
 
     applied = {}
-    if is_released("parameters", found["parameters"]):
-        applied["parameters"] = found["parameters"]
-    written = [_as_written(schedule) for schedule in found["schedules"]]
-    orders = itertools.islice(itertools.permutations(written), 24)  # the server does not keep the file's order
+    if is_released("parameters", deployment["parameters"]):
+        applied["parameters"] = deployment["parameters"]
+    file_schedules = [_to_file_schedule(schedule) for schedule in deployment["schedules"]]
+    orders = itertools.islice(itertools.permutations(file_schedules), 24)  # the server does not keep the file's order
     if any(is_released("schedules", list(order)) for order in orders):
-        applied["schedules"] = {schedule["slug"]: _stored_schedule(schedule) for schedule in found["schedules"]}
+        applied["schedules"] = {schedule["slug"]: _stored_schedule(schedule) for schedule in deployment["schedules"]}
     return applied
 
 
 def merge_deployment(
-    entry: Entry, found: Entry, applied: Entry, created: Mapping[str, bool], names: Collection[str]
+    entry: Entry, deployment: Entry, applied: Entry, created: Mapping[str, bool], names: Collection[str]
 ) -> MergedDeployment:
     """Lay the edits on the server over a definition.
 
@@ -117,20 +117,22 @@ def merge_deployment(
         names: the parameters that the flow takes.
     """
     merged = MergedDeployment(dict(entry.get("parameters") or {}), [])
-    _merge_parameters(merged, found["parameters"] or {}, applied.get("parameters"), names)
-    _merge_schedules(merged, entry["schedules"], found["schedules"], applied.get("schedules", {}), created)
-    for schedule in found["schedules"]:
+    _merge_parameters(merged, deployment["parameters"] or {}, applied.get("parameters"), names)
+    _merge_schedules(merged, entry["schedules"], deployment["schedules"], applied.get("schedules", {}), created)
+    for schedule in deployment["schedules"]:
         if None in schedule["parameters"].values():  # the UI's dialog adds them unasked; runs would ignore them
             overrides = _stored_schedule(schedule)["parameters"]
-            if not any(one["slug"] == schedule["slug"] for one in merged.schedules):
+            if not any(spec["slug"] == schedule["slug"] for spec in merged.schedules):
                 merged.updates.setdefault(schedule["id"], {})["parameters"] = overrides
     return merged
 
 
-def _merge_parameters(merged: MergedDeployment, found: Entry, applied: Entry | None, names: Collection[str]) -> None:
+def _merge_parameters(
+    merged: MergedDeployment, on_server: Entry, applied: Entry | None, names: Collection[str]
+) -> None:
     """Keep each edited value. An emptied one is no edit: a deployment of one class must not cover all."""
     defined = _as_json(merged.parameters)
-    for name, value in sorted(found.items()):
+    for name, value in sorted(on_server.items()):
         if name not in names or is_empty(value) or value == defined.get(name):
             continue
         is_template = _is_template(defined.get(name))
@@ -139,39 +141,41 @@ def _merge_parameters(merged: MergedDeployment, found: Entry, applied: Entry | N
             continue
         merged.parameters[name] = value
         is_conflict = before is not UNKNOWN and not is_template and before != defined.get(name)
-        merged.edits.append(KeptEdit("parameter", name, _show(value), _show(defined.get(name)), is_conflict))
+        merged.edits.append(
+            KeptEdit("parameter", name, _format_value(value), _format_value(defined.get(name)), is_conflict)
+        )
 
 
 def _merge_schedules(
-    merged: MergedDeployment, wanted: list[Entry], found: list[Entry], applied: Entry, created: Mapping[str, bool]
+    merged: MergedDeployment, specs: list[Entry], on_server: list[Entry], applied: Entry, created: Mapping[str, bool]
 ) -> None:
-    by_slug = {schedule["slug"]: schedule for schedule in found}
-    unnamed = [_stored_schedule(schedule) for schedule in found if schedule["slug"] is None]
+    by_slug = {schedule["slug"]: schedule for schedule in on_server}
+    unnamed = [_stored_schedule(schedule) for schedule in on_server if schedule["slug"] is None]
     has_none_left = bool(created) and by_slug.keys().isdisjoint(created)
-    for schedule in wanted:
+    for schedule in specs:
         slug, defined = schedule["slug"], _defined_schedule(schedule)
-        before, there = applied.get(slug, UNKNOWN), by_slug.get(slug)
+        before, remote = applied.get(slug, UNKNOWN), by_slug.get(slug)
         is_conflict = slug not in created or (defined is not None and before not in (UNKNOWN, defined))
-        shown = _show_schedule(defined or {"schedule": schedule, "parameters": schedule.get("parameters")})
+        label = _show_schedule(defined or {"schedule": schedule, "parameters": schedule.get("parameters")})
         is_active = schedule.get("active") is not False
-        if there is None:
+        if remote is None:
             may_lack_slug = defined in unnamed or (defined is None and before is UNKNOWN and bool(unnamed))
             if (slug in created or has_none_left) and not may_lack_slug:  # a new slug must not re-arm a purge either
-                merged.edits.append(KeptEdit("schedule", slug, "deleted", shown, is_conflict))
+                merged.edits.append(KeptEdit("schedule", slug, "deleted", label, is_conflict))
             else:
                 merged.schedules.append(schedule)
             continue
-        stored = _stored_schedule(there)
+        stored = _stored_schedule(remote)
         is_unedited = stored in (defined, before) or (defined is None and before is UNKNOWN)
-        is_switched_on = there["active"] and not is_active and created.get(slug) is False
+        is_switched_on = remote["active"] and not is_active and created.get(slug) is False
         if is_unedited and not is_switched_on:
             merged.schedules.append(schedule)
             continue
-        shown += "" if is_active else ", inactive"
-        merged.edits.append(KeptEdit("schedule", slug, _show_schedule(stored), shown, is_conflict))
+        label += "" if is_active else ", inactive"
+        merged.edits.append(KeptEdit("schedule", slug, _show_schedule(stored), label, is_conflict))
         if is_active != created.get(slug, is_active):
-            merged.updates[there["id"]] = {"active": is_active}
-    for slug in sorted(created.keys() & by_slug.keys() & applied.keys() - {one["slug"] for one in wanted}):
+            merged.updates[remote["id"]] = {"active": is_active}
+    for slug in sorted(created.keys() & by_slug.keys() & applied.keys() - {spec["slug"] for spec in specs}):
         if (stored := _stored_schedule(by_slug[slug])) != applied[slug]:  # neither side loses: it stays, but paused
             merged.edits.append(KeptEdit("schedule", slug, f"{_show_schedule(stored)}, now paused", "none", True))
             merged.updates[by_slug[slug]["id"]] = {"active": False}
@@ -191,7 +195,7 @@ def _stored_schedule(schedule: Entry) -> Entry:
     return {"schedule": schedule["schedule"], "parameters": parameters}
 
 
-def _as_written(schedule: Entry) -> Entry:
+def _to_file_schedule(schedule: Entry) -> Entry:
     """Write a schedule on the server as a shipped prefect.yaml had it."""
     times = {key: schedule["schedule"].get(key) for key in ("cron", "timezone")}
     parameters = {"parameters": schedule["parameters"]} if schedule["parameters"] else {}
@@ -202,17 +206,17 @@ def _show_schedule(schedule: Entry) -> str:
     times = schedule["schedule"]
     words = [times.get("cron"), times.get("rrule"), times.get("interval") and f"every {times['interval']} s"]
     words += [times.get("timezone"), times.get("day_or") is False and "(day and weekday)"]
-    words += [f"{name}={_show(value)}" for name, value in sorted((schedule["parameters"] or {}).items())]
+    words += [f"{name}={_format_value(value)}" for name, value in sorted((schedule["parameters"] or {}).items())]
     return " ".join(str(word) for word in words if word)
 
 
-def _show(value: object) -> str:
+def _format_value(value: object) -> str:
     return json.dumps(value, ensure_ascii=False, default=str)
 
 
 def _as_json(values: Entry) -> Entry:
-    return dict(json.loads(_show(values)))  # YAML has dates
+    return dict(json.loads(_format_value(values)))  # YAML has dates
 
 
 def _is_template(value: object) -> bool:
-    return "{{" in _show(value)
+    return "{{" in _format_value(value)

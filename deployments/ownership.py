@@ -31,7 +31,7 @@ class InstallationIdentity:
     def __str__(self) -> str:
         return self.directory + (f" with the lake {self.lake}" if self.lake else "")
 
-    def may_be(self, other: InstallationIdentity) -> bool:
+    def may_equal(self, other: InstallationIdentity) -> bool:
         """Return whether both agree in everything that both know."""
         pairs = ((self.directory, other.directory), (self.lake, other.lake))
         return all(mine == theirs for mine, theirs in pairs if mine and theirs)
@@ -51,24 +51,26 @@ def choose_pool(pools: Iterable[Entry], deployments: Collection[Entry], *, if_un
 
     With `if_unused`, any `local` without deployments will do: a worker with `--pool local` may just have created it.
     """
-    used = [str(mark["pool"]) for one in deployments if (mark := read_mark(one))]
+    used_pools = [str(mark["pool"]) for deployment in deployments if (mark := read_mark(deployment))]
     is_taken = any(pool["name"] == DEFAULT_POOL and not is_our_pool(pool) for pool in pools)
-    if if_unused and not any(one["work_pool_name"] == DEFAULT_POOL for one in deployments):
+    if if_unused and not any(deployment["work_pool_name"] == DEFAULT_POOL for deployment in deployments):
         is_taken = False
-    return used[0] if used else SECOND_POOL if is_taken else DEFAULT_POOL
+    return used_pools[0] if used_pools else SECOND_POOL if is_taken else DEFAULT_POOL
 
 
-def is_unmarked_ours(found: Entry, wanted: Entry | None, is_shipped: bool, our_pools: Collection[str]) -> bool:
+def is_our_unmarked_deployment(
+    deployment: Entry, definition: Entry | None, is_shipped: bool, our_pools: Collection[str]
+) -> bool:
     """Return whether a deployment without our mark was made from our prefect.yaml.
 
     Args:
-        wanted: the definition of the same name, if there is one.
+        definition: the definition of the same name, if there is one.
         is_shipped: whether we have ever shipped a deployment of this entrypoint and name.
     """
-    loggers = str(((found.get("job_variables") or {}).get("env") or {}).get("PREFECT_LOGGING_EXTRA_LOGGERS", ""))
+    loggers = str(((deployment.get("job_variables") or {}).get("env") or {}).get("PREFECT_LOGGING_EXTRA_LOGGERS", ""))
     logs_ours = TAG in re.findall(r"[\w.]+", loggers)
-    if wanted is not None and found["entrypoint"] == wanted["entrypoint"]:
-        return logs_ours or found["work_pool_name"] in our_pools
+    if definition is not None and deployment["entrypoint"] == definition["entrypoint"]:
+        return logs_ours or deployment["work_pool_name"] in our_pools
     return logs_ours and is_shipped
 
 
@@ -89,11 +91,11 @@ def our_schedules(deployment: Entry, shipped: Collection[str]) -> dict[str, bool
     return dict.fromkeys([*filter(None, shipped), f"autoscale-{deployment['name']}-minutely"], True)
 
 
-def is_our_automation(found: Entry, wanted: Entry) -> bool:
+def is_our_automation(automation: Entry, definition: Entry) -> bool:
     """Return whether an automation with the wanted name is ours. Editing it in the UI may remove its tags."""
     return (
-        AUTOMATION_TAG in (found.get("tags") or [])
-        or any(RELEASED_MESSAGE.search(action.get("message") or "") for action in found["actions"])
-        or found["description"] == wanted["description"]
-        and all(action in found["actions"] for action in wanted["actions"])
+        AUTOMATION_TAG in (automation.get("tags") or [])
+        or any(RELEASED_MESSAGE.search(action.get("message") or "") for action in automation["actions"])
+        or automation["description"] == definition["description"]
+        and all(action in automation["actions"] for action in definition["actions"])
     )

@@ -23,11 +23,11 @@ def wait_for_pool() -> str:
         NotFound: it does not exist after WAIT_SECONDS_MAX.
     """
     lines, exported = read_variables()
-    named, server, is_first = (lines | exported).get("TIERING_PREFECT_POOL"), require_prefect_server(), True
+    configured_pool, server, is_first = (lines | exported).get("TIERING_PREFECT_POOL"), require_prefect_server(), True
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     while True:
         pools = server.read_all("work_pools")
-        name = named or choose_pool(pools, server.read_all("deployments"), if_unused=True)
+        name = configured_pool or choose_pool(pools, server.read_all("deployments"), if_unused=True)
         if any(pool["name"] == name for pool in pools):
             return name
         if time.monotonic() > deadline:

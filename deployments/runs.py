@@ -28,8 +28,8 @@ def current_server() -> PrefectServer:
 def read_runs(server: PrefectServer, deployments: Collection[Entry], types: Collection[str]) -> list[Entry]:
     """Read the runs of these deployments whose state has one of the types."""
     ids = [deployment["id"] for deployment in deployments]
-    chosen = {"deployment_id": {"any_": ids}, "state": {"type": {"any_": list(types)}}}
-    return server.read_all("flow_runs", flow_runs=chosen) if ids else []
+    filters = {"deployment_id": {"any_": ids}, "state": {"type": {"any_": list(types)}}}
+    return server.read_all("flow_runs", flow_runs=filters) if ids else []
 
 
 def reconcile(server: PrefectServer, pool: str) -> int:
@@ -37,7 +37,7 @@ def reconcile(server: PrefectServer, pool: str) -> int:
 
     Call it only while the pool has no worker, so that none of these runs can still be alive.
     """
-    deployments = server.read_ours()
+    deployments = server.read_own_deployments()
     runs = [run for run in read_runs(server, deployments, [*UNFINISHED, "PAUSED"]) if run["work_pool_name"] == pool]
     # A paused run waits in its process, so nothing would act on its approval. A suspended one gets a new process.
     runs = [run for run in runs if not run["state"]["state_details"].get("pause_reschedule")]
@@ -50,14 +50,14 @@ def reconcile(server: PrefectServer, pool: str) -> int:
 
 def mark_crashed(server: PrefectServer, runs: list[Entry], message: str) -> int:
     """Mark flow runs and their unfinished subflows as Crashed, which frees their slots; return how many there were."""
-    crashed, count = {"type": "CRASHED", "message": message}, 0
+    state, count = {"type": "CRASHED", "message": message}, 0
     while runs:
         for run in runs:
-            server.request("POST", f"/flow_runs/{run['id']}/set_state", {"state": crashed, "force": True})
+            server.request("POST", f"/flow_runs/{run['id']}/set_state", {"state": state, "force": True})
         count += len(runs)
-        chosen = {"parent_flow_run_id": {"any_": [run["id"] for run in runs]}, "state": {"type": {"any_": UNFINISHED}}}
+        filters = {"parent_flow_run_id": {"any_": [run["id"] for run in runs]}, "state": {"type": {"any_": UNFINISHED}}}
         # A child that has a deployment runs in a process of its own.
-        runs = [run for run in server.read_all("flow_runs", flow_runs=chosen) if not run["deployment_id"]]
+        runs = [run for run in server.read_all("flow_runs", flow_runs=filters) if not run["deployment_id"]]
     return count
 
 
@@ -66,11 +66,11 @@ def find_leaked_slots(server: PrefectServer, deployments: Collection[Entry]) -> 
 
     The server keeps the count in its database and the lease in memory. After a restart, deleting a run leaves its slot.
     """
-    counted = [entry for entry in deployments if (entry["global_concurrency_limit"] or {}).get("active_slots")]
+    with_slots = [entry for entry in deployments if (entry["global_concurrency_limit"] or {}).get("active_slots")]
     # A run that waits for a retry is Scheduled, and keeps its slot.
-    runs = read_runs(server, counted, [*UNFINISHED, "SCHEDULED"])
-    busy = {run["deployment_id"] for run in runs if run["state_type"] in UNFINISHED or run["state_name"] == RETRY}
-    return [deployment for deployment in counted if deployment["id"] not in busy]
+    runs = read_runs(server, with_slots, [*UNFINISHED, "SCHEDULED"])
+    busy_ids = {run["deployment_id"] for run in runs if run["state_type"] in UNFINISHED or run["state_name"] == RETRY}
+    return [deployment for deployment in with_slots if deployment["id"] not in busy_ids]
 
 
 def free_slots(server: PrefectServer, deployment: Entry) -> None:
@@ -82,8 +82,8 @@ def free_slots(server: PrefectServer, deployment: Entry) -> None:
 def start_run(name: str) -> bool:
     """Start a run of our deployment `flow/name`; return False if there is none, or if it is another project's."""
     with closing(current_server()) as server:
-        found = server.find("/deployments/name", name)
-        if found is None or not read_mark(found):
+        deployment = server.find("/deployments/name", name)
+        if deployment is None or not read_mark(deployment):
             return False
-        server.request("POST", f"/deployments/{found['id']}/create_flow_run", {"state": {"type": "SCHEDULED"}})
+        server.request("POST", f"/deployments/{deployment['id']}/create_flow_run", {"state": {"type": "SCHEDULED"}})
     return True

@@ -29,24 +29,24 @@ def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> FlowResult:
     if step == "survey":
         counts = tasks.survey()
         tasks.show_collections(step, counts)
-        read = sum(count.documents for count in counts)
-        return conclude_run(FlowResult(f"{plural(read, 'document')} read, nothing written", read))
+        read_count = sum(count.documents for count in counts)
+        return conclude_run(FlowResult(f"{plural(read_count, 'document')} read, nothing written", read_count))
     if step == "follow":
-        done = tasks.follow()
-        if isinstance(done, str):
-            return conclude_run(FlowResult(done), "Skipped")
-        tasks.show_datasets(step, done.datasets)
-        tasks.show_collections(step, done.collections)
-        return conclude_run(FlowResult(str(done), sum(dataset.written for dataset in done.datasets)))
-    written = 0
+        result = tasks.follow()
+        if isinstance(result, str):
+            return conclude_run(FlowResult(result), "Skipped")
+        tasks.show_datasets(step, result.datasets)
+        tasks.show_collections(step, result.collections)
+        return conclude_run(FlowResult(str(result), sum(dataset.written for dataset in result.datasets)))
+    row_count = 0
     if step == "copy":
         copied, counts = tasks.copy()
         tasks.show_collections(step, counts)
-        written = sum(one.written for one in copied)
+        row_count = sum(row.written for row in copied)
     verified = tasks.verify(return_state=True)
     compared, _ = result_of(verified)
     tasks.show_datasets(step, compared)
-    summary = f"{plural(written, 'row')} written, {sum(one.expected for one in compared):,} compared"
+    summary = f"{plural(row_count, 'row')} written, {sum(row.expected for row in compared):,} compared"
     if verified.is_failed():
-        return failed(FlowResult(summary, written, {step: str(verified.message)}), f"{verified.message}. {summary}")
-    return conclude_run(FlowResult(summary, written))
+        return failed(FlowResult(summary, row_count, {step: str(verified.message)}), f"{verified.message}. {summary}")
+    return conclude_run(FlowResult(summary, row_count))

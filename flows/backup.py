@@ -21,7 +21,7 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.model.results import BackupResult, FlowResult
 from tiering.model.text import plural
 
-LATE = timedelta(seconds=15)
+ARCHIVE_LAG_MAX = timedelta(seconds=15)
 
 RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=2)
 """A store has at most two servers, the hot and the warm one. They are backed up concurrently."""
@@ -54,27 +54,27 @@ def backup(
     if not sources:
         return conclude_run(BackupResult(f"nothing to back up: the settings name no {store}"), "Skipped")
 
-    taken = tasks.take.map(sources, store, kind, now, if_changed)
-    verified = tasks.verify.map(sources, taken, now)
+    backups = tasks.take_backup.map(sources, store, kind, now, if_changed)
+    verified = tasks.verify.map(sources, backups, now)
     # One test restore at a time: each needs a scratch server, and disk space for all of its data.
     restored = [
-        tasks.test_restore(one, backup_id, now, return_state=True)
-        for one, backup_id in zip(sources, verified, strict=True)
+        tasks.test_restore(server, backup_id, now, return_state=True)
+        for server, backup_id in zip(sources, verified, strict=True)
         if proof
     ]
 
-    problems = tasks.report_failures(store, sources, states_of(taken), states_of(verified), restored)
+    problems = tasks.report_failures(store, sources, states_of(backups), states_of(verified), restored)
     proven = [entry for state in restored if state.is_completed() and (entry := state.result())]
     tasks.show_backups(proven)
-    tasks.mirror()
-    backup_ids = [backup_id for state in states_of(taken) if state.is_completed() and (backup_id := state.result())]
+    tasks.mirror_catalogue()
+    backup_ids = [backup_id for state in states_of(backups) if state.is_completed() and (backup_id := state.result())]
     if backup_ids or problems:
         summary = f"{plural(len(backup_ids), 'backup')} of {store} taken, {len(proven)} verified by a test restore"
     else:
-        summary = f"no backup of {store} taken: {'; '.join(str(state.message) for state in states_of(taken))}"
+        summary = f"no backup of {store} taken: {'; '.join(str(state.message) for state in states_of(backups))}"
     result = BackupResult(summary, len(backup_ids), problems, tuple(backup_ids), tuple(proven))
     if problems:
-        return failed(result, _listed(problems))
+        return failed(result, _format_problems(problems))
     return conclude_run(result, "Completed" if backup_ids else "Skipped")
 
 
@@ -87,12 +87,12 @@ def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> 
         at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: report what would expire, and delete nothing.
     """
-    found = tasks.retain(run_now(at), owner(), dry_run)
-    tasks.show_retention(found, dry_run)
-    tasks.mirror()
-    expired = sum(len(one.plan.removed) for one in found)
+    outcomes = tasks.apply_retention(run_now(at), owner(), dry_run)
+    tasks.show_retention(outcomes, dry_run)
+    tasks.mirror_catalogue()
+    expired = sum(len(result.plan.removed) for result in outcomes)
     summary = f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}"
-    for outcome in found:
+    for outcome in outcomes:
         if reason := outcome.plan.refused or outcome.skipped:
             summary += f". Nothing of {outcome.plan.store}/{outcome.plan.source} expires: {reason}"
     return conclude_run(FlowResult(summary, expired))
@@ -108,20 +108,20 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     Args:
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    gaps = result_of(tasks.check_archive_gaps(run_now(at), LATE, return_state=True))
+    gaps = result_of(tasks.check_archive_gaps(run_now(at), ARCHIVE_LAG_MAX, return_state=True))
     if gaps:
         tasks.report_gaps(gaps)
     problems: dict[str, str] = {}
     for gap in gaps:
         archive = f"{gap.store}/{gap.source}"
         problems[archive] = f"{problems[archive]}; {gap.text}" if archive in problems else gap.text
-    if trouble := result_of(tasks.check_monitor_liveness(return_state=True)):
-        problems["monitor"] = trouble
+    if problem := result_of(tasks.check_monitor_liveness(return_state=True)):
+        problems["monitor"] = problem
     if problems:
         summary = f"{plural(len(gaps), 'problem')} with the WAL and oplog archives"
-        return failed(FlowResult(summary, len(gaps), problems), _listed(problems))
+        return failed(FlowResult(summary, len(gaps), problems), _format_problems(problems))
     return conclude_run(FlowResult("no gap in the WAL or oplog archive of any server that has a backup"))
 
 
-def _listed(problems: dict[str, str]) -> str:
+def _format_problems(problems: dict[str, str]) -> str:
     return "; ".join(f"{subject}: {text}" for subject, text in problems.items())

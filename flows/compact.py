@@ -37,13 +37,13 @@ def compact(
     datasets = choose_datasets(data_class, dataset)
     if not datasets:
         return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
-    compacted = tasks.compact_dataset.map(datasets, owner(), dry_run)
+    futures = tasks.compact_dataset.map(datasets, owner(), dry_run)
 
-    joined, problems = [], {}
-    for name, ended in zip(datasets, states_of(compacted), strict=True):
-        if ended.is_completed():
-            joined += ended.result()
+    results, problems = [], {}
+    for name, state in zip(datasets, states_of(futures), strict=True):
+        if state.is_completed():
+            results += state.result()
         else:
-            problems[name] = error_of(ended)
-    summary = tasks.show_compacted(joined, dry_run)
-    return conclude_run(FlowResult(summary, len(joined), problems))
+            problems[name] = error_of(state)
+    summary = tasks.show_compacted(results, dry_run)
+    return conclude_run(FlowResult(summary, len(results), problems))

@@ -17,7 +17,7 @@ from pydantic import AwareDatetime
 from flows.runs import completed, failed, inherits_parameters, owner, run_now
 from tasks import drill as tasks
 from tasks.outcomes import result_of
-from tasks.stages import after, checked, resources, results_of
+from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
 from tiering.model.backup import StoreName
 from tiering.model.recovery import DrillPlan, DrillReport, Incident, Pick, RecoveryOutcome, RecoveryPoint
 
@@ -50,16 +50,16 @@ def dr_drill(
         return completed(None, reason, "Skipped")
     now = attempt_began_at(at)
     seed = now.toordinal() if seed is None else seed
-    with resources():
-        chosen = checked(tasks.choose_points(tier, incident, seed, now, check, quick, return_state=True))
-        if incident is Incident.DATA_CORRUPTION and result_of(chosen).points:
-            chosen = checked(tasks.search_corruption(wait_for=after(chosen), return_state=True))
-        plan = result_of(chosen)
-        previous = after(chosen)
+    with resource_scope():
+        choice = reraise_task_error(tasks.choose_points(tier, incident, seed, now, check, quick, return_state=True))
+        if incident is Incident.DATA_CORRUPTION and result_of(choice).points:
+            choice = reraise_task_error(tasks.search_corruption(wait_for=after_stages(choice), return_state=True))
+        plan = result_of(choice)
+        previous = after_stages(choice)
         for point in plan.points:
-            previous = after(_drill_point(plan, point, previous))
-        measured = tasks.measure(wait_for=previous, return_state=True)
-    return conclude(measured)
+            previous = after_stages(_drill_point(plan, point, previous))
+        measured = tasks.measure_rto_rpo(wait_for=previous, return_state=True)
+    return conclude_drill(measured)
 
 
 def _drill_point(plan: DrillPlan, point: RecoveryPoint, previous: list[object]) -> State[None]:
@@ -68,18 +68,20 @@ def _drill_point(plan: DrillPlan, point: RecoveryPoint, previous: list[object]) 
         tasks.restore_to_scratch.submit(point, source, wait_for=previous, return_state=False) for source in plan.sources
     ]
     verified = [
-        tasks.verify_restore.submit(point, source, wait_for=after(restore), return_state=False)
+        tasks.verify_restore.submit(point, source, wait_for=after_stages(restore), return_state=False)
         for source, restore in zip(plan.sources, restored, strict=True)
     ]
     results_of([*restored, *verified])
-    compared = checked(tasks.compare_stores(point, wait_for=after(*verified), return_state=True))
+    compared = reraise_task_error(tasks.compare_stores(point, wait_for=after_stages(*verified), return_state=True))
     # One component at a time, because its probes are timed.
     probed = [
-        checked(tasks.probe_component(component, wait_for=after(compared), return_state=True))
+        reraise_task_error(tasks.probe_component(component, wait_for=after_stages(compared), return_state=True))
         for component in plan.components
         if point.pick is Pick.LATEST
     ]
-    return checked(tasks.stop_servers(point, wait_for=after(*probed or [compared]), return_state=True))
+    return reraise_task_error(
+        tasks.stop_servers(point, wait_for=after_stages(*probed or [compared]), return_state=True)
+    )
 
 
 def attempt_began_at(at: datetime | None) -> datetime:
@@ -87,12 +89,12 @@ def attempt_began_at(at: datetime | None) -> datetime:
     return datetime.now(UTC) if at is None and runtime.flow_run.run_count > 1 else run_now(at)
 
 
-def conclude(measured: State[DrillReport]) -> DrillReport:
+def conclude_drill(measured: State[DrillReport]) -> DrillReport:
     """Sign a drill's report, send notifications, publish the report, and return the run's final state."""
     report = result_of(measured)
     title, body = tasks.summary_of(report)
-    evidence = tasks.keep_evidence(quote(report), wait_for=after(measured))
-    notified = tasks.send_notification(title, body, report.passed, wait_for=after(measured), return_state=True)
+    evidence = tasks.keep_evidence(quote(report), wait_for=after_stages(measured))
+    notified = tasks.send_notification(title, body, report.passed, wait_for=after_stages(measured), return_state=True)
     tasks.show_report(report, result_of(notified), evidence)
     get_run_logger().info(body)
     return completed(report, title) if report.passed else failed(report, body)
@@ -128,29 +130,36 @@ def recover(
     """
     if problem := _describe_conflict(incident, to, check):
         return failed(None, problem)
-    place = f"{directory}/{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
-    chosen = tasks.choose_destinations(incident, stores or [], into or {}, place, return_state=True)
-    destinations, previous = result_of(chosen), after(chosen)
+    run_dir = f"{directory}/{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    choice = tasks.choose_destinations(incident, stores or [], into or {}, run_dir, return_state=True)
+    destinations, previous = result_of(choice), after_stages(choice)
     if not destinations.into:
         return completed(None, "no store is down or empty; to restore one anyway, name it in `stores`", "Skipped")
     if check:
         searched = tasks.find_last_good_time(check, wait_for=previous, return_state=True)
         if (target := result_of(searched)) is None:
             return completed(None, "`check` returns no rows at the latest recovery point", "Skipped")
-        to, previous = target, after(searched)
+        to, previous = target, after_stages(searched)
     planned = tasks.plan_recovery(to, quote(destinations), timeline, cluster, wait_for=previous, return_state=True)
     plan = result_of(planned)
     if not (approved_by := tasks.request_approval(plan, APPROVAL_SECONDS)):
-        return cast(None, not_approved())
-    with resources():
-        begun = tasks.begin_recovery(
-            quote(destinations.into), quote(plan), approved_by, owner(), wait_for=after(planned), return_state=True
+        return cast(None, cancel_unapproved())
+    with resource_scope():
+        begin_state = tasks.begin_recovery(
+            quote(destinations.into),
+            quote(plan),
+            approved_by,
+            owner(),
+            wait_for=after_stages(planned),
+            return_state=True,
         )
         restored = [
-            checked(tasks.recover_source(source, wait_for=after(begun), return_state=True))
-            for source in result_of(begun)
+            reraise_task_error(tasks.recover_source(source, wait_for=after_stages(begin_state), return_state=True))
+            for source in result_of(begin_state)
         ]
-        finished = tasks.finish_recovery(quote(plan.at), approved_by, wait_for=after(*restored), return_state=True)
+        finished = tasks.finish_recovery(
+            quote(plan.at), approved_by, wait_for=after_stages(*restored), return_state=True
+        )
     outcome = result_of(finished)
     tasks.show_recovery(plan, outcome.recovered, outcome.remarks)
     problems = "; ".join(recovered.text for recovered in outcome.recovered if not recovered.is_good)
@@ -158,7 +167,7 @@ def recover(
         problems = f"restored, but rows are lost: {outcome.reconciled.summary}"
     title = f"{'FAILED to recover' if problems else 'Recovered'} to {plan.moment}, approved by {approved_by}"
     body = "\n".join([*(recovered.text for recovered in outcome.recovered), *outcome.remarks, *destinations.warnings])
-    tasks.send_notification(title, body, not problems, wait_for=after(finished), return_state=True)
+    tasks.send_notification(title, body, not problems, wait_for=after_stages(finished), return_state=True)
     get_run_logger().info(body)
     return failed(outcome, problems) if problems else completed(outcome, title)
 
@@ -172,6 +181,6 @@ def _describe_conflict(incident: Incident, to: str, check: str | None) -> str:
     return ""
 
 
-def not_approved() -> State[None]:
+def cancel_unapproved() -> State[None]:
     """End a flow's run as Cancelled, because its plan was not approved."""
     return Cancelled(message="not approved: nothing was changed")

@@ -23,8 +23,8 @@ from pydantic import AwareDatetime
 
 from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
 from tasks import artifacts, lifecycle, report
-from tasks.lifecycle import MoveGroup, Problems, check, commit, copy, group_of, reusing_stores, seal, verify
-from tasks.logs import is_explained
+from tasks.lifecycle import MoveGroup, Problems, check, commit, copy, group_of, reuse_stores, seal, verify
+from tasks.logs import is_self_explanatory
 from tasks.runner import ThreadsOrDask, groups_at_once
 from tiering.model import Move, Plan, Receipt, Transition
 from tiering.model.results import MoveResult
@@ -45,13 +45,13 @@ def submit_move(group: MoveGroup) -> PrefectFuture[Any]:
 
 def fan_out(groups: Sequence[MoveGroup], lanes: int, on_end: Callable[[MoveGroup], None]) -> None:
     """Move `lanes` groups at a time. The next is submitted when one has ended, so that none is sealed while queued."""
-    waiting, running = deque(groups), list[PrefectFuture[Any]]()
+    queue, running = deque(groups), list[PrefectFuture[Any]]()
     try:
-        while waiting or running:
-            while waiting and len(running) < lanes:
-                running.append(submit_move(waiting.popleft()))
-            running.remove(ended := next(as_completed(running)))
-            on_end(group_of(ended.result(raise_on_failure=False)))
+        while queue or running:
+            while queue and len(running) < lanes:
+                running.append(submit_move(queue.popleft()))
+            running.remove(future := next(as_completed(running)))
+            on_end(group_of(future.result(raise_on_failure=False)))
     except Exception:
         wait(running)  # leave no group sealed; a cancellation or Ctrl-C is not an Exception, and does not wait
         raise
@@ -156,8 +156,8 @@ def _run_transitions(
     transitions: Sequence[Transition], data_class: str | None, dataset: str | None, now: datetime, dry_run: bool
 ) -> MoveResult:
     """Run the transitions for each dataset in turn. A dataset that fails does not stop the others."""
-    waited = time.time() - runtime.flow_run.scheduled_start_time.timestamp()
-    get_run_logger().info("at %s, started %.1f s after it was scheduled", now.isoformat(), waited)
+    wait_seconds = time.time() - runtime.flow_run.scheduled_start_time.timestamp()
+    get_run_logger().info("at %s, started %.1f s after it was scheduled", now.isoformat(), wait_seconds)
     problems: Problems = {}
     due: list[Move] = []
     receipts: list[Receipt] = []
@@ -166,34 +166,38 @@ def _run_transitions(
     if not datasets:
         reason = f"nothing to do: no dataset of the class {data_class} moves between tiers"
         return conclude_run(MoveResult(reason), "Skipped")
-    for place, name in enumerate(datasets):
+    for index, name in enumerate(datasets):
         if name in problems:  # its store is down, and each attempt would be retried for minutes
             continue
         try:
-            with reusing_stores():
-                for plan in _plans(name, transitions, now, dry_run):
+            with reuse_stores():
+                for plan in _plan_rounds(name, transitions, now, dry_run):
                     due += plan.moves
-                    quarantined += report.quarantined(plan)
+                    quarantined += report.quarantined_units(plan)
                     get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))
                     if plan.moves and not dry_run:
-                        receipts += _move(plan, now, problems, waited)
+                        receipts += _run_moves(plan, now, problems, wait_seconds)
         except Exception as exc:  # datasets are independent: report the failure at the end and continue
-            problems |= dict.fromkeys([name, *lifecycle.blocked_by(exc, name, datasets[place + 1 :])], str(exc))
-            if not is_explained(exc):
+            problems |= dict.fromkeys(
+                [name, *lifecycle.datasets_blocked_by(exc, name, datasets[index + 1 :])], str(exc)
+            )
+            if not is_self_explanatory(exc):
                 get_run_logger().exception("%s failed", name)
     quarantined += [str(receipt.unit) for receipt in receipts if receipt.state.value == "QUARANTINED"]
-    done = sum(state.value in ("COMMITTED", "RECLAIMED") for state in {r.unit: r.state for r in receipts}.values())
-    summary = "dry run, nothing was changed" if dry_run else f"{plural(done, 'unit')} done"
+    done_count = sum(
+        state.value in ("COMMITTED", "RECLAIMED") for state in {r.unit: r.state for r in receipts}.values()
+    )
+    summary = "dry run, nothing was changed" if dry_run else f"{plural(done_count, 'unit')} done"
     quarantined = list(dict.fromkeys(quarantined))
     if quarantined:
         summary += f"; {len(quarantined)} in quarantine until `tiering release`: {lifecycle.abbreviate(quarantined)}"
-    result = MoveResult(summary, done, problems, tuple(due), tuple(receipts), tuple(quarantined))
+    result = MoveResult(summary, done_count, problems, tuple(due), tuple(receipts), tuple(quarantined))
     return conclude_run(result, "Quarantined" if quarantined else "Completed")
 
 
-def _plans(dataset: str, transitions: Sequence[Transition], now: datetime, dry_run: bool) -> Iterator[Plan]:
+def _plan_rounds(dataset: str, transitions: Sequence[Transition], now: datetime, dry_run: bool) -> Iterator[Plan]:
     """Plan each round once the one before has moved. A dry run shows all rounds in one plan."""
-    rounds = lifecycle.rounds(dataset, transitions)
+    rounds = lifecycle.transition_rounds(dataset, transitions)
     # A copy: Prefect tracks results by identity, and would draw an edge to each dataset across the others' labels.
     name = dataset.encode().decode()
     prepared = []
@@ -207,40 +211,40 @@ def _plans(dataset: str, transitions: Sequence[Transition], now: datetime, dry_r
         yield plan
 
 
-def _move(plan: Plan, now: datetime, problems: Problems, waited: float) -> list[Receipt]:
+def _run_moves(plan: Plan, now: datetime, problems: Problems, wait_seconds: float) -> list[Receipt]:
     """Run the plan's moves, several groups in parallel, and add the failures to `problems`."""
     began = time.monotonic()
     # The undo window starts now. A run that is days late must not give its superseded copies an expired window.
     since = now if runtime.flow_run.parameters.get("at") else datetime.now(UTC)
     lanes = groups_at_once()
     groups = lifecycle.begin_moves(replace(plan, stays=()), since, owner(), lanes)
-    submitted = time.monotonic()
-    found: Problems = {}
-    fan_out(groups, lanes, _track(plan, found))
-    problems.update(found)
+    submitted_at = time.monotonic()
+    failures: Problems = {}
+    fan_out(groups, lanes, _track_progress(plan, failures))
+    problems.update(failures)
     receipts = lifecycle.take_receipts([move_id for group in groups for move_id in group.units])
     seconds = {
-        "waiting for a worker": waited,
-        "recording the plan": submitted - began,
-        "moving": time.monotonic() - submitted,
+        "waiting for a worker": wait_seconds,
+        "recording the plan": submitted_at - began,
+        "moving": time.monotonic() - submitted_at,
         "database and S3 time, summed over all units": sum(receipt.seconds for receipt in receipts),
     }
-    report.show_receipts(runtime.flow_run.flow_name, plan.dataset, receipts, found, seconds)
+    report.show_receipts(runtime.flow_run.flow_name, plan.dataset, receipts, failures, seconds)
     return receipts
 
 
-def _track(plan: Plan, problems: Problems) -> Callable[[MoveGroup], None]:
+def _track_progress(plan: Plan, problems: Problems) -> Callable[[MoveGroup], None]:
     """Publish a progress bar. Return a function that advances it by an ended group and collects its failed units."""
-    done, total = 0, len(plan.moves)
+    done_count, total = 0, len(plan.moves)
     key = artifacts.artifact_key(runtime.flow_run.flow_name, plan.dataset, "progress")
     advance = artifacts.start_progress(key, f"{plan.dataset}: {plural(total, 'unit')}")
 
-    def note(group: MoveGroup) -> None:
-        nonlocal done
+    def on_group_end(group: MoveGroup) -> None:
+        nonlocal done_count
         problems.update(group.failed)
         for unit, reason in group.leased.items():
             get_run_logger().info("%s is leased by another run: %s", unit, reason)
-        done += group.size
-        advance(done, total)
+        done_count += group.size
+        advance(done_count, total)
 
-    return note
+    return on_group_end

@@ -41,16 +41,16 @@ def placement(
     datasets = choose_datasets(data_class, dataset)
     if not datasets:
         return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
-    placed = place_dataset.map(datasets, run_now(at), owner(), dry_run)
+    futures = place_dataset.map(datasets, run_now(at), owner(), dry_run)
 
-    changed, problems = 0, {}
-    for name, ended in zip(datasets, states_of(placed), strict=True):
-        if not ended.is_completed():
-            problems[name] = error_of(ended)
+    date_count, problems = 0, {}
+    for name, state in zip(datasets, states_of(futures), strict=True):
+        if not state.is_completed():
+            problems[name] = error_of(state)
             continue
-        applied = ended.result()
-        show_placement(applied)
-        changed += applied.shifts_changed
-        get_run_logger().info("%s: %s; %d dates changed", name, applied.outcome.heat, applied.shifts_changed)
-    summary = "dry run, nothing was changed" if dry_run else f"{plural(changed, 'date')} changed"
-    return conclude_run(FlowResult(summary, changed, problems))
+        result = state.result()
+        show_placement(result)
+        date_count += result.shifts_changed
+        get_run_logger().info("%s: %s; %d dates changed", name, result.outcome.heat, result.shifts_changed)
+    summary = "dry run, nothing was changed" if dry_run else f"{plural(date_count, 'date')} changed"
+    return conclude_run(FlowResult(summary, date_count, problems))

@@ -22,14 +22,14 @@ def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | 
         market: the market whose trading hours and holidays the users follow.
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    trained = tasks.train(run_now(at), market)
-    tasks.show_trained(trained)
-    return conclude_run(FlowResult(str(trained)))
+    training = tasks.train(run_now(at), market)
+    tasks.show_training(training)
+    return conclude_run(FlowResult(str(training)))
 
 
 @inherits_parameters
 @flow(name="collect-reads", flow_run_name=name_run)
 def collect_reads() -> FlowResult:
     """Move the read log from its capped Redis stream to S3."""
-    minutes = tasks.collect()
+    minutes = tasks.collect_reads()
     return conclude_run(FlowResult(f"{plural(minutes, 'client minute')} of reads stored", minutes))

@@ -23,7 +23,7 @@ def reconcile(at: AwareDatetime | None = None, dry_run: bool = False, accept_los
         dry_run: list the repairs, and change nothing.
         accept_loss: continue without the lake objects that are in no store.
     """
-    done = result_of(reconcile_stores(run_now(at), owner(), dry_run, accept_loss, return_state=True))
-    show_reconciled(done)
-    message = f"{'dry run: ' if dry_run else ''}{done.summary}"
-    return failed(done, message) if done.losses else completed(done, message)
+    result = result_of(reconcile_stores(run_now(at), owner(), dry_run, accept_loss, return_state=True))
+    show_reconciled(result)
+    message = f"{'dry run: ' if dry_run else ''}{result.summary}"
+    return failed(result, message) if result.losses else completed(result, message)

@@ -12,16 +12,16 @@ from prefect import State, flow
 from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
-from flows.drill import APPROVAL_SECONDS, attempt_began_at, conclude, not_approved
+from flows.drill import APPROVAL_SECONDS, attempt_began_at, cancel_unapproved, conclude_drill
 from flows.runs import completed, failed, inherits_parameters, name_run, owner
 from tasks import regions as tasks
 from tasks.drill import request_approval
 from tasks.outcomes import result_of
-from tasks.stages import after, checked, resources, results_of
+from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
 from tiering.model.recovery import DrillReport
 from tiering.model.regions import Picture, Switch, SwitchPlan
 
-ALONE = "there is only one region: nothing to do"
+ONE_REGION_MESSAGE = "there is only one region: nothing to do"
 
 
 @inherits_parameters
@@ -33,8 +33,8 @@ def replication() -> Picture | None:
     """
     picture = result_of(tasks.check_regions(return_state=True))
     if picture is None:
-        return completed(None, ALONE, "Skipped")
-    tasks.show_picture(picture)
+        return completed(None, ONE_REGION_MESSAGE, "Skipped")
+    tasks.show_region_status(picture)
     if picture.problems:
         return failed(picture, "; ".join(picture.problems))
     return completed(picture, f"{picture.primary} takes writes, and every replica is up to date")
@@ -50,14 +50,14 @@ def failover(to: str) -> Switch | None:
     Args:
         to: the region to promote, as `regions` in the policy file names it.
     """
-    return _switch(to)
+    return _switch_region(to)
 
 
 @inherits_parameters
 @flow(name="failback", flow_run_name="fail back to the primary region")
 def failback() -> Switch | None:
     """Switch back to the policy's primary region once its stores are replicas. The run pauses for approval."""
-    return _switch(None)
+    return _switch_region(None)
 
 
 @inherits_parameters
@@ -68,56 +68,63 @@ def region_drill(at: AwareDatetime | None = None) -> DrillReport | None:
     Args:
         at: the run's time, with time zone; default: when the run was scheduled.
     """
-    with resources():
-        opened = tasks.open_drill(attempt_began_at(at), return_state=True)
-        if not result_of(opened):
-            return completed(None, ALONE, "Skipped")
+    with resource_scope():
+        drill_state = tasks.open_drill(attempt_began_at(at), return_state=True)
+        if not result_of(drill_state):
+            return completed(None, ONE_REGION_MESSAGE, "Skipped")
         checks = [
-            checked(check(wait_for=after(opened), return_state=True))
+            reraise_task_error(check(wait_for=after_stages(drill_state), return_state=True))
             for check in (tasks.check_replicas, tasks.check_guard)
         ]
-        mirrors = tasks.find_mirrors(wait_for=after(opened), return_state=True)
+        mirrors = tasks.find_mirrors(wait_for=after_stages(drill_state), return_state=True)
         checks += [
-            checked(tasks.compare_bucket(bucket, wait_for=after(mirrors), return_state=True))
+            reraise_task_error(tasks.compare_bucket(bucket, wait_for=after_stages(mirrors), return_state=True))
             for bucket in result_of(mirrors)
         ]
-        allowed = checked(tasks.check_privileges(wait_for=after(*checks), return_state=True))
-        failed_over = checked(tasks.fail_over_to_clones(wait_for=after(allowed), return_state=True))
-        measured = tasks.measure(wait_for=after(failed_over), return_state=True)
-    return conclude(measured)
+        allowed = reraise_task_error(tasks.check_privileges(wait_for=after_stages(*checks), return_state=True))
+        failed_over = reraise_task_error(tasks.fail_over_to_clones(wait_for=after_stages(allowed), return_state=True))
+        measured = tasks.measure_rto_rpo(wait_for=after_stages(failed_over), return_state=True)
+    return conclude_drill(measured)
 
 
-def _switch(to: str | None) -> Switch | None:
+def _switch_region(to: str | None) -> Switch | None:
     planned = tasks.plan_switch(to, return_state=True)
     plan = result_of(planned)
     if plan is None:
-        return completed(None, ALONE, "Skipped")
+        return completed(None, ONE_REGION_MESSAGE, "Skipped")
     if plan.refusals:
         return failed(None, "; ".join(plan.refusals))
     approved_by = plan.approved_by or request_approval(plan, APPROVAL_SECONDS)
     if not approved_by:
-        return cast(None, not_approved())
-    with resources():
+        return cast(None, cancel_unapproved())
+    with resource_scope():
         announced = _promote_region(plan, approved_by, planned)
-        done = result_of(tasks.reconcile(quote(result_of(announced)), wait_for=after(announced), return_state=True))
-    remark = f"reconciled: {done.reconciled.summary}" if done.reconciled else "run `tiering reconcile` there"
-    return completed(done, f"{done.to} has replaced {done.old}, approved by {done.approved_by}; {remark}")
+        result = result_of(
+            tasks.reconcile(quote(result_of(announced)), wait_for=after_stages(announced), return_state=True)
+        )
+    remark = f"reconciled: {result.reconciled.summary}" if result.reconciled else "run `tiering reconcile` there"
+    return completed(result, f"{result.to} has replaced {result.old}, approved by {result.approved_by}; {remark}")
 
 
 def _promote_region(plan: SwitchPlan, approved_by: str, planned: State[SwitchPlan | None]) -> State[Switch]:
     """Run the steps of an approved failover. An error in one of them is raised before the next starts."""
-    begun = checked(tasks.begin_switch(quote(plan), approved_by, owner(), wait_for=after(planned), return_state=True))
-    fenced = checked(tasks.fence(quote(plan.old), wait_for=after(begun), return_state=True))
-    drained = checked(tasks.drain(wait_for=after(fenced), return_state=True))
-    previous = after(drained)
-    for stores in result_of(begun):
+    start = reraise_task_error(
+        tasks.begin_switch(quote(plan), approved_by, owner(), wait_for=after_stages(planned), return_state=True)
+    )
+    fenced = reraise_task_error(tasks.fence(quote(plan.old), wait_for=after_stages(start), return_state=True))
+    drained = reraise_task_error(tasks.drain(wait_for=after_stages(fenced), return_state=True))
+    previous = after_stages(drained)
+    for stores in result_of(start):
         if len(stores) == 1:  # it may wait for a person, and only the flow's own thread can be cancelled
-            previous = after(checked(tasks.promote(quote(stores[0]), wait_for=previous, return_state=True)))
+            previous = after_stages(
+                reraise_task_error(tasks.promote(quote(stores[0]), wait_for=previous, return_state=True))
+            )
         else:
             promoted = [tasks.promote.submit(quote(store), wait_for=previous, return_state=False) for store in stores]
             results_of(promoted)
-            previous = after(*promoted)
+            previous = after_stages(*promoted)
     verified = [
-        checked(tasks.verify(quote(store), wait_for=previous, return_state=True)) for store in result_of(drained)
+        reraise_task_error(tasks.verify(quote(store), wait_for=previous, return_state=True))
+        for store in result_of(drained)
     ]
-    return tasks.announce(wait_for=after(*verified), return_state=True)
+    return tasks.announce(wait_for=after_stages(*verified), return_state=True)

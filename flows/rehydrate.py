@@ -38,18 +38,18 @@ def rehydrate(
     prepared = tasks.prepare.submit(dataset)
     prepared.result()
     units = tasks.find_units(dataset, begin, end, wait_for=[prepared])
-    copied = tasks.rehydrate_unit.map([one.unit.name for one in units], units, run_now(at), keep_for, owner())
+    futures = tasks.rehydrate_unit.map([entry.unit.name for entry in units], units, run_now(at), keep_for, owner())
 
-    done, problems = [], {}
-    for requested, ended in zip(units, states_of(copied), strict=True):
-        if ended.is_completed():
-            done.append(ended.result())
-            get_run_logger().info("%s: %s %s", requested.unit, done[-1].state, done[-1].text)
+    results, problems = [], {}
+    for requested, state in zip(units, states_of(futures), strict=True):
+        if state.is_completed():
+            results.append(state.result())
+            get_run_logger().info("%s: %s %s", requested.unit, results[-1].state, results[-1].text)
         else:
-            problems[str(requested.unit)] = error_of(ended)
-    tasks.show_rehydrated(dataset, done)
-    waiting = [one for one in done if one.state == "waiting"]
-    readable = sum(unit.until is not None for unit in done)
+            problems[str(requested.unit)] = error_of(state)
+    tasks.show_rehydrated(dataset, results)
+    waiting = [result for result in results if result.state == "waiting"]
+    readable = sum(unit.until is not None for unit in results)
     summary = f"{plural(readable, 'unit')} readable in the warm tier"
     if waiting:
         summary += f"; {len(waiting)} waiting: {waiting[0].text}"

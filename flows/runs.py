@@ -43,12 +43,12 @@ def owner() -> str:
 
 def name_run() -> str:
     """Name a run after its flow, subject and day: `warm-to-cold market_data 2026-11-22`, `sweep 2026-11-22`."""
-    given = runtime.flow_run.parameters
-    subject = one_line("/".join(str(given[name]) for name in SUBJECTS if given.get(name)))
-    if not subject and "data_class" in given:
+    parameters = runtime.flow_run.parameters
+    subject = one_line("/".join(str(parameters[name]) for name in SUBJECTS if parameters.get(name)))
+    if not subject and "data_class" in parameters:
         subject = "everything"
-    words = [runtime.flow_run.flow_name, subject, f"{run_now(given.get('at')):%Y-%m-%d}"]
-    if given.get("dry_run"):
+    words = [runtime.flow_run.flow_name, subject, f"{run_now(parameters.get('at')):%Y-%m-%d}"]
+    if parameters.get("dry_run"):
         words.append("(dry run)")
     return " ".join(word for word in words if word)
 
@@ -75,5 +75,5 @@ def conclude_run(result: Result, name: str = "Completed") -> Result:
     subjects: dict[str, list[str]] = {}
     for subject, text in result.problems.items():
         subjects.setdefault(text[:PROBLEM_CHARACTERS_MAX], []).append(subject)
-    listed = "; ".join(f"{abbreviate(names)}: {text}" for text, names in list(subjects.items())[:PROBLEMS_MAX])
-    return failed(result, f"{len(result.problems)} failed; {result.summary}. {listed}")
+    details = "; ".join(f"{abbreviate(names)}: {text}" for text, names in list(subjects.items())[:PROBLEMS_MAX])
+    return failed(result, f"{len(result.problems)} failed; {result.summary}. {details}")

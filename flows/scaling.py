@@ -23,5 +23,5 @@ def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgres
         store: the Redis Cluster, whose nodes are masters, or PostgreSQL, whose nodes are replicas.
     """
     scale = tasks.scale_redis if store == "redis" else tasks.scale_postgresql
-    scaled = scale(run_now(at), return_state=True)
-    return conclude_run(FlowResult(result_of(scaled)), str(scaled.name))
+    state = scale(run_now(at), return_state=True)
+    return conclude_run(FlowResult(result_of(state)), str(state.name))

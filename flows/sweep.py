@@ -21,8 +21,8 @@ def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
         at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: list what would be deleted, and delete nothing.
     """
-    swept = sweep_copies(run_now(at), owner(), dry_run)
-    report.show_swept(runtime.flow_run.flow_name, swept, dry_run)
-    count = sum(not item.is_kept for item in swept)
+    results = sweep_copies(run_now(at), owner(), dry_run)
+    report.show_swept(runtime.flow_run.flow_name, results, dry_run)
+    count = sum(not item.is_kept for item in results)
     summary = f"{plural(count, 'copy', 'copies')} {'to delete' if dry_run else 'deleted'}"
     return conclude_run(FlowResult(summary, count))

@@ -25,9 +25,9 @@ RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
 
 def name_run() -> str:
     """Name a run by what it loads: `refresh-active HK 2026-11-23`."""
-    given = runtime.flow_run.parameters
-    name = f"{given['mode']} {given.get('market') or 'all markets'} {run_now(given.get('at')):%Y-%m-%d}"
-    return f"{name} (dry run)" if given.get("dry_run") else name
+    parameters = runtime.flow_run.parameters
+    name = f"{parameters['mode']} {parameters.get('market') or 'all markets'} {run_now(parameters.get('at')):%Y-%m-%d}"
+    return f"{name} (dry run)" if parameters.get("dry_run") else name
 
 
 @inherits_parameters
@@ -47,25 +47,25 @@ def warm_cache(
         dry_run: publish what would be loaded, and load nothing.
     """
     now, log = run_now(at), get_run_logger()
-    reasons = {one: tasks.closed(one, now) for one in ([market] if market else MARKETS)}
+    reasons = {exchange: tasks.market_closed_reason(exchange, now) for exchange in ([market] if market else MARKETS)}
     summaries, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], {}
-    todo = [one for one, reason in reasons.items() if not reason]
-    if not todo:
+    markets = [exchange for exchange, reason in reasons.items() if not reason]
+    if not markets:
         return conclude_run(FlowResult("; ".join(summaries)), "Skipped")
-    expected = tasks.predict_keys(now, return_state=True)
-    if not expected.is_completed():
-        log.warning("no predictions: %s", expected.message)
-    predicted = expected.result() if expected.is_completed() else ()
-    after: list[Any] = [allow_failure(expected)]
-    warming = tasks.warm_market.map(todo, mode, now, unmapped(predicted), dry_run, wait_for=after)
-    for one, ended in zip(todo, states_of(warming), strict=True):
-        if not ended.is_completed():
-            problems[str(one)] = error_of(ended)
-        if not isinstance(warmed := ended.result(raise_on_failure=False), BaseException):
-            tasks.show_warmed(warmed)
-            summaries.append(f"{one}: {warmed}")
-            log.info("%s: %s %s", one, warmed, " ".join(warmed.notes))
+    prediction = tasks.predict_keys(now, return_state=True)
+    if not prediction.is_completed():
+        log.warning("no predictions: %s", prediction.message)
+    predicted = prediction.result() if prediction.is_completed() else ()
+    after: list[Any] = [allow_failure(prediction)]
+    futures = tasks.warm_market.map(markets, mode, now, unmapped(predicted), dry_run, wait_for=after)
+    for exchange, state in zip(markets, states_of(futures), strict=True):
+        if not state.is_completed():
+            problems[str(exchange)] = error_of(state)
+        if not isinstance(result := state.result(raise_on_failure=False), BaseException):
+            tasks.show_warmed(result)
+            summaries.append(f"{exchange}: {result}")
+            log.info("%s: %s %s", exchange, result, " ".join(result.notes))
     summary = "; ".join(summaries) or "nothing was loaded"
     if dry_run:
         summary = f"dry run, nothing was loaded: {summary}"
-    return conclude_run(FlowResult(summary, len(todo) - len(problems), problems))
+    return conclude_run(FlowResult(summary, len(markets) - len(problems), problems))

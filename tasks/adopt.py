@@ -16,8 +16,8 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT, PLAN
 from tasks.outcomes import failed_if
-from tasks.stores import opened
-from tasks.watchdog import watched
+from tasks.stores import open_task_stores
+from tasks.watchdog import watch_progress
 from tiering.errors import LeaseHeld
 from tiering.model.text import plural
 from tiering.settings import load_settings
@@ -30,13 +30,13 @@ if TYPE_CHECKING:
 
 
 @task(name="survey platform", **PLAN)
-@watched()
+@watch_progress()
 def survey() -> list[ConversionCounts]:
     """Read the whole source database without writing anything."""
     from tiering.ingest.platform import reading
 
-    with _platform() as platform:
-        return reading.survey(platform, _silent)[1]
+    with _open_platform() as platform:
+        return reading.survey(platform, _ignore_progress)[1]
 
 
 @task(name="copy from platform", **EFFECT)
@@ -45,26 +45,26 @@ def copy() -> Result:
     from tiering.ingest.platform import api
     from tiering.lifecycle.retention.past_retention import log_past_retention
 
-    with opened() as stores, _platform() as platform:
-        api.make_ready(stores)
-        found, counts = api.copy(stores, platform, _silent)
-        names = {compared.dataset for compared in found}
+    with open_task_stores() as stores, _open_platform() as platform:
+        api.install_targets(stores)
+        results, counts = api.copy(stores, platform, _ignore_progress)
+        names = {result.dataset for result in results}
         log_past_retention(stores, (d for d in stores.policies.datasets if d.name in names), datetime.now(UTC))
-        return found, counts
+        return results, counts
 
 
 @task(name="follow platform", **EFFECT)
 def follow() -> FollowRound | str:
     """Copy what the platform has written since the last round, or return why a scheduled run has nothing to do."""
     from tiering.ingest.platform import api
-    from tiering.ingest.platform.stores.ledger import switched
+    from tiering.ingest.platform.stores.ledger import read_cutover
 
-    with opened() as stores, _platform() as platform:
-        api.make_ready(stores)
-        if switched(stores):
+    with open_task_stores() as stores, _open_platform() as platform:
+        api.install_targets(stores)
+        if read_cutover(stores):
             return "the cutover is done, so the platform is no longer followed"
         try:
-            return api.follow_once(stores, platform, _silent)
+            return api.follow_once(stores, platform, _ignore_progress)
         except LeaseHeld:
             return "another copy, a trim or a restore is running"
 
@@ -74,41 +74,41 @@ def verify() -> Result:
     """Compare the platform's database with the datasets, in every tier. The task fails if they differ."""
     from tiering.ingest.platform import api, checks
 
-    with opened() as stores, _platform() as platform:
-        compared, counts = api.verify(stores, platform, _silent)
-        findings = checks.check(stores, platform, _silent)
-    wrong = [
-        f"{one.dataset}: {one.missing:,} missing, {one.different:,} different"
-        for one in compared
-        if one.missing or one.different
+    with open_task_stores() as stores, _open_platform() as platform:
+        results, counts = api.verify(stores, platform, _ignore_progress)
+        findings = checks.check(stores, platform, _ignore_progress)
+    problems = [
+        f"{result.dataset}: {result.missing:,} missing, {result.different:,} different"
+        for result in results
+        if result.missing or result.different
     ]
-    wrong += [f"{one.dataset}: {one.problem} ({one.count:,})" for one in findings]
-    return failed_if("; ".join(wrong), (compared, counts))
+    problems += [f"{finding.dataset}: {finding.problem} ({finding.count:,})" for finding in findings]
+    return failed_if("; ".join(problems), (results, counts))
 
 
-def _platform() -> closing[PlatformServer]:
+def _open_platform() -> closing[PlatformServer]:
     from tiering.ingest.platform.stores.mongo import platform_at
 
     return closing(platform_at(load_settings().platform_url))
 
 
-def _silent(_count: int, _name: str) -> None:
+def _ignore_progress(_count: int, _name: str) -> None:
     """Discard progress reports, which would flood the run's log."""
 
 
-def show_datasets(step: str, found: Sequence[ComparisonResult]) -> None:
+def show_datasets(step: str, results: Sequence[ComparisonResult]) -> None:
     """Publish the expected, written, missing and different rows of each dataset."""
     rows = [
         {
-            "dataset": one.dataset,
-            "expected": one.expected,
-            "written": one.written,
-            "missing": one.missing,
-            "different": one.different,
+            "dataset": result.dataset,
+            "expected": result.expected,
+            "written": result.written,
+            "missing": result.missing,
+            "different": result.different,
         }
-        for one in found
+        for result in results
     ]
-    text = f"{plural(sum(one.written for one in found), 'row')} written."
+    text = f"{plural(sum(result.written for result in results), 'row')} written."
     publish_table(rows, artifact_key("adopt", step, "datasets"), text)
 
 
@@ -116,21 +116,23 @@ def show_collections(step: str, counts: Sequence[ConversionCounts]) -> None:
     """Publish each collection's target dataset, and the defects found in its documents."""
     rows = [
         {
-            "collection": one.collection,
-            "becomes": one.dataset,
-            "documents": one.documents,
-            "usable": one.usable,
-            "duplicates": one.twice,
-            "repaired": _listed(one.mended),
-            "set aside": _listed(one.set_aside),
-            "fields omitted": ", ".join(one.omitted),
+            "collection": stats.collection,
+            "becomes": stats.dataset,
+            "documents": stats.documents,
+            "usable": stats.usable,
+            "duplicates": stats.twice,
+            "repaired": _format_counts(stats.mended),
+            "set aside": _format_counts(stats.set_aside),
+            "fields omitted": ", ".join(stats.omitted),
         }
-        for one in counts
+        for stats in counts
     ]
-    aside = sum(one.set_aside.total() for one in counts)
-    text = f"{plural(sum(one.documents for one in counts), 'document')} read; {aside:,} set aside as unusable."
+    aside_count = sum(stats.set_aside.total() for stats in counts)
+    text = (
+        f"{plural(sum(stats.documents for stats in counts), 'document')} read; {aside_count:,} set aside as unusable."
+    )
     publish_table(rows, artifact_key("adopt", step, "collections"), text)
 
 
-def _listed(flaws: Counter[str]) -> str:
+def _format_counts(flaws: Counter[str]) -> str:
     return "; ".join(f"{text}: {count:,}" for text, count in flaws.most_common())

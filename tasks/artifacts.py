@@ -38,11 +38,11 @@ def format_time(instant: datetime | None) -> str:
 
 def publish_table(rows: Sequence[Mapping[str, Any]], key: str, text: str) -> None:
     """Publish the first ROWS_MAX rows of a table, with a one-line description."""
-    cells = [{name: _cell(value) for name, value in row.items()} for row in rows[:ROWS_MAX]]
+    cells = [{name: _escape_cell(value) for name, value in row.items()} for row in rows[:ROWS_MAX]]
     create_table_artifact(cells, key, markdown(text))
 
 
-def _cell(value: Any) -> Any:
+def _escape_cell(value: Any) -> Any:
     return markdown(value) if isinstance(value, str) else str(value) if isinstance(value, Link) else value
 
 
@@ -54,13 +54,13 @@ def publish_page(page: str, key: str, text: str | None = None) -> None:
 def start_progress(key: str, text: str) -> Callable[[int, int], None]:
     """Publish a progress bar, and return a function that updates it with the numbers done and in total."""
     progress = cast(UUID, create_progress_artifact(0.0, key, markdown(text)))  # typed for async callers too
-    before = 0
+    last_count = 0
 
     def advance(done: int, total: int) -> None:
-        nonlocal before
+        nonlocal last_count
         total = max(total, 1)
-        if done == total or done * 20 // total > before * 20 // total:  # steps of 5 %: each update is a request
+        if done == total or done * 20 // total > last_count * 20 // total:  # steps of 5 %: each update is a request
             update_progress_artifact(progress, 100.0 * done / total)
-        before = done
+        last_count = done
 
     return advance

@@ -13,8 +13,8 @@ from prefect.events import emit_event
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import BOUNDED, EFFECT, ONCE, PLAN
-from tasks.outcomes import failed_if, is_scheduled, skipped
-from tasks.watchdog import watched
+from tasks.outcomes import failed_if, is_scheduled, mark_skipped
+from tasks.watchdog import watch_progress
 from tiering.errors import LeaseHeld, TieringError, Unsupported
 from tiering.model.backup import BackupKind, CatalogueEntry, StoreName
 from tiering.model.text import plural
@@ -45,8 +45,8 @@ def list_sources(store: StoreName) -> list[str]:
 
 
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
-@watched()
-def take(source: str, store: StoreName, kind: BackupKind, now: datetime, if_changed: bool) -> str | None:
+@watch_progress()
+def take_backup(source: str, store: StoreName, kind: BackupKind, now: datetime, if_changed: bool) -> str | None:
     """Take a backup and return its id.
 
     The task is skipped if another run holds the lease, if the server does not support this kind of backup, or if
@@ -55,80 +55,84 @@ def take(source: str, store: StoreName, kind: BackupKind, now: datetime, if_chan
     from tiering.backup import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
-    settings, catalogue = api.opened()
+    settings, catalogue = api.open_configured_catalogue()
     catalogue = replace(catalogue, awaits_expiry=True)  # or the lease of a dead machine would cost a whole backup
     try:
         if FIRST_BACKUP_TAG in runtime.flow_run.tags:
-            first = api.first_to_prove(*api.opened(), store, source, now)
-            return first.backup_id if first else skipped("a backup has passed a test restore already", None)
+            first_backup = api.first_backup_to_prove(*api.open_configured_catalogue(), store, source, now)
+            return (
+                first_backup.backup_id
+                if first_backup
+                else mark_skipped("a backup has passed a test restore already", None)
+            )
         if not if_changed:
-            return api.take(settings, catalogue, store, kind, source, now).backup_id
-        found = api.take_if_changed(settings, catalogue, store, source, now)
+            return api.take_backup(settings, catalogue, store, kind, source, now).backup_id
+        backup = api.take_if_changed(settings, catalogue, store, source, now)
     except (LeaseHeld, Unsupported) as exc:
-        return skipped(_warn(exc), None)
-    return found.backup_id if found else skipped("nothing has changed since the newest backup", None)
+        return mark_skipped(_log_skip_reason(exc), None)
+    return backup.backup_id if backup else mark_skipped("nothing has changed since the newest backup", None)
 
 
 @task(name="verify backup", task_run_name="verify {source}", **PLAN)
-@watched()
+@watch_progress()
 def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
     """Read back every byte of a backup, and return its id. `source` identifies the task run in the UI."""
     from tiering.backup import api
 
     if backup_id is None:
-        return skipped(NO_BACKUP, None)
-    _, catalogue = api.opened()
+        return mark_skipped(NO_BACKUP, None)
+    _, catalogue = api.open_configured_catalogue()
     backup = catalogue.entry(backup_id).backup
     try:
         api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
     except (LeaseHeld, Unsupported) as exc:
-        return skipped(_warn(exc), None)
+        return mark_skipped(_log_skip_reason(exc), None)
     return backup_id
 
 
 @task(name="test-restore backup", task_run_name="test-restore {source}", **ONCE)
-@watched()
+@watch_progress()
 def test_restore(source: str, backup_id: str | None, now: datetime) -> CatalogueEntry | None:
     """Restore a backup onto a scratch server, and return its updated catalogue entry."""
     from tiering.backup import api
 
     if backup_id is None:
-        return skipped(NO_BACKUP, None)
-    settings, catalogue = api.opened()
+        return mark_skipped(NO_BACKUP, None)
+    settings, catalogue = api.open_configured_catalogue()
     backup = catalogue.entry(backup_id).backup
     try:
         api.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
     except (LeaseHeld, Unsupported) as exc:
-        return skipped(_warn(exc), None)
+        return mark_skipped(_log_skip_reason(exc), None)
     return catalogue.entry(backup_id)
 
 
-def _warn(reason: TieringError) -> str:
+def _log_skip_reason(reason: TieringError) -> str:
     get_run_logger().warning("%s", reason)
     return str(reason)
 
 
 @task(name="mirror the catalogue", **EFFECT)
-@watched()
-def mirror() -> int:
+@watch_progress()
+def mirror_catalogue() -> int:
     """Copy the catalogue to PostgreSQL, and return the number of backups."""
     from tiering.backup import api
 
-    return api.mirror(*api.opened())
+    return api.mirror_catalogue(*api.open_configured_catalogue())
 
 
 @task(name="retention of backups", **EFFECT)
-@watched()
-def retain(now: datetime, owner: str, dry_run: bool) -> list[RetentionResult]:
+@watch_progress()
+def apply_retention(now: datetime, owner: str, dry_run: bool) -> list[RetentionResult]:
     """Expire the backups that the retention rules no longer keep. With `dry_run`, only report them."""
     from tiering.backup import api
 
     logging.getLogger("tiering").setLevel(logging.INFO)
-    return api.retain(*api.opened(), now, owner, apply=not dry_run)
+    return api.apply_retention(*api.open_configured_catalogue(), now, owner, apply=not dry_run)
 
 
 @task(name="check archives", **PLAN)
-@watched()
+@watch_progress()
 def check_archive_gaps(now: datetime, late: timedelta) -> list[LogGap]:
     """Check the WAL and oplog archives for gaps and lag. The task fails if there are any."""
     from tiering.backup import api
@@ -144,11 +148,13 @@ def check_monitor_liveness() -> str:
     from tiering.recovery import notify
 
     settings = load_settings()
-    trouble = wait_for_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
-    if trouble:
-        first = "`tiering status` shows what is running, and `tiering up` starts what is not."
-        notify.send(settings.notify_urls, notify.Notice("MonitorSilent", f"{trouble}. {first}", is_good=False))
-    return failed_if(trouble, trouble)
+    problem = wait_for_monitor(settings.monitor_url, settings.monitor_login) if settings.monitor_url else ""
+    if problem:
+        hint = "`tiering status` shows what is running, and `tiering up` starts what is not."
+        notify.send_notification(
+            settings.notify_urls, notify.Notice("MonitorSilent", f"{problem}. {hint}", is_good=False)
+        )
+    return failed_if(problem, problem)
 
 
 def show_backups(entries: Sequence[CatalogueEntry]) -> None:
@@ -169,24 +175,26 @@ def show_backups(entries: Sequence[CatalogueEntry]) -> None:
     publish_table(rows, artifact_key("backup", store), f"{plural(len(rows), 'backup')} of {store}.")
 
 
-def show_retention(found: Sequence[RetentionResult], dry_run: bool) -> None:
+def show_retention(results: Sequence[RetentionResult], dry_run: bool) -> None:
     """Publish a table that shows why each backup is kept or expires."""
     rows = [
         {
-            "source": f"{one.plan.store}/{one.plan.source}",
+            "source": f"{result.plan.store}/{result.plan.source}",
             "backup": verdict.entry.backup.backup_id,
             "verdict": "kept" if verdict.is_kept else "would expire" if dry_run else "expired",
             "why": "; ".join(verdict.reasons),
         }
-        for one in found
-        for verdict in one.plan.backups
+        for result in results
+        for verdict in result.plan.backups
     ]
     rows.sort(key=lambda row: row["verdict"] == "kept")
-    freed = sum(one.freed_bytes for one in found)
-    problems = "; ".join(f"{one.plan.store}/{one.plan.source}: {one.plan.refused or one.skipped}"
-                         for one in found if one.plan.refused or one.skipped)  # fmt: skip
+    freed_bytes = sum(result.freed_bytes for result in results)
+    problems = "; ".join(f"{result.plan.store}/{result.plan.source}: {result.plan.refused or result.skipped}"
+                         for result in results if result.plan.refused or result.skipped)  # fmt: skip
     expired = plural(sum(row["verdict"] != "kept" for row in rows), "backup")
-    text = f"{expired} {'would expire' if dry_run else 'expired'}, {plural(freed, 'byte')} freed. {problems}".strip()
+    text = (
+        f"{expired} {'would expire' if dry_run else 'expired'}, {plural(freed_bytes, 'byte')} freed. {problems}".strip()
+    )
     publish_table(rows, artifact_key("backup-retention"), text)
 
 

@@ -9,7 +9,7 @@ from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -23,26 +23,26 @@ def compact_dataset(dataset: str, owner: str, dry_run: bool) -> list[CompactionR
     from tiering.lifecycle.maintenance import compact
     from tiering.lifecycle.planning import survey
 
-    with opened() as stores:
+    with open_task_stores() as stores:
         if not dry_run:
             install.install_schemas(stores)
-        return compact.compact(stores, survey.dataset_named(stores, dataset), owner, dry_run=dry_run)
+        return compact.compact_dataset(stores, survey.require_dataset(stores, dataset), owner, dry_run=dry_run)
 
 
-def show_compacted(joined: Sequence[CompactionResult], dry_run: bool) -> str:
+def show_compacted(results: Sequence[CompactionResult], dry_run: bool) -> str:
     """Publish the compacted files, and return a summary."""
     rows = [
         {
-            "dataset": one.dataset,
-            "from": one.begin.isoformat(),
-            "to": one.end.isoformat(),
-            "files": one.files,
-            "rows": one.row_count,
-            "bytes before": one.bytes_before,
-            "bytes after": one.bytes_after,
+            "dataset": result.dataset,
+            "from": result.begin.isoformat(),
+            "to": result.end.isoformat(),
+            "files": result.files,
+            "rows": result.row_count,
+            "bytes before": result.bytes_before,
+            "bytes after": result.bytes_after,
         }
-        for one in joined
+        for result in results
     ]
-    text = f"{plural(sum(one.files for one in joined), 'file')} {'would become' if dry_run else 'became'} {len(joined)}"
+    text = f"{plural(sum(result.files for result in results), 'file')} {'would become' if dry_run else 'became'} {len(results)}"
     publish_table(rows, artifact_key("compact", "all"), f"{text}.")
     return text

@@ -15,9 +15,9 @@ from pydantic import Field, create_model
 
 from tasks.artifacts import artifact_key, publish_page
 from tasks.options import BOUNDED, ONCE
-from tasks.outcomes import failed_if, is_scheduled, skipped
-from tasks.stages import held, hold
-from tasks.watchdog import watched
+from tasks.outcomes import failed_if, is_scheduled, mark_skipped
+from tasks.stages import held_resource, hold_resource
+from tasks.watchdog import watch_progress
 from tiering.model.backup import StoreName
 from tiering.model.recovery import (
     Approval,
@@ -50,70 +50,70 @@ def why_outdated(tier: int) -> str:
 
 
 @task(name="choose recovery points", task_run_name="choose recovery points", **ONCE)
-@watched()
+@watch_progress()
 def choose_points(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
 ) -> DrillPlan:
     """Open the drill, and choose what it restores. The task fails if a backup is missing or stale."""
     from tiering.recovery import api
 
-    plan = hold(api.open_drill(tier, incident, seed, incident_at, check, is_quick=quick)).choose()
+    plan = hold_resource(api.open_drill(tier, incident, seed, incident_at, check, is_quick=quick)).choose_points()
     return stage_state(plan.outcome, plan)
 
 
 @task(name="find last good point", task_run_name="find last good point", **ONCE)
-@watched()
+@watch_progress()
 def search_corruption() -> DrillPlan:
     """Find the last recovery point before the corruption, by test restores."""
-    plan = _drill().search()
+    plan = _current_drill().search_last_good()
     return stage_state(plan.outcome, plan)
 
 
 @task(name="restore to scratch", task_run_name="restore {source} ({point.pick})", **ONCE)
-@watched()
+@watch_progress()
 def restore_to_scratch(point: RecoveryPoint, source: str) -> StageOutcome:
     """Restore one source from the backups onto scratch servers."""
-    return stage_result(_drill().restore(point, source))
+    return stage_result(_current_drill().restore(point, source))
 
 
 @task(name="verify restore", task_run_name="verify {source} ({point.pick})", **ONCE)
-@watched()
+@watch_progress()
 def verify_restore(point: RecoveryPoint, source: str) -> StageOutcome:
     """Check a restored source, and compare its schema with the primary's."""
-    return stage_result(_drill().verify(point, source))
+    return stage_result(_current_drill().verify(point, source))
 
 
 @task(name="compare stores", task_run_name="compare stores ({point.pick})", **ONCE)
-@watched()
+@watch_progress()
 def compare_stores(point: RecoveryPoint) -> StageOutcome:
     """Check that all sources were restored to the same point of one history."""
-    return stage_result(_drill().compare(point))
+    return stage_result(_current_drill().compare(point))
 
 
 @task(name="probe component", task_run_name="probe {component}", **ONCE)
-@watched()
+@watch_progress()
 def probe_component(component: str) -> StageOutcome:
     """Run a component's probes on the restored stores."""
-    return stage_result(_drill().probe(component))
+    return stage_result(_current_drill().probe(component))
 
 
 @task(name="stop scratch servers", task_run_name="stop servers ({point.pick})", **ONCE)
-@watched()
+@watch_progress()
 def stop_servers(point: RecoveryPoint) -> None:
     """Stop the scratch servers of a recovery point, and free their disk space."""
-    _drill().release(point)
+    _current_drill().release(point)
 
 
 @task(name="measure RTO and RPO", task_run_name="measure RTO and RPO", **ONCE)
-def measure() -> DrillReport:
+def measure_rto_rpo() -> DrillReport:
     """Build the report. The task fails if the drill has not passed."""
-    return failed_unless_passed(_drill().report())
+    return failed_unless_passed(_current_drill().report())
 
 
-def _drill() -> RecoveryDrill:
+def _current_drill() -> RecoveryDrill:
     from tiering.recovery.drill import RecoveryDrill
 
-    return held(RecoveryDrill)
+    return held_resource(RecoveryDrill)
 
 
 def stage_result(outcome: StageOutcome) -> StageOutcome:
@@ -126,7 +126,7 @@ def stage_state(outcome: StageOutcome, result: T) -> T:
     if outcome.defects:
         return failed_if("; ".join(f"{defect.code}: {defect.text}" for defect in outcome.defects), result)
     if outcome.is_skipped:
-        return skipped(outcome.text, result)
+        return mark_skipped(outcome.text, result)
     return cast(T, Completed(message=outcome.text or None, data=result))
 
 
@@ -140,7 +140,7 @@ def keep_evidence(report: DrillReport) -> str:
     """Sign the report, store it in the vault, and return its location."""
     from tiering.recovery import api
 
-    return api.keep_evidence(report)
+    return api.store_evidence(report)
 
 
 @task(name="notify", task_run_name="notify", **BOUNDED)
@@ -169,7 +169,7 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
 
 
 @task(name="choose destinations", task_run_name="choose destinations", **ONCE)
-@watched()
+@watch_progress()
 def choose_destinations(
     incident: Incident, stores: Sequence[StoreName], into: dict[str, str], directory: str
 ) -> Destinations:
@@ -180,18 +180,18 @@ def choose_destinations(
 
 
 @task(name="find last good time", task_run_name="find last good time", **ONCE)
-@watched()
+@watch_progress()
 def find_last_good_time(check: str) -> str | None:
     """Return the recovery target before a corruption; None if the check finds none in the latest backup."""
     from tiering.recovery import api
 
-    found = api.find_last_good_time(check)
-    target = found.at.isoformat() if found.at and found.corrupted_at else None
-    return cast(str | None, Completed(message=found.text, data=target))
+    result = api.find_last_good_time(check)
+    target = result.at.isoformat() if result.at and result.corrupted_at else None
+    return cast(str | None, Completed(message=result.text, data=target))
 
 
 @task(name="plan recovery", task_run_name="plan", **ONCE)
-@watched()
+@watch_progress()
 def plan_recovery(to: str, destinations: Destinations, timeline: int | None, cluster: str) -> RecoveryPlan:
     """Choose the backups for the recovery target, and inspect the destinations. Changes nothing."""
     from tiering.recovery import api
@@ -201,34 +201,34 @@ def plan_recovery(to: str, destinations: Destinations, timeline: int | None, clu
 
 
 @task(name="begin recovery", task_run_name="check destinations", **ONCE)
-@watched()
+@watch_progress()
 def begin_recovery(into: Mapping[str, str], plan: RecoveryPlan, approved_by: str, owner: str) -> tuple[str, ...]:
     """Exclude other recoveries and inspect the destinations again; return the sources in the order of their restore."""
     from tiering.recovery import api
 
-    return hold(api.open_recovery(into, plan, approved_by, owner)).sources
+    return hold_resource(api.open_recovery(into, plan, approved_by, owner)).sources
 
 
 @task(name="recover source", task_run_name="restore {source}", **ONCE)
-@watched()
+@watch_progress()
 def recover_source(source: str) -> Recovered:
     """Restore one source to its destination."""
     from tiering.recovery.recover import RecoveryRun
 
-    recovered = held(RecoveryRun).restore(source)
+    recovered = held_resource(RecoveryRun).restore(source)
     return failed_if("" if recovered.is_good else recovered.text, recovered)
 
 
 @task(name="finish recovery", task_run_name="reconcile", **ONCE)
-@watched()
+@watch_progress()
 def finish_recovery(at: datetime, approved_by: str) -> RecoveryOutcome:
     """Reconcile the stores. The task is skipped if they are not the configured ones, or are not all running yet."""
-    from tiering.erasure.api import reapply
+    from tiering.erasure.api import reapply_erasures
     from tiering.recovery import api
     from tiering.recovery.recover import RecoveryRun
 
-    outcome = api.finish_recovery(held(RecoveryRun), at, f"recover ({approved_by})", reapply)
-    return outcome if outcome.reconciled else skipped(" ".join(outcome.notes) or "nothing to reconcile", outcome)
+    outcome = api.finish_recovery(held_resource(RecoveryRun), at, f"recover ({approved_by})", reapply_erasures)
+    return outcome if outcome.reconciled else mark_skipped(" ".join(outcome.notes) or "nothing to reconcile", outcome)
 
 
 def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> str:
@@ -242,8 +242,8 @@ def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> str:
     description = plan.markdown
     get_run_logger().info("Waiting for approval: resume this run in the Prefect UI.\n%s", description)
     for _ in range(APPROVAL_ATTEMPTS):
-        shown = form.with_initial_data(description=description)
-        answer = cast(Approval, pause_flow_run(shown, timeout=seconds, poll_interval=2))
+        filled_form = form.with_initial_data(description=description)
+        answer = cast(Approval, pause_flow_run(filled_form, timeout=seconds, poll_interval=2))
         if not answer.approve:
             break
         if plan.is_confirmed_by(answer.confirm.strip(" `'\"")):
@@ -252,8 +252,8 @@ def request_approval(plan: RecoveryPlan | SwitchPlan, seconds: int) -> str:
     return ""
 
 
-def show_recovery(plan: RecoveryPlan, done: list[Recovered], remarks: Sequence[str] = ()) -> None:
+def show_recovery(plan: RecoveryPlan, results: list[Recovered], remarks: Sequence[str] = ()) -> None:
     """Publish what was restored, and where."""
-    lines = [plan.markdown, "", "## Done", "", *(f"- {markdown(one.text)}" for one in done)]
+    lines = [plan.markdown, "", "## Done", "", *(f"- {markdown(result.text)}" for result in results)]
     lines += [f"- {markdown(remark)}" for remark in remarks]
     publish_page("\n".join(lines), artifact_key("recovery"), plan.moment)

@@ -11,9 +11,9 @@ from prefect.states import Completed, Failed
 
 from tasks import report
 from tasks.options import EFFECT, PLAN
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 from tiering.context import load_policies, select_datasets
-from tiering.context import reusing_stores as reusing_stores
+from tiering.context import reuse_stores as reuse_stores
 from tiering.errors import StoreUnavailable
 from tiering.lifecycle.plan.steps import MoveGroup as MoveGroup
 from tiering.lifecycle.plan.steps import MoveStep, StepFailed, group_moves
@@ -45,30 +45,32 @@ def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, .
     """
     settings = load_settings()
     policies = load_policies(settings.policies)
-    if dataset is None and any(one.name == data_class and not policies.of_class(one.name) for one in policies.classes):
+    if dataset is None and any(
+        item.name == data_class and not policies.of_class(item.name) for item in policies.classes
+    ):
         return ()
-    found = select_datasets(policies, dataset, data_class)
-    documents = [] if settings.hot_mongo_url else [d.name for d in found if MONGODB in rules_of(d).needs]
-    if not 0 < len(documents) < len(found):
-        return tuple(d.name for d in found)
+    datasets = select_datasets(policies, dataset, data_class)
+    documents = [] if settings.hot_mongo_url else [d.name for d in datasets if MONGODB in rules_of(d).needs]
+    if not 0 < len(documents) < len(datasets):
+        return tuple(d.name for d in datasets)
     get_run_logger().warning("left out, because TIERING_HOT_MONGO_URL is not set: %s", ", ".join(documents))
-    return tuple(d.name for d in found if d.name not in documents)
+    return tuple(d.name for d in datasets if d.name not in documents)
 
 
-def rounds(dataset: str, transitions: Sequence[Transition]) -> list[tuple[Transition, ...]]:
+def transition_rounds(dataset: str, transitions: Sequence[Transition]) -> list[tuple[Transition, ...]]:
     """List the transitions that a run plans for a dataset, one round after the other."""
-    from tiering.lifecycle.plan.moves import rounds_of
+    from tiering.lifecycle.plan.moves import plan_rounds
 
-    [found] = select_datasets(load_policies(load_settings().policies), dataset)
-    return rounds_of(found, transitions)
+    [definition] = select_datasets(load_policies(load_settings().policies), dataset)
+    return plan_rounds(definition, transitions)
 
 
-def blocked_by(error: Exception, dataset: str, others: Sequence[str]) -> list[str]:
+def datasets_blocked_by(error: Exception, dataset: str, other_names: Sequence[str]) -> list[str]:
     """List the other datasets that would meet the same error: a server is down that the same kind of dataset needs."""
     if not (isinstance(error, StoreUnavailable) and error.store):
         return []
-    forms = {found.name: found.form for found in load_policies(load_settings().policies).datasets}
-    return [name for name in others if forms.get(name) is forms.get(dataset)]
+    forms = {spec.name: spec.form for spec in load_policies(load_settings().policies).datasets}
+    return [name for name in other_names if forms.get(name) is forms.get(dataset)]
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
@@ -78,13 +80,13 @@ def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
     from tiering.lifecycle import install
     from tiering.lifecycle.retention import unusual_expiry
 
-    with opened() as stores:
+    with open_task_stores() as stores:
         install.install_schemas(stores)
-        found = lifecycle.dataset_named(stores, dataset)
-        install.install_dataset(stores, found)
-        install.prepare_units(stores, found, now)
-        unusual_expiry.note_retention(stores, found)
-        lifecycle.finish_open(stores, found, now, owner)
+        definition = lifecycle.require_dataset(stores, dataset)
+        install.install_dataset(stores, definition)
+        install.prepare_units(stores, definition, now)
+        unusual_expiry.record_retention(stores, definition)
+        lifecycle.finish_interrupted_moves(stores, definition, now, owner)
 
 
 @task(name="plan moves", task_run_name="plan {dataset}", **PLAN)
@@ -93,10 +95,10 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], w
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle.integrity import marks
 
-    with opened() as stores:
+    with open_task_stores() as stores:
         if warns:
             marks.warn_if_diverged(stores)
-        return lifecycle.plan_dataset(stores, lifecycle.dataset_named(stores, dataset), now, transitions)
+        return lifecycle.plan_dataset(stores, lifecycle.require_dataset(stores, dataset), now, transitions)
 
 
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
@@ -105,15 +107,15 @@ def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveG
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle.retention import unusual_expiry
 
-    with opened() as stores:
-        begun = lifecycle.begin_moves(stores, plan)
-        if warning := unusual_expiry.warning(stores, begun):
+    with open_task_stores() as stores:
+        move_ids = lifecycle.begin_moves(stores, plan)
+        if warning := unusual_expiry.format_warning(stores, move_ids):
             get_run_logger().warning("%s", warning)
-    ids = iter(begun)
+    ids = iter(move_ids)
     return [MoveGroup({next(ids): move.unit for move in moves}, now, owner) for moves in group_moves(plan.moves, lanes)]
 
 
-def _named(step: MoveStep) -> Callable[..., str]:
+def _task_run_namer(step: MoveStep) -> Callable[..., str]:
     """Name a step's task run after its units: `copy 40 units of market_bars, 2024-01-03 … 2024-02-11`."""
 
     def name(parameters: dict[str, Any]) -> str:
@@ -122,31 +124,31 @@ def _named(step: MoveStep) -> Callable[..., str]:
     return name
 
 
-@task(name="seal units", task_run_name=_named(MoveStep.SEAL), **EFFECT)
+@task(name="seal units", task_run_name=_task_run_namer(MoveStep.SEAL), **EFFECT)
 def seal(group: Upstream) -> State[MoveGroup]:
     """Block writes to the units' rows."""
     return _run_group_step(MoveStep.SEAL, group_of(group))
 
 
-@task(name="check units", task_run_name=_named(MoveStep.CHECK), **EFFECT)
+@task(name="check units", task_run_name=_task_run_namer(MoveStep.CHECK), **EFFECT)
 def check(group: Upstream) -> State[MoveGroup]:
     """Run each unit's checkpoint, and quarantine the units that fail it. An export is written in the same pass."""
     return _run_group_step(MoveStep.CHECK, group_of(group))
 
 
-@task(name="copy units", task_run_name=_named(MoveStep.COPY), **EFFECT)
+@task(name="copy units", task_run_name=_task_run_namer(MoveStep.COPY), **EFFECT)
 def copy(group: Upstream) -> State[MoveGroup]:
     """Write each unit's new copy, which readers do not see yet, unless the check step has written it."""
     return _run_group_step(MoveStep.COPY, group_of(group))
 
 
-@task(name="verify units", task_run_name=_named(MoveStep.VERIFY), **EFFECT)
+@task(name="verify units", task_run_name=_task_run_namer(MoveStep.VERIFY), **EFFECT)
 def verify(group: Upstream) -> State[MoveGroup]:
     """Compare each new copy with its source."""
     return _run_group_step(MoveStep.VERIFY, group_of(group))
 
 
-@task(name="commit units", task_run_name=_named(MoveStep.COMMIT), **EFFECT)
+@task(name="commit units", task_run_name=_task_run_namer(MoveStep.COMMIT), **EFFECT)
 def commit(group: Upstream) -> State[MoveGroup]:
     """Make each new copy the authoritative one, and leave the old one to the sweep."""
     return _run_group_step(MoveStep.COMMIT, group_of(group))
@@ -161,14 +163,14 @@ def _run_group_step(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
     from tiering.lifecycle.steps import UnitsFailed, run_step
 
     if not group.units:
-        return Completed(name="Skipped", message="no unit is left for this step", data=group.after((), {}, {}))
+        return Completed(name="Skipped", message="no unit is left for this step", data=group.after_step((), {}, {}))
     try:
-        with opened() as stores:
+        with open_task_stores() as stores:
             outcome = run_step(stores, step, tuple(group.units), group.now, group.owner, report.show_quarantine)
     except UnitsFailed as exc:
         raise StepFailed(exc.message, _group_after(group, exc.outcome)) from exc
     except Exception as exc:  # it applies to every unit: a server is away, or the stores have diverged
-        raise StepFailed(str(exc), group.after((), dict.fromkeys(group.units, exc), {})) from exc
+        raise StepFailed(str(exc), group.after_step((), dict.fromkeys(group.units, exc), {})) from exc
     left = _group_after(group, outcome)
     leased = f"; {len(outcome.leased)} leased by another run" if outcome.leased else ""
     if held := [str(group.units[move_id]) for move_id in outcome.done if move_id not in left.units]:
@@ -180,7 +182,7 @@ def _run_group_step(step: MoveStep, group: MoveGroup) -> State[MoveGroup]:
 
 
 def _group_after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
-    return group.after(outcome.remaining, outcome.failed, outcome.leased)
+    return group.after_step(outcome.remaining, outcome.failed, outcome.leased)
 
 
 def abbreviate(names: Sequence[str]) -> str:
@@ -193,8 +195,8 @@ def take_receipts(move_ids: Sequence[int]) -> list[Receipt]:
     """Read the result or the progress of each move, in the given order."""
     from tiering.lifecycle import api as lifecycle
 
-    with opened() as stores:
-        return lifecycle.receipts(stores, move_ids)
+    with open_task_stores() as stores:
+        return lifecycle.read_receipts(stores, move_ids)
 
 
 @task(name="sweep copies", **EFFECT)
@@ -202,5 +204,5 @@ def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[SweepResult]:
     """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
     from tiering.lifecycle.sweep import sweep
 
-    with opened() as stores:
+    with open_task_stores() as stores:
         return sweep(stores, now, owner, dry_run=dry_run)

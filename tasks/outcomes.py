@@ -19,7 +19,7 @@ def failed_if(problem: str, result: T) -> T:
     return cast(T, Failed(message=problem, data=result)) if problem else result
 
 
-def skipped(reason: str, result: T) -> T:
+def mark_skipped(reason: str, result: T) -> T:
     """Return a task's result, and end the task as Skipped, a completed state."""
     return cast(T, Completed(name="Skipped", message=reason, data=result))
 

@@ -27,34 +27,34 @@ def inherits_parameters(flow: Flow[P, R]) -> Flow[P, R]:
     validate = flow.validate_parameters
 
     def complete_and_validate(parameters: dict[str, object]) -> dict[str, object]:
-        return validate(_complete(flow, parameters))
+        return validate(_complete_run_parameters(flow, parameters))
 
     flow.validate_parameters = complete_and_validate  # type: ignore[method-assign]
     return flow
 
 
-def _complete(flow: Flow[P, R], given: dict[str, object]) -> dict[str, object]:
+def _complete_run_parameters(flow: Flow[P, R], parameters: dict[str, object]) -> dict[str, object]:
     """Complete the parameters if a worker started this process for a run of this flow, and store them in the run."""
     if FlowRunContext.get() is not None or not runtime.flow_run.id:
-        return given
+        return parameters
     with get_client(sync_client=True) as client:
         run = client.read_flow_run(runtime.flow_run.id)
         if run.deployment_id is None or client.read_flow(run.flow_id).name != flow.name:
-            return given
+            return parameters
         deployment = client.request("GET", "/deployments/{id}", path_params={"id": run.deployment_id}).json()
         sources: list[Mapping[str, object]] = [
             deployment["parameters"] or {},
             (read_mark(deployment) or {}).get("applied", {}).get("parameters", {}),
         ]
         if "data_class" in flow.parameters.properties and not any(source.get("data_class") for source in sources):
-            sources.append(_class_named(deployment["name"]))  # `prefect deploy` leaves no mark
-        completed = complete_parameters(given, sources, flow.parameters.properties)
-        if changed := {name: value for name, value in completed.items() if value != given.get(name)}:
-            client.update_flow_run(run.id, parameters=run.parameters | changed)
+            sources.append(_data_class_parameter(deployment["name"]))  # `prefect deploy` leaves no mark
+        completed = complete_parameters(parameters, sources, flow.parameters.properties)
+        if updates := {name: value for name, value in completed.items() if value != parameters.get(name)}:
+            client.update_flow_run(run.id, parameters=run.parameters | updates)
     return completed
 
 
-def _class_named(deployment: str) -> dict[str, str]:
+def _data_class_parameter(deployment: str) -> dict[str, str]:
     """Return the parameter for the data class after which a deployment is named; empty if there is none."""
     for policy in load_policies(configured_policies()).classes if deployment != ALL else ():
         if deployment_name(policy.name) == deployment:

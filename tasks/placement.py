@@ -9,7 +9,7 @@ from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.placement import PlacementDecision
@@ -22,19 +22,22 @@ def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> App
     from tiering.lifecycle import install
     from tiering.lifecycle.planning import placement, survey
 
-    with opened() as stores:
-        found = survey.dataset_named(stores, dataset)
+    with open_task_stores() as stores:
+        definition = survey.require_dataset(stores, dataset)
         if not dry_run:
             install.install_schemas(stores)
-            install.install_dataset(stores, found)
-        outcome = placement.place(stores, stores.heat, found, now)
-        return placement.AppliedPlacement(outcome) if dry_run else placement.apply(stores, outcome, owner)
+            install.install_dataset(stores, definition)
+        outcome = placement.score_dataset(stores, stores.heat, definition, now)
+        return placement.AppliedPlacement(outcome) if dry_run else placement.apply_placement(stores, outcome, owner)
 
 
 def show_placement(applied: AppliedPlacement) -> None:
     """Publish every decision with the terms of its score, changes first."""
     outcome = applied.outcome
-    rows = [_row(decision) for decision in sorted(outcome.decisions, key=lambda d: (d.pin is None, d.verb == "none"))]
+    rows = [
+        _decision_row(decision)
+        for decision in sorted(outcome.decisions, key=lambda d: (d.pin is None, d.verb == "none"))
+    ]
     symbols = ", ".join(score.symbol for score in outcome.hot_symbols[:50])
     text = (
         f"{outcome.dataset} at {outcome.now:%Y-%m-%d %H:%M}Z: {outcome.heat}; {len(outcome.changes)} of "
@@ -43,7 +46,7 @@ def show_placement(applied: AppliedPlacement) -> None:
     publish_table(rows, artifact_key("placement", outcome.dataset), text)
 
 
-def _row(decision: PlacementDecision) -> dict[str, object]:
+def _decision_row(decision: PlacementDecision) -> dict[str, object]:
     score = decision.score
     subject = f"{score.dataset} {score.begin:%Y-%m-%dT%H:%M}Z" if score.begin else score.dataset
     terms = {term.name: f"{term.value} ({term.threshold}): {term.contribution:+d}" for term in score.terms}

@@ -10,7 +10,7 @@ from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 
 if TYPE_CHECKING:
     from tiering.access.preload.model import TrainingResult
@@ -21,21 +21,21 @@ def train(now: datetime, market: str) -> TrainingResult:
     """Train on the read log. The model is deployed only if it beats the baselines."""
     from tiering.access.preload import model as preload
 
-    with opened() as stores:
+    with open_task_stores() as stores:
         return preload.train(stores, now, market=market)
 
 
 @task(name="collect reads", **EFFECT)
-def collect() -> int:
+def collect_reads() -> int:
     """Store the reads that clients have logged since the last run."""
     from tiering.access.preload import reads
 
-    with opened() as stores:
+    with open_task_stores() as stores:
         return reads.collect(stores)
 
 
-def show_trained(trained: TrainingResult) -> None:
+def show_training(training: TrainingResult) -> None:
     """Publish the precision of the model and of the frequency and recency baselines."""
-    rules = asdict(trained.scores) if trained.scores else {}
+    rules = asdict(training.scores) if training.scores else {}
     rows = [{"rule": name, "read": f"{share:.1%}"} for name, share in rules.items() if name != "loads"]
-    publish_table(rows, artifact_key("train-preload", trained.market), str(trained))
+    publish_table(rows, artifact_key("train-preload", training.market), str(training))

@@ -17,9 +17,9 @@ from prefect import State, Task, allow_failure, get_run_logger, runtime, task
 from tasks import lifecycle, report
 from tasks.lifecycle import NAMED_MAX, check, commit, copy, group_of, seal, verify
 from tasks.options import EFFECT, ONCE
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 from tiering import errors
-from tiering.context import reusing_stores, select_datasets
+from tiering.context import reuse_stores, select_datasets
 from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, require_zone
 from tiering.model import Receipt, Transition
@@ -91,12 +91,12 @@ def load_file(
         hint = f"Use one of {', '.join(files.CONFLICTS)}."
         raise errors.BadArgument("load", str(path), f"on_conflict is {on_conflict!r}", hint)
     options, notation = ColumnOptions(constants or {}, columns or {}), Notation(zone=zone_named(zone) if zone else None)
-    with opened() as stores:
-        selected = select_datasets(stores.policies, dataset)
-        ready = files.prepare(Path(path), files.target_of(stores, dataset), options, notation)
-        loaded = files.load(stores, ready, on_conflict)
-        log_past_retention(stores, selected, _now(None))
-        return files.with_range(loaded, ready)
+    with open_task_stores() as stores:
+        datasets = select_datasets(stores.policies, dataset)
+        tables = files.validate_file(Path(path), files.describe_target(stores, dataset), options, notation)
+        loaded = files.load(stores, tables, on_conflict)
+        log_past_retention(stores, datasets, _now(None))
+        return files.with_range(loaded, tables)
 
 
 @task(name="run checkpoint", task_run_name="checkpoint {dataset}", **ONCE)
@@ -113,10 +113,10 @@ def run_checkpoint(
     from tiering.lifecycle import api
 
     span, now = TimeRange(begin, end), _now(at)
-    with reusing_stores():
-        _run((seal, check), dataset, TRANSITIONS["hot-to-warm"], span, now)
-        with opened() as stores:
-            return api.read_verdict(stores, api.dataset_named(stores, dataset), span, now)
+    with reuse_stores():
+        _move_due_units((seal, check), dataset, TRANSITIONS["hot-to-warm"], span, now)
+        with open_task_stores() as stores:
+            return api.read_verdict(stores, api.require_dataset(stores, dataset), span, now)
 
 
 @task(name="move range", task_run_name="{transition} {dataset}", **ONCE)
@@ -137,9 +137,12 @@ def move_range(
         hint = f"Use one of {', '.join(TRANSITIONS)}."
         raise errors.BadArgument("move", dataset, f"the transition is {transition!r}", hint)
     span, now, began = TimeRange(begin, end), _now(at), time.monotonic()
-    with reusing_stores():
-        steps, rounds = (seal, check, copy, verify, commit), lifecycle.rounds(dataset, TRANSITIONS[transition])
-        move_ids = [move_id for one in rounds for move_id in _run(steps, dataset, one, span, now)]
+    with reuse_stores():
+        steps, rounds = (
+            (seal, check, copy, verify, commit),
+            lifecycle.transition_rounds(dataset, TRANSITIONS[transition]),
+        )
+        move_ids = [move_id for batch in rounds for move_id in _move_due_units(steps, dataset, batch, span, now)]
         receipts = lifecycle.take_receipts(move_ids) if move_ids else []
     if receipts:
         report.show_receipts(f"range-{transition}", dataset, receipts, {}, {"in all": time.monotonic() - began})
@@ -151,7 +154,7 @@ def _now(at: datetime | None) -> datetime:
     return datetime.fromtimestamp(at.timestamp(), UTC) if at else datetime.now(UTC)
 
 
-def _run(
+def _move_due_units(
     steps: Sequence[Task[..., Any]], dataset: str, transitions: Sequence[Transition], span: TimeRange, now: datetime
 ) -> list[int]:
     """Take the range's due units through the steps, waiting for those that another run has leased. Return move ids."""
@@ -161,14 +164,14 @@ def _run(
     move_ids: set[int] = set()
     pause, waited = 1, 0
     while True:
-        plan = span.limit(lifecycle.plan_moves(dataset, now, transitions))
+        plan = span.limit_plan(lifecycle.plan_moves(dataset, now, transitions))
         groups = lifecycle.begin_moves(replace(plan, stays=()), now, owner, 1) if plan.moves else []
         move_ids.update(move_id for group in groups for move_id in group.units)
-        ended = [_take(steps, group) for group in groups]
-        if failed := [error for group in ended for error in group.failed.values()]:
-            cause = f"{plural(len(failed), 'unit')} failed: {'; '.join(text[:400] for text in failed[:NAMED_MAX])}"
+        outcomes = [_run_steps(steps, group) for group in groups]
+        if failures := [error for group in outcomes for error in group.failed.values()]:
+            cause = f"{plural(len(failures), 'unit')} failed: {'; '.join(text[:400] for text in failures[:NAMED_MAX])}"
             raise errors.TieringError("move", dataset, cause)
-        leased = [unit for group in ended for unit in group.leased]
+        leased = [unit for group in outcomes for unit in group.leased]
         leased += [str(stay.unit) for stay in plan.stays if stay.reasons[0].code == "leased"]
         if not leased:
             return sorted(move_ids)
@@ -180,7 +183,7 @@ def _run(
         pause, waited = min(2 * pause, PAUSE_SECONDS_MAX), waited + pause
 
 
-def _take(steps: Sequence[Task[..., Any]], group: MoveGroup) -> MoveGroup:
+def _run_steps(steps: Sequence[Task[..., Any]], group: MoveGroup) -> MoveGroup:
     """Call the steps in turn. Submitting them from inside a task could exhaust the threads of the caller's runner."""
     state: Any = steps[0](group, return_state=True)
     for step in steps[1:]:

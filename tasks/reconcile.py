@@ -9,28 +9,31 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.outcomes import failed_if
-from tasks.watchdog import watched
-from tiering.context import opened
+from tasks.watchdog import watch_progress
+from tiering.context import open_current_stores
 from tiering.model.reconcile import Reconciled
 
 
 @task(name="reconcile stores", **EFFECT)
-@watched()
+@watch_progress()
 def reconcile_stores(now: datetime, owner: str, dry_run: bool, accept_loss: bool) -> Reconciled:
     """Repair the ledger, apply holds and erasures again, and lift the brake; or only report what that would do.
 
     The task fails if rows are lost.
     """
-    from tiering.erasure.api import reapply
+    from tiering.erasure.api import reapply_erasures
     from tiering.recovery.reconcile import reconcile
 
-    with opened() as stores:
-        done = reconcile(stores, now, owner, reapply, dry_run=dry_run, accept_loss=accept_loss)
-    return failed_if(done.summary if done.losses else "", done)
+    with open_current_stores() as stores:
+        result = reconcile(stores, now, owner, reapply_erasures, dry_run=dry_run, accept_loss=accept_loss)
+    return failed_if(result.summary if result.losses else "", result)
 
 
-def show_reconciled(done: Reconciled) -> None:
+def show_reconciled(result: Reconciled) -> None:
     """Publish the losses, then the repairs."""
-    rows = [{"subject": one.unit or one.dataset, "rows lost": one.row_count, "detail": one.text} for one in done.losses]
-    rows += [{"subject": one.unit or one.dataset, "rows lost": 0, "detail": one.text} for one in done.repairs]
-    publish_table(rows, artifact_key("reconcile"), f"Result: {done.summary}.")
+    rows = [
+        {"subject": item.unit or item.dataset, "rows lost": item.row_count, "detail": item.text}
+        for item in result.losses
+    ]
+    rows += [{"subject": item.unit or item.dataset, "rows lost": 0, "detail": item.text} for item in result.repairs]
+    publish_table(rows, artifact_key("reconcile"), f"Result: {result.summary}.")

@@ -12,12 +12,12 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.drill import failed_unless_passed, stage_result, stage_state
 from tasks.options import ONCE, PLAN
-from tasks.outcomes import failed_if, skipped
-from tasks.stages import held, hold
-from tasks.watchdog import watched
+from tasks.outcomes import failed_if, mark_skipped
+from tasks.stages import held_resource, hold_resource
+from tasks.watchdog import watch_progress
 from tiering.model.recovery import DrillReport, StageOutcome
 from tiering.model.regions import Picture, Switch, SwitchPlan
-from tiering.regions.plan.failover import without_loss
+from tiering.regions.plan.failover import refuse_if_lossy
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ log = logging.getLogger("tiering")
 
 
 @task(name="check regions", task_run_name="check regions", **PLAN)
-@watched()
+@watch_progress()
 def check_regions() -> Picture | None:
     """Collect the status that `tiering regions` shows. The task fails if anything needs attention."""
     from tiering.regions.config import find_regions
@@ -42,7 +42,7 @@ def check_regions() -> Picture | None:
     return failed_if("; ".join(picture.problems), picture)
 
 
-def show_picture(picture: Picture) -> None:
+def show_region_status(picture: Picture) -> None:
     """Publish the role and replication lag of each store in each region."""
     rows = [
         {
@@ -59,7 +59,7 @@ def show_picture(picture: Picture) -> None:
 
 
 @task(name="plan a failover", task_run_name="plan", **PLAN)
-@watched()
+@watch_progress()
 def plan_switch(to: str | None) -> SwitchPlan | None:
     """Plan a failover to a region, by default the policy's primary. The task fails if the failover is refused."""
     from tiering.regions.config import find_regions
@@ -70,12 +70,12 @@ def plan_switch(to: str | None) -> SwitchPlan | None:
     if policy is None:
         return None
     plan = open_failover(settings, policy, to or policy.primary, log.info).plan()
-    plan = plan if to else without_loss(plan)
+    plan = plan if to else refuse_if_lossy(plan)
     return failed_if("; ".join(plan.refusals), plan)
 
 
 @task(name="record approval", task_run_name="record approval", **ONCE)
-@watched()
+@watch_progress()
 def begin_switch(plan: SwitchPlan, approved_by: str, owner: str) -> tuple[tuple[str, ...], ...]:
     """Check an approved plan against the present state, and record the approval. Return the order of promotion.
 
@@ -86,53 +86,53 @@ def begin_switch(plan: SwitchPlan, approved_by: str, owner: str) -> tuple[tuple[
     from tiering.regions.config import read_region_policy
 
     settings = load_settings()
-    opened = failover.open_failover(settings, read_region_policy(settings.policies), plan.to, log.info)
-    hold(failover.exclude_other_runs(opened, owner))
-    current = without_loss(opened.plan()) if plan.is_planned else opened.plan()
-    run = hold(failover.open_switch(settings, opened, current, approved_by, plan.phrase))
+    switcher = failover.open_failover(settings, read_region_policy(settings.policies), plan.to, log.info)
+    hold_resource(failover.exclude_other_runs(switcher, owner))
+    fresh_plan = refuse_if_lossy(switcher.plan()) if plan.is_planned else switcher.plan()
+    run = hold_resource(failover.open_switch(settings, switcher, fresh_plan, approved_by, plan.phrase))
     run.approve()
     return run.promotion_rounds
 
 
 @task(name="fence region", task_run_name="fence {region}", **ONCE)
-@watched()
+@watch_progress()
 def fence(region: str) -> None:
     """Stop the writes of the old primary. `region` identifies the task run in the UI."""
-    _run().fence()
+    _current_failover().fence()
 
 
 @task(name="drain replication", task_run_name="let replicas catch up", **ONCE)
-@watched()
+@watch_progress()
 def drain() -> tuple[str, ...]:
     """Wait for the replicas to catch up, if the old primary is up. Return the stores to verify after the promotion."""
-    _run().drain()
-    return _run().stores_to_verify
+    _current_failover().drain()
+    return _current_failover().stores_to_verify
 
 
 @task(name="promote store", task_run_name="promote {store}", **ONCE)
-@watched()
+@watch_progress()
 def promote(store: str) -> str:
     """Promote one store. If the cache cannot be promoted, the task fails with a warning as its result."""
-    warning = _run().promote(store)
+    warning = _current_failover().promote(store)
     return failed_if(warning, warning)
 
 
 @task(name="verify store", task_run_name="write to {store}", **ONCE)
-@watched()
+@watch_progress()
 def verify(store: str) -> None:
     """Check that a promoted store accepts writes."""
-    _run().verify(store)
+    _current_failover().verify(store)
 
 
 @task(name="announce failover", task_run_name="open and notify", **ONCE)
-@watched()
+@watch_progress()
 def announce() -> Switch:
     """Record that the new primary is open to applications, and send the notification."""
-    return _run().announce()
+    return _current_failover().announce()
 
 
 @task(name="reconcile region", task_run_name="reconcile {done.to}", **ONCE)
-@watched()
+@watch_progress()
 def reconcile(done: Switch) -> Switch:
     """Reconcile the new primary's stores. The task fails if that has to be done later."""
     from tiering.regions.config import read_region_policy
@@ -145,73 +145,73 @@ def reconcile(done: Switch) -> Switch:
     )
 
 
-def _run() -> FailoverRun:
+def _current_failover() -> FailoverRun:
     from tiering.regions.failover import FailoverRun
 
-    return held(FailoverRun)
+    return held_resource(FailoverRun)
 
 
 @task(name="open failover drill", task_run_name="choose region", **ONCE)
-@watched()
+@watch_progress()
 def open_drill(now: datetime) -> bool:
     """Open a drill of the failover to the next region; return whether there is such a region."""
     from tiering.regions import drill
 
-    if hold(drill.open_drill(load_settings(), now)) is None:
-        return skipped("there is only one region", False)
+    if hold_resource(drill.open_drill(load_settings(), now)) is None:
+        return mark_skipped("there is only one region", False)
     return True
 
 
 @task(name="check replicas", task_run_name="check replicas", **ONCE)
-@watched()
+@watch_progress()
 def check_replicas() -> StageOutcome:
     """Check that every replica receives the primary's writes."""
-    return stage_result(_drill().check_replicas())
+    return stage_result(_current_drill().check_replicas())
 
 
 @task(name="check guard", task_run_name="check guard", **ONCE)
-@watched()
+@watch_progress()
 def check_guard() -> StageOutcome:
     """Check that a lost primary would be fenced."""
-    return stage_result(_drill().check_guard())
+    return stage_result(_current_drill().check_guard())
 
 
 @task(name="find mirrors", task_run_name="find mirrors", **ONCE)
-@watched()
+@watch_progress()
 def find_mirrors() -> tuple[str, ...]:
     """Return the names of the mirrored buckets."""
-    buckets, outcome = _drill().find_mirrors()
+    buckets, outcome = _current_drill().find_mirrors()
     return stage_state(outcome, buckets)
 
 
 @task(name="compare bucket", task_run_name="compare bucket {bucket}", **ONCE)
-@watched()
+@watch_progress()
 def compare_bucket(bucket: str) -> StageOutcome:
     """Check that the mirror of a bucket has every object."""
-    return stage_result(_drill().compare_bucket(bucket))
+    return stage_result(_current_drill().compare_bucket(bucket))
 
 
 @task(name="check privileges", task_run_name="check privileges", **ONCE)
-@watched()
+@watch_progress()
 def check_privileges() -> StageOutcome:
     """Check the privileges and preconditions of a switchover."""
-    return stage_result(_drill().check_privileges())
+    return stage_result(_current_drill().check_privileges())
 
 
 @task(name="fail over to clones", task_run_name="fail over to clones", **ONCE)
-@watched()
+@watch_progress()
 def fail_over_to_clones() -> StageOutcome:
     """Run a failover to clones of the PostgreSQL standbys."""
-    return stage_result(_drill().fail_over())
+    return stage_result(_current_drill().fail_over())
 
 
 @task(name="measure failover", task_run_name="measure RTO and RPO", **ONCE)
-def measure() -> DrillReport:
+def measure_rto_rpo() -> DrillReport:
     """Build the report. The task fails if the drill has not passed."""
-    return failed_unless_passed(_drill().report())
+    return failed_unless_passed(_current_drill().report())
 
 
-def _drill() -> FailoverDrill:
+def _current_drill() -> FailoverDrill:
     from tiering.regions.drill import FailoverDrill
 
-    return held(FailoverDrill)
+    return held_resource(FailoverDrill)

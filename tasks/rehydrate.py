@@ -10,7 +10,7 @@ from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT, PLAN
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -24,8 +24,8 @@ def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedU
     from tiering.lifecycle.maintenance import rehydrate
     from tiering.lifecycle.planning import survey
 
-    with opened() as stores:
-        return rehydrate.preview(stores, survey.dataset_named(stores, dataset), begin, end)
+    with open_task_stores() as stores:
+        return rehydrate.preview_rehydration(stores, survey.require_dataset(stores, dataset), begin, end)
 
 
 @task(name="prepare rehydration", task_run_name="prepare {dataset}", **EFFECT)
@@ -34,8 +34,8 @@ def prepare(dataset: str) -> None:
     from tiering.lifecycle import install
     from tiering.lifecycle.planning import survey
 
-    with opened() as stores:
-        install.install_dataset(stores, survey.dataset_named(stores, dataset))
+    with open_task_stores() as stores:
+        install.install_dataset(stores, survey.require_dataset(stores, dataset))
 
 
 @task(name="rehydrate unit", task_run_name="rehydrate {subject}", **EFFECT)
@@ -43,23 +43,23 @@ def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: s
     """Create or extend one unit's read copy, or request the restore of its archived object."""
     from tiering.lifecycle.maintenance import rehydrate
     from tiering.lifecycle.planning import survey
-    from tiering.policy.spans import add, parse_span
+    from tiering.policy.spans import add_span, parse_span
 
-    with opened() as stores:
-        dataset = survey.dataset_named(stores, unit.unit.dataset)
-        return rehydrate.rehydrate_unit(stores, dataset, unit, now, add(now, parse_span(keep_for)), owner)
+    with open_task_stores() as stores:
+        dataset = survey.require_dataset(stores, unit.unit.dataset)
+        return rehydrate.rehydrate_unit(stores, dataset, unit, now, add_span(now, parse_span(keep_for)), owner)
 
 
 def show_rehydrated(dataset: str, units: Sequence[RehydrationResult]) -> None:
     """Publish what was done for each unit."""
     rows = [
         {
-            "unit": str(one.unit),
-            "state": one.state,
-            "rows": one.row_count,
-            "until": one.until.isoformat() if one.until else "",
-            "what": one.text,
+            "unit": str(result.unit),
+            "state": result.state,
+            "rows": result.row_count,
+            "until": result.until.isoformat() if result.until else "",
+            "what": result.text,
         }
-        for one in units
+        for result in units
     ]
     publish_table(rows, artifact_key("rehydrate", dataset), f"{plural(len(rows), 'unit')} of {dataset}")

@@ -33,7 +33,7 @@ def show_plan(flow_name: str, plan: Plan) -> None:
         }
         for move in plan.moves
     ]
-    due = f"{plural(len(rows), 'move')} due{_shown(len(rows))}"
+    due = f"{plural(len(rows), 'move')} due{_truncation_note(len(rows))}"
     text = f"Dry run at {format_time(plan.now)}: {due}, {plural(len(plan.stays), 'unit stays', 'units stay')}."
     publish_table(rows, artifact_key(flow_name, plan.dataset, "plan"), text)
     show_stays(flow_name, plan)
@@ -53,13 +53,13 @@ def show_stays(flow_name: str, plan: Plan) -> None:
         for stay in sorted(plan.stays, key=_urgency)[:STAYS_MAX]
     ]
     counts = Counter(stay.reasons[0].code for stay in plan.stays)
-    listed = ", ".join(f"{count} {code}" for code, count in counts.most_common())
-    shown = "" if len(plan.stays) <= STAYS_MAX else f"; {STAYS_MAX} shown"
-    text = f"{plural(len(plan.stays), 'unit stays', 'units stay')}{shown}: {listed}."
+    summary = ", ".join(f"{count} {code}" for code, count in counts.most_common())
+    note = "" if len(plan.stays) <= STAYS_MAX else f"; {STAYS_MAX} shown"
+    text = f"{plural(len(plan.stays), 'unit stays', 'units stay')}{note}: {summary}."
     publish_table(rows, artifact_key(flow_name, plan.dataset, "stays"), text)
 
 
-def quarantined(plan: Plan) -> tuple[str, ...]:
+def quarantined_units(plan: Plan) -> tuple[str, ...]:
     """List the units that an earlier run quarantined."""
     return tuple(str(stay.unit) for stay in plan.stays if any(r.code == "quarantined" for r in stay.reasons))
 
@@ -70,11 +70,11 @@ def show_receipts(
     """Publish each unit's result, problems first, and the time spent in each step."""
     from tiering.lifecycle.integrity import validation_results
 
-    index = validation_results.link(load_settings())
+    index = validation_results.data_docs_url(load_settings())
     has_links = index and any(receipt.has_validation for receipt in receipts)
 
     def result_of(receipt: Receipt) -> Link | str:
-        page = validation_results.page_of(receipt.unit.name, receipt.transition)
+        page = validation_results.result_page(receipt.unit.name, receipt.transition)
         return Link("Data Docs", f"{index}{page}") if receipt.has_validation else ""
 
     rows: list[dict[str, Any]] = [
@@ -94,8 +94,8 @@ def show_receipts(
     ]
     rows.sort(key=lambda row: not row["problem"])
     times = ", ".join(f"{name} {value:.1f} s" for name, value in seconds.items())
-    moved = plural(sum(receipt.row_count for receipt in receipts), "row")
-    text = f"{plural(len(rows), 'unit')}{_shown(len(rows))}, {moved}; {times}."
+    row_total = plural(sum(receipt.row_count for receipt in receipts), "row")
+    text = f"{plural(len(rows), 'unit')}{_truncation_note(len(rows))}, {row_total}; {times}."
     publish_table(rows, artifact_key(flow_name, dataset), text)
 
 
@@ -104,14 +104,14 @@ def show_quarantine(report: CheckpointReport) -> None:
     from tiering.lifecycle.integrity import validation_results
 
     unit = "/".join(report.subject.split("/")[:2])  # as commands read it, without the generation
-    url = validation_results.link(load_settings(), validation_results.page_of(unit))
-    stored = f"`tiering results show {unit}` prints the validation result with its sample rows."
+    url = validation_results.data_docs_url(load_settings(), validation_results.result_page(unit))
+    hint = f"`tiering results show {unit}` prints the validation result with its sample rows."
     lines = [
         f"# {markdown(report.subject)} is in quarantine",
         "",
         f"Checkpoint at {report.stage}, nothing was moved.",
         "",
-        f"{Link('Open the result in Data Docs', url)}. {stored}" if url else f"{stored} {validation_results.NO_LINK}",
+        f"{Link('Open the result in Data Docs', url)}. {hint}" if url else f"{hint} {validation_results.NO_LINK}",
         "",
     ]
     for failure in report.failures:
@@ -126,21 +126,20 @@ def show_quarantine(report: CheckpointReport) -> None:
     publish_page("\n".join(lines), artifact_key("quarantine", report.subject))
 
 
-def show_swept(flow_name: str, swept: Sequence[SweepResult], dry_run: bool) -> None:
+def show_swept(flow_name: str, results: Sequence[SweepResult], dry_run: bool) -> None:
     """Publish what a sweep deleted, or would delete."""
     rows = [
-        {"store": item.store, "location": item.location, "bytes": item.size_bytes, "why": item.reason} for item in swept
+        {"store": item.store, "location": item.location, "bytes": item.size_bytes, "why": item.reason}
+        for item in results
     ]
-    size = sum(item.size_bytes for item in swept)
-    kept = sum(item.is_kept for item in swept)
-    copies = f"{plural(len(rows) - kept, 'copy', 'copies')}{_shown(len(rows))}"
-    text = (
-        f"{copies}, {plural(size, 'byte')} {'to delete' if dry_run else 'deleted'}{f'; {kept:,} kept' if kept else ''}."
-    )
+    size = sum(item.size_bytes for item in results)
+    kept_count = sum(item.is_kept for item in results)
+    copies = f"{plural(len(rows) - kept_count, 'copy', 'copies')}{_truncation_note(len(rows))}"
+    text = f"{copies}, {plural(size, 'byte')} {'to delete' if dry_run else 'deleted'}{f'; {kept_count:,} kept' if kept_count else ''}."
     publish_table(rows, artifact_key(flow_name), text)
 
 
-def _shown(count: int) -> str:
+def _truncation_note(count: int) -> str:
     return f" ({ROWS_MAX} shown)" if count > ROWS_MAX else ""
 
 

@@ -11,7 +11,7 @@ from prefect.events import emit_event
 
 from tasks.artifacts import artifact_key, format_time, publish_table
 from tasks.options import EFFECT
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -36,10 +36,10 @@ def request_restores(
     from tiering.lifecycle.lake import deep_archive
     from tiering.lifecycle.planning import survey
 
-    with opened() as stores:
-        chosen = survey.dataset_named(stores, dataset) if dataset else None
-        found = deep_archive.find(stores, dataset=chosen, begin=begin, end=end, prefix=prefix)
-        return deep_archive.request(stores, found, now, owner, days=days, speed=speed)
+    with open_task_stores() as stores:
+        definition = survey.require_dataset(stores, dataset) if dataset else None
+        objects = deep_archive.find_objects(stores, dataset=definition, begin=begin, end=end, prefix=prefix)
+        return deep_archive.request_restores(stores, objects, now, owner, days=days, speed=speed)
 
 
 @task(name="poll restores", **EFFECT)
@@ -48,9 +48,9 @@ def poll_restores(now: datetime, owner: str) -> list[RestoreChange]:
     from tiering.lifecycle import install
     from tiering.lifecycle.lake import deep_archive
 
-    with opened() as stores:
+    with open_task_stores() as stores:
         install.install_schemas(stores)
-        return deep_archive.poll(stores, now, owner)
+        return deep_archive.poll_restores(stores, now, owner)
 
 
 def report_changes(changes: Sequence[RestoreChange]) -> None:
@@ -61,16 +61,18 @@ def report_changes(changes: Sequence[RestoreChange]) -> None:
         event = AVAILABLE_EVENT if record.restore_state.value == "AVAILABLE" else GONE_EVENT
         emit_event(event, {"prefect.resource.id": f"tiering.object.{record.location}"}, payload=payload)
     if changes:
-        _show("restores-changed", [change.record for change in changes], f"{plural(len(changes), 'restore')} changed.")
+        _show_restores(
+            "restores-changed", [change.record for change in changes], f"{plural(len(changes), 'restore')} changed."
+        )
 
 
 def show_requested(records: Sequence[ObjectRecord]) -> None:
     """Publish the requested restores, and when each is expected."""
     if records:
-        _show("restores-requested", records, f"{plural(len(records), 'restore')} requested.")
+        _show_restores("restores-requested", records, f"{plural(len(records), 'restore')} requested.")
 
 
-def _show(key: str, records: Sequence[ObjectRecord], text: str) -> None:
+def _show_restores(key: str, records: Sequence[ObjectRecord], text: str) -> None:
     rows = [
         {
             "object": record.location,

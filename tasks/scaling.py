@@ -7,15 +7,15 @@ from datetime import datetime
 from prefect import task
 
 from tasks.options import EFFECT
-from tasks.outcomes import skipped
-from tasks.watchdog import watched
+from tasks.outcomes import mark_skipped
+from tasks.watchdog import watch_progress
 from tiering.model.scaling import Scaled
 from tiering.model.text import plural
 from tiering.settings import load_settings
 
 
 @task(name="scale redis", **EFFECT)
-@watched()
+@watch_progress()
 def scale_redis(now: datetime) -> str:
     """Take one autoscaling step and describe the decision."""
     from tiering.scaling import api as scaling
@@ -24,13 +24,13 @@ def scale_redis(now: datetime) -> str:
 
     settings = load_settings()
     if not read_policy(settings, Scaled.REDIS)[1]:
-        return _switched_off("redis_cluster")
-    decision = scaling.step(RedisStore(settings), now).decision
+        return _skip_as_disabled("redis_cluster")
+    decision = scaling.autoscale_once(RedisStore(settings), now).decision
     return f"{decision.action}, {plural(decision.nodes, 'node')}: {decision.reason}"
 
 
 @task(name="scale postgresql", **EFFECT)
-@watched()
+@watch_progress()
 def scale_postgresql(now: datetime) -> str:
     """Take one autoscaling step and describe the decision."""
     from tiering.scaling import api as scaling
@@ -39,11 +39,11 @@ def scale_postgresql(now: datetime) -> str:
 
     settings = load_settings()
     if not read_policy(settings, Scaled.POSTGRESQL)[1]:
-        return _switched_off("postgresql_replicas")
-    decision = scaling.step(PostgresStore(settings), now).decision
+        return _skip_as_disabled("postgresql_replicas")
+    decision = scaling.autoscale_once(PostgresStore(settings), now).decision
     return f"{decision.action}, {plural(decision.nodes, 'replica')}: {decision.reason}"
 
 
-def _switched_off(section: str) -> str:
+def _skip_as_disabled(section: str) -> str:
     reason = f"the policy file has no auto_scaling.{section}: autoscaling is off"
-    return skipped(reason, reason)
+    return mark_skipped(reason, reason)

@@ -7,18 +7,18 @@ from prefect import task
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import EFFECT
 from tasks.outcomes import failed_if
-from tasks.stores import opened
+from tasks.stores import open_task_stores
 from tiering.model.scrub import ScrubReport
 
 
 @task(name="scrub lake", **EFFECT)
 def scrub_lake(owner: str, dataset: str | None, budget_gib: float, dry_run: bool) -> ScrubReport:
     """Check the lake's objects and repair them. The task fails if damage remains."""
-    from tiering.lifecycle.api import dataset_named
+    from tiering.lifecycle.api import require_dataset
     from tiering.recovery.scrub import scrub
 
-    with opened() as stores:
-        name = dataset_named(stores, dataset).name if dataset else None
+    with open_task_stores() as stores:
+        name = require_dataset(stores, dataset).name if dataset else None
         report = scrub(stores, owner, dataset=name, budget_gib=budget_gib, dry_run=dry_run)
     return failed_if(report.summary if report.unrepaired else "", report)
 

@@ -1,7 +1,7 @@
 """Run the stages of one operation, such as a drill, as separate tasks.
 
 Such tasks pass only small frozen values. The operation itself, with its scratch servers, connections or lease, stays
-open in the flow's `resources` block, so these flows run their tasks in threads.
+open in the flow's `resource_scope` block, so these flows run their tasks in threads.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ _resources: ContextVar[tuple[ExitStack, list[object]]] = ContextVar("resources o
 
 
 @contextmanager
-def resources() -> Iterator[None]:
-    """Close what the block's tasks `hold` when it ends, also after a failure or a cancellation."""
+def resource_scope() -> Iterator[None]:
+    """Close what the block's tasks `hold_resource` when it ends, also after a failure or a cancellation."""
     # Prefect attaches its handler to the extra loggers, but leaves their level at the root's WARNING.
     logging.getLogger("tiering").setLevel(logging.INFO)
     with ExitStack() as stack:
@@ -35,32 +35,32 @@ def resources() -> Iterator[None]:
             _resources.reset(token)
 
 
-def hold(manager: AbstractContextManager[T]) -> T:
-    """Open a resource until the end of the flow's `resources` block. Call such a task directly, without `submit`."""
-    stack, opened = _resources.get()
-    opened.append(resource := stack.enter_context(manager))
+def hold_resource(manager: AbstractContextManager[T]) -> T:
+    """Open a resource until the end of the flow's `resource_scope` block. Call such a task directly, without `submit`."""
+    stack, open_resources = _resources.get()
+    open_resources.append(resource := stack.enter_context(manager))
     return resource
 
 
-def held(kind: type[T]) -> T:
-    """Return the resource of a class that an earlier task has opened with `hold`."""
+def held_resource(kind: type[T]) -> T:
+    """Return the resource of a class that an earlier task has opened with `hold_resource`."""
     return next(resource for resource in _resources.get()[1] if isinstance(resource, kind))
 
 
-def after(*stages: PrefectFuture[T] | State[T]) -> list[object]:
+def after_stages(*stages: PrefectFuture[T] | State[T]) -> list[object]:
     """Return the `wait_for` of a task that runs after these, also if they have failed.
 
     Prefect draws an edge for every input that has the `id()` of a part of an earlier result, even for `()` or a reused
-    address. So results are left out of the states, and kept alive until the end of the `resources` block.
+    address. So results are left out of the states, and kept alive until the end of the `resource_scope` block.
     For the same reason, flows `quote` the arguments that they take from a result.
     """
     if scope := _resources.get(None):
         scope[1].extend(stages)
-    bare = [stage.model_copy(update={"data": True}) if isinstance(stage, State) else stage for stage in stages]
-    return [allow_failure(stage) for stage in bare]
+    states = [stage.model_copy(update={"data": True}) if isinstance(stage, State) else stage for stage in stages]
+    return [allow_failure(stage) for stage in states]
 
 
-def checked(state: State[T]) -> State[T]:
+def reraise_task_error(state: State[T]) -> State[T]:
     """Return the state of a task, which may have found a problem. If the task raised an exception, raise it."""
     result_of(state)
     return state

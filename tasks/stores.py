@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from tasks.watchdog import watched
+from tasks.watchdog import watch_progress
 from tiering import context
 
 if TYPE_CHECKING:
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def opened() -> Iterator[Stores]:
+def open_task_stores() -> Iterator[Stores]:
     """Open the stores under the run's watchdog, and pass the library's INFO lines on to the run's log."""
     # Prefect attaches its handler to the extra loggers, but leaves their level at the root's WARNING.
     logging.getLogger("tiering").setLevel(logging.INFO)
-    with watched(), context.opened() as stores:
+    with watch_progress(), context.open_current_stores() as stores:
         yield stores

@@ -38,14 +38,14 @@ _creating = threading.Lock()
 
 
 @contextmanager
-def watched() -> Iterator[None]:
+def watch_progress() -> Iterator[None]:
     """Watch the body of a task, as a decorator or a `with` block. Outside a task, or if nested, do nothing.
 
     Raises:
         NoProgress: the flow run was stopped, before or during the body.
     """
     context = TaskRunContext.get()
-    if context is None or activity.current.get() is not None:
+    if context is None or activity.current_activity.get() is not None:
         yield
         return
     run = context.task_run
@@ -62,7 +62,7 @@ def _watchdog_of(run_id: UUID, attempt: int) -> ProgressWatchdog | None:
 
     if not (seconds := load_watchdog_settings().no_progress_seconds):
         return None
-    give_up = functools.partial(_exit_in, copy_context()) if _has_own_process() else _keep_waiting
+    give_up = functools.partial(_exit_in_context, copy_context()) if _has_own_process() else _keep_waiting
     return ProgressWatchdog(runtime.flow_run.flow_name or runtime.task_run.task_name, seconds, give_up)
 
 
@@ -80,11 +80,11 @@ def _keep_waiting(error: NoProgress, _: Mapping[str, str]) -> None:
     log.error("%s The task cannot be interrupted, and fails when its call returns.", error)
 
 
-def _exit_in(context: Context, error: NoProgress, task_runs: Mapping[str, str]) -> None:
-    context.run(_exit, error, task_runs)  # the watchdog's thread knows neither the run nor its server
+def _exit_in_context(context: Context, error: NoProgress, task_runs: Mapping[str, str]) -> None:
+    context.run(_fail_run_and_exit, error, task_runs)  # the watchdog's thread knows neither the run nor its server
 
 
-def _exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
+def _fail_run_and_exit(error: NoProgress, task_runs: Mapping[str, str]) -> None:
     """Fail the run and exit. The stores treat that like any killed run."""
     from tiering.embedded.processes import find_descendants, send_signal
 

@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from tiering.settings import Settings
     from tiering.stores.opening import Stores
 
-_open: ContextVar[Stores | None] = ContextVar("stores", default=None)
-_kept: ContextVar[_IdleStores | None] = ContextVar("kept_stores", default=None)
+_current_stores: ContextVar[Stores | None] = ContextVar("stores", default=None)
+_idle_stores: ContextVar[_IdleStores | None] = ContextVar("kept_stores", default=None)
 
 
 def load_policies(file: Path) -> Policies:
@@ -36,13 +36,13 @@ def load_policies(file: Path) -> Policies:
     """
     from tiering.settings import read_policies
 
-    return _parse(read_policies(file), str(file))
+    return _parse_policies_cached(read_policies(file), str(file))
 
 
-def lint_policies(file: Path, *more: Check) -> list[LintFinding]:
+def lint_policies(file: Path, *checks: Check) -> list[LintFinding]:
     """Return what `tiering policies lint` and `tiering doctor` report about a policy file.
 
-    `more` are the checks that need a feature's code.
+    `checks` are the checks that need a feature's code.
 
     Raises:
         PolicyError: the file is unreadable or invalid.
@@ -53,10 +53,12 @@ def lint_policies(file: Path, *more: Check) -> list[LintFinding]:
     from tiering.suite_files import lint_suite_files
 
     text = read_policies(file)
-    return lint(PolicyFile(str(file), text, _parse(text, str(file))), (lint_schemas, lint_suite_files, *more))
+    return lint(
+        PolicyFile(str(file), text, _parse_policies_cached(text, str(file))), (lint_schemas, lint_suite_files, *checks)
+    )
 
 
-def backup_days(file: Path) -> int:
+def backup_retention_days(file: Path) -> int:
     """Return the longest retention of a backup, or 0 if the policy file defines no backups."""
     from tiering.policy.backups import parse_strategy
     from tiering.settings import read_policies
@@ -65,12 +67,12 @@ def backup_days(file: Path) -> int:
         stores = parse_strategy(read_policies(file), str(file)).stores
     except errors.PolicyError:
         return 0
-    kept = [span for store in stores for span in (*store.retention.values(), store.log_window) if span]
-    return math.ceil(max(kept, default=timedelta()) / timedelta(days=1))
+    retentions = [span for store in stores for span in (*store.retention.values(), store.log_window) if span]
+    return math.ceil(max(retentions, default=timedelta()) / timedelta(days=1))
 
 
 @functools.lru_cache(maxsize=4)
-def _parse(text: str, file: str) -> Policies:
+def _parse_policies_cached(text: str, file: str) -> Policies:
     """Cached because parsing takes 45 ms, as long as all steps of a small unit."""
     from tiering.policy.parser import parse_policies
 
@@ -78,40 +80,40 @@ def _parse(text: str, file: str) -> Policies:
 
 
 @contextmanager
-def opened() -> Iterator[Stores]:
+def open_current_stores() -> Iterator[Stores]:
     """Open the stores named in the settings, and close their connections on exit.
 
-    A nested call shares the stores of the outer one. See also `reusing_stores`.
+    A nested call shares the stores of the outer one. See also `reuse_stores`.
     """
-    if (current := _open.get()) is not None:
-        yield current
+    if (current_stores := _current_stores.get()) is not None:
+        yield current_stores
         return
     from tiering.settings import load_settings
     from tiering.stores.opening import open_stores
 
-    settings, kept = load_settings(), _kept.get()
+    settings, pool = load_settings(), _idle_stores.get()
     policies = load_policies(settings.policies)
-    with kept.borrow(settings, policies) if kept else open_stores(settings, policies) as stores:
-        token = _open.set(stores)
+    with pool.borrow(settings, policies) if pool else open_stores(settings, policies) as stores:
+        token = _current_stores.set(stores)
         try:
             yield stores
         finally:
-            _open.reset(token)
+            _current_stores.reset(token)
 
 
 @contextmanager
-def reusing_stores() -> Iterator[None]:
-    """Let `opened` reuse the stores of its earlier calls in this block: connecting costs more than most steps.
+def reuse_stores() -> Iterator[None]:
+    """Let `open_current_stores` reuse the stores of its earlier calls in this block: connecting costs more than most steps.
 
     This includes the calls in threads that have a copy of this context, as Prefect's have.
     """
-    kept = _IdleStores()
-    token = _kept.set(kept)
+    pool = _IdleStores()
+    token = _idle_stores.set(pool)
     try:
         yield
     finally:
-        _kept.reset(token)
-        kept.close()
+        _idle_stores.reset(token)
+        pool.close()
 
 
 class _IdleStores:
@@ -129,23 +131,23 @@ class _IdleStores:
 
         with self._lock:
             idle = self._idle.pop() if self._idle else None
-        with idle[2] if idle else ExitStack() as closing:
+        with idle[2] if idle else ExitStack() as exit_stack:
             if idle and (idle[0], idle[1].policies) == (settings, policies):
                 stores = idle[1]
             else:
-                closing.close()
-                stores = closing.enter_context(open_stores(settings, policies))
+                exit_stack.close()
+                stores = exit_stack.enter_context(open_stores(settings, policies))
             yield stores
             with self._lock:
                 if not self._is_closed:
-                    self._idle.append((settings, stores, closing.pop_all()))
+                    self._idle.append((settings, stores, exit_stack.pop_all()))
 
     def close(self) -> None:
         """Close the idle stores now, and the others when they come back."""
         with self._lock:
             self._is_closed, idle, self._idle = True, self._idle, []
-        for _, _, closing in idle:
-            closing.close()
+        for _, _, exit_stack in idle:
+            exit_stack.close()
 
 
 def select_datasets(policies: Policies, dataset: str | None = None, data_class: str | None = None) -> list[Dataset]:
@@ -154,14 +156,14 @@ def select_datasets(policies: Policies, dataset: str | None = None, data_class: 
     Raises:
         BadArgument: there is no such class or dataset, or the dataset belongs to another class.
     """
-    moving = [d for d in policies.datasets if d.is_tiered]
-    children = {child.name for d in moving if d.name == dataset for child in d.family}
-    found = [
-        d for d in moving if (dataset in (None, d.name) or d.name in children) and data_class in (None, d.policy.name)
+    tiered = [d for d in policies.datasets if d.is_tiered]
+    children = {child.name for d in tiered if d.name == dataset for child in d.family}
+    selection = [
+        d for d in tiered if (dataset in (None, d.name) or d.name in children) and data_class in (None, d.policy.name)
     ]
-    if not found:
+    if not selection:
         subject = " ".join(name for name in (data_class, dataset) if name) or "any"
-        known = ", ".join(f"{d.name} ({d.policy.name})" for d in moving)
-        hint = f"Tiered datasets: {known}." if moving else "The policy file has none; see `tiering policies lint`."
+        names = ", ".join(f"{d.name} ({d.policy.name})" for d in tiered)
+        hint = f"Tiered datasets: {names}." if tiered else "The policy file has none; see `tiering policies lint`."
         raise errors.BadArgument("choose datasets", subject, "no such tiered dataset", hint)
-    return found
+    return selection

@@ -18,18 +18,18 @@ class EnvFile:
     values: dict[str, str] = field(default_factory=dict, repr=False)
     seen: tuple[int, int] = (0, 0)
 
-    def read(self, name: str, before: str) -> str:
-        """Return a variable's current value, or `before` if the file does not set it."""
-        return self.read_all().get(name, before)
+    def read(self, name: str, default: str) -> str:
+        """Return a variable's current value, or `default` if the file does not set it."""
+        return self.read_all().get(name, default)
 
     def read_all(self) -> dict[str, str]:
         """Return the current values that are not empty."""
         try:
-            found = self.file.stat()
-            if self.seen != (now := (found.st_ino, found.st_mtime_ns)):
+            stat = self.file.stat()
+            if self.seen != (version := (stat.st_ino, stat.st_mtime_ns)):
                 lines = dotenv_values(self.file, encoding="utf-8")
                 self.values = {key.upper(): value for key, value in lines.items() if value}
-                self.seen = now
+                self.seen = version
         except (OSError, UnicodeDecodeError):
             pass
         return self.values
@@ -41,9 +41,9 @@ def shared_env_file(file: Path, environment: Mapping[str, str]) -> EnvFile:
         version = (file.stat().st_mtime_ns, file.read_bytes()) if file.exists() else None
     except OSError:
         return EnvFile(file.absolute())
-    return _shared(file.absolute(), version, frozenset(environment.items()))
+    return _cached_env_file(file.absolute(), version, frozenset(environment.items()))
 
 
 @functools.lru_cache(maxsize=16)
-def _shared(file: Path, *_: object) -> EnvFile:
+def _cached_env_file(file: Path, *_: object) -> EnvFile:
     return EnvFile(file)

@@ -20,7 +20,7 @@ from tiering.backup.stores.postgres import base_backup
 from tiering.backup.vault import chunking
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.bson.batches import RawBatch, hash_batches
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.native import compiled
 from tiering.stores.parquet import radix
 from tiering.stores.postgres.copy import decode, encode, hash_kernels, receive
@@ -28,42 +28,42 @@ from tiering.stores.postgres.copy import decode, encode, hash_kernels, receive
 
 def warm_up() -> float:
     """Compile or load the COPY, hash and sort kernels; return the elapsed seconds."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     warm_reading()
     warm_writing()
-    return time.monotonic() - began
+    return time.monotonic() - started_at
 
 
-_NUMBER, _BYTES, _LINE = types.int64, types.uint8[::1], types.int64[::1]
-_GRID, _STATES, _SHORT = types.int64[:, ::1], types.uint8[:, ::1], types.int16[::1]
+_NUMBER, _BYTES, _VECTOR = types.int64, types.uint8[::1], types.int64[::1]
+_MATRIX, _STATES, _SHORT = types.int64[:, ::1], types.uint8[:, ::1], types.int16[::1]
 
 
 def warm_reading() -> None:
     """Compile the kernels that decode COPY rows into columns."""
-    i8, u1, line = _NUMBER, _BYTES, _LINE
-    rows = (line, line, types.boolean[::1], line, line, line, _GRID, _GRID, _STATES, u1, _GRID, types.uint64[::1])
+    i8, u1, line = _NUMBER, _BYTES, _VECTOR
+    rows = (line, line, types.boolean[::1], line, line, line, _MATRIX, _MATRIX, _STATES, u1, _MATRIX, types.uint64[::1])
     _compile(
         (decode.decode_rows, rows),
         (decode.encode_words, (u1, line, line, u1, i8, types.int32[::1], types.int32[::1], u1, line, line)),
         (decode.gather_bytes, (u1, line, line, u1, i8, types.int32[::1], u1)),
-        (receive.release, (line, i8)),
+        (receive.free_message, (line, i8)),
     )
 
 
 def warm_writing() -> None:
     """Compile the kernels that encode columns as COPY rows, and those that hash and sort them."""
-    i8, u1, line, short = _NUMBER, _BYTES, _LINE, _SHORT
+    i8, u1, line, short = _NUMBER, _BYTES, _VECTOR, _SHORT
     flags, hashes = types.boolean[::1], types.uint64[::1]
-    gathered = (types.uint8, types.int16, types.int32, types.int64)
+    gather_types = (types.uint8, types.int16, types.int32, types.int64)
     _compile(
-        (encode.encode_rows, (line, line, _GRID, _GRID, _STATES, u1)),
+        (encode.encode_rows, (line, line, _MATRIX, _MATRIX, _STATES, u1)),
         (encode.fill_chunk, (line, line, u1)),
-        (hash_kernels.hash_rows, (i8, line, line, line, flags, _GRID, _GRID, _STATES, line, hashes)),
-        (radix.order_of, (line, i8)),
-        (radix.recode, (short, u1, short, short, line)),
+        (hash_kernels.hash_rows, (i8, line, line, line, flags, _MATRIX, _MATRIX, _STATES, line, hashes)),
+        (radix.radix_argsort, (line, i8)),
+        (radix.translate_codes, (short, u1, short, short, line)),
         (radix.order_by_word, (short, types.int32[::1], types.uint32[::1], types.int32[::1])),
-        (radix.places_of, (short, types.int32[::1], i8)),
-        *((radix.gather, (kind[::1], types.uint32[::1], kind[::1])) for kind in gathered),
+        (radix.code_ranks, (short, types.int32[::1], i8)),
+        *((radix.gather_values, (kind[::1], types.uint32[::1], kind[::1])) for kind in gather_types),
     )
 
 
@@ -81,19 +81,19 @@ def warm_documents() -> None:
     document = struct.pack("<i", len(document) + 5) + document + b"\0"
     batch = RawBatch.from_documents(RawBatch.from_bytes(document * 2).take([0]).documents())
     fields = tuple(Field(str(kind), str(kind), kind) for kind in FIELD_KINDS)
-    ageless = Policy("", None, None, None, None)
-    typed(batch, Dataset("", ageless, "mongodb", "mongodb", "at", ("_id",), Span(days=1), fields=fields))
+    policy = Policy("", None, None, None, None)
+    to_lake_batch(batch, Dataset("", policy, "mongodb", "mongodb", "at", ("_id",), Span(days=1), fields=fields))
     hash_batches([batch])
 
 
 def warm_chunking() -> None:
     """Compile the kernel that splits files into chunks."""
-    assert list(chunking.cut([b"x"], chunking.gear_of(b""))) == [b"x"]
+    assert list(chunking.split_chunks([b"x"], chunking.gear_table(b""))) == [b"x"]
 
 
 def warm_backup() -> None:
     """Compile the kernel that receives a base backup."""
-    _compile((base_backup.receive, (_LINE, _LINE, _BYTES)))
+    _compile((base_backup.receive_payloads, (_VECTOR, _VECTOR, _BYTES)))
 
 
 PARTS = (warm_reading, warm_writing, warm_documents, warm_chunking, warm_backup)
@@ -105,12 +105,12 @@ def compile_all() -> float:
 
     A multiprocessing pool is not used: its locks need /dev/shm, which some containers lack.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         commands = [[sys.executable, "-P", "-m", "tiering.kernels", part.__name__] for part in PARTS]
-        for done in [pool.submit(subprocess.run, command, check=True) for command in commands]:
-            done.result()
-    return time.monotonic() - began
+        for future in [pool.submit(subprocess.run, command, check=True) for command in commands]:
+            future.result()
+    return time.monotonic() - started_at
 
 
 if __name__ == "__main__":

@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
 
 _PACKAGE = os.path.dirname(os.path.abspath(__file__))
-_CARRIED = os.path.join(_PACKAGE, "project")
-IS_INSTALLED = os.path.isdir(_CARRIED)
-PROJECT = _CARRIED if IS_INSTALLED else os.path.dirname(_PACKAGE)
+_BUNDLED_PROJECT = os.path.join(_PACKAGE, "project")
+IS_INSTALLED = os.path.isdir(_BUNDLED_PROJECT)
+PROJECT = _BUNDLED_PROJECT if IS_INSTALLED else os.path.dirname(_PACKAGE)
 """The directory of `flows/`, `tasks/`, `deployments/` and `prefect.yaml`; in a wheel it is inside this package."""
 
 PLACES = {"tiering": os.path.dirname(_PACKAGE), "tasks": PROJECT, "flows": PROJECT, "deployments": PROJECT}
@@ -30,9 +30,11 @@ class _OursFirst:
     def find_spec(name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
         spec = PathFinder.find_spec(name, [PLACES[name]]) if path is None and name in PLACES else None
         if spec is not None and spec.submodule_search_locations is not None:
-            others = [os.path.join(entry or os.getcwd(), name) for entry in sys.path]
-            known = spec.submodule_search_locations
-            known.extend(folder for folder in dict.fromkeys(others) if folder not in known and os.path.isdir(folder))
+            folders = [os.path.join(entry or os.getcwd(), name) for entry in sys.path]
+            locations = spec.submodule_search_locations
+            locations.extend(
+                folder for folder in dict.fromkeys(folders) if folder not in locations and os.path.isdir(folder)
+            )
         return spec
 
 

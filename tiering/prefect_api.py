@@ -86,20 +86,24 @@ class PrefectServer:
             if response.status_code in BUSY:
                 time.sleep(delay)
                 response = self._send(method, path, body, seconds)
-        code, what = response.status_code, ("use Prefect at", self.address)
+        code, context = response.status_code, ("use Prefect at", self.address)
         if code in (401, 403):
             hint = f"Set {AUTH_STRING} (user:password) or, for Prefect Cloud, {API_KEY}."
-            raise errors.AccessDenied(*what, f"the server refuses the login (HTTP {code})", hint)
+            raise errors.AccessDenied(*context, f"the server refuses the login (HTTP {code})", hint)
         if code == 404:
-            raise errors.NotFound(*what, f"there is no {path}")
+            raise errors.NotFound(*context, f"there is no {path}")
         if code >= 500 or code in BUSY:
-            raise errors.StoreUnavailable(*what, f"{method} {path} failed with HTTP {code}", "Read the server's log.")
+            raise errors.StoreUnavailable(
+                *context, f"{method} {path} failed with HTTP {code}", "Read the server's log."
+            )
         if code >= 400:
-            raise errors.Unsupported(*what, f"{method} {path} was refused with HTTP {code}: {_reason(response)}")
+            raise errors.Unsupported(
+                *context, f"{method} {path} was refused with HTTP {code}: {_refusal_reason(response)}"
+            )
         try:
             return response.json() if response.content else None
         except ValueError:
-            raise self._not_prefect() from None
+            raise self._not_prefect_error() from None
 
     def find(self, path: str, name: str, query: str = "") -> Entry | None:
         """Read the object of this name under a path; None if there is none."""
@@ -111,14 +115,16 @@ class PrefectServer:
     def read_all(self, kind: str, **filters: object) -> list[Entry]:
         """Read all objects of a kind, such as `deployments`, page by page."""
         order = {"sort": "CREATED_DESC"} if kind in ("flows", "deployments", "automations") else {}
-        found: list[Entry] = []
-        while page := self.request("POST", f"/{kind}/filter", {"offset": len(found), **order, **filters}):
-            found += page
-        return found
+        entries: list[Entry] = []
+        while page := self.request("POST", f"/{kind}/filter", {"offset": len(entries), **order, **filters}):
+            entries += page
+        return entries
 
-    def read_ours(self) -> list[Entry]:
+    def read_own_deployments(self) -> list[Entry]:
         """Read the deployments that `tiering deploy` has marked as ours."""
-        return [one for one in self.read_all("deployments", deployments={"tags": {"all_": [TAG]}}) if read_mark(one)]
+        return [
+            entry for entry in self.read_all("deployments", deployments={"tags": {"all_": [TAG]}}) if read_mark(entry)
+        ]
 
     def next_run_time(self, deployment: str) -> datetime | None:
         """Return when the next run of `flow/deployment` is scheduled, unless that is a dry run; None if none is."""
@@ -134,13 +140,15 @@ class PrefectServer:
                 return datetime.fromisoformat(run["expected_start_time"]).astimezone(UTC)
         return None
 
-    def name_ours(self) -> dict[str, Entry]:
-        """Like `read_ours`, by their full names, such as `hot-to-warm/market-data`."""
-        ours = self.read_ours()
-        flow_ids = sorted({deployment["flow_id"] for deployment in ours})
-        flows = self.read_all("flows", flows={"id": {"any_": flow_ids}}) if ours else []
+    def own_deployments_by_name(self) -> dict[str, Entry]:
+        """Like `read_own_deployments`, by their full names, such as `hot-to-warm/market-data`."""
+        deployments = self.read_own_deployments()
+        flow_ids = sorted({deployment["flow_id"] for deployment in deployments})
+        flows = self.read_all("flows", flows={"id": {"any_": flow_ids}}) if deployments else []
         flow_names = {flow["id"]: flow["name"] for flow in flows}
-        return {f"{flow_names.get(deployment['flow_id'])}/{deployment['name']}": deployment for deployment in ours}
+        return {
+            f"{flow_names.get(deployment['flow_id'])}/{deployment['name']}": deployment for deployment in deployments
+        }
 
     def online_workers(self, pool: str) -> list[str]:
         """List the names of a pool's workers that send heartbeats."""
@@ -154,17 +162,19 @@ class PrefectServer:
             Unsupported: it has another major version, is too old, or is not a Prefect API. Also as `request`.
         """
         try:
-            found = self.request("GET", "/hello" if self.is_cloud else "/admin/version", seconds=CHECK_SECONDS)
+            version = self.request("GET", "/hello" if self.is_cloud else "/admin/version", seconds=CHECK_SECONDS)
         except errors.NotFound:
-            raise self._not_prefect() from None
+            raise self._not_prefect_error() from None
         if self.is_cloud:
             return "Cloud"
-        if not (numbers := parse_version(str(found))):
-            raise self._not_prefect()
+        if not (numbers := parse_version(str(version))):
+            raise self._not_prefect_error()
         if numbers[0] != VERSION_MIN[0] or numbers < VERSION_MIN:
-            cause = f"the server has version {found}, but {VERSION_MIN[0]}.{VERSION_MIN[1]} or a later 3.x is required"
+            cause = (
+                f"the server has version {version}, but {VERSION_MIN[0]}.{VERSION_MIN[1]} or a later 3.x is required"
+            )
             raise errors.Unsupported("use Prefect at", self.address, cause, f"Use Prefect {client_version()}.")
-        return str(found)
+        return str(version)
 
     def read_secret(self, block: str) -> str | None:
         """Return the value of a Secret block; None if there is none. While the server is away, the last value stays."""
@@ -172,14 +182,14 @@ class PrefectServer:
         read_at, value = _blocks.get(key, (None, ""))
         if read_at is None or now - read_at > BLOCK_SECONDS:
             try:
-                found = self.find("/block_types/slug/secret/block_documents/name", block, "?include_secrets=true")
+                document = self.find("/block_types/slug/secret/block_documents/name", block, "?include_secrets=true")
             except errors.StoreUnavailable:
                 if read_at is None:
                     raise
-                found = {"data": {"value": value}}
-            if found is None:
+                document = {"data": {"value": value}}
+            if document is None:
                 return None
-            value = found["data"].get("value")
+            value = document["data"].get("value")
             _blocks[key] = now, (value := value if isinstance(value, str) else json.dumps(value))
         return value
 
@@ -188,7 +198,7 @@ class PrefectServer:
         if client := self.__dict__.pop("_client", None):
             client.close()
 
-    def _not_prefect(self) -> errors.Unsupported:
+    def _not_prefect_error(self) -> errors.Unsupported:
         hint = f"Correct {URL}; it usually ends with /api."
         return errors.Unsupported("use Prefect at", self.address, "the response is not that of a Prefect API", hint)
 
@@ -210,37 +220,37 @@ class PrefectServer:
         import certifi
         import httpx
 
-        given = self.variables
+        variables = self.variables
         try:
-            headers = dict(json.loads(given.get(HEADERS, "{}")))
+            headers = dict(json.loads(variables.get(HEADERS, "{}")))
         except (ValueError, TypeError):
             raise errors.SettingsError("read settings", HEADERS, "not a JSON object") from None
-        if AUTH_STRING in given:
-            headers["Authorization"] = f"Basic {b64encode(given[AUTH_STRING].encode()).decode()}"
-        elif API_KEY in given:
-            headers["Authorization"] = f"Bearer {given[API_KEY]}"
+        if AUTH_STRING in variables:
+            headers["Authorization"] = f"Basic {b64encode(variables[AUTH_STRING].encode()).decode()}"
+        elif API_KEY in variables:
+            headers["Authorization"] = f"Bearer {variables[API_KEY]}"
         tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        if given.get(SKIP_VERIFY, "").lower() in ("true", "1", "yes", "on"):
+        if variables.get(SKIP_VERIFY, "").lower() in ("true", "1", "yes", "on"):
             tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
         elif not self.address.startswith("http://"):
             try:
-                tls.load_verify_locations(given.get(CERT_FILE) or certifi.where())
+                tls.load_verify_locations(variables.get(CERT_FILE) or certifi.where())
             except OSError as exc:
                 raise errors.SettingsError("read settings", CERT_FILE, exc.strerror or "unreadable") from exc
         limits = httpx.Limits(keepalive_expiry=2)  # the server closes a connection after 5 idle seconds
         return httpx.Client(headers=headers, verify=tls, follow_redirects=True, limits=limits)
 
 
-def find_server(given: Mapping[str, str]) -> PrefectServer | None:
+def find_server(overrides: Mapping[str, str]) -> PrefectServer | None:
     """Complete these variables from Prefect's own configuration files; None if no source has a URL."""
-    home = Path(given.get("PREFECT_HOME", "~/.prefect")).expanduser()
-    files = (Path(given.get("PREFECT_PROFILES_PATH", home / "profiles.toml")), "pyproject.toml", "prefect.toml")
-    profiles, pyproject, own = (_read_toml(Path(file)) for file in files)
-    found = dict(profiles.get("profiles", {}).get(given.get("PREFECT_PROFILE") or profiles.get("active"), {}))
-    for table in (pyproject.get("tool", {}).get("prefect", {}), own):
-        found |= {f"PREFECT_API_{key.upper()}": value for key, value in table.get("api", {}).items()}
-    variables = {name: str(value) for name in VARIABLES if (value := given.get(name, found.get(name)))}
-    if is_embedded(given):
+    home = Path(overrides.get("PREFECT_HOME", "~/.prefect")).expanduser()
+    files = (Path(overrides.get("PREFECT_PROFILES_PATH", home / "profiles.toml")), "pyproject.toml", "prefect.toml")
+    profiles, pyproject, prefect_toml = (_read_toml(Path(file)) for file in files)
+    file_values = dict(profiles.get("profiles", {}).get(overrides.get("PREFECT_PROFILE") or profiles.get("active"), {}))
+    for table in (pyproject.get("tool", {}).get("prefect", {}), prefect_toml):
+        file_values |= {f"PREFECT_API_{key.upper()}": value for key, value in table.get("api", {}).items()}
+    variables = {name: str(value) for name in VARIABLES if (value := overrides.get(name, file_values.get(name)))}
+    if is_embedded(overrides):
         variables.pop(CERT_FILE, None)  # it has one certificate, which no HTTPS server uses
     return PrefectServer(variables) if URL in variables else None
 
@@ -284,11 +294,11 @@ def client_version() -> str:
 
 def parse_version(text: str) -> tuple[int, ...]:
     """Return the leading numbers of a version; empty if the text is not one."""
-    found = re.match(r"\d+(\.\d+)+", text)
-    return tuple(map(int, found[0].split("."))) if found else ()
+    match = re.match(r"\d+(\.\d+)+", text)
+    return tuple(map(int, match[0].split("."))) if match else ()
 
 
-def _reason(response: httpx.Response) -> str:
+def _refusal_reason(response: httpx.Response) -> str:
     """Extract why a request was refused. The whole response would repeat the request, with its job variables."""
     try:
         body = dict(response.json())
@@ -296,5 +306,5 @@ def _reason(response: httpx.Response) -> str:
         return response.reason_phrase
     details = body.get("exception_detail") or body.get("detail") or response.reason_phrase
     if isinstance(details, list):
-        details = "; ".join(f"{'.'.join(map(str, one.get('loc', ())))}: {one.get('msg')}" for one in details)
+        details = "; ".join(f"{'.'.join(map(str, entry.get('loc', ())))}: {entry.get('msg')}" for entry in details)
     return str(details).partition("\n")[0][:400]

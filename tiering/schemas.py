@@ -27,18 +27,18 @@ def read_schema(policies: Policies, dataset: Dataset) -> str:
     """
     if not dataset.schema:
         return shipped_script(dataset.name) if is_shipped_table(dataset) else ""
-    path, at = (
+    path, key = (
         Path(policies.file).parent / dataset.schema,
         PolicyKey(policies.file) / "datasets" / dataset.name / "schema",
     )
     try:
         script = read_text(path)
     except OSError as exc:
-        raise at.error(f"cannot read {path}: {exc.strerror}", "The path is relative to the policy file.") from None
+        raise key.error(f"cannot read {path}: {exc.strerror}", "The path is relative to the policy file.") from None
     except errors.SettingsError as exc:
-        raise at.error(f"cannot read {path}: {exc.cause}", exc.hint) from None
+        raise key.error(f"cannot read {path}: {exc.cause}", exc.hint) from None
     if not re.search(r"^\s*(?!--)\S", script, re.MULTILINE):
-        raise at.error(f"{path} has no statement", f"Write CREATE TABLE {dataset.hot_table} … in it.")
+        raise key.error(f"{path} has no statement", f"Write CREATE TABLE {dataset.hot_table} … in it.")
     return script
 
 
@@ -76,19 +76,19 @@ def trading_datasets(policies: Policies, names: Iterable[str]) -> list[str]:
     A table that replaces a shipped one with `schema:` counts if it keeps the key columns.
     """
 
-    def is_alike(dataset: Dataset | None) -> bool:
+    def matches_shipped(dataset: Dataset | None) -> bool:
         if dataset is None or bool(shipped_script(dataset.name)) != (dataset.form is Form.TABLE):
             return False
         return dataset.form is not Form.TABLE or is_shipped_table(replace(dataset, schema=""))
 
-    return [name for name in names if is_alike(policies.dataset(name))]
+    return [name for name in names if matches_shipped(policies.dataset(name))]
 
 
 def require_trading_datasets(policies: Policies, names: Iterable[str], operation: str) -> None:
     """Raise BadArgument if the policy lacks datasets of the shipped policy that a feature is about."""
-    wanted = list(dict.fromkeys(names))
-    present = trading_datasets(policies, wanted)
-    if lacking := [name for name in wanted if name not in present]:
-        cause = f"this is for trading data, and the policy lacks these datasets: {', '.join(lacking)}"
+    wanted_names = list(dict.fromkeys(names))
+    known_names = trading_datasets(policies, wanted_names)
+    if missing_names := [name for name in wanted_names if name not in known_names]:
+        cause = f"this is for trading data, and the policy lacks these datasets: {', '.join(missing_names)}"
         hint = f"Copy their entries from {SHIPPED.parent / 'policies.yaml'}, and run `tiering install`."
         raise errors.BadArgument(operation, f"with {policies.file}", cause, hint)

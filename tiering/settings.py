@@ -255,12 +255,12 @@ def load_server_settings() -> ServerSettings:
     Raises:
         SettingsError: a variable is malformed; the message names it.
     """
-    return _load(ServerSettings, None, "Correct the variable (docs/reference/settings.md).")
+    return _load_model(ServerSettings, None, "Correct the variable (docs/reference/settings.md).")
 
 
 def load_watchdog_settings() -> WatchdogSettings:
     """Read the watchdog's settings like `load_server_settings`."""
-    return _load(WatchdogSettings, None, "Correct the variable (docs/reference/settings.md).")
+    return _load_model(WatchdogSettings, None, "Correct the variable (docs/reference/settings.md).")
 
 
 def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettings | None:
@@ -270,10 +270,10 @@ def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettin
         SettingsError: a line is malformed; the message names it.
     """
     if is_own:
-        shared = {key: getattr(own, key) for key in RegionSettings.model_fields}
-        return RegionSettings(_env_file=None, **shared)  # type: ignore[call-arg]
+        values = {key: getattr(own, key) for key in RegionSettings.model_fields}
+        return RegionSettings(_env_file=None, **values)  # type: ignore[call-arg]
     file = own.regions_dir / f"{ENV_FILE}.{name}"
-    return _load(RegionSettings, file, f"Correct {file} (docs/guides/regions.md).") if file.exists() else None
+    return _load_model(RegionSettings, file, f"Correct {file} (docs/guides/regions.md).") if file.exists() else None
 
 
 def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
@@ -286,7 +286,7 @@ def load_recovery_settings(env_file: Path | None = None) -> RecoverySettings:
         "Set TIERING_BACKUP_KEY and the backup location from the recovery kit: TIERING_BACKUP_DIR, or "
         "TIERING_BACKUP_BUCKET with TIERING_BACKUP_S3_* or TIERING_S3_*."
     )
-    return _load(RecoverySettings, env_file, hint)
+    return _load_model(RecoverySettings, env_file, hint)
 
 
 def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
@@ -298,12 +298,12 @@ def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
     hint = "Write TIERING_BACKUP_DIR, TIERING_BACKUP_S3_URL or TIERING_BACKUP_BUCKET to it, as in `.env`."
     if not file.is_file():
         raise SettingsError("read", str(file), "it is not a file", hint)
-    found = _load(RegionSettings, file, f"Correct {file}.")
-    if not (found.backup_dir or found.backup_s3_url or "backup_bucket" in found.model_fields_set):
+    settings = _load_model(RegionSettings, file, f"Correct {file}.")
+    if not (settings.backup_dir or settings.backup_s3_url or "backup_bucket" in settings.model_fields_set):
         raise SettingsError("read", str(file), "it names no backup location", hint)
-    lake = () if found.s3_url else ("s3_url", "s3_access_key", "s3_secret_key", "s3_region")
-    missing = {*lake, "backup_bucket"} - found.model_fields_set
-    return found.model_copy(update={name: getattr(own, name) for name in missing})
+    lake = () if settings.s3_url else ("s3_url", "s3_access_key", "s3_secret_key", "s3_region")
+    unset_fields = {*lake, "backup_bucket"} - settings.model_fields_set
+    return settings.model_copy(update={name: getattr(own, name) for name in unset_fields})
 
 
 def load_settings(env_file: Path | None = None) -> Settings:
@@ -315,10 +315,10 @@ def load_settings(env_file: Path | None = None) -> Settings:
     Raises:
         SettingsError: a variable is missing or malformed; the message names it.
     """
-    found = _load(Settings, env_file, "Run `tiering up`, or set the variables (docs/reference/settings.md).")
-    if "policies" in found.model_fields_set or not (env_file or ENV_FILE).exists():
-        return found
-    return found.model_copy(update={"policies": find_policies()})
+    settings = _load_model(Settings, env_file, "Run `tiering up`, or set the variables (docs/reference/settings.md).")
+    if "policies" in settings.model_fields_set or not (env_file or ENV_FILE).exists():
+        return settings
+    return settings.model_copy(update={"policies": find_policies()})
 
 
 def find_policies(project: Path = Path()) -> Path:
@@ -329,8 +329,8 @@ def find_policies(project: Path = Path()) -> Path:
 
 def configured_policies(env_file: Path | None = None, project: Path = Path()) -> Path:
     """Return the policy file that TIERING_POLICIES names, or else `find_policies`. No other setting is needed."""
-    named = os.environ.get("TIERING_POLICIES") or EnvFile(env_file or ENV_FILE).read("TIERING_POLICIES", "")
-    return project / named if named else find_policies(project)
+    path = os.environ.get("TIERING_POLICIES") or EnvFile(env_file or ENV_FILE).read("TIERING_POLICIES", "")
+    return project / path if path else find_policies(project)
 
 
 def read_policies(file: Path) -> str:
@@ -364,35 +364,35 @@ def read_text(file: Path) -> str:
         raise SettingsError("read", str(file), cause, "Save it as UTF-8, then run again.") from exc
 
 
-def _live(found: AnySettings, lines: EnvFile) -> AnySettings:
+def _with_live_secrets(settings: AnySettings, lines: EnvFile) -> AnySettings:
     """Make the secrets that come from `.env` follow that file, so that they can be rotated while the program runs."""
 
     def read(name: str, before: str) -> str:
         value = lines.read(name, before)
         return before if prefect_api.is_reference(value) else value
 
-    given = {name.upper() for name in os.environ}
-    changed: dict[str, SecretStr] = {}
-    for key in found.model_fields_set:
-        value, name = getattr(found, key), f"TIERING_{key.upper()}"
-        if isinstance(value, SecretStr) and name not in given:
-            changed[key] = LiveSecret(partial(read, name, value.get_secret_value()))
-    return found.model_copy(update=changed)
+    exported_names = {name.upper() for name in os.environ}
+    live_secrets: dict[str, SecretStr] = {}
+    for key in settings.model_fields_set:
+        value, name = getattr(settings, key), f"TIERING_{key.upper()}"
+        if isinstance(value, SecretStr) and name not in exported_names:
+            live_secrets[key] = LiveSecret(partial(read, name, value.get_secret_value()))
+    return settings.model_copy(update=live_secrets)
 
 
-def _load(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySettings:
+def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySettings:
     file = (env_file or ENV_FILE).expanduser()
     lines = shared_env_file(file, os.environ)
-    variables = lines.read_all() | ({} if kind is RegionSettings else _exported())
+    variables = lines.read_all() | ({} if kind is RegionSettings else _exported_variables())
     blocks: dict[str, Any] = {
         key: read_block(name, variables[name], None if kind is RegionSettings else file)
         for key in kind.model_fields
         if prefect_api.is_reference(variables.get(name := f"TIERING_{key.upper()}", ""))
     }
     try:
-        return _live(cast(AnySettings, _validate(kind, lines, **blocks)), lines)
+        return _with_live_secrets(cast(AnySettings, _validate(kind, lines, **blocks)), lines)
     except ValidationError as exc:
-        raise _missing(exc, hint) from None
+        raise _invalid_settings_error(exc, hint) from None
     except UnicodeDecodeError:
         read_text(file)  # raises a clearer error
         raise
@@ -404,19 +404,19 @@ def _validate(kind: type[BaseSettings], lines: EnvFile, **blocks: Any) -> BaseSe
     return kind(_env_file=lines.file, **blocks)
 
 
-def _exported() -> dict[str, str]:
+def _exported_variables() -> dict[str, str]:
     return {name.upper(): os.environ[name] for name in os.environ if name.upper().startswith(("TIERING_", "PREFECT_"))}
 
 
 def read_variables(env_file: Path | None = None) -> tuple[dict[str, str], dict[str, str]]:
     """Return the variables of `.env`, and the TIERING_* and PREFECT_* variables of the environment, unvalidated."""
-    return EnvFile(env_file or ENV_FILE).read_all(), _exported()
+    return EnvFile(env_file or ENV_FILE).read_all(), _exported_variables()
 
 
 def is_plain_setting(variable: str) -> bool:
     """Return whether a variable is a setting that holds no secret."""
-    found = (ServerSettings.model_fields | Settings.model_fields).get(variable.removeprefix("TIERING_").lower())
-    return found is not None and "SecretStr" not in str(found.annotation)
+    field = (ServerSettings.model_fields | Settings.model_fields).get(variable.removeprefix("TIERING_").lower())
+    return field is not None and "SecretStr" not in str(field.annotation)
 
 
 def read_block(variable: str, reference: str, env_file: Path | None = None) -> str:
@@ -427,17 +427,17 @@ def read_block(variable: str, reference: str, env_file: Path | None = None) -> s
         StoreUnavailable: the server is unreachable.
         AccessDenied: it refuses the login.
     """
-    found = prefect_api.BLOCK.fullmatch(reference.strip())
-    if not found or is_plain_setting(variable):
+    match = prefect_api.BLOCK.fullmatch(reference.strip())
+    if not match or is_plain_setting(variable):
         hint = "Write {{ prefect.blocks.secret.NAME }} as the whole value of a secret setting."
         raise SettingsError("read settings", variable, "it cannot refer to a Prefect block in this way", hint)
     if (server := load_prefect_server(env_file)) is None:
         raise SettingsError("read settings", variable, "it refers to a Secret block", "Set PREFECT_API_URL.")
     with closing(server):
-        value = server.read_secret(found[1])
+        value = server.read_secret(match[1])
     if value is None:
         hint = "Create it in the Prefect UI under Blocks, or correct its name."
-        raise SettingsError("read settings", variable, f"{server.address} has no Secret block {found[1]}", hint)
+        raise SettingsError("read settings", variable, f"{server.address} has no Secret block {match[1]}", hint)
     return value
 
 
@@ -463,12 +463,12 @@ def load_url(variable: str) -> SecretStr:
     Raises:
         SettingsError: it is not set.
     """
-    found = os.environ.get(variable) or EnvFile(ENV_FILE).read(variable.upper(), "")
-    if not found:
+    url = os.environ.get(variable) or EnvFile(ENV_FILE).read(variable.upper(), "")
+    if not url:
         raise SettingsError("read", variable, "not set in the environment", f"export {variable}=…, then run again.")
-    return SecretStr(read_block(variable, found) if prefect_api.is_reference(found) else found)
+    return SecretStr(read_block(variable, url) if prefect_api.is_reference(url) else url)
 
 
-def _missing(exc: ValidationError, hint: str) -> SettingsError:
+def _invalid_settings_error(exc: ValidationError, hint: str) -> SettingsError:
     names = ", ".join("TIERING_" + str(err["loc"][0]).upper() + f" ({err['msg'].lower()})" for err in exc.errors())
     return SettingsError("read settings", names, "missing or malformed", hint)

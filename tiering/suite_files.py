@@ -47,26 +47,26 @@ def load_suite(dataset: Dataset) -> Suite:
 _parse = functools.lru_cache(maxsize=64)(parse_suite)
 
 
-def describe_missing(dataset: Dataset, absent: Iterable[str], present: Sequence[str]) -> list[str]:
+def describe_missing_columns(dataset: Dataset, absent: Iterable[str], present: Sequence[str]) -> list[str]:
     """Describe the columns that a suite names and the dataset lacks."""
     noun, problems = "column" if dataset.form is Form.TABLE else "declared field", []
     for name in dict.fromkeys(absent):
-        close = difflib.get_close_matches(name, present, 1)
-        problems.append(f"there is no {noun} {name!r}" + (f" (did you mean {close[0]!r}?)" if close else ""))
+        matches = difflib.get_close_matches(name, present, 1)
+        problems.append(f"there is no {noun} {name!r}" + (f" (did you mean {matches[0]!r}?)" if matches else ""))
     return problems
 
 
-def remedy_for(dataset: Dataset) -> str:
+def suite_remedy(dataset: Dataset) -> str:
     """Say what to do about a suite that cannot run."""
     if dataset.suite_file:
         return "Correct the suite (docs/guides/checkpoints.md). Until then, the dataset's units stay where they are."
     return f"Copy the shipped suite, correct the copy, and write its path in datasets.{dataset.name}.suite."
 
 
-def bad_suite(dataset: Dataset, problem: str) -> LintFinding:
+def bad_suite_finding(dataset: Dataset, problem: str) -> LintFinding:
     """Build lint's finding for an expectation that cannot run."""
     text = f"{suite_path(dataset)}: {problem}"
-    return LintFinding(LintSeverity.PROBLEM, f"datasets.{dataset.name}.suite", "bad_suite", text, remedy_for(dataset))
+    return LintFinding(LintSeverity.PROBLEM, f"datasets.{dataset.name}.suite", "bad_suite", text, suite_remedy(dataset))
 
 
 def lint_suite_files(policy: PolicyFile) -> Iterator[LintFinding]:
@@ -83,6 +83,8 @@ def lint_suite_files(policy: PolicyFile) -> Iterator[LintFinding]:
             yield LintFinding(LintSeverity.PROBLEM, key, "bad_suite", f"{exc.subject}: {exc.cause}", exc.hint)
             continue
         if dataset.form is Form.DOCUMENTS and not dataset.suite_file:
-            declared = ["_id", dataset.time_column, *(field.name for field in dataset.fields)]
-            absent = (name for one in suite.expectations for name in one.columns if name not in declared)
-            yield from (bad_suite(dataset, problem) for problem in describe_missing(dataset, absent, declared))
+            fields = ["_id", dataset.time_column, *(field.name for field in dataset.fields)]
+            absent = (name for expectation in suite.expectations for name in expectation.columns if name not in fields)
+            yield from (
+                bad_suite_finding(dataset, problem) for problem in describe_missing_columns(dataset, absent, fields)
+            )

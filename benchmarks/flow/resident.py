@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from benchmarks.rows import Row, at_most
 from deployments.runtime import bringup
 from tests.support.wait import wait_until
-from tiering.embedded.processes import find_descendants, stop
+from tiering.embedded.processes import find_descendants, stop_process
 from tiering.embedded.progress import measure_work
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ def measure(
 
     ground.say("a dry run as a fork of the fork server, and without it")
     warm = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats + 1))
-    stop(resident, signal.SIGTERM, 30.0)
+    stop_process(resident, signal.SIGTERM, 30.0)
     cold = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats))
     note = "hot-to-warm/market-data with dry_run: the run's processes, without Prefect's server"
     yield at_most("flow.dry_run_cpu_s", "s", warm, DRY_RUN_SECONDS_MAX, note, cold, "python -m prefect.engine")

@@ -26,7 +26,7 @@ from tiering.embedded import Stack
 from tiering.embedded.progress import measure_work
 from tiering.ingest.seed import api as history
 from tiering.model import State, Unit
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 
 DEPLOYMENT = "hot-to-warm/market-data"
@@ -104,7 +104,7 @@ def _measure(ground: BenchmarkContext, stack: Stack) -> Iterator[Row]:
         lay_out(stores, dataset)
         walk = bars.Walk(ground.seed)
         for number in range(UNITS):
-            unit = Unit(DATASET, *unit_of(OLD + timedelta(days=number), DAY))
+            unit = Unit(DATASET, *unit_bounds(OLD + timedelta(days=number), DAY))
             fill(stores, dataset, unit, [walk.chunk(unit.begin, 20)])
         ground.say("from submission to the flow's first line, by dry runs")
         waits = [_submit(api, dry_run=True)[1] for _ in range(ground.repeats + 1)][1:]

@@ -12,7 +12,7 @@ from benchmarks.world import DATASET, DAY, NOW, opened
 from tests.support.servers.prefect_server import serve
 from tests.support.setups.flow_runs import environment
 from tiering.model import Unit
-from tiering.policy.spans import add, unit_of
+from tiering.policy.spans import add_span, unit_bounds
 
 WARM_UP = 3
 MINUTES = 20
@@ -26,10 +26,10 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         lay_out(stores, dataset)
         walk = bars.Walk(ground.seed)
         for number in range(WARM_UP + units):
-            unit = Unit(DATASET, *unit_of(OLD + timedelta(days=number), DAY))
+            unit = Unit(DATASET, *unit_bounds(OLD + timedelta(days=number), DAY))
             fill(stores, dataset, unit, [walk.chunk(unit.begin, MINUTES)])
         assert dataset.policy.hot_to_warm is not None, "the bars move by age"
-        first = add(unit_of(OLD, DAY)[0] + timedelta(days=WARM_UP), dataset.policy.hot_to_warm)
+        first = add_span(unit_bounds(OLD, DAY)[0] + timedelta(days=WARM_UP), dataset.policy.hot_to_warm)
     postgres = ground.stack.state.process("postgres")
     assert postgres is not None, "the stack is up"
     with serve(ground.stack) as server:

@@ -15,7 +15,7 @@ from tests.flows.cluster import dask_cluster
 from tests.support.servers.prefect_server import serve
 from tests.support.setups.flow_runs import environment
 from tiering.model import Transition, Unit
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 
 TEMPLATE, UNITS = "backlog", 16
 NAMES = {count: f"flow.backlog_{count}_workers_rows_per_s" for count in (1, 2, 4)}
@@ -28,7 +28,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         lay_out(stores, dataset)
         for day in (OLD + timedelta(days=number) for number in range(UNITS)):
             chunk = walk.chunk(day, ground.size(10, bars.SESSION_MINUTES))
-            rows += fill(stores, dataset, Unit(DATASET, *unit_of(day, DAY)), [chunk])
+            rows += fill(stores, dataset, Unit(DATASET, *unit_bounds(day, DAY)), [chunk])
         for step, now in ((Transition.HOT_TO_WARM, NOW), (Transition.COMPRESS, OLD + timedelta(days=100))):
             carry_out(stores, begin(stores, dataset, step, now), now)
     servers, first = {name: ground.stack.pids(name) for name in ("postgres", "s3")}, None

@@ -13,5 +13,5 @@ def ask_and_plan(values: dict[str, Any], queries: list[str]) -> dict[str, Any]:
     from tiering.settings import Settings
 
     with opened(Settings(_env_file=None, **values), DAY) as (stores, dataset):
-        saved_plans.make(stores, [dataset], NOW)
+        saved_plans.make_plans(stores, [dataset], NOW)
         return {"rows": [query(stores, statement).num_rows for statement in queries]}

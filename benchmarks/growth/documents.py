@@ -15,7 +15,7 @@ from benchmarks.growth.cost import cost, in_step, level, unit_counts
 from benchmarks.rows import WITH_MONGO, Group, Row
 from benchmarks.world import NOW, POLICIES, begin, carry_out
 from tiering.lifecycle import install, saved_plans
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model import Dataset, Span, Transition
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
@@ -44,7 +44,7 @@ def measure(ground: BenchmarkContext, hours: int) -> dict[str, float]:
             assert query(stores, f"SELECT count(*) AS n FROM {DATASET}")["n"][0].as_py() == hours * EACH + 1
 
         servers = ("postgres", "mongo")
-        found = {PLAN: cost(ground, lambda: saved_plans.make(stores, [dataset], NOW), servers)}
+        found = {PLAN: cost(ground, lambda: saved_plans.make_plans(stores, [dataset], NOW), servers)}
         found[COUNT] = cost(ground, count, servers)
         first, *moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=MOVED + 1)
         carry_out(stores, [first])  # what is done once for all
@@ -59,7 +59,7 @@ def opened_hourly(ground: BenchmarkContext, name: str) -> Iterator[tuple[Stores,
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     changed = tuple(replace(d, unit=Span(hours=1)) if d.name == DATASET else d for d in policies.datasets)
     with open_stores(settings, replace(policies, datasets=changed)) as stores:
-        dataset = dataset_named(stores, DATASET)
+        dataset = require_dataset(stores, DATASET)
         install.install_schemas(stores)
         install.install_dataset(stores, dataset)
         yield stores, dataset

@@ -19,15 +19,15 @@ from benchmarks.moves.compression import FIRST
 from benchmarks.rows import Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, begin, carry_out, opened
 from tests.backup.plan.entries import entry
-from tiering.backup.api import gaps_of
+from tiering.backup.api import find_log_gaps
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.ingest.files.api import load_file
 from tiering.kernels import warm_up
 from tiering.lifecycle import saved_plans
 from tiering.model import Transition, Unit
 from tiering.model.backup import lsn_text
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.query.api import query
 from tiering.stores.opening import Stores
 
@@ -93,7 +93,7 @@ def measure_day(ground: BenchmarkContext, symbols: int) -> tuple[dict[str, float
     settings, steps, sizes = ground.create(name), {}, []
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
-        unit = Unit(DATASET, *unit_of(FIRST, DAY))
+        unit = Unit(DATASET, *unit_bounds(FIRST, DAY))
         walks = (bars.Walk(ground.seed, 600_000 + first) for first in range(0, symbols, bars.SYMBOLS))
         fill(stores, dataset, unit, (walk.chunk(unit.begin, bars.SESSION_MINUTES) for walk in walks))
         for step in TRANSITIONS:
@@ -127,7 +127,7 @@ def measure_history(ground: BenchmarkContext, days: int) -> dict[str, float]:
         asked = ground.child("ask_and_plan", values=as_values(settings), queries=list(queries.values()))
         found["memory"] = asked["rss_mb"]
         found["readers"] = cost(ground, lambda: count_at_once(stores, days * len(SYMBOLS), readers)) / readers
-        found["plan"] = cost(ground, lambda: saved_plans.make(stores, [dataset], NOW))
+        found["plan"] = cost(ground, lambda: saved_plans.make_plans(stores, [dataset], NOW))
         moves = begin(stores, dataset, Transition.HOT_TO_WARM, most=moved + 1)
         carry_out(stores, moves[:1])  # what is done once for all
         found["move"] = cost(ground, lambda: carry_out(stores, moves[1:])) / moved
@@ -146,7 +146,7 @@ def count_at_once(stores: Stores, rows: int, readers: int) -> None:
 def run_backups(ground: BenchmarkContext) -> Iterator[Row]:
     """List the backups of a growing bucket and check its WAL archive for gaps, as `tiering backups` does."""
     settings = ground.create("growth_backups")
-    vault = vault_of(settings.model_copy(update={"backup_bucket": settings.lake_bucket}))
+    vault = open_vault(settings.model_copy(update={"backup_bucket": settings.lake_bucket}))
     seconds, counts = [], ground.size((1, 5), (5, 50, 500))
     for before, count in pairwise((0, *counts)):
         ground.say(f"{count:,} backups, {count * RANGES_EACH:,} ranges of log")
@@ -169,7 +169,7 @@ def store_backup(catalogue: Catalogue, number: int) -> None:
 
 def list_backups(catalogue: Catalogue, count: int) -> None:
     entries = catalogue.entries()
-    assert (len(entries), gaps_of(catalogue, entries)) == (count, [])
+    assert (len(entries), find_log_gaps(catalogue, entries)) == (count, [])
 
 
 def write_history(file: Path, days: int, end: datetime = NOW) -> Path:

@@ -17,10 +17,10 @@ from benchmarks.rows import WITH_MONGO, Group, Row, at_most
 from benchmarks.world import DATASET, DAY, NOW, OWNER, opened
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.lifecycle.steps import run_step
 from tiering.model import Dataset, State, Transition, Unit
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.stores.ledger.objects import ObjectRecord, put_objects
 from tiering.stores.opening import Stores
 
@@ -47,7 +47,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         lay_out(stores, dataset)
         walk, rows = bars.Walk(ground.seed), 0
         for day, minutes in enumerate(sizes):
-            unit = Unit(DATASET, *unit_of(OLD + timedelta(days=day), DAY))
+            unit = Unit(DATASET, *unit_bounds(OLD + timedelta(days=day), DAY))
             rows += fill(stores, dataset, unit, [walk.chunk(unit.begin, minutes)])
         ground.admin("ANALYZE", NAME)  # groups are cut by the server's estimates of rows
         for transition, name in ROWS.items():
@@ -74,7 +74,7 @@ def run_files(ground: BenchmarkContext) -> Iterator[Row]:
     client.put_bucket_versioning(Bucket=bucket, VersioningConfiguration={"Status": "Enabled"})
     with opened(settings.model_copy(update={"files_bucket": bucket}), DAY) as (stores, of_bars):
         lay_out(stores, of_bars)
-        dataset = dataset_named(stores, FILES)
+        dataset = require_dataset(stores, FILES)
         dataset = replace(dataset, unit=DAY, storage=dataset.storage[:1])
         stores = replace(stores, policies=replace(stores.policies, datasets=(dataset,)))
         counts = {OLD + timedelta(days=day): count for day, count in enumerate(unit_minutes(ground))}
@@ -90,7 +90,7 @@ def fill_files(
     """Store this many files per day, and record their days in the ledger, since S3 cannot backdate an object."""
     bucket, client, records = stores.files.bucket, ground.stack.s3.client(), []
     for day, count in counts.items():
-        begin = unit_of(day, dataset.unit)[0]
+        begin = unit_bounds(day, dataset.unit)[0]
         for key in (f"{dataset.prefix}{day:%F}-{number}" for number in range(count)):
             etag = client.put_object(Bucket=bucket, Key=key, Body=body)["ETag"].strip('"')
             records.append(ObjectRecord(bucket, key, dataset.name, begin, etag, len(body), day, "STANDARD"))
@@ -117,7 +117,7 @@ def move_all(ground: BenchmarkContext, stores: Stores, dataset: Dataset, transit
 
     with ThreadPoolExecutor(LANES) as pool:
         list(pool.map(take, ([ids[move] for move in group] for group in group_moves(plan.moves, LANES))))
-    states = [receipt.state for receipt in lifecycle.receipts(stores, list(ids.values()))]
+    states = [receipt.state for receipt in lifecycle.read_receipts(stores, list(ids.values()))]
     assert states == [State.COMMITTED] * len(unit_minutes(ground)), set(states)
 
 

@@ -10,7 +10,7 @@ from benchmarks.growth.cost import cost, in_step
 from benchmarks.rows import WITH_MONGO, Group, Row
 from tests.support.setups.personal_data import PERSON, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.query.api import query
 
@@ -40,7 +40,7 @@ def measure(ground: BenchmarkContext, users: int) -> tuple[float, float]:
             assert query(people.stores, JOIN)["n"][0].as_py() == users * (COLD_DAYS + 1)
 
         def erase_one() -> None:
-            assert erase(people.stores, DataSubject(PERSON), "bench", "bench", NOW)["complete"]
+            assert erase_person(people.stores, DataSubject(PERSON), "bench", "bench", NOW)["complete"]
 
         join()  # what is done once for all
         seconds = cost(ground, join), cost(ground, erase_one)

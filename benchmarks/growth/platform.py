@@ -54,7 +54,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
             seconds["load"][dataset.name] = measure(partial(load, ground, stores, dataset, days))
         ground.settle()
         for dataset in datasets:
-            seconds["plan"][dataset.name] = measure(partial(saved_plans.make, stores, [dataset], NOW))
+            seconds["plan"][dataset.name] = measure(partial(saved_plans.make_plans, stores, [dataset], NOW))
             if dataset.form is not Form.FILES:
                 seconds["query_count"][dataset.name] = measure(partial(count, stores, dataset, days))
     ground.drop(NAME)

@@ -22,10 +22,10 @@ from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import DATASET, DAY, NOW, OWNER, begin, carry_out, opened
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle.lake.lake_file import lake_key
-from tiering.lifecycle.maintenance.compact import compact
+from tiering.lifecycle.maintenance.compact import compact_dataset
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import EXACT_COLUMN, Dataset, Tier, Transition, Unit
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.query.api import query
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
@@ -60,13 +60,13 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         files = fill_lake(stores, dataset, OLD, cold_days, MINUTES)
         walk = bars.Walk(ground.seed)
         for day in (NOW - timedelta(days=back) for back in near_days):
-            fill(stores, dataset, Unit(DATASET, *unit_of(day, DAY)), [walk.chunk(day, MINUTES)])
+            fill(stores, dataset, Unit(DATASET, *unit_bounds(day, DAY)), [walk.chunk(day, MINUTES)])
         for step in (Transition.HOT_TO_WARM, Transition.COMPRESS):
             carry_out(stores, begin(stores, dataset, step))
         peers = {"DuckDB": partial(ask_duckdb, stores, files), "psql": partial(ask_psql, stores)}
         for name, (peer, statement) in QUESTIONS.items():
             yield compare(ground, name, stores, statement, peer, peers[peer])
-        compact(stores, dataset, OWNER)  # as the schedule does; DuckDB goes on reading the units' own files
+        compact_dataset(stores, dataset, OWNER)  # as the schedule does; DuckDB goes on reading the units' own files
         yield compare(ground, COMPACTED, stores, f"{OF_SYMBOL} AND {COLD}", "DuckDB", peers["DuckDB"])
     ground.drop(NAME)
 
@@ -82,7 +82,7 @@ def compare(
 
 
 def ask_duckdb(stores: Stores, files: list[str], statement: str) -> int:
-    with closing(duck.duckdb_connection(stores.objects, extensions=duck.FILES)) as engine:
+    with closing(duck.duckdb_connection(stores.objects, extensions=duck.FILE_EXTENSIONS)) as engine:
         answer = engine.execute(statement.replace(DATASET, f"read_parquet({files}, hive_partitioning = false)"))
         return int(answer.to_arrow_table().num_rows)
 
@@ -100,7 +100,7 @@ def fill_lake(stores: Stores, dataset: Dataset, first: datetime, days: int, minu
     schema = arrow_schema(columns)
     with stores.warm.transaction("fill", "the lake") as connection:
         for day in range(days):
-            unit, file = Unit(DATASET, *unit_of(first + timedelta(days=day), DAY)), io.BytesIO()
+            unit, file = Unit(DATASET, *unit_bounds(first + timedelta(days=day), DAY)), io.BytesIO()
             rows = walk.chunk(unit.begin, minutes)
             rows = rows.append_column(EXACT_COLUMN, pa.nulls(len(rows), pa.string())).cast(schema)
             made = write_parquet(rows.to_batches(), columns, dataset.sort, file)

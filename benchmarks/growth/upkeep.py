@@ -16,7 +16,7 @@ from benchmarks.growth.queries import fill_lake
 from benchmarks.rows import Group, Row
 from benchmarks.world import DATASET, DAY, OWNER, begin, carry_out, opened
 from tiering.ingest.files.api import load_file
-from tiering.lifecycle.maintenance.compact import compact
+from tiering.lifecycle.maintenance.compact import compact_dataset
 from tiering.lifecycle.plan.compact import SMALL_BYTES
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, Transition
@@ -67,7 +67,7 @@ def measure_compact(ground: BenchmarkContext, days: int) -> float:
         fill_lake(stores, dataset, OLD, JOINED_DAYS, 1)
         lengthen(stores, days, random.Random(ground.seed), snapshots=0, size_bytes=2 * SMALL_BYTES)
         joined = []
-        seconds = cost(ground, lambda: joined.extend(compact(stores, dataset, OWNER)))
+        seconds = cost(ground, lambda: joined.extend(compact_dataset(stores, dataset, OWNER)))
         assert len(joined) == JOINED_MONTHS, joined
     ground.drop(name)
     return seconds

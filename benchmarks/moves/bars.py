@@ -13,7 +13,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from pyarrow import csv
 
-from tiering.stores.postgres.connection import identifier, names
+from tiering.stores.postgres.connection import column_list, identifier
 
 SYMBOLS = 500
 SESSION_MINUTES = 240
@@ -77,7 +77,9 @@ def load(connection: Connection, table: str, bars: pa.Table) -> int:
     buffer = BytesIO()
     csv.write_csv(bars, buffer, csv.WriteOptions(include_header=False))
     buffer.seek(0)
-    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(identifier(table), names(bars.column_names))
+    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(
+        identifier(table), column_list(bars.column_names)
+    )
     with connection.cursor() as cursor:
         cursor.copy_expert(statement, buffer)
     return int(bars.num_rows)

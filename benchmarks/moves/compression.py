@@ -22,13 +22,13 @@ from tiering.embedded.errors import StackError
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Transition, Unit
 from tiering.policy.parser import parse_policies
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.schemas import shipped_script
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import SESSION, execute, fetch_one, identifier
+from tiering.stores.postgres.connection import SESSION_SETTINGS, execute, fetch_one, identifier
 from tiering.stores.warm.native import NativeWarm
-from tiering.stores.warm.segments import Segments, write
+from tiering.stores.warm.segments import Segments, write_segments
 from tiering.stores.warm.timescale import TimescaleWarm
 
 FIRST = bars.day("2023-01-02")
@@ -56,7 +56,7 @@ def _segments(ground: BenchmarkContext, length: Span, rows: int, names: tuple[st
     ground.say(f"compressed segments of {rows:,} rows in one unit")
     with opened(settings, length) as (stores, dataset):
         lay_out(stores, dataset)
-        fill(stores, dataset, Unit(DATASET, *unit_of(FIRST, length)), bars.sessions(FIRST, rows, ground.seed))
+        fill(stores, dataset, Unit(DATASET, *unit_bounds(FIRST, length)), bars.sessions(FIRST, rows, ground.seed))
         carry_out(stores, begin(stores, dataset, Transition.HOT_TO_WARM))
         (warm,) = stores.ledger.units(DATASET)
         with stores.warm.transaction("measure", warm.location) as connection:
@@ -128,7 +128,7 @@ def _timescale(ground: BenchmarkContext) -> Iterator[tuple[Connection, str] | st
 def _prepared(url: str) -> Connection:
     connection = psycopg2.connect(url)
     with connection.cursor() as cursor:
-        for name, value in SESSION.items():
+        for name, value in SESSION_SETTINGS.items():
             cursor.execute("SELECT set_config(%s, %s, false)", (name, value))
         for statement in (
             "CREATE EXTENSION IF NOT EXISTS timescaledb",
@@ -143,7 +143,7 @@ def _prepared(url: str) -> Connection:
 def _pack_chunk(connection: Connection, seed: int, minutes: int) -> tuple[int, int, list[sql.Composable]]:
     """Compress one unit as segments and as a chunk; return the chunk's bytes after and before, and both relations."""
     warm, dataset = TimescaleWarm(), _dataset()
-    unit = Unit(DATASET, *unit_of(FIRST, DAY))
+    unit = Unit(DATASET, *unit_bounds(FIRST, DAY))
     columns = plan_columns(partitions.described_columns(connection, partitions.hot_parent(dataset)))
     warm.install(connection, dataset, columns)
     table = partitions.hot_partition(unit)
@@ -151,7 +151,7 @@ def _pack_chunk(connection: Connection, seed: int, minutes: int) -> tuple[int, i
     _insert(connection, table, seed, minutes)
     NativeWarm().install(connection, replace(dataset, name="native"), columns)
     execute(connection, "CREATE TABLE segments (LIKE warm.native_packed INCLUDING ALL)")
-    write(connection, dataset, unit, table, "segments", columns)
+    write_segments(connection, dataset, unit, table, "segments", columns)
     connection.commit()
     record = UnitRecord(unit, Tier.WARM, warm.put(connection, dataset, unit, table), False, 0, 0)
     connection.commit()

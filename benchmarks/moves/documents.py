@@ -22,8 +22,8 @@ from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, higher
 from benchmarks.world import NOW, opened_documents
 from tiering.lifecycle import install
 from tiering.settings import Settings
-from tiering.stores.bson.batches import RawBatch, ids
-from tiering.stores.mongo.remove import with_ids
+from tiering.stores.bson.batches import RawBatch, document_ids
+from tiering.stores.mongo.remove import ids_filter
 
 NAME = "bench_documents"
 BARS_FOR_EACH = 100
@@ -128,7 +128,7 @@ def copy_raw(settings: Settings, begin: datetime, end: datetime) -> tuple[float,
             database["peer"].insert_many(rows, ordered=False)
         inserted = time.perf_counter()
         for batch in batches:
-            database["peer"].delete_many(with_ids(ids(batch)))
+            database["peer"].delete_many(ids_filter(document_ids(batch)))
         return read - began, inserted - read, time.perf_counter() - inserted
 
 

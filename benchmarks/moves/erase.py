@@ -10,7 +10,7 @@ from benchmarks.ground import BenchmarkContext
 from benchmarks.rows import WITH_MONGO, Group, Row, at_most
 from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
 
@@ -30,7 +30,7 @@ def erase_user(ground: BenchmarkContext) -> Iterator[Row]:
         ground.settle()
         ground.say("erasing one of them")
         began = time.perf_counter()
-        certificate = erase(people.stores, DataSubject(PERSON), "bench", "bench", NOW)
+        certificate = erase_person(people.stores, DataSubject(PERSON), "bench", "bench", NOW)
         took = time.perf_counter() - began
         assert certificate["complete"], certificate["proof"]["hits"]
         objects = certificate["proof"]["objects"]

@@ -39,7 +39,7 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
@@ -370,7 +370,7 @@ def document_by_us(body: bytes, file: Path) -> str:
     fields = (Field("as_text", "v", Kind.TEXT), Field("as_double", "v", Kind.FLOAT8))
     policy = Policy("news_data", None, None, None, None)
     dataset = Dataset("values", policy, "mongodb", "mongodb", "t", ("_id",), Span(days=1), fields=fields)
-    rows, _ = typed(RawBatch.from_documents([body]), dataset)
+    rows, _ = to_lake_batch(RawBatch.from_documents([body]), dataset)
     columns = document_columns(dataset)
     parquet.write_parquet([rows], columns, ("_id",), file)
     (back,) = [raw for batch in parquet.read_parquet_batches(file, columns) for raw in batch[RAW_COLUMN].to_pylist()]

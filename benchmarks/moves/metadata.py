@@ -12,7 +12,7 @@ from benchmarks.world import DATASET, DAY, NOW, begin, carry_out, opened
 from tiering.kernels import warm_up
 from tiering.lifecycle import checkpoints
 from tiering.model import Receipt, Span, Transition, Unit
-from tiering.policy.spans import add, unit_of
+from tiering.policy.spans import add_span, unit_bounds
 
 DATABASE = "bench_metadata"
 UNITS = 8
@@ -34,14 +34,14 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     minutes = ground.size(1, min(144, max(1, ground.rows // SMALL_SHARE // bars.SYMBOLS)))
     sizes = f"{minutes * bars.SYMBOLS:,} and {10 * minutes * bars.SYMBOLS:,} rows"
     warm_up()
-    checkpoints.prepare()
+    checkpoints.ensure_gx_imported()
     with opened(settings, DAY) as (stores, dataset):
         lay_out(stores, dataset)
         ground.say(f"{UNITS} units each of {sizes}")
         walk = bars.Walk(ground.seed)
         for number in range(2 * UNITS):
             day = OLD + timedelta(days=number)
-            fill(stores, dataset, Unit(DATASET, *unit_of(day, DAY)), [walk.chunk(day, _size(number, minutes))])
+            fill(stores, dataset, Unit(DATASET, *unit_bounds(day, DAY)), [walk.chunk(day, _size(number, minutes))])
         ground.settle()
         ground.say("metadata hand-over at 1x and 10x rows")
         handed = carry_out(stores, begin(stores, dataset, Transition.HOT_TO_WARM))
@@ -52,7 +52,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         old = begin(stores, dataset, Transition.WARM_TO_COLD, most=2 * (UNITS - WARM_UNITS))
         carry_out(stores, old)
         ground.settle()
-        after = add(NOW, Span(months=12 * 10))
+        after = add_span(NOW, Span(months=12 * 10))
         reach(stores, dataset, after)
         expired = carry_out(stores, begin(stores, dataset, Transition.EXPIRE, after), after)
         cold, warm = expired[: len(old)], expired[len(old) :]

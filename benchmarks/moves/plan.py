@@ -34,7 +34,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         took, surveys, memory = [], [], resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         for _ in range(REPEATS + 1):
             began = time.perf_counter()
-            planned = saved_plans.make(stores, [dataset], NOW)
+            planned = saved_plans.make_plans(stores, [dataset], NOW)
             took.append(time.perf_counter() - began)
             surveys.append(planned.survey_seconds)
         (plan,) = planned.plans

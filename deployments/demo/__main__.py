@@ -39,7 +39,9 @@ def main() -> int:
     try:
         from deployments.demo import story  # imported late, so that Ctrl-C is handled during the import
 
-        failure = story.stop_kept() if options.stop else story.play(options.at, full=options.full, keep=options.keep)
+        failure = (
+            story.stop_kept_demo() if options.stop else story.play(options.at, full=options.full, keep=options.keep)
+        )
     except KeyboardInterrupt:
         failure = "interrupted"
     if options.stop and not failure:
@@ -55,8 +57,8 @@ def _describe_cost(began: float) -> str:
     with suppress(ChildProcessError):
         while os.waitpid(-1, os.WNOHANG)[0]:  # a child's CPU time counts only once it has been reaped
             pass
-    used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
-    user, system = sum(one.ru_utime for one in used), sum(one.ru_stime for one in used)
+    usages = [resource.getrusage(scope) for scope in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
+    user, system = sum(usage.ru_utime for usage in usages), sum(usage.ru_stime for usage in usages)
     cpu = f"{user + system:.0f} CPU seconds in all processes ({user:.0f} user, {system:.0f} system)"
     return f"{time.monotonic() - began:.0f} s elapsed; {cpu}"
 
@@ -64,13 +66,13 @@ def _describe_cost(began: float) -> str:
 def _read_instant(text: str) -> datetime:
     """Parse the value of `--at`; without a time zone it is UTC."""
     try:
-        found = datetime.fromisoformat(text)
+        instant = datetime.fromisoformat(text)
     except ValueError as exc:
         raise argparse.ArgumentTypeError(f"{text!r} is not a valid time; write it as 2028-02-29T12:00Z") from exc
-    found = found.replace(tzinfo=found.tzinfo or UTC).astimezone(UTC)
-    if found < datetime.now(UTC).replace(second=0, microsecond=0):
+    instant = instant.replace(tzinfo=instant.tzinfo or UTC).astimezone(UTC)
+    if instant < datetime.now(UTC).replace(second=0, microsecond=0):
         raise argparse.ArgumentTypeError(f"{text} is in the past, behind the servers' clocks: give a later time")
-    return found
+    return instant
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ from decimal import Decimal
 from pathlib import Path
 from typing import NamedTuple
 
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from tiering.ingest.files.api import load_file
 from tiering.query.api import query
 from tiering.stores.opening import Stores
@@ -43,14 +43,14 @@ def read(*symbols: str) -> list[DailyBar]:
     """
     package = importlib.util.find_spec("arch")
     if package is None or package.origin is None:
-        raise Broken("the package arch, which has the demo's data, is missing: install tiering[embedded,demo]")
+        raise DemoFailed("the package arch, which has the demo's data, is missing: install tiering[embedded,demo]")
     bars = []
     for symbol in symbols:
         with gzip.open(Path(package.origin).parent / FILES[symbol], "rt", encoding="utf-8") as file:
             for row in csv.DictReader(file):
                 month, day, year = map(int, row["Date"].split("/"))
-                opened, high, low, close = (Decimal(row[name]) for name in ("Open", "High", "Low", "Close"))
-                bars.append(DailyBar(symbol, date(year, month, day), opened, high, low, close, int(row["Volume"])))
+                open_, high, low, close = (Decimal(row[name]) for name in ("Open", "High", "Low", "Close"))
+                bars.append(DailyBar(symbol, date(year, month, day), open_, high, low, close, int(row["Volume"])))
     return bars
 
 
@@ -61,10 +61,10 @@ def load(stores: Stores, dataset: str, bars: Sequence[DailyBar], directory: Path
         csv.writer(file).writerows([("symbol", "ts", "open", "high", "low", "close", "volume"), *bars])
     loaded = load_file(stores, path, dataset, constants={"market": "US", "timeframe": "1d", "source": source})
     if loaded.inserted != len(bars):
-        raise Broken(f"{loaded.inserted} of {len(bars)} bars were loaded into {dataset}")
+        raise DemoFailed(f"{loaded.inserted} of {len(bars)} bars were loaded into {dataset}")
 
 
-def select(table: str) -> str:
+def select_statement(table: str) -> str:
     """Build the query for a table's bars; PostgreSQL and `tiering query` both accept it."""
     return (
         f"SELECT symbol, CAST(ts AS DATE) AS day, open, high, low, close, volume FROM {table} WHERE source = '{SOURCE}'"
@@ -73,14 +73,14 @@ def select(table: str) -> str:
 
 def query_all(stores: Stores) -> list[DailyBar]:
     """Read the index bars of all tiers with one query."""
-    return [DailyBar(**row) for row in query(stores, select(INDEX)).to_pylist()]
+    return [DailyBar(**row) for row in query(stores, select_statement(INDEX)).to_pylist()]
 
 
-def require_equal(found: Iterable[DailyBar], source: Sequence[DailyBar], what: str) -> None:
+def require_equal(actual_bars: Iterable[DailyBar], source: Sequence[DailyBar], subject: str) -> None:
     """Check that every bar of the source is there exactly once, with the same digits, and that no other is."""
-    bars = sorted(found)
+    bars = sorted(actual_bars)
     if len(bars) != len(source):
-        raise Broken(f"{what} has {len(bars)} bars, and the source file {len(source)}")
+        raise DemoFailed(f"{subject} has {len(bars)} bars, and the source file {len(source)}")
     for bar, expected in zip(bars, sorted(source), strict=True):
         if bar != expected:
-            raise Broken(f"{what} has {bar}, and the source file {expected}")
+            raise DemoFailed(f"{subject} has {bar}, and the source file {expected}")

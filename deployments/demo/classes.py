@@ -8,7 +8,7 @@ from typing import Any
 
 from deployments.demo import terminal
 from deployments.demo.expectations import AUDIT, CHARTS, NEWS, DemoExpectations
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from tiering.erasure import api as erase
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
@@ -22,21 +22,21 @@ from tiering.stores.opening import Stores
 
 def insert_invalid_news(stores: Stores, unit: Unit) -> None:
     """Insert an article whose sentiment is out of range."""
-    _insert(stores, unit, {"title": "评分错误", "sentiment_score": 7.5, "source": "demo"}, b"bad")
+    _insert_document(stores, unit, {"title": "评分错误", "sentiment_score": 7.5, "source": "demo"}, b"bad")
 
 
 def insert_late_news(stores: Stores, unit: Unit) -> None:
     """Insert an article for a day that is already in the lake into the hot collection, as an application would."""
     article = {"title": "迟到的消息", "symbol": "S00000", "sentiment_score": 0.5, "source": "late"}
-    _insert(stores, unit, article, b"late")
+    _insert_document(stores, unit, article, b"late")
 
 
-def _insert(stores: Stores, unit: Unit, document: dict[str, Any], name: bytes) -> None:
-    place = locations.hot(stores, lifecycle.dataset_named(stores, unit.dataset))
+def _insert_document(stores: Stores, unit: Unit, document: dict[str, Any], name: bytes) -> None:
+    location = locations.hot_collection(stores, lifecycle.require_dataset(stores, unit.dataset))
     identity = name.ljust(12, b".")
-    made = {"_id": identity, place.time_field.name: unit.begin + timedelta(hours=9)} | document
-    if place.documents.insert_missing(place.collection, encode_documents([made])) != 1:
-        raise Broken(f"the document {name.decode()} already exists")
+    record = {"_id": identity, location.time_field.name: unit.begin + timedelta(hours=9)} | document
+    if location.documents.insert_missing(location.collection, encode_documents([record])) != 1:
+        raise DemoFailed(f"the document {name.decode()} already exists")
 
 
 def query_cold_news(stores: Stores) -> str:
@@ -50,7 +50,7 @@ def query_cold_news(stores: Stores) -> str:
     )
     (row,) = answer.to_pylist()
     if row["n"] != sum(record.row_count for record in cold):
-        raise Broken(f"the query returned {row['n']} of {sum(record.row_count for record in cold)} cold articles")
+        raise DemoFailed(f"the query returned {row['n']} of {sum(record.row_count for record in cold)} cold articles")
     return f"{row['n']} articles from Parquet, about {row['symbols']} symbols, mean sentiment {row['mean']}"
 
 
@@ -59,31 +59,37 @@ def require_lock(stores: Stores) -> str:
     cold = [record for record in stores.ledger.units(AUDIT) if record.tier is Tier.COLD]
     until = [stores.objects.locked_until(stores.key(record.location)) for record in cold]
     if not until or None in until:
-        raise Broken(f"not all {len(cold)} objects of the audit log are under object lock")
+        raise DemoFailed(f"not all {len(cold)} objects of the audit log are under object lock")
     last = max(filter(None, until))
     return f"audit log: {plural(len(cold), 'object')} under object lock until {last:%Y-%m-%d}"
 
 
-def require_classes(stores: Stores, expected: Counter[StorageClass]) -> str:
+def require_storage_classes(stores: Stores, expected: Counter[StorageClass]) -> str:
     """Check with the object store that every chart is in the storage class for its unit's age."""
-    dataset = lifecycle.dataset_named(stores, CHARTS)
-    wanted: Counter[StorageClass] = Counter()
-    homes, _ = lifecycle.survey(stores, dataset)
-    for home in homes:
-        wanted[home.storage_class] += home.row_count if home.tier is not Tier.EXPIRED else 0
-    found = Counter(StorageClass(stat.storage_class) for stat in stores.files.list(dataset.prefix))
-    if not found == +wanted == expected:
-        raise Broken(f"charts are in {dict(found)}; by the ledger in {dict(wanted)}; by age in {dict(expected)}")
-    return ", ".join(f"{count} {name}" for name, count in sorted(found.items()))
+    dataset = lifecycle.require_dataset(stores, CHARTS)
+    by_ledger: Counter[StorageClass] = Counter()
+    residences, _ = lifecycle.survey_dataset(stores, dataset)
+    for residence in residences:
+        by_ledger[residence.storage_class] += residence.row_count if residence.tier is not Tier.EXPIRED else 0
+    in_store = Counter(StorageClass(stat.storage_class) for stat in stores.files.list(dataset.prefix))
+    if not in_store == +by_ledger == expected:
+        raise DemoFailed(
+            f"charts are in {dict(in_store)}; by the ledger in {dict(by_ledger)}; by age in {dict(expected)}"
+        )
+    return ", ".join(f"{count} {name}" for name, count in sorted(in_store.items()))
 
 
 def show_tiers(stores: Stores) -> None:
     """Print each data class's units by tier, and the rows that have left the hot tier."""
     lines = []
     for policy in stores.policies.classes:
-        homes = [home for d in stores.policies.of_class(policy.name) for home in lifecycle.survey(stores, d)[0]]
-        units = Counter(home.tier for home in homes)
-        rows = sum(home.row_count for home in homes if home.tier in (Tier.WARM, Tier.COLD))
+        residences = [
+            residence
+            for d in stores.policies.of_class(policy.name)
+            for residence in lifecycle.survey_dataset(stores, d)[0]
+        ]
+        units = Counter(residence.tier for residence in residences)
+        rows = sum(residence.row_count for residence in residences if residence.tier in (Tier.WARM, Tier.COLD))
         lines.append((policy.name, *(units[tier] for tier in Tier), f"{rows:,}"))
     terminal.table(("units of", *Tier, "rows in warm and cold"), lines)
 
@@ -96,23 +102,25 @@ def erase_person(stores: Stores, expected: DemoExpectations, now: datetime) -> t
     """
     person, reason = DataSubject(expected.person), "demo: the user's request"
     try:
-        erase.erase(stores, person, reason, "demo", now)
+        erase.erase_person(stores, person, reason, "demo", now)
     except ErasureRefused as exc:
         dates = [o.until for o in exc.obstacles if o.until]
         rows = sum(o.row_count for o in exc.obstacles)
-        refused = f"refused: object lock on {plural(rows, 'row')} of the audit log until {max(dates):%Y-%m-%d}"
+        refusal = f"refused: object lock on {plural(rows, 'row')} of the audit log until {max(dates):%Y-%m-%d}"
     else:
-        raise Broken("the erasure was not refused despite an object lock")
-    certificate = erase.erase(stores, person, reason, "demo", now, except_locked=True)
-    require_gone(stores, expected.person)
-    places = {place["dataset"] for place in certificate["places"] if place["store"] != "results"}
-    if places != expected.places:
-        raise Broken(f"the erased user was found in {', '.join(sorted(places))}, not in {sorted(expected.places)}")
+        raise DemoFailed("the erasure was not refused despite an object lock")
+    certificate = erase.erase_person(stores, person, reason, "demo", now, except_locked=True)
+    require_person_erased(stores, expected.person)
+    datasets = {location["dataset"] for location in certificate["places"] if location["store"] != "results"}
+    if datasets != expected.places:
+        raise DemoFailed(
+            f"the erased user was found in {', '.join(sorted(datasets))}, not in {sorted(expected.places)}"
+        )
     name = certificate["object"].rpartition("/")[2]
-    return refused, f"certificate {name}, {plural(len(certificate['places']), 'location')}"
+    return refusal, f"certificate {name}, {plural(len(certificate['places']), 'location')}"
 
 
-def require_gone(stores: Stores, person: str) -> None:
+def require_person_erased(stores: Stores, person: str) -> None:
     """Check that the person is in no dataset any more, except for the locked rows of the audit log."""
     subjects = [d for d in stores.policies.datasets if d.is_tiered and d.subject and not d.lock]
     for dataset in subjects:
@@ -120,4 +128,4 @@ def require_gone(stores: Stores, person: str) -> None:
             stores, f"SELECT count(*) AS n, count(_exact) FROM {dataset.name} WHERE {dataset.subject} = '{person}'"
         )
         if answer.to_pylist()[0]["n"]:
-            raise Broken(f"{dataset.name} still has rows of the erased user")
+            raise DemoFailed(f"{dataset.name} still has rows of the erased user")

@@ -10,7 +10,7 @@ from typing import Any
 from psycopg2 import sql
 
 from deployments.demo.expectations import scale_of
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from tiering.context import select_datasets
 from tiering.ingest.seed import api as seeding
 from tiering.lifecycle import api as lifecycle
@@ -63,7 +63,7 @@ def corrupt_bar(stores: Stores, unit: Unit) -> None:
     with stores.hot.transaction("corrupt", str(unit)) as connection:
         statement = sql.SQL("UPDATE {t} SET low = high + 1 WHERE (symbol, ts) = (SELECT min(symbol), min(ts) FROM {t})")
         if execute(connection, statement.format(t=identifier(partitions.hot_partition(unit)))) != 1:
-            raise Broken(f"{unit} has no row to corrupt")
+            raise DemoFailed(f"{unit} has no row to corrupt")
 
 
 def insert_late(stores: Stores, units: Sequence[Unit], count: int) -> None:
@@ -106,29 +106,31 @@ def take_inventory(stores: Stores) -> RowInventory:
 
 def require_quarantined(stores: Stores, expected: Mapping[Unit, str]) -> None:
     """Check that exactly these units are in quarantine, each for the rule that it violates."""
-    bad = {
+    reasons = {
         r.unit.name: r.quarantine
         for d in select_datasets(stores.policies)
-        for r in lifecycle.survey(stores, d)[0]
+        for r in lifecycle.survey_dataset(stores, d)[0]
         if r.quarantine
     }
-    if bad.keys() != {unit.name for unit in expected}:
-        raise Broken(f"in quarantine: {', '.join(bad) or 'nothing'}, expected {', '.join(u.name for u in expected)}")
+    if reasons.keys() != {unit.name for unit in expected}:
+        raise DemoFailed(
+            f"in quarantine: {', '.join(reasons) or 'nothing'}, expected {', '.join(u.name for u in expected)}"
+        )
     for unit, rule in expected.items():
-        if rule not in bad[unit.name]:
-            raise Broken(f"{unit.name} is in quarantine for another reason: {bad[unit.name]}")
+        if rule not in reasons[unit.name]:
+            raise DemoFailed(f"{unit.name} is in quarantine for another reason: {reasons[unit.name]}")
 
 
 def require_held(stores: Stores, unit: Unit, now: datetime) -> None:
     """Check that the held unit was kept because of its hold, and that other units have expired."""
     record = stores.ledger.unit(unit.dataset, unit.begin)
     if record is None or record.tier is Tier.EXPIRED:
-        raise Broken(f"{unit.name} expired under a legal hold")
-    stays = lifecycle.plan_dataset(stores, lifecycle.dataset_named(stores, unit.dataset), now).stays
+        raise DemoFailed(f"{unit.name} expired under a legal hold")
+    stays = lifecycle.plan_dataset(stores, lifecycle.require_dataset(stores, unit.dataset), now).stays
     if not any(stay.unit.begin == unit.begin and "held" in {r.code for r in stay.reasons} for stay in stays):
-        raise Broken(f"the plan does not report {unit.name} as held")
+        raise DemoFailed(f"the plan does not report {unit.name} as held")
     if not [r for r in stores.ledger.units(unit.dataset) if r.tier is Tier.EXPIRED]:
-        raise Broken(f"no other unit of {unit.dataset} has expired")
+        raise DemoFailed(f"no other unit of {unit.dataset} has expired")
 
 
 def require_merged(stores: Stores, units: Sequence[Unit]) -> None:
@@ -136,21 +138,23 @@ def require_merged(stores: Stores, units: Sequence[Unit]) -> None:
     for unit in units:
         record = stores.ledger.unit(unit.dataset, unit.begin)
         if record is None or record.unit.generation != 2:
-            raise Broken(f"{unit.name} has no second generation")
+            raise DemoFailed(f"{unit.name} has no second generation")
 
 
-def require_settled(stores: Stores, now: datetime) -> None:
+def require_no_moves_due(stores: Stores, now: datetime) -> None:
     """Check that no move is due, so that running everything again would change nothing."""
-    due = [move for d in select_datasets(stores.policies) for move in lifecycle.plan_dataset(stores, d, now).moves]
-    if due:
-        raise Broken(f"still due after every transition ran: {', '.join(map(str, due[:5]))}")
+    due_moves = [
+        move for d in select_datasets(stores.policies) for move in lifecycle.plan_dataset(stores, d, now).moves
+    ]
+    if due_moves:
+        raise DemoFailed(f"still due after every transition ran: {', '.join(map(str, due_moves[:5]))}")
 
 
 def require_cold(stores: Stores, dataset: str, last: date) -> None:
     """Check that all units of a dataset up to a day are in the cold tier."""
-    homes = {record.tier for record in stores.ledger.units(dataset) if record.unit.begin.date() <= last}
-    if homes != {Tier.COLD}:
-        raise Broken(f"{dataset} is in {', '.join(sorted(homes)) or 'the hot tier'}, not only in the cold tier")
+    tiers = {record.tier for record in stores.ledger.units(dataset) if record.unit.begin.date() <= last}
+    if tiers != {Tier.COLD}:
+        raise DemoFailed(f"{dataset} is in {', '.join(sorted(tiers)) or 'the hot tier'}, not only in the cold tier")
 
 
 def require_nothing_lost(stores: Stores, before: RowInventory, expected: RowInventory) -> tuple[int, int]:
@@ -177,34 +181,34 @@ def require_nothing_lost(stores: Stores, before: RowInventory, expected: RowInve
     late = {group for group in expected.groups if expected.groups[group] != before.groups.get(group)}
     for group, (count, _) in before.groups.items():
         if group in late and expected.groups[group][0] <= count:
-            raise Broken(f"{group} changed without a late row")
+            raise DemoFailed(f"{group} changed without a late row")
         if group not in expected.groups and not has_expired(group):
-            raise Broken(f"{group} was lost in the first round: {plural(count, 'row')}")
+            raise DemoFailed(f"{group} was lost in the first round: {plural(count, 'row')}")
     for group, content in expected.groups.items():
-        found = after.groups.get(group, (0, 0))
-        if found != ((0, 0) if has_expired(group) else content):
-            raise Broken(f"{group} differs: {plural(found[0], 'row')}, expected {content[0]}")
+        actual = after.groups.get(group, (0, 0))
+        if actual != ((0, 0) if has_expired(group) else content):
+            raise DemoFailed(f"{group} differs: {plural(actual[0], 'row')}, expected {content[0]}")
     if extra := after.groups.keys() - expected.groups.keys():
-        raise Broken(f"unexpected rows in {sorted(extra)[:3]}")
+        raise DemoFailed(f"unexpected rows in {sorted(extra)[:3]}")
     return after.rows, sum(count for group, (count, _) in before.groups.items() if has_expired(group))
 
 
-def require_sound(stores: Stores, now: datetime) -> str:
+def require_clean_fsck(stores: Stores, now: datetime) -> str:
     """Check that `tiering fsck --deep` finds no differences, and that every superseded object has been deleted."""
-    checked = fsck(stores, now, deep=True)
-    if not checked.is_clean:
-        found = "; ".join(f"{f.code} {f.subject}: {f.text}" for f in checked.findings if not f.is_note)
-        raise Broken(f"fsck: {found}")
-    cold = sum(
+    report = fsck(stores, now, deep=True)
+    if not report.is_clean:
+        problems = "; ".join(f"{f.code} {f.subject}: {f.text}" for f in report.findings if not f.is_note)
+        raise DemoFailed(f"fsck: {problems}")
+    cold_count = sum(
         r.tier is Tier.COLD
         for d in select_datasets(stores.policies)
         if d.form is not Form.FILES
         for r in stores.ledger.units(d.name)
     )
-    if checked.objects != cold:
-        raise Broken(f"{plural(checked.objects, 'lake object')} for {plural(cold, 'cold unit')}")
-    seen = f"{plural(checked.units, 'unit')}, {plural(checked.objects, 'lake object')}, {plural(checked.rows, 'row')}"
-    return f"{seen} checked, no differences"
+    if report.objects != cold_count:
+        raise DemoFailed(f"{plural(report.objects, 'lake object')} for {plural(cold_count, 'cold unit')}")
+    totals = f"{plural(report.units, 'unit')}, {plural(report.objects, 'lake object')}, {plural(report.rows, 'row')}"
+    return f"{totals} checked, no differences"
 
 
 # -- ledger queries ---------------------------------------------------------------------------------------------
@@ -229,7 +233,7 @@ def read_progress(stores: Stores) -> object:
 def receipts_since(stores: Stores, mark: datetime) -> list[Receipt]:
     """List the receipts of the moves committed since `mark`."""
     statement = "SELECT move_id FROM tiering.move WHERE changed_at >= %s AND state = 'COMMITTED' ORDER BY move_id"
-    return [lifecycle.receipt(stores, move_id) for (move_id,) in _read_ledger(stores, statement, mark)]
+    return [lifecycle.read_receipt(stores, move_id) for (move_id,) in _read_ledger(stores, statement, mark)]
 
 
 def swept_since(stores: Stores, mark: datetime) -> tuple[int, int]:

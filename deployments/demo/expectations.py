@@ -13,13 +13,13 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any
 
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from tiering.ingest.seed import documents, users
-from tiering.ingest.seed.api import SEEDABLE, SeedScale, units_of
+from tiering.ingest.seed.api import SEEDABLE, SeedScale, units_to_seed
 from tiering.ingest.seed.samples import SHAPES, user_name
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier, Unit
-from tiering.policy.spans import subtract
+from tiering.policy.spans import subtract_span
 
 SEED = 2026
 SYMBOLS, DAYS = 20, 4
@@ -41,7 +41,7 @@ RELEASED = (
 BARS, NEWS, POSTS, AUDIT, CHARTS = "market_bars", "news", "social_posts", "audit_log", "chart_images"
 
 
-class Impossible(Broken):
+class Impossible(DemoFailed):
     """The seeded history has no unit or user that a scene needs."""
 
 
@@ -72,51 +72,53 @@ def scale_of(data_class: str) -> SeedScale:
     return SeedScale(SYMBOLS, DAYS if data_class == "market_data" else 1, None, SEED)
 
 
-def expect(policies: Policies, now: datetime) -> DemoExpectations:
+def compute_expectations(policies: Policies, now: datetime) -> DemoExpectations:
     """Compute the expectations for a demo that runs at `now`.
 
     Raises:
         Impossible: with these policies, a scene has no suitable unit or user.
     """
-    bars, news = (_homes(policies, name, now) for name in (BARS, NEWS))
-    expired = _some(bars, Tier.EXPIRED, 2)
-    warm, cold = _some(bars, Tier.WARM, 2), _some(bars, Tier.COLD, 1)
+    bars, news = (_tiers_by_unit(policies, name, now) for name in (BARS, NEWS))
+    expired = _units_in_tier(bars, Tier.EXPIRED, 2)
+    warm, cold = _units_in_tier(bars, Tier.WARM, 2), _units_in_tier(bars, Tier.COLD, 1)
     person, places = _choose_person(policies, now)
     return DemoExpectations(
         bad_bars=warm[-1],
-        bad_news=_some(news, Tier.WARM, 1)[-1],
+        bad_news=_units_in_tier(news, Tier.WARM, 1)[-1],
         held=expired[0],
-        late=(warm[0], cold[-1], _some(news, Tier.COLD, 1)[-1]),
+        late=(warm[0], cold[-1], _units_in_tier(news, Tier.COLD, 1)[-1]),
         person=person,
         places=places,
-        charts=_charts(_dataset(policies, CHARTS), now),
+        charts=_chart_counts(_require_dataset(policies, CHARTS), now),
     )
 
 
-def home_of(dataset: Dataset, unit: Unit, now: datetime) -> Tier:
+def tier_by_age(dataset: Dataset, unit: Unit, now: datetime) -> Tier:
     """Return the tier that a unit belongs in by its age."""
     policy = dataset.policy
     ages = ((Tier.EXPIRED, policy.retention), (Tier.COLD, policy.warm_to_cold), (Tier.WARM, policy.hot_to_warm))
-    return next((tier for tier, age in ages if age and unit.end <= subtract(now, age)), Tier.HOT)
+    return next((tier for tier, age in ages if age and unit.end <= subtract_span(now, age)), Tier.HOT)
 
 
-def _dataset(policies: Policies, name: str) -> Dataset:
-    found = policies.dataset(name)
-    if found is None:
+def _require_dataset(policies: Policies, name: str) -> Dataset:
+    dataset = policies.dataset(name)
+    if dataset is None:
         raise Impossible(f"the policies have no {name}")
-    return found
+    return dataset
 
 
-def _homes(policies: Policies, name: str, now: datetime) -> dict[Unit, Tier]:
-    dataset = _dataset(policies, name)
-    return {unit: home_of(dataset, unit, now) for unit in units_of(dataset, now, scale_of(dataset.policy.name))}
+def _tiers_by_unit(policies: Policies, name: str, now: datetime) -> dict[Unit, Tier]:
+    dataset = _require_dataset(policies, name)
+    return {
+        unit: tier_by_age(dataset, unit, now) for unit in units_to_seed(dataset, now, scale_of(dataset.policy.name))
+    }
 
 
-def _some(homes: dict[Unit, Tier], tier: Tier, count: int) -> list[Unit]:
-    found = sorted(unit for unit, home in homes.items() if home is tier)
-    if len(found) < count:
-        raise Impossible(f"{len(found)} units of {next(iter(homes)).dataset} become {tier}, and {count} are needed")
-    return found
+def _units_in_tier(tiers: dict[Unit, Tier], tier: Tier, count: int) -> list[Unit]:
+    units = sorted(unit for unit, unit_tier in tiers.items() if unit_tier is tier)
+    if len(units) < count:
+        raise Impossible(f"{len(units)} units of {next(iter(tiers)).dataset} become {tier}, and {count} are needed")
+    return units
 
 
 # -- the person -------------------------------------------------------------------------------------------------
@@ -124,46 +126,50 @@ def _some(homes: dict[Unit, Tier], tier: Tier, count: int) -> list[Unit]:
 
 def _choose_person(policies: Policies, now: datetime) -> tuple[str, frozenset[str]]:
     """Of the users with an unexpired post and a locked audit log row, choose the one who is in the most datasets."""
-    found: dict[str, set[str]] = {}
-    locked: set[str] = set()
+    members: dict[str, set[str]] = {}
+    locked_users: set[str] = set()
     for dataset in policies.datasets:
         if not dataset.subject or (dataset.is_tiered and dataset.name not in SEEDABLE):
             continue
         if not dataset.is_tiered:
-            found[dataset.name] = {user_name(number) for number in range(scale_of("").users)}
+            members[dataset.name] = {user_name(number) for number in range(scale_of("").users)}
             continue
-        homes = _homes(policies, dataset.name, now)
-        living = {
-            unit: _people(dataset, unit, min(now, unit.end)) for unit, home in homes.items() if home is not Tier.EXPIRED
+        tiers = _tiers_by_unit(policies, dataset.name, now)
+        by_unit = {
+            unit: _users_in_unit(dataset, unit, min(now, unit.end))
+            for unit, tier in tiers.items()
+            if tier is not Tier.EXPIRED
         }
-        found[dataset.name] = set().union(*living.values())
+        members[dataset.name] = set().union(*by_unit.values())
         if dataset.lock:
-            locked.update(*(people for unit, people in living.items() if homes[unit] is Tier.COLD))
-    candidates = found.get(POSTS, set()) & locked
+            locked_users.update(*(people for unit, people in by_unit.items() if tiers[unit] is Tier.COLD))
+    candidates = members.get(POSTS, set()) & locked_users
     if not candidates:
         raise Impossible("no user is in posts and in the audit log")
-    places = {person: frozenset(name for name, people in found.items() if person in people) for person in candidates}
+    places = {person: frozenset(name for name, people in members.items() if person in people) for person in candidates}
     return max(places.items(), key=lambda item: (len(item[1]), item[0]))
 
 
 @lru_cache(maxsize=4096)
-def _people(dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
+def _users_in_unit(dataset: Dataset, unit: Unit, now: datetime) -> frozenset[str]:
     """Return the users in a seeded unit. For a past unit, `now` is its end, so the cached result is reused."""
     scale = scale_of(dataset.policy.name)
     if dataset.form is Form.TABLE:
         make = users.audit_log if dataset.name == AUDIT else users.activity
         names = (name for table in make(unit, now, scale.users, SEED) for name in table["user_id"].to_pylist())
     else:
-        names = (_follow(made, subject_path(dataset)) for made in _documents(dataset, unit, now, scale))
+        names = (
+            _value_at_path(document, subject_path(dataset)) for document in _seeded_documents(dataset, unit, now, scale)
+        )
     return frozenset(filter(None, names))
 
 
-def _documents(dataset: Dataset, unit: Unit, now: datetime, scale: SeedScale) -> Iterator[dict[str, Any]]:
+def _seeded_documents(dataset: Dataset, unit: Unit, now: datetime, scale: SeedScale) -> Iterator[dict[str, Any]]:
     for number in range(max(1, round(SHAPES[dataset.name][1] * scale.symbols))):
         yield documents.make_document(dataset, unit, number, now, (scale.symbols, scale.users), SEED)
 
 
-def _follow(document: Any, path: str) -> Any:
+def _value_at_path(document: Any, path: str) -> Any:
     for name in path.split("."):
         document = document[name]
     return document
@@ -172,10 +178,10 @@ def _follow(document: Any, path: str) -> Any:
 # -- files ------------------------------------------------------------------------------------------------------
 
 
-def _charts(dataset: Dataset, now: datetime) -> Counter[StorageClass]:
-    found: Counter[StorageClass] = Counter()
-    for unit in units_of(dataset, now, scale_of(dataset.policy.name)):
-        if home_of(dataset, unit, now) is not Tier.EXPIRED:
-            past = [name for name, age in dataset.storage if unit.end <= subtract(now, age)]
-            found[past[-1] if past else StorageClass.STANDARD] += documents.FILES[dataset.name][1]
-    return found
+def _chart_counts(dataset: Dataset, now: datetime) -> Counter[StorageClass]:
+    counts: Counter[StorageClass] = Counter()
+    for unit in units_to_seed(dataset, now, scale_of(dataset.policy.name)):
+        if tier_by_age(dataset, unit, now) is not Tier.EXPIRED:
+            classes = [name for name, age in dataset.storage if unit.end <= subtract_span(now, age)]
+            counts[classes[-1] if classes else StorageClass.STANDARD] += documents.FILES[dataset.name][1]
+    return counts

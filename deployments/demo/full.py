@@ -8,7 +8,7 @@ from decimal import Decimal
 from typing import Any
 
 from deployments.demo import bars, classes, data, masters, recovery, regions
-from deployments.demo.expectations import DAYS, RELEASED, SEED, SYMBOLS, WAVES, DemoExpectations, expect
+from deployments.demo.expectations import DAYS, RELEASED, SEED, SYMBOLS, WAVES, DemoExpectations, compute_expectations
 from deployments.demo.report import DemoReport
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
@@ -26,62 +26,68 @@ def play(demo: Demo) -> None:
     Raises:
         Broken: a result differs from what was expected.
     """
-    expected, report = expect(demo.stores.policies, demo.now), DemoReport()
-    source = _load(demo)
-    before, with_late = _move(demo, expected, report)
+    expected, report = compute_expectations(demo.stores.policies, demo.now), DemoReport()
+    source = _load_data(demo)
+    before, with_late = _run_transitions(demo, expected, report)
     later = demo.now + timedelta(days=3)  # past the undo window and the grace period
     for dataset in demo.stores.policies.datasets:  # years expired in one run, which is unusual but intended
-        unusual_expiry.accept(demo.stores, dataset, "demo")
-    _run(demo, report, [("sweep", "all")], later)
+        unusual_expiry.accept_expiries(demo.stores, dataset, "demo")
+    _run_wave(demo, report, [("sweep", "all")], later)
 
     step("Query the index bars and compare them with the source files")
     data.require_cold(demo.stores, bars.INDEX, max(bar.day for bar in source))
     bars.require_equal(bars.query_all(demo.stores), source, "the query result")
     say(f"{len(source):,} bars from the cold tier, equal to the source to the last digit")
     step("Compare every row and document that has not expired with the inventory")
-    kept, expired = data.require_nothing_lost(demo.stores, before, with_late)
-    say(f"{kept:,} present, each once and unchanged; {expired:,} expired by policy; 0 lost")
+    kept_count, expired_count = data.require_nothing_lost(demo.stores, before, with_late)
+    say(f"{kept_count:,} present, each once and unchanged; {expired_count:,} expired by policy; 0 lost")
     _check_classes(demo, expected, later)
     step("fsck --deep: check the ledger against PostgreSQL, MongoDB, Iceberg and the bucket")
-    say(data.require_sound(demo.stores, later))
-    _recover(demo)
+    say(data.require_clean_fsck(demo.stores, later))
+    _run_recovery_scenes(demo)
     _scale_and_fail_over(demo)
     step("Summary of the moves")
     report.show()
 
 
-def _load(demo: Demo) -> list[bars.DailyBar]:
+def _load_data(demo: Demo) -> list[bars.DailyBar]:
     step(f"Seed history of all classes: {SYMBOLS} symbols, {DAYS} days per age range, seed {SEED}")
     data.install(demo.stores, demo.now)
     for seeded in data.seed(demo.stores, demo.now):
         say(f"{seeded.dataset}: {plural(seeded.rows, 'row')} in {plural(seeded.units, 'unit')}")
     step("Load the daily bars of the S&P 500 and the NASDAQ, 1999 to 2018")
-    source, one = bars.read(bars.SP500, bars.NASDAQ), Decimal(1)
+    source, price = bars.read(bars.SP500, bars.NASDAQ), Decimal(1)
     bars.load(demo.stores, bars.INDEX, source, demo.place)
     # Ages count back from the newest row: with a bar of today, all the others are old enough for the lake.
     bars.load(
-        demo.stores, bars.INDEX, [bars.DailyBar("^DEMO", demo.now.date(), one, one, one, one, 0)], demo.place, "demo"
+        demo.stores,
+        bars.INDEX,
+        [bars.DailyBar("^DEMO", demo.now.date(), price, price, price, price, 0)],
+        demo.place,
+        "demo",
     )
     say(f"{len(source):,} bars. Source: {bars.CREDIT}.")
     return source
 
 
-def _move(demo: Demo, expected: DemoExpectations, report: DemoReport) -> tuple[data.RowInventory, data.RowInventory]:
+def _run_transitions(
+    demo: Demo, expected: DemoExpectations, report: DemoReport
+) -> tuple[data.RowInventory, data.RowInventory]:
     """Run every transition, with bad units, a hold and late rows; return the inventory without and with these rows."""
-    stores, bad, bad_news, held = demo.stores, expected.bad_bars, expected.bad_news, expected.held
+    stores, bad_bars, bad_news, held = demo.stores, expected.bad_bars, expected.bad_news, expected.held
     step("Add faults: a low above its high, a sentiment of 7.5, a legal hold past the retention")
-    data.corrupt_bar(stores, bad)
+    data.corrupt_bar(stores, bad_bars)
     classes.insert_invalid_news(stores, bad_news)
-    holds.place(stores, held.dataset, held.begin, "demo: case 12/2026", "demo")
-    say(f"invalid: {bad.name}, {bad_news.name}; held: {held.name}")
+    holds.place_hold(stores, held.dataset, held.begin, "demo: case 12/2026", "demo")
+    say(f"invalid: {bad_bars.name}, {bad_news.name}; held: {held.name}")
     before = data.take_inventory(stores)
     say(f"inventory: {before.rows:,} rows and documents in {len(before.groups):,} hours")
 
     for wave in WAVES:
-        _run(demo, report, wave, demo.now)
-    data.require_quarantined(stores, {bad: "low", bad_news: "sentiment"})
+        _run_wave(demo, report, wave, demo.now)
+    data.require_quarantined(stores, {bad_bars: "low", bad_news: "sentiment"})
     data.require_held(stores, held, demo.now)
-    say(f"{bad.name} and {bad_news.name} are in quarantine, the other units moved; {held.name} is held")
+    say(f"{bad_bars.name} and {bad_news.name} are in quarantine, the other units moved; {held.name} is held")
 
     step(f"Insert {LATE_ROWS} late rows and a late document; release the quarantine and the hold")
     *late_bars, late_news = expected.late
@@ -89,14 +95,14 @@ def _move(demo: Demo, expected: DemoExpectations, report: DemoReport) -> tuple[d
     classes.insert_late_news(stores, late_news)
     names = ", ".join(unit.name for unit in expected.late)
     say(f"late rows for {names}")
-    lifecycle.release(stores, bad, "demo", "demo: the low is as the exchange sent it")
-    lifecycle.release(stores, bad_news, "demo", "demo: this source uses another scale")
+    lifecycle.release_unit(stores, bad_bars, "demo", "demo: the low is as the exchange sent it")
+    lifecycle.release_unit(stores, bad_news, "demo", "demo: this source uses another scale")
     with_late = data.take_inventory(stores)
-    holds.lift(stores, held.dataset, held.begin, "demo: case closed", "demo")
+    holds.lift_hold(stores, held.dataset, held.begin, "demo: case closed", "demo")
     for wave in RELEASED:
-        _run(demo, report, wave, demo.now)
+        _run_wave(demo, report, wave, demo.now)
     data.require_merged(stores, expected.late)
-    data.require_settled(stores, demo.now)
+    data.require_no_moves_due(stores, demo.now)
     say(f"{names} are now generation 2; no move is due")
     return before, with_late
 
@@ -105,15 +111,15 @@ def _check_classes(demo: Demo, expected: DemoExpectations, later: datetime) -> N
     step("Query cold documents; read object locks and storage classes from the object store")
     say(classes.query_cold_news(demo.stores))
     say(classes.require_lock(demo.stores))
-    say("charts: " + classes.require_classes(demo.stores, expected.charts))
+    say("charts: " + classes.require_storage_classes(demo.stores, expected.charts))
     classes.show_tiers(demo.stores)
     step(f"Erase {expected.person} from every tier")
     say(*classes.erase_person(demo.stores, expected, later))
 
 
-def _recover(demo: Demo) -> None:
+def _run_recovery_scenes(demo: Demo) -> None:
     """Back up, run a PITR and a drill. These use the servers' clocks, not `demo.now`."""
-    with recovery.archiving(demo.stores, demo.settings, with_oplog=True) as archive:
+    with recovery.run_archiving(demo.stores, demo.settings, with_oplog=True) as archive:
         step("Back up PostgreSQL, MongoDB and Redis, encrypted; archive the WAL and the oplog")
         recovery.back_up(archive)
         step("Point-in-time recovery (PITR): corrupt a row, restore to before that, repair the row")
@@ -131,19 +137,19 @@ def _scale_and_fail_over(demo: Demo) -> None:
     regions.lose_region(demo.place / "regions")
 
 
-def _run(demo: Demo, report: DemoReport, wave: Sequence[tuple[str, str]], at: datetime) -> None:
+def _run_wave(demo: Demo, report: DemoReport, wave: Sequence[tuple[str, str]], at: datetime) -> None:
     """Run deployments concurrently, as their schedules would, and record what they did."""
     step(f"Run {' and '.join(dict.fromkeys(flow for flow, _ in wave))} as of {at:%Y-%m-%d %H:%M} UTC")
-    wanted: dict[str, dict[str, Any]] = {f"{flow}/{name}": {"at": at.isoformat()} for flow, name in wave}
-    if "archive/all" in wanted:  # the only class with files; checking each other dataset would take a second
-        wanted["archive/all"]["data_class"] = "analysis_results"
+    parameters: dict[str, dict[str, Any]] = {f"{flow}/{name}": {"at": at.isoformat()} for flow, name in wave}
+    if "archive/all" in parameters:  # the only class with files; checking each other dataset would take a second
+        parameters["archive/all"]["data_class"] = "analysis_results"
     mark = data.database_time(demo.stores)
-    ended = demo.run(wanted)
+    runs = demo.run(parameters)
     receipts = data.receipts_since(demo.stores, mark)
     report.add_moves(receipts)
     if receipts:  # a sweep moves nothing
         say(f"{plural(len(receipts), 'unit')}, {plural(sum(receipt.row_count for receipt in receipts), 'row')}")
-    for run in ended:
+    for run in runs:
         flow = run.deployment.partition("/")[0]
         report.add_run(flow, run.wall_s, run.start_s)
         if flow == "sweep":

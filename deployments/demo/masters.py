@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from deployments.demo.terminal import say
 from tiering.access import SESSION, SyncAccess, open_sync_access
 from tiering.context import load_policies
@@ -27,7 +27,7 @@ class SessionApplication:
         self.stopping = threading.Event()
         self.written: dict[str, int] = {}
 
-    def work(self) -> None:
+    def update_sessions(self) -> None:
         """Work until `stopping` is set. A failed call or a wrong value raises at once."""
         for number in itertools.count():
             user = f"demo-{number % USERS}"
@@ -39,9 +39,9 @@ class SessionApplication:
 
     def check(self, user: str) -> None:
         """Check that a session has the value that was last written."""
-        found = self._access.get(SESSION.key(user))
-        if found != self.written.get(user):
-            raise Broken(f"the session of {user} is {found}, expected {self.written.get(user)}")
+        value = self._access.get(SESSION.key(user))
+        if value != self.written.get(user):
+            raise DemoFailed(f"the session of {user} is {value}, expected {self.written.get(user)}")
 
 
 def scale_redis(settings: Settings) -> None:
@@ -49,16 +49,16 @@ def scale_redis(settings: Settings) -> None:
     policies = load_policies(settings.policies)
     with open_sync_access(settings, policies=policies) as access, ThreadPoolExecutor(1, "sessions") as pool:
         sessions = SessionApplication(access)
-        work = pool.submit(sessions.work)
+        future = pool.submit(sessions.update_sessions)
         try:
-            masters = scaling.inspect(RedisStore(settings), datetime.now(UTC)).nodes
-            for wanted in (masters + 1, masters):
-                scaling.scale_to(RedisStore(settings), wanted, datetime.now(UTC))
-                written = max(sessions.written.values(), default=0)
-                say(f"{wanted} masters share the keys; {plural(written, 'session write')} so far")
+            masters = scaling.inspect_store(RedisStore(settings), datetime.now(UTC)).nodes
+            for count in (masters + 1, masters):
+                scaling.scale_to(RedisStore(settings), count, datetime.now(UTC))
+                write_count = max(sessions.written.values(), default=0)
+                say(f"{count} masters share the keys; {plural(write_count, 'session write')} so far")
         finally:
             sessions.stopping.set()
-        work.result()
+        future.result()
         for user in sessions.written:
             sessions.check(user)
         say("every session has its last written value, and no call failed")

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from deployments.demo import terminal
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from deployments.demo.terminal import say
 from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue, open_catalogue
@@ -26,7 +26,7 @@ from tiering.model.text import format_bytes
 from tiering.recovery import baseline, evidence
 from tiering.recovery.api import site_of
 from tiering.recovery.evidence import signers_of
-from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.settings import Settings, read_policies
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.opening import Stores
@@ -36,7 +36,7 @@ POSITIONS = "SELECT md5(string_agg(p::text, chr(10) ORDER BY user_id, symbol)), 
 
 
 @contextmanager
-def restored(catalogue: Catalogue, settings: Settings, target: datetime) -> Iterator[Postgres]:
+def open_restored_database(catalogue: Catalogue, settings: Settings, target: datetime) -> Iterator[Postgres]:
     """Restore PostgreSQL to a point in time on a temporary server, and connect to its hot database."""
     with backups_of(catalogue, StoreName.POSTGRESQL, "main").restore_to_scratch(target) as server:
         url = with_database(server.url, database_of(settings.hot_pg_url))
@@ -46,16 +46,16 @@ def restored(catalogue: Catalogue, settings: Settings, target: datetime) -> Iter
 
 def show_drill(catalogue: Catalogue, settings: Settings) -> list[dict[str, Any]]:
     """Verify the signed report of the drill; print and return what it measured for each component."""
-    found = evidence.history(catalogue.vault, [signer.public for signer in signers_of(settings)])
-    if not found or not all(document["passed"] for _, document in found):
-        raise Broken("the backup bucket has no signed report of a drill that passed")
-    measured: list[dict[str, Any]] = found[-1][1]["measured"]
-    say(f"Recovery points restored and verified: {', '.join(one['pick'] for one in found[-1][1]['points'])}.")
+    reports = evidence.read_history(catalogue.vault, [signer.public_key for signer in signers_of(settings)])
+    if not reports or not all(document["passed"] for _, document in reports):
+        raise DemoFailed("the backup bucket has no signed report of a drill that passed")
+    components: list[dict[str, Any]] = reports[-1][1]["measured"]
+    say(f"Recovery points restored and verified: {', '.join(entry['pick'] for entry in reports[-1][1]['points'])}.")
     keys = ("rto", "rto_objective", "rpo", "rpo_objective")
-    rows = ([one["component"], *(f"{one[key]:.0f} s" for key in keys)] for one in measured)
+    rows = ([entry["component"], *(f"{entry[key]:.0f} s" for key in keys)] for entry in components)
     terminal.table(("component", "RTO", "objective", "RPO", "objective"), rows)
     say("The report's signature is valid. The RTO includes the policy's time for detecting an outage.")
-    return measured
+    return components
 
 
 @dataclass
@@ -75,36 +75,38 @@ class ArchivingPlatform:
             flushed = lsn_number(fetch(connection, "SELECT pg_current_wal_flush_lsn()::text")[0][0])
         progress = WaitProgress(list, lambda: self.receiver.progress.stored)
         if cause := progress.wait(lambda: self.receiver.progress.stored >= flushed):
-            raise Broken(f"WAL archiving has stalled, {cause}: {self.receiver.progress}")
+            raise DemoFailed(f"WAL archiving has stalled, {cause}: {self.receiver.progress}")
 
     def await_heartbeats(self, count: int) -> None:
         """Wait until every store has acknowledged this many further heartbeats."""
-        due = (self.heart.last.seq if self.heart.last else 0) + count
+        target_seq = (self.heart.last.seq if self.heart.last else 0) + count
         lanes = [lane for lane in self.heart.lanes if lane.ledger.every.total_seconds() <= 1]
         progress = WaitProgress(list, lambda: [lane.acknowledged for lane in lanes])
-        if cause := progress.wait(lambda: all(lane.acknowledged and lane.acknowledged.seq >= due for lane in lanes)):
+        if cause := progress.wait(
+            lambda: all(lane.acknowledged and lane.acknowledged.seq >= target_seq for lane in lanes)
+        ):
             problems = "; ".join(lane.problem for lane in self.heart.lanes)
-            raise Broken(f"the heartbeat has stalled, {cause}: {problems}")
+            raise DemoFailed(f"the heartbeat has stalled, {cause}: {problems}")
 
 
 @contextmanager
-def archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator[ArchivingPlatform]:
+def run_archiving(stores: Stores, settings: Settings, *, with_oplog: bool) -> Iterator[ArchivingPlatform]:
     """Run the heartbeat and the archivers in this process, as `tiering heartbeat` and `tiering stream` do."""
     catalogue = open_catalogue(settings)
     site = site_of(settings, read_policies(settings.policies))
-    baseline.keep(catalogue.vault, baseline.take(stores, site, datetime.now(UTC)))
+    baseline.store_if_changed(catalogue.vault, baseline.take_baseline(stores, site, datetime.now(UTC)))
     stop = threading.Event()
     receiver = WalReceiver(catalogue, settings.hot_pg_url, "main")
     threads = [threading.Thread(target=receiver.run, args=(stop,), daemon=True)]
     if with_oplog:
         arguments, options = (catalogue, settings.hot_mongo_url, "main"), {"clock": _now, "stop": stop}
-        threads.append(threading.Thread(target=oplog.stream, args=arguments, kwargs=options, daemon=True))
-    with ExitStack() as until_end:
-        heart = until_end.enter_context(HeartbeatWriter(ledgers_of(stores)))
+        threads.append(threading.Thread(target=oplog.stream_oplog, args=arguments, kwargs=options, daemon=True))
+    with ExitStack() as exit_stack:
+        heartbeat = exit_stack.enter_context(HeartbeatWriter(open_beat_ledgers(stores)))
         for thread in threads:
             thread.start()
         try:
-            yield ArchivingPlatform(stores, settings, catalogue, heart, receiver)
+            yield ArchivingPlatform(stores, settings, catalogue, heartbeat, receiver)
         finally:
             stop.set()
             for thread in threads:
@@ -119,16 +121,20 @@ def back_up(archive: ArchivingPlatform) -> None:
     settings = archive.settings
     assert settings.hot_mongo_url is not None
     assert settings.redis_url is not None
-    say(_describe(backup_postgres.backup(archive.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now())))
-    say(_describe(backup_mongo.backup(archive.catalogue, settings.hot_mongo_url, "main", _now())))
-    say(_describe(backup_redis.backup(archive.catalogue, settings.redis_url, "main", _now())))
+    say(
+        _describe_backup(
+            backup_postgres.take_backup(archive.catalogue, settings.hot_pg_url, "main", BackupKind.FULL, _now())
+        )
+    )
+    say(_describe_backup(backup_mongo.take_backup(archive.catalogue, settings.hot_mongo_url, "main", _now())))
+    say(_describe_backup(backup_redis.take_backup(archive.catalogue, settings.redis_url, "main", _now())))
 
 
 def _now() -> datetime:
     return datetime.now(UTC)
 
 
-def _describe(backup: Backup) -> str:
+def _describe_backup(backup: Backup) -> str:
     seconds = (backup.ended_at - backup.began_at).total_seconds()
     sizes = f"{format_bytes(backup.size_bytes)}, stored as {format_bytes(backup.stored_bytes)}"
     return f"{backup.store}: {backup.backup_id}: {sizes}, {seconds:.1f} s"
@@ -149,19 +155,19 @@ def corrupt_and_restore(archive: ArchivingPlatform) -> None:
     say(f"{user}'s position in {symbol} is now -99999")
     archive.await_archived()
     with (
-        restored(archive.catalogue, archive.settings, target) as database,
+        open_restored_database(archive.catalogue, archive.settings, target) as database,
         database.transaction("read", "positions", read_only=True) as connection,
     ):
-        past = fetch(connection, POSITIONS)[0]
+        restored_state = fetch(connection, POSITIONS)[0]
         statement = "SELECT quantity FROM hot.positions WHERE (user_id, symbol) = (%s, %s)"
         row = fetch_one(connection, statement, (user, symbol))
-    if past != before or row is None:
-        raise Broken(f"the positions restored to {target} differ from those of that time")
-    say(f"restored to {target:%H:%M:%S.%f} UTC on a temporary server: {past[1]} positions, all as they were")
+    if restored_state != before or row is None:
+        raise DemoFailed(f"the positions restored to {target} differ from those of that time")
+    say(f"restored to {target:%H:%M:%S.%f} UTC on a temporary server: {restored_state[1]} positions, all as they were")
     with hot.transaction("repair", "positions") as connection:
         repair = "UPDATE hot.positions SET quantity = %s WHERE (user_id, symbol) = (%s, %s)"
         execute(connection, repair, (row[0], user, symbol))
         after = fetch(connection, POSITIONS)[0]
     if after != before:
-        raise Broken("the repaired positions differ from the original ones")
+        raise DemoFailed("the repaired positions differ from the original ones")
     say(f"the row is {row[0]} again, copied from the restored server")

@@ -13,7 +13,7 @@ from tiering.model.text import format_bytes
 COLUMNS = ("transition", "units", "rows", "before", "after", "ratio", "data s", "checks", "runs", "start s", "run s")
 
 
-class Broken(Exception):
+class DemoFailed(Exception):
     """A check failed, or the demo cannot continue."""
 
 
@@ -61,7 +61,7 @@ class DemoReport:
 
     def show(self) -> None:
         """Print the table."""
-        terminal.table(COLUMNS, ((name, *_cells(name, total)) for name, total in self.totals.items()))
+        terminal.table(COLUMNS, ((name, *_table_cells(name, total)) for name, total in self.totals.items()))
         terminal.say(
             "data s: time in the stores, summed over workers. checks: checkpoints passed. start s: mean time from "
             "submitting a run to its start. run s: from submitting to the end, summed over runs. Merges run inside "
@@ -69,7 +69,7 @@ class DemoReport:
         )
 
 
-def _cells(name: str, line: TransitionTotals) -> tuple[object, ...]:
+def _table_cells(name: str, line: TransitionTotals) -> tuple[object, ...]:
     # A merge's "before" counts only the late rows, so its ratio would mean nothing.
     has_ratio = line.bytes_before and line.bytes_after and name != "merge"
     ratio = f"{line.bytes_after / line.bytes_before:.2f}" if has_ratio else "-"

@@ -12,7 +12,7 @@ from typing import Any
 from uuid import UUID
 
 from deployments.demo import data, terminal
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from deployments.runtime import bringup
 from tiering.context import load_policies
 from tiering.embedded import Stack
@@ -57,8 +57,8 @@ class Demo:
     prefect: Any
     now: datetime
 
-    def run(self, wanted: Mapping[str, Mapping[str, Any]]) -> list[CompletedRun]:
-        """Run deployments concurrently and wait for all; `wanted` has the parameters of each `flow/deployment`.
+    def run(self, requests: Mapping[str, Mapping[str, Any]]) -> list[CompletedRun]:
+        """Run deployments concurrently and wait for all; `requests` has the parameters of each `flow/deployment`.
 
         Raises:
             Broken: a run did not complete, the worker exited, or there is no progress.
@@ -66,36 +66,36 @@ class Demo:
         from prefect.deployments import run_deployment
 
         names: dict[UUID, str] = {}
-        for name, parameters in wanted.items():
+        for name, parameters in requests.items():
             terminal.say(f"prefect deployment run {name}")
-            submitted: Any = run_deployment(name, parameters=dict(parameters), timeout=0, as_subflow=False)
-            names[submitted.id] = name
+            new_run: Any = run_deployment(name, parameters=dict(parameters), timeout=0, as_subflow=False)
+            names[new_run.id] = name
 
         def markers() -> object:
             return self._count_ended("task_runs", names.keys()), data.read_progress(self.stores)
 
         progress = WaitProgress(lambda: _pids(self.stack), markers, IDLE_SECONDS_MAX, WORK_SECONDS_MAX)
-        ended: dict[UUID, CompletedRun] = {}
-        while waiting := names.keys() - ended.keys():
-            if self._count_ended("flow_runs", waiting):
-                for flow_run in waiting:
-                    if (found := self.prefect.read_flow_run(flow_run)).state.is_final():
-                        run = ended[flow_run] = _summarize(names[flow_run], found)
+        completed: dict[UUID, CompletedRun] = {}
+        while pending_ids := names.keys() - completed.keys():
+            if self._count_ended("flow_runs", pending_ids):
+                for flow_run in pending_ids:
+                    if (current := self.prefect.read_flow_run(flow_run)).state.is_final():
+                        run = completed[flow_run] = _summarize(names[flow_run], current)
                         terminal.progress(run.deployment, run.state)
                 continue
             has_worker = is_running(self.stack.state.process(bringup.WORKER))
-            if cause := progress.stalled() if has_worker else "the worker exited":
+            if cause := progress.stall_reason() if has_worker else "the worker exited":
                 log = read_log_tail(self.stack.directory / "logs" / f"{bringup.WORKER}.log")
-                still = ", ".join(sorted(names[flow_run] for flow_run in waiting))
-                raise Broken(f"{still} did not finish: {cause}. The end of the worker's log: {log}")
+                pending_names = ", ".join(sorted(names[flow_run] for flow_run in pending_ids))
+                raise DemoFailed(f"{pending_names} did not finish: {cause}. The end of the worker's log: {log}")
             time.sleep(POLL_SECONDS)
-        return list(ended.values())
+        return list(completed.values())
 
     def _count_ended(self, kind: str, flow_runs: Collection[UUID]) -> int:
         """Count with one request: reading a run costs the Prefect server as much as a small move."""
-        chosen: dict[str, Any] = {"flow_runs": {"id": {"any_": [str(flow_run) for flow_run in flow_runs]}}}
-        chosen.setdefault(kind, {})["state"] = {"type": {"any_": ENDED}}
-        return int(self.prefect.request("POST", f"/{kind}/count", json=chosen).json())
+        filters: dict[str, Any] = {"flow_runs": {"id": {"any_": [str(flow_run) for flow_run in flow_runs]}}}
+        filters.setdefault(kind, {})["state"] = {"type": {"any_": ENDED}}
+        return int(self.prefect.request("POST", f"/{kind}/count", json=filters).json())
 
 
 @contextmanager
@@ -123,7 +123,7 @@ def _summarize(name: str, flow_run: Any) -> CompletedRun:
         Broken: it did not complete.
     """
     if not flow_run.state.is_completed():
-        raise Broken(f"{name} ended as {flow_run.state.name}: {flow_run.state.message}")
+        raise DemoFailed(f"{name} ended as {flow_run.state.name}: {flow_run.state.message}")
     due, began = flow_run.expected_start_time, flow_run.start_time
     waited = max(0.0, (began - due).total_seconds()) if began else 0.0
     wall = (flow_run.state.timestamp - due).total_seconds()

@@ -13,13 +13,13 @@ from pathlib import Path
 
 import yaml
 
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from deployments.demo.terminal import out, progress, say, step
 from deployments.external import find_external
 from deployments.runtime import bringup, interrupts
 from deployments.runtime.summary import activate_command
 from tiering.embedded import Stack, find_given_services
-from tiering.embedded.processes import is_running, stop
+from tiering.embedded.processes import is_running, stop_process
 from tiering.embedded.stack import Report, ignore_report
 from tiering.errors import TieringError
 from tiering.settings import BackupLocation
@@ -33,57 +33,57 @@ def play(at: datetime | None, *, full: bool, keep: bool) -> str:
 
     An interrupt stops everything even with `keep`.
     """
-    place, failure, is_kept = PLACE.resolve(), "interrupted", False
+    demo_dir, failure, is_kept = PLACE.resolve(), "interrupted", False
     try:
-        _play(place, at, full=full)
+        _play(demo_dir, at, full=full)
         if keep:
-            _complete_platform(place)
+            _complete_platform(demo_dir)
         failure, is_kept = "", keep
-    except (Broken, TieringError) as exc:
+    except (DemoFailed, TieringError) as exc:
         failure, is_kept = " ".join(str(exc).split()), keep
     except OSError as exc:
         failure = f"{type(exc).__name__}: {exc}"
         if exc.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-            failure = f"cannot write {exc.filename or place}: run the demo in a writable directory"
+            failure = f"cannot write {exc.filename or demo_dir}: run the demo in a writable directory"
     except Exception as exc:  # a bug: the last line names it, and the traceback says where
         out.print_exception()
         failure, is_kept = f"{type(exc).__name__}: {exc}", keep
     finally:
-        if failure and place.exists() and shutil.disk_usage(place).free < FULL_BYTES:
+        if failure and demo_dir.exists() and shutil.disk_usage(demo_dir).free < FULL_BYTES:
             # On a full disk, the first failure may not even have been logged.
-            failure = f"the disk of {place} is full: free {SPACE_BYTES / 1e9:.0f} GB, or run the demo elsewhere"
-        if is_kept and _has_worker(place):
-            _show_kept(place, has_monitor=not failure)
+            failure = f"the disk of {demo_dir} is full: free {SPACE_BYTES / 1e9:.0f} GB, or run the demo elsewhere"
+        if is_kept and _has_worker(demo_dir):
+            _show_addresses(demo_dir, has_monitor=not failure)
         else:
             interrupts.ignore_interrupts()
-            _stop(place, keep_data=bool(failure))
+            _shut_down_demo(demo_dir, keep_data=bool(failure))
     return failure
 
 
-def stop_kept() -> str:
+def stop_kept_demo() -> str:
     """Stop what `--keep` left running; the data stays."""
     if PLACE.exists():
-        _down(PLACE.resolve(), progress)
+        _stop_servers(PLACE.resolve(), progress)
         out.print(f"The demo is stopped. To remove its data: rm -rf {PLACE}")
     else:
         out.print(f"Nothing to stop: there is no {PLACE} in this directory.")
     return ""
 
 
-def _play(place: Path, at: datetime | None, *, full: bool) -> None:
-    if given := find_given_services():
+def _play(demo_dir: Path, at: datetime | None, *, full: bool) -> None:
+    if external := find_given_services():
         # The demo corrupts and deletes rows, so it must never run on servers with real data.
-        raise Broken(f"the environment names external servers ({', '.join(sorted(given))}): unset TIERING_*_URL")
-    if find_external(place / "stack", place / ".env"):
-        raise Broken("the environment names a Prefect server: unset PREFECT_API_URL")
+        raise DemoFailed(f"the environment names external servers ({', '.join(sorted(external))}): unset TIERING_*_URL")
+    if find_external(demo_dir / "stack", demo_dir / ".env"):
+        raise DemoFailed("the environment names a Prefect server: unset PREFECT_API_URL")
     if (location := BackupLocation()).backup_dir or location.backup_s3_url:
-        raise Broken("the environment names a backup location: unset TIERING_BACKUP_DIR and TIERING_BACKUP_S3_URL")
+        raise DemoFailed("the environment names a backup location: unset TIERING_BACKUP_DIR and TIERING_BACKUP_S3_URL")
     step("Start PostgreSQL, Redis, MongoDB, S3 and Prefect")
     from deployments.demo import bars, runs, tour
 
     bars.read()  # fails now if the data is not installed
-    stack = _bring_up(place, None if full else tour.DEPLOYMENTS)
-    with runs.open_demo(stack, place, (at or datetime.now(UTC)).replace(second=0, microsecond=0)) as demo:
+    stack = _bring_up(demo_dir, None if full else tour.DEPLOYMENTS)
+    with runs.open_demo(stack, demo_dir, (at or datetime.now(UTC)).replace(second=0, microsecond=0)) as demo:
         if full:
             from deployments.demo.full import play as play_full
 
@@ -92,17 +92,17 @@ def _play(place: Path, at: datetime | None, *, full: bool) -> None:
             tour.play(demo)
 
 
-def _bring_up(place: Path, deployments: Collection[str] | None) -> Stack:
-    if (place / "stack").exists():
-        _down(place)
-        shutil.rmtree(place)
-    (place / "deployments").mkdir(parents=True)
-    free = shutil.disk_usage(place).free
+def _bring_up(demo_dir: Path, deployments: Collection[str] | None) -> Stack:
+    if (demo_dir / "stack").exists():
+        _stop_servers(demo_dir)
+        shutil.rmtree(demo_dir)
+    (demo_dir / "deployments").mkdir(parents=True)
+    free = shutil.disk_usage(demo_dir).free
     if free < SPACE_BYTES:
         need = f"the demo needs {SPACE_BYTES / 1e9:.0f} GB: free some, or run it elsewhere"
-        raise Broken(f"{free / 1e9:.1f} GB are free for {place}, and {need}")
-    _copy_project(place, deployments)
-    stack = Stack(place / "stack")
+        raise DemoFailed(f"{free / 1e9:.1f} GB are free for {demo_dir}, and {need}")
+    _copy_project(demo_dir, deployments)
+    stack = Stack(demo_dir / "stack")
     for name in (bringup.SERVER, bringup.MONITOR):
         stack.state.port(name)  # any free port: `make up` may be using the default ones
     # The scenes start WAL archiving and the heartbeat when they need them.
@@ -111,43 +111,43 @@ def _bring_up(place: Path, deployments: Collection[str] | None) -> Stack:
         if "prefect.yaml" not in text:  # the edits in that file are the demo's own
             progress(name, text)
 
-    bringup.up(stack.directory, place, report, guarded=False)
+    bringup.up(stack.directory, demo_dir, report, guarded=False)
     stack = Stack(stack.directory)
-    if down := [name for name, process in stack.status().items() if not is_running(process)]:
-        raise Broken(f"not running: {', '.join(down)}")
+    if stopped_names := [name for name, process in stack.status().items() if not is_running(process)]:
+        raise DemoFailed(f"not running: {', '.join(stopped_names)}")
     return stack
 
 
-def _copy_project(place: Path, names: Collection[str] | None) -> None:
+def _copy_project(demo_dir: Path, names: Collection[str] | None) -> None:
     """Copy the policies and the named deployments (None: all), without schedules: the time of day must not matter."""
     for file in (bringup.PROJECT / "deployments").glob("*.yaml"):
-        shutil.copy(file, place / "deployments")
+        shutil.copy(file, demo_dir / "deployments")
     project = yaml.safe_load((bringup.PROJECT / "prefect.yaml").read_text(encoding="utf-8"))
     project["deployments"] = [
         entry | {"schedules": []}
         for entry in project["deployments"]
         if names is None or f"{entry['entrypoint'].rpartition('.')[2].replace('_', '-')}/{entry['name']}" in names
     ]
-    (place / "prefect.yaml").write_text(yaml.safe_dump(project, sort_keys=False), encoding="utf-8")
+    (demo_dir / "prefect.yaml").write_text(yaml.safe_dump(project, sort_keys=False), encoding="utf-8")
 
 
-def _complete_platform(place: Path) -> None:
+def _complete_platform(demo_dir: Path) -> None:
     """Start the rest of what `tiering up` runs: all deployments and schedules, archiving, heartbeat and monitor."""
     step("Add the other deployments, all schedules, continuous archiving and the monitor")
-    shutil.copy(bringup.PROJECT / "prefect.yaml", place)
-    if fork_server := Stack(place / "stack").state.process(bringup.FORK_SERVER):
-        stop(fork_server, signal.SIGTERM, bringup.STOP_SECONDS_MAX)  # it was started without these services
-    bringup.up(place / "stack", place, lambda name, text: None if "already up" in text else progress(name, text))
+    shutil.copy(bringup.PROJECT / "prefect.yaml", demo_dir)
+    if fork_server := Stack(demo_dir / "stack").state.process(bringup.FORK_SERVER):
+        stop_process(fork_server, signal.SIGTERM, bringup.STOP_SECONDS_MAX)  # it was started without these services
+    bringup.up(demo_dir / "stack", demo_dir, lambda name, text: None if "already up" in text else progress(name, text))
 
 
-def _has_worker(place: Path) -> bool:
+def _has_worker(demo_dir: Path) -> bool:
     """Return whether the platform has started: its worker starts last."""
-    return (place / "stack").exists() and is_running(Stack(place / "stack").state.process(bringup.WORKER))
+    return (demo_dir / "stack").exists() and is_running(Stack(demo_dir / "stack").state.process(bringup.WORKER))
 
 
-def _show_kept(place: Path, *, has_monitor: bool) -> None:
+def _show_addresses(demo_dir: Path, *, has_monitor: bool) -> None:
     """Print the addresses and the login, and how to query and to stop."""
-    directory = place / "stack"
+    directory = demo_dir / "stack"
     lines = {"Prefect UI": bringup.ui_url(directory)}
     if has_monitor:
         lines["Monitor"] = bringup.monitor_url(directory)
@@ -163,28 +163,28 @@ def _show_kept(place: Path, *, has_monitor: bool) -> None:
         out.print(f"   {name + ':':<12}{text}", soft_wrap=True)  # never wrapped, so that it can be copied
 
 
-def _down(place: Path, report: Report = ignore_report) -> None:
+def _stop_servers(demo_dir: Path, report: Report = ignore_report) -> None:
     """Stop the demo's servers, including any that a killed failover scene has left."""
-    if (regions := place / "regions").exists():
+    if (regions := demo_dir / "regions").exists():
         Stack(regions / "stack").down()
-    bringup.down(place / "stack", report)
+    bringup.down(demo_dir / "stack", report)
 
 
-def _stop(place: Path, *, keep_data: bool) -> None:
+def _shut_down_demo(demo_dir: Path, *, keep_data: bool) -> None:
     """Stop every server, even if stdout is closed; data and logs stay only after a failure."""
-    if not place.exists():
+    if not demo_dir.exists():
         return
     try:
         out.print("\nStopping all servers (--keep leaves them running, with the Prefect UI)", style="bold")
     except (OSError, SystemExit):  # the terminal or the pipe is closed
         sys.stdout = open(os.devnull, "w")  # noqa: SIM115 - until the end of the process
     try:
-        _down(place)
+        _stop_servers(demo_dir)
     except (TieringError, OSError, ValueError) as exc:  # e.g. no disk space to record that a server has stopped
         say(str(exc))
     finally:
         interrupts.stop_children()
     if keep_data:
-        say(f"Data and logs are kept in {place}")
+        say(f"Data and logs are kept in {demo_dir}")
     else:
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(demo_dir, ignore_errors=True)

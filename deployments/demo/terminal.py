@@ -19,28 +19,28 @@ _numbers = itertools.count(1)
 def step(title: str) -> None:
     """Begin the next step."""
     out.print()
-    _wrap(f"{next(_numbers)}. {title}", "", "bold")
+    _print_wrapped(f"{next(_numbers)}. {title}", "", "bold")
 
 
 def say(*lines: str) -> None:
     """Print results of the current step."""
-    _wrap("\n".join(lines), INDENT, "")
+    _print_wrapped("\n".join(lines), INDENT, "")
 
 
 def progress(name: str, text: str) -> None:
     """Print what a server, an installation or a flow run is doing; a `Report` callback of the stack."""
-    _wrap(f"{name}: {text}", INDENT, "dim")
+    _print_wrapped(f"{name}: {text}", INDENT, "dim")
 
 
 def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Print rows in columns: the first aligned left, the others right."""
     cells = [list(head), *([str(value) for value in row] for row in rows)]
-    first, *others = (max(map(len, column)) for column in zip(*cells, strict=True))
+    first_width, *other_widths = (max(map(len, column)) for column in zip(*cells, strict=True))
     for row in cells:
-        line = "  ".join([row[0].ljust(first), *map(str.rjust, row[1:], others)])
+        line = "  ".join([row[0].ljust(first_width), *map(str.rjust, row[1:], other_widths)])
         out.print(f"{INDENT}  {line}", style="underline" if row is cells[0] else "", soft_wrap=True)
 
 
-def _wrap(text: str, indent: str, style: str) -> None:
+def _print_wrapped(text: str, indent: str, style: str) -> None:
     wrapper = textwrap.TextWrapper(COLUMNS, indent, indent + INDENT, break_long_words=False, break_on_hyphens=False)
     out.print("\n".join(map(wrapper.fill, text.splitlines())), style=style, soft_wrap=True)

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 
 from deployments.demo import bars, data, recovery, terminal
 from deployments.demo.bars import INDEX, DailyBar
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from deployments.demo.runs import Demo
 from deployments.demo.terminal import say, step
 from tiering.lifecycle import api as lifecycle
@@ -45,15 +45,15 @@ def play(demo: Demo) -> None:
         Broken: a result differs from what was expected.
     """
     source = bars.read(bars.SP500)
-    _move(demo, source)
-    _query(demo, source)
-    with recovery.archiving(demo.stores, demo.settings, with_oplog=False) as archive:
+    _move_through_tiers(demo, source)
+    _query_all_tiers(demo, source)
+    with recovery.run_archiving(demo.stores, demo.settings, with_oplog=False) as archive:
         _back_up(demo, archive)
         _restore(demo, archive, source[-WRITTEN:])
-        _drill(demo, archive, source[-WRITTEN:])
+        _run_drill(demo, archive, source[-WRITTEN:])
 
 
-def _move(demo: Demo, source: Sequence[DailyBar]) -> None:
+def _move_through_tiers(demo: Demo, source: Sequence[DailyBar]) -> None:
     step("Load the daily bars of the S&P 500 into the hot tier (PostgreSQL)")
     data.install(demo.stores, demo.now)
     bars.load(demo.stores, INDEX, source, demo.place)
@@ -68,7 +68,7 @@ def _move(demo: Demo, source: Sequence[DailyBar]) -> None:
     step("Warm -> cold: export the years older than 2 years to the lake (Parquet and Iceberg on S3)")
     demo.run({"warm-to-cold/market-data": parameters})
     _require_tiers(demo, source, HOT_FROM, WARM_FROM)
-    say(f"fsck --deep: {data.require_sound(demo.stores, demo.now)}.")
+    say(f"fsck --deep: {data.require_clean_fsck(demo.stores, demo.now)}.")
 
 
 def _require_tiers(demo: Demo, source: Sequence[DailyBar], hot_from: int, warm_from: int) -> None:
@@ -77,13 +77,13 @@ def _require_tiers(demo: Demo, source: Sequence[DailyBar], hot_from: int, warm_f
     expected = {
         year: Tier.HOT if year >= hot_from else Tier.WARM if year >= warm_from else Tier.COLD for year in counts
     }
-    homes, _ = lifecycle.survey(demo.stores, lifecycle.dataset_named(demo.stores, INDEX))
-    found = {home.unit.begin.year: home for home in homes}
+    residences, _ = lifecycle.survey_dataset(demo.stores, lifecycle.require_dataset(demo.stores, INDEX))
+    by_year = {residence.unit.begin.year: residence for residence in residences}
     for year, tier in expected.items():
-        if year not in found or found[year].tier is not tier:
-            raise Broken(f"the bars of {year} are not in the {tier} tier")
-        if tier is not Tier.HOT and found[year].row_count != counts[year]:  # a hot unit's count is an estimate
-            raise Broken(f"the {tier} tier has {found[year].row_count} of the {counts[year]} bars of {year}")
+        if year not in by_year or by_year[year].tier is not tier:
+            raise DemoFailed(f"the bars of {year} are not in the {tier} tier")
+        if tier is not Tier.HOT and by_year[year].row_count != counts[year]:  # a hot unit's count is an estimate
+            raise DemoFailed(f"the {tier} tier has {by_year[year].row_count} of the {counts[year]} bars of {year}")
     parts = []
     for tier in (Tier.HOT, Tier.WARM, Tier.COLD):
         years = [year for year in counts if expected[year] is tier]
@@ -92,15 +92,17 @@ def _require_tiers(demo: Demo, source: Sequence[DailyBar], hot_from: int, warm_f
     say(" | ".join(parts))
 
 
-def _query(demo: Demo, source: Sequence[DailyBar]) -> None:
+def _query_all_tiers(demo: Demo, source: Sequence[DailyBar]) -> None:
     step("Read all three tiers with one SQL query")
-    say(bars.select(INDEX).partition(" WHERE")[0])
-    found = sorted(bars.query_all(demo.stores))
-    bars.require_equal(found, source, "the query result")
+    say(bars.select_statement(INDEX).partition(" WHERE")[0])
+    rows = sorted(bars.query_all(demo.stores))
+    bars.require_equal(rows, source, "the query result")
     tiers = (Tier.COLD, Tier.WARM, Tier.HOT)
-    firsts = [next(bar for bar in found if bar.day.year >= year) for year in (0, WARM_FROM, HOT_FROM)]
-    terminal.table(["tier", *DailyBar._fields], ([tier, *_shown(bar)] for tier, bar in zip(tiers, firsts, strict=True)))
-    say(f"{len(found):,} rows, each equal to the source file to the last digit (shown: the first of each tier).")
+    firsts = [next(bar for bar in rows if bar.day.year >= year) for year in (0, WARM_FROM, HOT_FROM)]
+    terminal.table(
+        ["tier", *DailyBar._fields], ([tier, *_bar_cells(bar)] for tier, bar in zip(tiers, firsts, strict=True))
+    )
+    say(f"{len(rows):,} rows, each equal to the source file to the last digit (shown: the first of each tier).")
 
 
 def _back_up(demo: Demo, archive: recovery.ArchivingPlatform) -> None:
@@ -109,17 +111,17 @@ def _back_up(demo: Demo, archive: recovery.ArchivingPlatform) -> None:
     for store in (StoreName.POSTGRESQL, StoreName.REDIS):
         proven = [entry.backup for entry in archive.catalogue.entries(store) if entry.state is BackupState.PROVEN]
         if not proven:
-            raise Broken(f"the backup catalogue has no verified backup of {store}")
+            raise DemoFailed(f"the backup catalogue has no verified backup of {store}")
         newest = proven[-1]
         say(f"{store}: {format_bytes(newest.size_bytes)}, stored as {format_bytes(newest.stored_bytes)}, PROVEN")
 
 
-def _restore(demo: Demo, archive: recovery.ArchivingPlatform, written: Sequence[DailyBar]) -> None:
+def _restore(demo: Demo, archive: recovery.ArchivingPlatform, new_bars: Sequence[DailyBar]) -> None:
     step("Point-in-time recovery (PITR): undo a DELETE")
     hot = demo.stores.hot
-    bars.load(demo.stores, LIVE, written, demo.place)
+    bars.load(demo.stores, LIVE, new_bars, demo.place)
     target = data.database_time(demo.stores)
-    say(f"Wrote {len(written)} bars to {LIVE} after the backup. The time is {target.astimezone(UTC):%T.%f} UTC.")
+    say(f"Wrote {len(new_bars)} bars to {LIVE} after the backup. The time is {target.astimezone(UTC):%T.%f} UTC.")
     with hot.transaction("delete from", LIVE) as connection:
         deleted = execute(connection, f"DELETE FROM hot.{LIVE}")
     bars.require_equal(_read_live(hot), [], "the table after the DELETE")
@@ -127,30 +129,32 @@ def _restore(demo: Demo, archive: recovery.ArchivingPlatform, written: Sequence[
 
     say("Restoring the backup on a temporary server, and replaying the archived WAL up to that time:")
     archive.await_archived()
-    with recovery.restored(archive.catalogue, demo.settings, target) as past:
-        found = _read_live(past)
-    bars.require_equal(found, written, "the restored table")
-    terminal.table(DailyBar._fields, map(_shown, found))
-    bars.load(demo.stores, LIVE, found, demo.place)
-    bars.require_equal(_read_live(hot), written, "the repaired table")
-    say(f"All {len(found)} equal the source file. They are copied back to the primary.")
+    with recovery.open_restored_database(archive.catalogue, demo.settings, target) as database:
+        rows = _read_live(database)
+    bars.require_equal(rows, new_bars, "the restored table")
+    terminal.table(DailyBar._fields, map(_bar_cells, rows))
+    bars.load(demo.stores, LIVE, rows, demo.place)
+    bars.require_equal(_read_live(hot), new_bars, "the repaired table")
+    say(f"All {len(rows)} equal the source file. They are copied back to the primary.")
 
 
-def _drill(demo: Demo, archive: recovery.ArchivingPlatform, written: Sequence[DailyBar]) -> None:
+def _run_drill(demo: Demo, archive: recovery.ArchivingPlatform, new_bars: Sequence[DailyBar]) -> None:
     step("Disaster recovery drill: rebuild PostgreSQL and Redis from the backup bucket alone")
     archive.await_archived()
     demo.run({"dr-drill/tier-1": {"at": datetime.now(UTC).isoformat(), "quick": True}})
-    measured = recovery.show_drill(archive.catalogue, demo.settings)
-    answer = f"{len(written)} bars of {bars.SP500}, last close {written[-1].close}"
-    if not any(answer in one["text"] for one in measured):
-        raise Broken(f"the drill's restored server did not return {answer}: {[one['text'] for one in measured]}")
+    components = recovery.show_drill(archive.catalogue, demo.settings)
+    answer = f"{len(new_bars)} bars of {bars.SP500}, last close {new_bars[-1].close}"
+    if not any(answer in entry["text"] for entry in components):
+        raise DemoFailed(
+            f"the drill's restored server did not return {answer}: {[entry['text'] for entry in components]}"
+        )
     say(f"The restored server returned {answer}.")
 
 
 def _read_live(database: Postgres) -> list[DailyBar]:
     with database.transaction("read", LIVE, read_only=True) as connection:
-        return sorted(DailyBar(*row) for row in fetch(connection, bars.select(f"hot.{LIVE}")))
+        return sorted(DailyBar(*row) for row in fetch(connection, bars.select_statement(f"hot.{LIVE}")))
 
 
-def _shown(bar: DailyBar) -> list[object]:
+def _bar_cells(bar: DailyBar) -> list[object]:
     return [bar.symbol, bar.day, *(f"{price:.6f}" for price in (bar.open, bar.high, bar.low, bar.close)), bar.volume]

@@ -20,20 +20,20 @@ from deployments.external import (
     WorkerTarget,
     apply_options,
     find_external,
-    remove_ours,
-    without_ours,
+    remove_embedded_variables,
+    without_embedded_variables,
     worker_name,
 )
 from deployments.external import SERVER as SERVER
 from deployments.external import WORKER as WORKER
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
 from deployments.runtime import backup_queue
-from deployments.runtime.pause import resume
+from deployments.runtime.pause import resume_pool
 from deployments.runtime.prefect_settings import CLIENT_TUNING, QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
-from tiering.embedded.ports import keep_port
+from tiering.embedded.ports import reclaim_port
 from tiering.embedded.processes import (
     ServerCommand,
     find_descendants,
@@ -42,11 +42,11 @@ from tiering.embedded.processes import (
     is_running,
     run_tool,
     spawn,
-    stop,
+    stop_process,
     wait_ready,
 )
 from tiering.embedded.restored import require_restored
-from tiering.embedded.scratch.directories import configured_parent, remove_abandoned
+from tiering.embedded.scratch.directories import configured_scratch_dir, remove_abandoned
 from tiering.embedded.stack import Report, ignore_report
 from tiering.errors import PolicyError
 from tiering.policy.backups import parse_strategy
@@ -114,36 +114,36 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
         StackError: a process did not start; the message includes the end of its log.
     """
     require_restored(stack_dir)
-    with Stack(stack_dir).state.locked(PLATFORM_LOCK):  # two at once would each start a worker
-        return _up(stack_dir, project, report, guarded)
+    with Stack(stack_dir).state.hold_lock(PLATFORM_LOCK):  # two at once would each start a worker
+        return _start_platform(stack_dir, project, report, guarded)
 
 
-def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> StartupTimings:
-    marks = [time.monotonic()]
+def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: bool) -> StartupTimings:
+    times = [time.monotonic()]
     unused = find_unused_services(stack_dir, project)
     given = find_given_services(stack_dir, project / ".env") - unused
     if external := find_external(stack_dir, project / ".env"):
         external.check()
     stack = Stack(stack_dir, own_services(given, has_prefect=external is None), report, unused=unused)
     if stack.changed_programs():  # their clients may be from the previous release too
-        _stop(stack, STOP_ORDER, report)
+        _stop_processes(stack, STOP_ORDER, report)
     _clear_after_crash(stack, project, report)
     if stack.regions():
         from tiering.regions.embedded import require_primary
 
         require_primary(stack, project / ".env", report)
     stack.up(partial(stack.write_env, project / ".env", given=given))
-    marks.append(time.monotonic())
+    times.append(time.monotonic())
     target = _choose_target(stack, project, external, report)
     if external is None:
         _start_server(stack, report)
-    more = _adopt_server(stack, project, external, report) if external else client_environment(stack)
-    stack.write_env(project / ".env", more=more, given=given)
+    extra_env = _adopt_server(stack, project, external, report) if external else client_environment(stack)
+    stack.write_env(project / ".env", more=extra_env, given=given)
     back_up_migrated(stack, project / ".env", report)
-    marks.append(time.monotonic())
+    times.append(time.monotonic())
     services = [name for name, servers in BACKGROUND_SERVICES.items() if guarded and not servers & given]
-    services = [name for name in services if _has_work(stack, name)]
-    if not any(found.get("TIERING_GATEWAY_LISTEN") for found in read_variables(project / ".env")):
+    services = [name for name in services if _service_has_work(stack, name)]
+    if not any(env.get("TIERING_GATEWAY_LISTEN") for env in read_variables(project / ".env")):
         services = [name for name in services if name != "gateway"]
     _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
     if MONITOR in services:
@@ -152,8 +152,8 @@ def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> Startu
         _write_address(stack, project / ".env", given, UI_URL, ui_url(stack.directory) + UI_PATH)
     pool = external.find("/work_pools", target.pool) if external else None
     has_worker = pool is None or is_our_pool(pool)  # in another project's pool, a worker would take its runs too
-    _apply(stack, project, report, apply_options(stack.state, target, external, has_worker=has_worker))
-    marks.append(time.monotonic())
+    _apply_deployments(stack, project, report, apply_options(stack.state, target, external, has_worker=has_worker))
+    times.append(time.monotonic())
     workers = _choose_workers(project, guarded) if has_worker else ()
     for name in workers:
         _start_worker(stack, project, report, has_monitor=MONITOR in services, name=name)
@@ -162,27 +162,27 @@ def _up(stack_dir: Path, project: Path, report: Report, guarded: bool) -> Startu
     if external:
         external.close()
     else:
-        resume(client_environment(stack), target.pool)
+        resume_pool(client_environment(stack), target.pool)
     servers = set(own_services(given, has_prefect=external is None)) - unused
     stack.state.record_expected([*servers, *([] if external else [SERVER]), FORK_SERVER, *workers])
-    marks.append(time.monotonic())
-    return StartupTimings(*(round(end - begin, 1) for begin, end in zip(marks, marks[1:], strict=False)))
+    times.append(time.monotonic())
+    return StartupTimings(*(round(end - begin, 1) for begin, end in zip(times, times[1:], strict=False)))
 
 
 def down(stack_dir: Path, report: Report = ignore_report) -> None:
     """Stop the supervisor, the workers and their runs, the fork server, Prefect and the databases. Data is kept."""
     stack = Stack(stack_dir, report=report)
     stack.stop_supervisor()
-    with stack.state.locked(PLATFORM_LOCK):
-        _stop(stack, STOP_ORDER, report)
+    with stack.state.hold_lock(PLATFORM_LOCK):
+        _stop_processes(stack, STOP_ORDER, report)
         stack.down()
-    remove_abandoned(configured_parent())
+    remove_abandoned(configured_scratch_dir())
 
 
-def undo(stack_dir: Path, report: Report) -> None:
+def undo_startup(stack_dir: Path, report: Report) -> None:
     """Like `down`, but stop only what this process has started."""
     stack = Stack(stack_dir, report=report)
-    _stop(stack, [name for name in STOP_ORDER if name in stack.started_here()], report)
+    _stop_processes(stack, [name for name in STOP_ORDER if name in stack.started_here()], report)
     stack.undo()
 
 
@@ -194,8 +194,8 @@ def own_services(given: Collection[str], *, has_prefect: bool = True) -> list[st
 def _clear_after_crash(stack: Stack, project: Path, report: Report) -> None:
     """If one worker has died, stop the other, so that all unfinished runs are dead. Remove what they have left."""
     if any(process and not is_running(process) for process in map(stack.state.process, WORKERS)):
-        _stop(stack, WORKERS, report)
-    for directory in remove_abandoned(configured_parent(project / ".env")):
+        _stop_processes(stack, WORKERS, report)
+    for directory in remove_abandoned(configured_scratch_dir(project / ".env")):
         report("scratch", f"removed {directory}, which a killed process left")
 
 
@@ -208,11 +208,11 @@ def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
     return (WORKER,)
 
 
-def _has_work(stack: Stack, background_service: str) -> bool:
+def _service_has_work(stack: Stack, background_service: str) -> bool:
     return not (background_service == "mongodb-log" and "mongo" in stack.unused)
 
 
-def _is_asked_for(project: Path, background_service: str) -> bool:
+def _policy_wants_service(project: Path, background_service: str) -> bool:
     """Return False for the archiver of a store that has no `log: continuous`."""
     if not background_service.endswith("-log"):
         return True
@@ -231,7 +231,7 @@ def client_environment(stack: Stack) -> dict[str, str]:
     """Build the variables that a Prefect client of this stack needs, including the login."""
     return {
         "PREFECT_API_URL": f"http://{HOST}:{_server_port(stack)}/api",
-        "PREFECT_API_AUTH_STRING": _login(stack),
+        "PREFECT_API_AUTH_STRING": _prefect_login(stack),
         "PREFECT_HOME": str(stack.directory / "prefect"),
         **QUIET,
         **CLIENT_TUNING,
@@ -239,7 +239,7 @@ def client_environment(stack: Stack) -> dict[str, str]:
     }
 
 
-def _login(stack: Stack) -> str:
+def _prefect_login(stack: Stack) -> str:
     """Return the login of Prefect's API and UI. Anyone who has it can run commands as this user."""
     return f"prefect:{stack.state.secret('prefect')}"
 
@@ -250,42 +250,46 @@ def _choose_target(stack: Stack, project: Path, external: PrefectServer | None, 
     pool = (lines | exported).get("TIERING_PREFECT_POOL")
     if external:
         target = WorkerTarget(
-            external.address, pool or choose_pool(external.read_all("work_pools"), external.read_ours())
+            external.address, pool or choose_pool(external.read_all("work_pools"), external.read_own_deployments())
         )
     else:
         target = WorkerTarget("", pool or DEFAULT_POOL)
-        if URL not in lines | exported and (other := load_prefect_server(project / ".env")):
-            report(SERVER, f"not using {other.address} of Prefect's profile: to do so, set {URL} to it")
+        if URL not in lines | exported and (profile_server := load_prefect_server(project / ".env")):
+            report(SERVER, f"not using {profile_server.address} of Prefect's profile: to do so, set {URL} to it")
     if target != WorkerTarget.read(stack.directory):
-        _stop(stack, (*WORKERS, FORK_SERVER, *([SERVER] if external else [])), report)
+        _stop_processes(stack, (*WORKERS, FORK_SERVER, *([SERVER] if external else [])), report)
         target.write(stack.directory)
     return target
 
 
 def _adopt_server(stack: Stack, project: Path, external: PrefectServer, report: Report) -> dict[str, str]:
     """Remove the embedded server from `.env`; return the lines to add. The user's own lines stay as they are."""
-    remove_ours(project / ".env", stack.directory)
+    remove_embedded_variables(project / ".env", stack.directory)
     report(SERVER, f"not started: using {external.address}")
     lines, exported = read_variables(project / ".env")
     # Without the URL, an `up` in another shell would start a second server.
-    more = {} if URL in lines else {URL: external.address}
-    return more | ({} if "TIERING_MONITOR_LOGIN" in lines | exported else {"TIERING_MONITOR_LOGIN": _login(stack)})
+    extra_env = {} if URL in lines else {URL: external.address}
+    return extra_env | (
+        {} if "TIERING_MONITOR_LOGIN" in lines | exported else {"TIERING_MONITOR_LOGIN": _prefect_login(stack)}
+    )
 
 
 def _monitor_login(stack: Stack) -> dict[str, str]:
     """Return the variable that gives the monitor the embedded server's login. Otherwise, `.env` has one."""
-    return {} if WorkerTarget.read(stack.directory).address else {"TIERING_MONITOR_LOGIN": _login(stack)}
+    return {} if WorkerTarget.read(stack.directory).address else {"TIERING_MONITOR_LOGIN": _prefect_login(stack)}
 
 
 def _child_environment(stack: Stack, project: Path) -> dict[str, str]:
     """Build a child's environment: the user's variables, Prefect's settings, and our programs first on PATH."""
-    own = stack.variables()  # exported from `.env`, they would hide that file after a password has been rotated
-    environment = {name: value for name, value in inherited_environment().items() if own.get(name) != value}
+    stack_env = stack.variables()  # exported from `.env`, they would hide that file after a password has been rotated
+    environment = {name: value for name, value in inherited_environment().items() if stack_env.get(name) != value}
     if external := find_external(stack.directory, project / ".env"):
-        home = stack.directory / "prefect"  # has the fork server's socket
-        tuning = minimal_ca_bundle(home) if external.address.startswith("http://") else {}
-        environment = QUIET | without_ours(environment, stack.directory) | tuning | dict(external.variables)
-        environment |= {"PREFECT_HOME": str(home), "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
+        prefect_home = stack.directory / "prefect"  # has the fork server's socket
+        tuning = minimal_ca_bundle(prefect_home) if external.address.startswith("http://") else {}
+        environment = (
+            QUIET | without_embedded_variables(environment, stack.directory) | tuning | dict(external.variables)
+        )
+        environment |= {"PREFECT_HOME": str(prefect_home), "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30"}
     else:
         lines, _ = read_variables(project / ".env")  # a forked run does not read Prefect's settings there
         environment = ({UI_URL: lines[UI_URL]} if UI_URL in lines else {}) | environment | client_environment(stack)
@@ -298,7 +302,7 @@ def _server_port(stack: Stack) -> int:
 
 
 def _monitor_port(stack: Stack, *, is_new: bool = False) -> int:
-    if is_new and not keep_port(stack.state.port(MONITOR, preferred=MONITOR_PORT)):
+    if is_new and not reclaim_port(stack.state.port(MONITOR, preferred=MONITOR_PORT)):
         stack.state.drop_ports(MONITOR)  # another program has taken it
     return stack.state.port(MONITOR, preferred=MONITOR_PORT)
 
@@ -312,22 +316,22 @@ def _write_address(stack: Stack, env_file: Path, given: Collection[str], name: s
 
 def _start_server(stack: Stack, report: Report) -> None:
     if has_old_login(stack):
-        _stop(stack, (*WORKERS, FORK_SERVER, SERVER), report)
+        _stop_processes(stack, (*WORKERS, FORK_SERVER, SERVER), report)
     was_up = is_running(stack.state.process(SERVER))
     if not was_up:
-        wanted = stack.state.known_port(SERVER) or UI_PORT
-        if not keep_port(_server_port(stack)):
+        preferred_port = stack.state.known_port(SERVER) or UI_PORT
+        if not reclaim_port(_server_port(stack)):
             stack.state.drop_ports(SERVER)
-        if (port := _server_port(stack)) != wanted:
-            report(SERVER, f"another program has port {wanted}: using {port}, which `prefect` reads from .env")
+        if (port := _server_port(stack)) != preferred_port:
+            report(SERVER, f"another program has port {preferred_port}: using {port}, which `prefect` reads from .env")
         # A worker that outlived its server would continue runs that are about to be marked as Crashed.
-        _stop(stack, WORKERS, ignore_report)
+        _stop_processes(stack, WORKERS, ignore_report)
         url = stack.postgres.prefect_url().replace("postgresql://", "postgresql+asyncpg://", 1)
         environment = {
             "PREFECT_SERVER_DATABASE_CONNECTION_URL": url,
             # By default the server writes the UI's files into its installation, which may be read-only.
             "PREFECT_UI_STATIC_DIRECTORY": str(stack.directory / "prefect" / "ui"),
-            "PREFECT_SERVER_API_AUTH_STRING": _login(stack),
+            "PREFECT_SERVER_API_AUTH_STRING": _prefect_login(stack),
             # Allow only its own UI, under both names of this machine.
             "PREFECT_SERVER_API_CORS_ALLOWED_ORIGINS": f"http://{HOST}:{port},http://localhost:{port}",
         }
@@ -335,16 +339,16 @@ def _start_server(stack: Stack, report: Report) -> None:
         report(SERVER, "starting")
         _spawn(stack, SERVER, ["prefect", *arguments], stack.directory, environment | SERVER_TUNING)
     _wait_healthy(stack)
-    stack.state.forget_former(*SERVER_SECRETS)
+    stack.state.forget_former_secrets(*SERVER_SECRETS)
     report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")
 
 
-def _apply(stack: Stack, project: Path, report: Report, options: Collection[str] = ()) -> None:
+def _apply_deployments(stack: Stack, project: Path, report: Report, options: Collection[str] = ()) -> None:
     """Run `deployments.apply` in a process that has this stack's Prefect settings."""
     report("deployments", "applying")
     command = launch.command_of("deployments.apply", str(project), *options)
     environment = _child_environment(stack, project)
-    output = run_tool(ServerCommand("deployments", command, _log(stack, "deployments"), environment, project))
+    output = run_tool(ServerCommand("deployments", command, _log_path(stack, "deployments"), environment, project))
     for line in output.strip().splitlines():  # the user's edits, what is not deployed, and the number of changes
         report("deployments", line)
 
@@ -367,13 +371,18 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
 
 def _start_fork_server(stack: Stack, project: Path, services: Collection[str], report: Report) -> None:
     for name, command in MANUAL_COMMANDS.items():
-        if services and name not in services and _has_work(stack, name) and _is_asked_for(project, name):
+        if (
+            services
+            and name not in services
+            and _service_has_work(stack, name)
+            and _policy_wants_service(project, name)
+        ):
             report(name, f"not started, because it would use an external server: run `tiering {command}`")
     if is_running(stack.state.process(FORK_SERVER)):
         report(FORK_SERVER, "already up")
         return
-    home, logs = stack.directory / "prefect", stack.directory / "logs"
-    arguments = ["deployments.resident", *services, "--home", str(home), "--logs", str(logs)]
+    prefect_home, logs = stack.directory / "prefect", stack.directory / "logs"
+    arguments = ["deployments.resident", *services, "--home", str(prefect_home), "--logs", str(logs)]
     environment = {
         **PRELOAD_VARIABLES,
         "MALLOC_ARENA_MAX": "2",  # it has many idle threads, whose own arenas would only retain memory
@@ -386,14 +395,14 @@ def _start_fork_server(stack: Stack, project: Path, services: Collection[str], r
     report(FORK_SERVER, f"up, with {', '.join(services) or 'no services'}")
 
 
-def _log(stack: Stack, name: str) -> Path:
+def _log_path(stack: Stack, name: str) -> Path:
     return stack.directory / "logs" / f"{name}.log"
 
 
 def _spawn(stack: Stack, name: str, module: list[str], directory: Path, environment: dict[str, str]) -> None:
     # Not through `sh &`: that sets SIGINT to be ignored, and Prefect then ignores SIGTERM too.
     variables = _child_environment(stack, directory) | environment
-    command = ServerCommand(name, launch.command_of(*module), _log(stack, name), variables, directory)
+    command = ServerCommand(name, launch.command_of(*module), _log_path(stack, name), variables, directory)
     spawn(command, partial(stack.state.record_process, name))
 
 
@@ -408,10 +417,10 @@ def _wait_healthy(stack: Stack) -> None:
             return bool(response.status == 200) and is_listening(server, port)
         return False
 
-    wait_ready(SERVER, server, _log(stack, SERVER), is_healthy)
+    wait_ready(SERVER, server, _log_path(stack, SERVER), is_healthy)
 
 
-def _stop(stack: Stack, names: Iterable[str], report: Report) -> None:
+def _stop_processes(stack: Stack, names: Iterable[str], report: Report) -> None:
     """Stop the recorded processes of these names, in order, each with its descendants."""
     for name in names:
         if (process := stack.state.process(name)) is None:
@@ -419,9 +428,9 @@ def _stop(stack: Stack, names: Iterable[str], report: Report) -> None:
         if is_running(process):
             report(name, "stopping")
             children = find_descendants(process.pid)
-            stop(process, signal.SIGTERM, STOP_SECONDS_MAX)
+            stop_process(process, signal.SIGTERM, STOP_SECONDS_MAX)
             for child in children:
-                stop(child, signal.SIGTERM, 2.0)
+                stop_process(child, signal.SIGTERM, 2.0)
         stack.state.record_process(name, None)
         report(name, "stopped")
 

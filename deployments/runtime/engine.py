@@ -37,7 +37,7 @@ SLOW_START = (
 
 def main() -> None:
     """Pass the run to the fork server, or execute it here."""
-    home, arguments = os.environ.get("PREFECT_HOME", ""), sys.argv[1:]
+    prefect_home, arguments = os.environ.get("PREFECT_HOME", ""), sys.argv[1:]
     if not arguments:  # a worker's own Prefect settings override those of the deployment
         loggers = os.environ.get("PREFECT_LOGGING_EXTRA_LOGGERS", "")
         if "tiering" not in loggers:
@@ -45,10 +45,10 @@ def main() -> None:
         os.environ["PREFECT_FLOWS_HEARTBEAT_FREQUENCY"] = "30"  # or automations.yaml would crash a healthy run
     if has_fork_server():
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as connection:
-            if home and connect(connection, home) and submit(connection, arguments):
-                exit_like(wait_for_exit(connection, is_run=not arguments))
-        if home and not arguments:
-            warn_once(home)
+            if prefect_home and connect(connection, prefect_home) and submit(connection, arguments):
+                exit_like_child(wait_for_exit(connection, is_run=not arguments))
+        if prefect_home and not arguments:
+            warn_slow_start_once(prefect_home)
     if arguments:
         command = command_of("prefect", *arguments)
         os.execv(command[0], command)
@@ -62,11 +62,11 @@ def has_fork_server() -> bool:
     Raises:
         SystemExit: TIERING_FORK_SERVER is not a boolean.
     """
-    wanted = os.environ.get("TIERING_FORK_SERVER") or "true"
-    if wanted.lower() in ("false", "off", "no", "0"):
+    setting = os.environ.get("TIERING_FORK_SERVER") or "true"
+    if setting.lower() in ("false", "off", "no", "0"):
         return False
-    if wanted.lower() not in ("true", "on", "yes", "1"):
-        raise SystemExit(f"TIERING_FORK_SERVER={wanted!r} is not a boolean. Set it to true or false.")
+    if setting.lower() not in ("true", "on", "yes", "1"):
+        raise SystemExit(f"TIERING_FORK_SERVER={setting!r} is not a boolean. Set it to true or false.")
     try:
         os.close(os.pidfd_open(os.getpid()))
     except (AttributeError, OSError):  # not Linux, a kernel before 5.3, or a Python or sandbox without the call
@@ -104,11 +104,11 @@ def submit(connection: socket.socket, arguments: list[str]) -> bool:
 def wait_for_reply(connection: socket.socket) -> bool:
     """Wait for as long as the fork server uses CPU, since it may still be importing; return False if it hangs."""
     peer = int.from_bytes(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), "little")
-    worked = -1
+    last_ticks = -1
     while not select.select([connection], [], [], SILENCE_SECONDS_MAX)[0]:
-        if (now := cpu_ticks(peer)) == worked:
+        if (now := cpu_ticks(peer)) == last_ticks:
             return False
-        worked = now
+        last_ticks = now
     return True
 
 
@@ -129,25 +129,25 @@ def wait_for_exit(connection: socket.socket, is_run: bool) -> int:
     reschedules a dead worker's runs elsewhere. The launcher of the worker itself outlives its parent.
     """
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda got, _: connection.send(bytes([got])))
-    ready = select.poll()
-    ready.register(connection, select.POLLIN)
+        signal.signal(number, lambda signum, _: connection.send(bytes([signum])))
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
     worker = os.pidfd_open(os.getppid()) if is_run else -1
     if is_run:
-        ready.register(worker, select.POLLIN)
+        poller.register(worker, select.POLLIN)
         # The worker reads our stdout: a broken pipe reveals its death even if that happened before pidfd_open.
-        ready.register(1, 0)
+        poller.register(1, 0)
     while True:
-        for source, event in ready.poll():
+        for source, event in poller.poll():
             if source == connection.fileno():
                 reply = connection.recv(4)
                 return int.from_bytes(reply, "little", signed=True) if len(reply) == 4 else 1
             if source == worker or event & select.POLLERR:
                 os._exit(1)
-            ready.unregister(source)  # stdout was closed on purpose, or is not a pipe
+            poller.unregister(source)  # stdout was closed on purpose, or is not a pipe
 
 
-def exit_like(code: int) -> NoReturn:
+def exit_like_child(code: int) -> NoReturn:
     """Exit with a child's exit code, or die by the same signal, so that Prefect reports the right cause."""
     if code < 0:
         signal.signal(-code, signal.SIG_DFL) if -code not in (signal.SIGKILL, signal.SIGSTOP) else None
@@ -155,10 +155,10 @@ def exit_like(code: int) -> NoReturn:
     os._exit(code if code >= 0 else 128 - code)
 
 
-def warn_once(home: str) -> None:
+def warn_slow_start_once(prefect_home: str) -> None:
     """Warn, once for each worker, that runs start slowly."""
     worker = str(os.getppid())
-    with contextlib.suppress(OSError), open(os.path.join(home, "slow-start"), "a+") as mark:
+    with contextlib.suppress(OSError), open(os.path.join(prefect_home, "slow-start"), "a+") as mark:
         mark.seek(0)
         if mark.read() != worker:
             mark.truncate(0)
@@ -166,14 +166,14 @@ def warn_once(home: str) -> None:
             print(SLOW_START, file=sys.stderr, flush=True)
 
 
-def watch_parent(parent: int, how: signal.Signals) -> None:
+def watch_parent(parent: int, signum: signal.Signals) -> None:
     """Send this process a signal when its parent exits. A thread polls for that, which works on every system."""
     import threading
 
     def poll() -> None:
         while os.getppid() == parent:
             time.sleep(PARENT_POLL_SECONDS)
-        os.kill(os.getpid(), how)
+        os.kill(os.getpid(), signum)
 
     threading.Thread(target=poll, name="watch parent", daemon=True).start()
 

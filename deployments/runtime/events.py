@@ -21,14 +21,14 @@ def emit_alert_events(notification: Notification, states: AlertStates) -> None:
         ("tiering.alert.firing", notification.firing),
         ("tiering.alert.resolved", notification.resolved),
     ):
-        for name, of in keys:
+        for name, subject in keys:
             resource = {
                 "prefect.resource.id": f"tiering.alert.{name}",
                 "prefect.resource.name": name,
                 "tiering.severity": str(BY_NAME[name].severity),
-                "tiering.of": one_line(of),
+                "tiering.of": one_line(subject),
             }
-            value = states[name, of].value if (name, of) in states else None
+            value = states[name, subject].value if (name, subject) in states else None
             emit_event(event, resource=resource, payload={"value": value, "text": BY_NAME[name].text})
     if any(BY_NAME[name].metric == "region_lag" for name, _ in (*notification.firing, *notification.resolved)):
         start_run(REPLICATION)

@@ -28,10 +28,10 @@ STAGGER = timedelta(minutes=1)
 
 def schedule_first_backups(server: PrefectServer, changes: Iterable[ServerChange]) -> None:
     """Schedule a run, a minute apart, of each backup deployment that a deploy has created."""
-    created = {change.name for change in changes if change.kind == "deployment" and change.action == CREATED}
+    new_names = {change.name for change in changes if change.kind == "deployment" and change.action == CREATED}
     start_at = datetime.now(UTC)
     for store in StoreName:
-        if _deployment_name(store) in created and (deployment := _find_scheduled(server, store)):
+        if _deployment_name(store) in new_names and (deployment := _find_scheduled(server, store)):
             start_at += STAGGER
             _create_run(server, deployment, start_at)
 
@@ -49,19 +49,19 @@ class FirstBackups:
 
     def run(self, stop: threading.Event) -> None:
         """Poll until every store has a verified backup, or `stop` is set."""
-        delay, reported = POLL_SECONDS, ""
+        delay, last_error = POLL_SECONDS, ""
         while delay and not stop.wait(delay):
             try:
                 delay = self.advance()
             except TieringError as exc:
-                if str(exc) != reported:
+                if str(exc) != last_error:
                     self._log(f"the first backups have to wait: {exc}")
-                delay, reported = RETRY_SECONDS, str(exc)
+                delay, last_error = RETRY_SECONDS, str(exc)
 
     def advance(self) -> float:
         """Start the next run if it is time to; return the seconds until the next call, or 0 if all is done."""
         settings = load_settings()
-        if settings.backup_key is None or not api.strategy_of(settings).stores:
+        if settings.backup_key is None or not api.read_strategy(settings).stores:
             return 0.0
         if not _is_installed(settings):
             return POLL_SECONDS
@@ -73,8 +73,8 @@ class FirstBackups:
             for store, has_backup in untested:
                 if (store, has_backup) in self._started or not (deployment := _find_scheduled(server, store)):
                     continue
-                ours = {"tags": {"all_": [FIRST_BACKUP_TAG]}, "state": unfinished}
-                if not server.request("POST", "/flow_runs/count", {"flow_runs": ours}):
+                filters = {"tags": {"all_": [FIRST_BACKUP_TAG]}, "state": unfinished}
+                if not server.request("POST", "/flow_runs/count", {"flow_runs": filters}):
                     _create_run(server, deployment, datetime.now(UTC))
                     self._started.add((store, has_backup))
                     self._log(f"started the first backup of {store}")
@@ -87,17 +87,17 @@ def _is_installed(settings: Settings) -> bool:
         closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
         database.transaction("inspect", "the ledger", read_only=True) as connection,
     ):
-        return partitions.exists(connection, "tiering.unit")
+        return partitions.relation_exists(connection, "tiering.unit")
 
 
 def _find_untested(settings: Settings) -> list[tuple[StoreName, bool]]:
     """List the stores that lack a verified backup, and whether they have any backup."""
-    _, catalogue = api.opened()
+    _, catalogue = api.open_configured_catalogue()
     untested = []
-    for strategy in api.strategy_of(settings).stores:
+    for strategy in api.read_strategy(settings).stores:
         store, sources = strategy.store, sources_to_back_up(settings, strategy.store)
         if not all(api.has_proven_backup(catalogue, store, source) for source in sources):
-            untested.append((store, any(listed.exists for listed in catalogue.listed(store))))
+            untested.append((store, any(entry.exists for entry in catalogue.list_backups(store))))
     return untested
 
 

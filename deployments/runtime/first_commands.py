@@ -17,21 +17,21 @@ from tiering.settings import configured_policies, load_settings
 def first_commands() -> tuple[str, str]:
     """Return the command that creates the tables and fills empty ones, and the one that moves their first rows."""
     try:
-        datasets = [one for one in load_policies(configured_policies()).datasets if one.is_tiered]
+        datasets = [dataset for dataset in load_policies(configured_policies()).datasets if dataset.is_tiered]
     except PolicyError:
         datasets = []
     moving = [dataset for dataset in datasets if dataset.policy.hot_age and "hot_to_warm" in rules_of(dataset).flows]
     if not moving:
         return "tiering policies lint && tiering install", "tiering plan"
-    fill = " && tiering seed" if is_shipped_table(moving[0]) and not _may_have_data(datasets) else ""
+    seed_command = " && tiering seed" if is_shipped_table(moving[0]) and not _may_have_data(datasets) else ""
     flow = "warm-to-cold" if moving[0].policy.skips_warm else "hot-to-warm"
     name = deployment_name(moving[0].policy.name)
-    return f"tiering install{fill}", f"prefect deployment run '{flow}/{name}' --watch"
+    return f"tiering install{seed_command}", f"prefect deployment run '{flow}/{name}' --watch"
 
 
 def _may_have_data(datasets: Sequence[Dataset]) -> bool:
     """Return whether a dataset has rows in any tier, or cannot be read. Test data must not be mixed with real data."""
-    from tiering.lifecycle.planning.survey import survey
+    from tiering.lifecycle.planning.survey import survey_dataset
     from tiering.stores.opening import open_stores
 
     try:
@@ -39,7 +39,7 @@ def _may_have_data(datasets: Sequence[Dataset]) -> bool:
         with open_stores(settings, load_policies(settings.policies), migrates=False) as stores:
             for dataset in datasets:
                 with suppress(NotFound):  # not installed yet
-                    units, newest = survey(stores, dataset)
+                    units, newest = survey_dataset(stores, dataset)
                     if newest is not None or any(unit.tier is not Tier.HOT for unit in units):
                         return True
     except TieringError:

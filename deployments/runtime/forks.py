@@ -66,11 +66,11 @@ def listen(directory: Path) -> socket.socket:
     folder = os.open(directory, os.O_PATH | os.O_DIRECTORY)
     try:
         (directory / SOCKET).unlink(missing_ok=True)
-        before = os.umask(0o177)
+        old_umask = os.umask(0o177)
         try:
             listener.bind(f"/proc/self/fd/{folder}/{SOCKET}")
         finally:
-            os.umask(before)
+            os.umask(old_umask)
     finally:
         os.close(folder)
     listener.listen(BACKLOG)
@@ -79,15 +79,15 @@ def listen(directory: Path) -> socket.socket:
 
 def read_source_times() -> dict[str, int]:
     """Return the modification time of each of the project's modules, to detect that the imported code is stale."""
-    found = {}
-    for package, place in PLACES.items():
-        for folder, _, names in os.walk(os.path.join(place, package)):
+    mtimes = {}
+    for package, root in PLACES.items():
+        for folder, _, names in os.walk(os.path.join(root, package)):
             for name in names:
                 if name.endswith(".py"):
                     path = os.path.join(folder, name)
                     with contextlib.suppress(FileNotFoundError):
-                        found[path] = os.stat(path).st_mtime_ns
-    return found
+                        mtimes[path] = os.stat(path).st_mtime_ns
+    return mtimes
 
 
 def preload() -> bool:
@@ -129,28 +129,28 @@ def accept_run(listener: socket.socket, can_fork: bool) -> None:
     with connection:
         _, user, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
         if can_fork and user == os.getuid():
-            fork(lambda: _keep(connection), closing=listener)
+            fork(lambda: _run_keeper(connection), closing=listener)
 
 
-def _keep(connection: socket.socket) -> int:
+def _run_keeper(connection: socket.socket) -> int:
     """Run as the keeper: read the request, fork the run, and send back its exit code."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, signal.SIG_IGN)  # stopping the fork server must not stop its runs
-    request, streams = _receive(connection)
+    request, streams = _receive_request(connection)
     if request["directory"] != os.getcwd():
         return 0  # the same module names may refer to other code there, so the run is declined
     connection.sendall(ACCEPTED)
     keeper = os.getpid()
-    run = fork(lambda: _run(keeper, request, streams), closing=connection)
+    run = fork(lambda: _run_request(keeper, request, streams), closing=connection)
     for stream in streams:
         os.close(stream)
-    code = _wait(connection, run)
+    code = _wait_for_run(connection, run)
     with contextlib.suppress(OSError):
         connection.sendall(code.to_bytes(4, "little", signed=True))
     return 0
 
 
-def _receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
+def _receive_request(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
     """Read a run's environment, directory and arguments, and the descriptors of its three standard streams."""
     head, streams, _, _ = socket.recv_fds(connection, 4, 3)
     size = int.from_bytes(head, "little")
@@ -162,7 +162,7 @@ def _receive(connection: socket.socket) -> tuple[dict[str, Any], list[int]]:
     return json.loads(parts), streams
 
 
-def _wait(connection: socket.socket, run: int) -> int:
+def _wait_for_run(connection: socket.socket, run: int) -> int:
     """Forward signals to the run, or kill it on a disconnect; return its exit code, negative for a signal."""
     pidfd = os.pidfd_open(run)
     while pidfd not in select.select([connection.fileno(), pidfd], [], [])[0]:
@@ -177,7 +177,7 @@ def _wait(connection: socket.socket, run: int) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(run, 0)[1])
 
 
-def _run(keeper: int, request: Mapping[str, Any], streams: list[int]) -> int:
+def _run_request(keeper: int, request: Mapping[str, Any], streams: list[int]) -> int:
     """Take over the request's streams and environment, and run Prefect's engine or CLI. Dies with the keeper."""
     environment: Mapping[str, str] = request["environment"]
     exit_with_parent(keeper, signal.SIGKILL)
@@ -186,7 +186,7 @@ def _run(keeper: int, request: Mapping[str, Any], streams: list[int]) -> int:
     for target, stream in enumerate(streams):
         os.dup2(stream, target)
         os.close(stream)
-    has_other_logging = _logging_of(os.environ) != _logging_of(environment)
+    has_other_logging = _logging_variables(os.environ) != _logging_variables(environment)
     os.environ.clear()
     os.environ.update(environment)
     import prefect.context
@@ -206,13 +206,13 @@ def _run(keeper: int, request: Mapping[str, Any], streams: list[int]) -> int:
     return 0
 
 
-def _logging_of(environment: Mapping[str, str]) -> dict[str, str]:
+def _logging_variables(environment: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in environment.items() if name.startswith("PREFECT_LOGGING_")}
 
 
-def exit_with_parent(parent: int, how: signal.Signals) -> None:
+def exit_with_parent(parent: int, signum: signal.Signals) -> None:
     """Have the kernel send a signal when the parent exits; exit now if it already has."""
-    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, how)
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signum)
     if os.getppid() != parent:
         raise SystemExit(1)
 

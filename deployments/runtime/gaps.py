@@ -9,7 +9,7 @@ from typing_extensions import override
 
 from deployments.runs import start_run
 from deployments.runtime.first_backups import FirstBackups
-from flows.backup import LATE
+from flows.backup import ARCHIVE_LAG_MAX
 from tiering.backup import api
 from tiering.errors import TieringError
 from tiering.service import Reporter, Service
@@ -31,14 +31,14 @@ class GapWatch(Service):
         threading.Thread(target=FirstBackups(self._log).run, args=(stop,), name="first backups", daemon=True).start()
         while not stop.wait(EVERY_SECONDS):
             try:
-                if not api.strategy_of(load_settings()).archived:
+                if not api.read_strategy(load_settings()).archived:
                     self._known = frozenset()
                     continue
-                gaps = api.check_archives(*api.opened(), datetime.now(UTC), LATE)
-                found = frozenset((str(gap.store), gap.source) for gap in gaps)
-                if found != self._known:
+                gaps = api.check_archives(*api.open_configured_catalogue(), datetime.now(UTC), ARCHIVE_LAG_MAX)
+                gap_sources = frozenset((str(gap.store), gap.source) for gap in gaps)
+                if gap_sources != self._known:
                     start_run(DEPLOYMENT)
-                self._known = found
+                self._known = gap_sources
             except TieringError as exc:
                 self._log(f"the archives could not be checked: {exc}")
 

@@ -13,7 +13,7 @@ from typing_extensions import override
 from deployments.runs import current_server
 from deployments.runtime.logs import rotate_logs
 from deployments.runtime.lost_runs import LostRuns
-from tiering.embedded.scratch.directories import configured_parent, remove_abandoned
+from tiering.embedded.scratch.directories import configured_scratch_dir, remove_abandoned
 from tiering.errors import TieringError
 from tiering.service import Reporter, Service
 from tiering.settings import read_variables
@@ -63,4 +63,4 @@ def _rotate_logs() -> Iterator[str]:
 
 
 def _clear_scratch() -> Iterator[str]:
-    yield from (f"removed {path}, which a killed process left" for path in remove_abandoned(configured_parent()))
+    yield from (f"removed {path}, which a killed process left" for path in remove_abandoned(configured_scratch_dir()))

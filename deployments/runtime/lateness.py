@@ -34,18 +34,18 @@ def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
             return False
         if not read_mark(client.request("GET", "/deployments/{id}", path_params={"id": run.deployment_id}).json()):
             return False  # another project uses our pool
-        late = [one for one in _due(client, run, now) if one.id != run.id]
-        newest = max([run, *late], key=_start)
-        for one in [run, *late]:
-            if one is not newest:
-                text = f"Due at {_start(one):%F %H:%M}Z; the run of {_start(newest):%F %H:%M}Z does the same work."
-                client.set_flow_run_state(one.id, Cancelled(name="Skipped", message=text))
+        late_runs = [sibling for sibling in _list_due_runs(client, run, now) if sibling.id != run.id]
+        newest = max([run, *late_runs], key=_expected_start)
+        for sibling in [run, *late_runs]:
+            if sibling is not newest:
+                text = f"Due at {_expected_start(sibling):%F %H:%M}Z; the run of {_expected_start(newest):%F %H:%M}Z does the same work."
+                client.set_flow_run_state(sibling.id, Cancelled(name="Skipped", message=text))
         return newest is not run
 
 
-def _due(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun]:
+def _list_due_runs(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun]:
     """List the runs of the same schedule that are due but have not started."""
-    found = client.read_flow_runs(
+    runs = client.read_flow_runs(
         flow_run_filter=FlowRunFilter(
             deployment_id=FlowRunFilterDeploymentId(any_=[run.deployment_id]),  # type: ignore[list-item]
             state=FlowRunFilterState(type=FlowRunFilterStateType(any_=[StateType.SCHEDULED])),
@@ -53,9 +53,9 @@ def _due(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun
         ),
         sort=FlowRunSort.EXPECTED_START_TIME_DESC,
     )
-    return [one for one in found if one.auto_scheduled and one.parameters == run.parameters]
+    return [sibling for sibling in runs if sibling.auto_scheduled and sibling.parameters == run.parameters]
 
 
-def _start(run: FlowRun) -> datetime:
+def _expected_start(run: FlowRun) -> datetime:
     assert run.expected_start_time is not None
     return run.expected_start_time

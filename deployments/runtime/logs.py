@@ -19,11 +19,11 @@ COPIES = 2
 def rotate_logs(stack_dir: Path) -> list[Path]:
     """Rotate each log of a stack and its regions that has reached SIZE_BYTES_MAX, and return those logs."""
     logs = sorted([*stack_dir.glob("logs/*.log"), *stack_dir.glob(f"{REGIONS}/*/logs/*.log")])
-    written = [log for log in logs if not log.name.endswith(".previous.log")]
-    large = [log for log in written if log.stat().st_size >= SIZE_BYTES_MAX]
-    for log in large:
+    active_logs = [log for log in logs if not log.name.endswith(".previous.log")]
+    large_logs = [log for log in active_logs if log.stat().st_size >= SIZE_BYTES_MAX]
+    for log in large_logs:
         _rotate(log)
-    return large
+    return large_logs
 
 
 def _rotate(log: Path) -> None:

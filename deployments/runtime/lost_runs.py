@@ -27,14 +27,14 @@ class LostRuns:
 
     def check(self, server: PrefectServer, now: datetime) -> Iterator[str]:
         """Check our deployments once, and yield a line for each repair."""
-        deployments = server.read_ours()
-        silent = [run for run in read_runs(server, deployments, UNFINISHED) if _is_silent(server, run, now)]
-        for run in silent:
+        deployments = server.read_own_deployments()
+        silent_runs = [run for run in read_runs(server, deployments, UNFINISHED) if _is_silent(server, run, now)]
+        for run in silent_runs:
             if run["state_id"] in self._state_ids:
                 cause = f"{run['state_name']} without a heartbeat for {SILENCE_MAX.total_seconds() / 60:.0f} minutes"
                 mark_crashed(server, [run], f"{cause}. The next run resumes its work.")
                 yield f"marked the run {run['name']} as Crashed: {cause}"
-        self._state_ids = {run["state_id"] for run in silent}
+        self._state_ids = {run["state_id"] for run in silent_runs}
 
         leaked = find_leaked_slots(server, deployments)
         for deployment in leaked:

@@ -30,12 +30,12 @@ def release_memory() -> None:
 def release_memory_periodically() -> None:
     """Start a thread that releases memory once a minute."""
 
-    def work() -> None:
+    def release_forever() -> None:
         while True:
             time.sleep(INTERVAL_SECONDS)
             release_memory()
 
-    threading.Thread(target=work, name="release memory", daemon=True).start()
+    threading.Thread(target=release_forever, name="release memory", daemon=True).start()
 
 
 def clean_file_mappings(smaps: str) -> Iterator[tuple[int, int]]:

@@ -19,7 +19,7 @@ POLL_SECONDS, WAIT_SECONDS_MAX = 1.0, 3600.0
 
 
 @contextmanager
-def paused(
+def pause_pool(
     environment: Callable[[], Mapping[str, str]], pool: str, report: Callable[[str], None], check: Callable[[], None]
 ) -> Iterator[None]:
     """Pause the pool and wait for its flow runs to finish; resume it after the block.
@@ -30,33 +30,33 @@ def paused(
     Raises:
         TimedOut: runs are still in progress after WAIT_SECONDS_MAX. The pool is resumed.
     """
-    before = environment()
-    if not _request(before, "GET", f"/work_pools/{pool}")["is_paused"]:  # a pool that a user has paused stays paused
-        _marker(before).touch()
-        _request(before, "PATCH", f"/work_pools/{pool}", {"is_paused": True})
+    old_env = environment()
+    if not _request(old_env, "GET", f"/work_pools/{pool}")["is_paused"]:  # a pool that a user has paused stays paused
+        _marker_path(old_env).touch()
+        _request(old_env, "PATCH", f"/work_pools/{pool}", {"is_paused": True})
     try:
-        reported: list[str] = []
+        last_names: list[str] = []
         deadline = time.monotonic() + WAIT_SECONDS_MAX
-        while names := _unfinished_runs(before, pool):
+        while names := _unfinished_runs(old_env, pool):
             if time.monotonic() > deadline:
                 cause = f"still running after {WAIT_SECONDS_MAX / 60:.0f} minutes: {', '.join(names)}"
                 raise TimedOut("drain the work pool", pool, cause, "Try again when they have ended, or cancel them.")
-            if names != reported:
+            if names != last_names:
                 report(f"waiting for flow runs to finish: {', '.join(names)}")
-            reported = names
+            last_names = names
             check()
             time.sleep(POLL_SECONDS)
         yield
     finally:
         with suppress(StoreUnavailable, AccessDenied):  # the server did not restart: the next `up` resumes the pool
-            resume(environment(), pool)
+            resume_pool(environment(), pool)
 
 
-def resume(environment: Mapping[str, str], pool: str) -> None:
-    """Resume the pool if `paused` has paused it."""
-    if _marker(environment).exists():
+def resume_pool(environment: Mapping[str, str], pool: str) -> None:
+    """Resume the pool if `pause_pool` has paused it."""
+    if _marker_path(environment).exists():
         _request(environment, "PATCH", f"/work_pools/{pool}", {"is_paused": False})
-        _marker(environment).unlink()
+        _marker_path(environment).unlink()
 
 
 def _unfinished_runs(environment: Mapping[str, str], pool: str) -> list[str]:
@@ -64,7 +64,7 @@ def _unfinished_runs(environment: Mapping[str, str], pool: str) -> list[str]:
     return sorted(run["name"] for run in _request(environment, "POST", "/flow_runs/filter", filters))
 
 
-def _marker(environment: Mapping[str, str]) -> Path:
+def _marker_path(environment: Mapping[str, str]) -> Path:
     return Path(environment["PREFECT_HOME"], "paused")
 
 

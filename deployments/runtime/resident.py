@@ -88,8 +88,8 @@ class ForkServer:
     def _serve_for(self, seconds: float) -> bool:
         """Serve for some time; return whether a stop was requested."""
         deadline = time.monotonic() + seconds
-        while not self._is_stopping and (left := deadline - time.monotonic()) > 0:
-            self._serve(left)
+        while not self._is_stopping and (seconds_left := deadline - time.monotonic()) > 0:
+            self._serve(seconds_left)
         return self._is_stopping
 
     def _serve(self, timeout: float | None = None) -> None:
@@ -119,8 +119,8 @@ class ForkServer:
         if self._services_pid:
             os.kill(self._services_pid, signal.SIGTERM)
         deadline = time.monotonic() + STOP_SECONDS_MAX
-        while self._services_pid and (left := deadline - time.monotonic()) > 0:
-            self._poll(None, left)
+        while self._services_pid and (seconds_left := deadline - time.monotonic()) > 0:
+            self._poll(None, seconds_left)
         if self._services_pid:
             os.kill(self._services_pid, signal.SIGKILL)
             os.waitpid(self._services_pid, 0)

@@ -20,7 +20,7 @@ from pathlib import Path
 
 from deployments.external import WorkerTarget
 from deployments.runtime import bringup
-from deployments.runtime.pause import paused
+from deployments.runtime.pause import pause_pool
 from tiering.embedded import SERVICES, Stack, find_given_services
 from tiering.embedded.errors import StackError, read_log_tail
 from tiering.embedded.stack import Report
@@ -43,9 +43,9 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
     Raises:
         StackError: a server did not restart, or the worker exited abnormally.
     """
-    left, log = list(names), stack_dir / "logs" / "secrets.log"
+    pending, log = list(names), stack_dir / "logs" / "secrets.log"
     for _ in range(WORKERS_MAX):
-        command = command_of(__name__, str(stack_dir.resolve()), str(project.resolve()), *left)
+        command = command_of(__name__, str(stack_dir.resolve()), str(project.resolve()), *pending)
         with log.open("ab") as errors:
             pipes = subprocess.PIPE
             worker = subprocess.Popen(command, stdin=pipes, stdout=pipes, stderr=errors, start_new_session=True)
@@ -55,16 +55,16 @@ def change_secrets(names: Collection[str], stack_dir: Path, project: Path, repor
                     raise StackError(*message["error"])
                 report(message["name"], message["text"])
                 if message["text"] == CHANGED:
-                    left.remove(message["name"])
+                    pending.remove(message["name"])
         if worker.returncode == 0:
             return
         if worker.returncode > 0:
             break
     cause = f"the worker exited with {worker.returncode}. The end of its log:\n{read_log_tail(log)}"
-    raise StackError("change", ", ".join(left), cause, "Run the command again; it continues the change.")
+    raise StackError("change", ", ".join(pending), cause, "Run the command again; it continues the change.")
 
 
-def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
+def _rotate_secrets(names: Collection[str], stack_dir: Path, project: Path) -> None:
     given = find_given_services(env_file=project / ".env")
     target = WorkerTarget.read(stack_dir)
     stack = Stack(stack_dir, bringup.own_services(given, has_prefect=not target.address))
@@ -74,20 +74,22 @@ def _change(names: Collection[str], stack_dir: Path, project: Path) -> None:
     def notify_clients() -> None:
         stack.write_env(project / ".env", environment() if has_prefect else {}, given)
 
-    with stack.state.locked("secrets.lock"), contextlib.ExitStack() as until_end:
+    with stack.state.hold_lock("secrets.lock"), contextlib.ExitStack() as exit_stack:
         stack.up(notify_clients)  # completes an interrupted rotation
         # Running flows cannot switch to a new Prefect login, so they finish first.
         if "prefect" in names and has_prefect and not bringup.has_old_login(stack):
-            until_end.enter_context(paused(environment, target.pool, partial(_report, "prefect"), _stop_if_abandoned))
+            exit_stack.enter_context(
+                pause_pool(environment, target.pool, partial(_report, "prefect"), _stop_if_abandoned)
+            )
         for name in names:
             _stop_if_abandoned()
             if name in SERVICES:
                 stack.change_secret(name, notify_clients)
             elif name == "backup":
-                older = load_recovery_settings(project / ".env").backup_key.get_secret_value()
-                stack.state.change_secret(name, f"{generate_key()},{older}")
+                old_keys = load_recovery_settings(project / ".env").backup_key.get_secret_value()
+                stack.state.change_secret(name, f"{generate_key()},{old_keys}")
                 notify_clients()
-                stack.state.forget_former(name)
+                stack.state.forget_former_secrets(name)
             else:
                 for part in bringup.SERVER_SECRETS:
                     stack.state.change_secret(part)
@@ -103,10 +105,10 @@ def _stop_if_abandoned() -> None:
 
 
 def _report(name: str, text: str) -> None:
-    _send({"name": name, "text": text})
+    _send_message({"name": name, "text": text})
 
 
-def _send(message: dict[str, object]) -> None:
+def _send_message(message: dict[str, object]) -> None:
     with contextlib.suppress(BrokenPipeError):
         os.write(sys.stdout.fileno(), json.dumps(message).encode() + b"\n")
 
@@ -116,9 +118,9 @@ def main() -> None:
     stack_dir, project, *names = sys.argv[1:]
     try:
         with contextlib.suppress(_Abandoned):
-            _change(names, Path(stack_dir), Path(project))
+            _rotate_secrets(names, Path(stack_dir), Path(project))
     except TieringError as exc:
-        _send({"error": exc.args[:4]})
+        _send_message({"error": exc.args[:4]})
         sys.exit(1)
 
 

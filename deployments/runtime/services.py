@@ -102,8 +102,8 @@ def supervise(
         if file is None:
             log_to_stderr(f"{name}: {lines(text)}")
             return
-        with file.open("a", encoding="utf-8") as opened:
-            opened.write(f"{time.strftime('%F %T')} {lines(text)}\n")
+        with file.open("a", encoding="utf-8") as stream:
+            stream.write(f"{time.strftime('%F %T')} {lines(text)}\n")
 
     def run_once() -> str:
         try:

@@ -19,26 +19,26 @@ from deployments.runtime.interrupts import SIGNALS
 from deployments.runtime.restart import keep_running, log_to_stderr
 from tiering.embedded import Stack
 from tiering.embedded.errors import StackError
-from tiering.embedded.expected_processes import open_expected, read_status
-from tiering.embedded.processes import ProcessIdentity, read_start
+from tiering.embedded.expected_processes import open_expected_stack, read_status
+from tiering.embedded.processes import ProcessIdentity, read_start_token
 from tiering.launch import command_of
 
 POLL_SECONDS, SIGNAL_POLL_SECONDS = 2.0, 0.2
 RESTART_DELAYS = (1.0, 300.0)
 
 
-def claim(stack_dir: Path) -> None:
+def claim_stack(stack_dir: Path) -> None:
     """Record this process as the stack's supervisor, so that `tiering down` ends it.
 
     Raises:
         StackError: the stack has one already.
     """
     state = Stack(stack_dir).state
-    with state.locked(bringup.PLATFORM_LOCK), state.locked():
-        if other := state.supervisor():
-            cause = f"`tiering up --foreground` is already running, as process {other.pid}"
+    with state.hold_lock(bringup.PLATFORM_LOCK), state.hold_lock():
+        if supervisor := state.supervisor():
+            cause = f"`tiering up --foreground` is already running, as process {supervisor.pid}"
             raise StackError("supervise", str(state.directory), cause, "Stop it with `tiering down`.")
-        state.record_supervisor(ProcessIdentity(os.getpid(), read_start(os.getpid()) or ""))
+        state.record_supervisor(ProcessIdentity(os.getpid(), read_start_token(os.getpid()) or ""))
 
 
 class Supervisor:
@@ -75,9 +75,9 @@ class Supervisor:
     def _restart_and_watch(self) -> str:
         """Start what is down, and wait until something else is; return the reason for the next restart."""
         try:
-            for words in self._plan_restart(self._find_down()):
-                if code := self._run_command(words):
-                    return f"`tiering {' '.join(words)}` exited with {code}"
+            for arguments in self._plan_restart(self._find_down()):
+                if code := self._run_command(arguments):
+                    return f"`tiering {' '.join(arguments)}` exited with {code}"
             while not self._wait(POLL_SECONDS):
                 if self._plan_restart(down := self._find_down()):
                     return f"down: {', '.join(down)}"
@@ -87,19 +87,19 @@ class Supervisor:
 
     def _find_down(self) -> list[str]:
         """List the processes that should be running and are not; none while a command is starting or stopping any."""
-        stack = open_expected(self._directory)
+        stack = open_expected_stack(self._directory)
         if stack.state.is_locked():
             return []
-        wanted = {*stack.servers(), *stack.state.expected()}.difference(stack.state.paused())
-        down = [name for name, process in read_status(stack).items() if process is None and name in wanted]
+        expected = {*stack.servers(), *stack.state.expected_processes()}.difference(stack.state.paused_servers())
+        down = [name for name, process in read_status(stack).items() if process is None and name in expected]
         return [] if down and stack.state.is_locked() else down
 
     def _plan_restart(self, down: list[str]) -> list[list[str]]:
         """Choose the commands that start these processes."""
         if not down:
             return []
-        stack = open_expected(self._directory)
-        if not (paused := stack.state.paused()):
+        stack = open_expected_stack(self._directory)
+        if not (paused := stack.state.paused_servers()):
             return [["up"]]
         # `up` would start the stopped servers too, perhaps in the middle of their recovery.
         servers = [name for name in down if name in stack.servers()]
@@ -109,9 +109,9 @@ class Supervisor:
         self._reported = waiting
         return [["stack", "start", name] for name in servers]
 
-    def _run_command(self, words: Sequence[str]) -> int:
+    def _run_command(self, arguments: Sequence[str]) -> int:
         """Run a `tiering` command and return its exit code. Its own waits are bounded, and a stop interrupts it."""
-        command = command_of("tiering.cli", *words, "--dir", str(self._directory))
+        command = command_of("tiering.cli", *arguments, "--dir", str(self._directory))
         with subprocess.Popen(command, stdin=subprocess.DEVNULL) as child:
             while child.poll() is None and not self._is_stopping:
                 time.sleep(SIGNAL_POLL_SECONDS)

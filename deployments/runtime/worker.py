@@ -20,7 +20,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from deployments.runtime import backup_queue
-from deployments.runtime.engine import SOCKET, exit_like, has_fork_server
+from deployments.runtime.engine import SOCKET, exit_like_child, has_fork_server
 from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
 from tiering.launch import command_of
 
@@ -40,10 +40,10 @@ def spawn(*module: str, variables: Mapping[str, str] | None = None) -> int:
 
 def start_fork_server() -> int:
     """Start the fork server and wait for its socket; a worker that started earlier would import everything itself."""
-    home = Path(os.environ["PREFECT_HOME"])
-    (home / SOCKET).unlink(missing_ok=True)
-    pid, deadline = spawn("deployments.resident", "--home", str(home)), time.monotonic() + SOCKET_SECONDS_MAX
-    while not (home / SOCKET).exists() and not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+    prefect_home = Path(os.environ["PREFECT_HOME"])
+    (prefect_home / SOCKET).unlink(missing_ok=True)
+    pid, deadline = spawn("deployments.resident", "--home", str(prefect_home)), time.monotonic() + SOCKET_SECONDS_MAX
+    while not (prefect_home / SOCKET).exists() and not os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
         if time.monotonic() > deadline:
             log_to_stderr(f"the fork server has no socket after {SOCKET_SECONDS_MAX:.0f} s: continuing without it")
             break
@@ -53,10 +53,10 @@ def start_fork_server() -> int:
 
 def read_option(*names: str) -> str | None:
     """Return the value of an option on our command line; None if it is absent."""
-    for word, following in itertools.zip_longest(sys.argv[1:], sys.argv[2:], fillvalue=""):
+    for word, next_word in itertools.zip_longest(sys.argv[1:], sys.argv[2:], fillvalue=""):
         name, has_value, value = word.partition("=")
         if name in names:
-            return value if has_value else following
+            return value if has_value else next_word
     return None
 
 
@@ -80,9 +80,9 @@ def supervise(pids: dict[str, int]) -> str:
             del pids[name]
             if name != WORKER:
                 return f"the {name} exited with {os.waitstatus_to_exitcode(status)}"
-            for other in reversed(pids.values()):
-                stop(other)
-            exit_like(os.waitstatus_to_exitcode(status))
+            for other_pid in reversed(pids.values()):
+                stop(other_pid)
+            exit_like_child(os.waitstatus_to_exitcode(status))
         if not pid and (number := signal.sigwait(HANDLED)) != signal.SIGCHLD:
             os.kill(pids[WORKER], number)
 
@@ -103,10 +103,10 @@ def find_pool() -> str:
     """Wait for our pool and return its name. Another process does that, so that this one stays small."""
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: sys.exit(1))
-    done = subprocess.run(command_of("deployments.pool"), stdout=subprocess.PIPE, text=True, check=False)
-    if done.returncode:
-        sys.exit(done.returncode)
-    return done.stdout.strip()
+    result = subprocess.run(command_of("deployments.pool"), stdout=subprocess.PIPE, text=True, check=False)
+    if result.returncode:
+        sys.exit(result.returncode)
+    return result.stdout.strip()
 
 
 def main() -> None:

@@ -23,7 +23,7 @@ from datetime import date, timedelta
 import numpy as np
 from numpy.typing import NDArray
 
-from tiering.access.preload.keys import open_days
+from tiering.access.preload.keys import trading_hours_for
 from tiering.access.preload.plan.habits import SLOT_SECONDS, DayReads
 
 PANELS = ("tech:{}:rsi", "tech:{}:macd", "tech:{}:boll", "tech:{}:ma", "tech:{}:kdj", "sentiment:{}:1h",
@@ -127,7 +127,7 @@ class SimulatedTraders:
 
     def _play(self, day: date) -> Day:
         """Simulate one day: every page view, expanded into the panels of its layout."""
-        is_open = day in open_days("CN", day).days
+        is_open = day in trading_hours_for("CN", day).days
         news = self._news(is_open)
         parts = [_unfold(np.zeros(0), np.zeros(0, np.int64), np.zeros(0, np.int64), 0)]
         for number, person in enumerate(self.staff):

@@ -20,9 +20,9 @@ from tiering.access.plan.calendars import ZONES
 from tiering.access.plan.keys import KINDS
 from tiering.access.plan.warming import free_bytes
 from tiering.access.preload.fit import busy_slots
-from tiering.access.preload.keys import BEFORE, SlotTtls, open_days, seconds_of
+from tiering.access.preload.keys import BEFORE, SlotTtls, mean_ttl_seconds, trading_hours_for
 from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, ReadHabits
-from tiering.access.preload.plan.model import PROBABILITY_MIN, PreloadModel, may_be_read, simple_rules
+from tiering.access.preload.plan.model import PROBABILITY_MIN, PreloadModel, baseline_scores, may_be_read
 from tiering.access.stores.cache.memory import COLD_SECONDS
 
 DAY_SECONDS = 86400
@@ -61,9 +61,9 @@ def foresee(habits: ReadHabits, days: Sequence[Day], lives: SlotTtls, model: Pre
                 probability = model.predict(features[look])
                 order = np.argsort(-probability, kind="stable")
                 sure = look[order[probability[order] > PROBABILITY_MIN]]
-                frequent = np.argsort(-simple_rules(features)[0], kind="stable")
+                frequent = np.argsort(-baseline_scores(features)[0], kind="stable")
                 found[number, slot] = Known(sure.tolist(), frequent.tolist(), float(features[:, SAME].sum()))
-            habits.note(slot, *reads.within(slot))
+            habits.record_slot(slot, *reads.reads_in_slot(slot))
         habits.end_day(day.is_open)
     return found
 
@@ -229,11 +229,11 @@ def _warm(
 
 def _lives(day: Day) -> list[list[tuple[float, float]]]:
     """Return how long an entry is fresh and then stale, for each slot and panel."""
-    sessions = open_days("CN", day.day)
+    sessions = trading_hours_for("CN", day.day)
     midnight = datetime.combine(day.day, time(), ZONES["CN"])
     return [
         [
-            (seconds_of(kind, panel.endswith(BEFORE), sessions, midnight + timedelta(seconds=slot * SLOT_SECONDS)),
+            (mean_ttl_seconds(kind, panel.endswith(BEFORE), sessions, midnight + timedelta(seconds=slot * SLOT_SECONDS)),
              float(kind.stale_seconds))
             for panel, kind in zip(PANELS, KIND_OF, strict=True)
         ]
@@ -244,4 +244,4 @@ def _lives(day: Day) -> list[list[tuple[float, float]]]:
 def foreseen(days: Sequence[Day]) -> Callable[[Slot], dict[int, None]]:
     """Choose with knowledge of the future: the keys that are read first in the slot."""
     reads = [day.reads for day in days]
-    return lambda slot: dict.fromkeys(reads[slot[0]].within(slot[1])[0].tolist())
+    return lambda slot: dict.fromkeys(reads[slot[0]].reads_in_slot(slot[1])[0].tolist())

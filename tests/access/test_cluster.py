@@ -30,19 +30,19 @@ from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS, SESSION, Access
 from tiering.access import rebalance as sessions
-from tiering.access.plan.sessions import range_of, tags
+from tiering.access.plan.sessions import hash_tags, range_of
 from tiering.access.stores.cache.entries import FENCE_SECONDS
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 from tiering.embedded.redis_cluster import CONFIGURATION, NODES
 from tiering.embedded.state import write_private
 from tiering.model.hash_slots import slot_of
 from tiering.settings import Settings
 from tiering.stores.redis.heat import HeatCounters
-from tiering.stores.redis.sessions import put_command, remove_ended
-from tiering.stores.redis.slots import read_topology, slot_owners, unfinished
+from tiering.stores.redis.sessions import put_command, remove_expired
+from tiering.stores.redis.slots import read_topology, slot_owners, unfinished_migrations
 from tiering.stores.redis.topology import ClusterMaster
 
 SEED = 20261217
@@ -96,7 +96,7 @@ def short_node_timeout(cluster: Stack) -> Iterator[None]:
 
 
 def master_of(url: SecretStr, user: str) -> ClusterMaster:
-    found = slot_owners(read_topology(url))[slot_of(tags()[range_of(user)])]
+    found = slot_owners(read_topology(url))[slot_of(hash_tags()[range_of(user)])]
     assert found is not None
     return found
 
@@ -105,7 +105,7 @@ def users_of(url: SecretStr, master: ClusterMaster, count: int) -> list[str]:
     """Return users whose range belongs to a master."""
     where = slot_owners(read_topology(url))
     names = (f"u-{number}" for number in itertools.count())
-    mine = (name for name in names if where[slot_of(tags()[range_of(name)])] == master)
+    mine = (name for name in names if where[slot_of(hash_tags()[range_of(name)])] == master)
     return list(itertools.islice(mine, count))
 
 
@@ -115,13 +115,13 @@ def test_expired_sessions_are_removed_from_every_master(url):
         for number in range(60):
             raw.eval(*put_command(SESSION.key(f"ends-{number}").text, b"x", 1000 * (1 + number % 2))[1:])
         now = time.time()
-        assert [remove_ended(redis, now + seconds) for seconds in (0, 1500, 1500, 2500)] == [0, 30, 0, 30]
+        assert [remove_expired(redis, now + seconds) for seconds in (0, 1500, 1500, 2500)] == [0, 30, 0, 30]
 
 
 def test_keys_of_a_migrating_slot_stay_usable(settings: Settings, url: SecretStr) -> None:
     """With half of the keys migrated, each is read, written and deleted on its master (ASK). Then all are MOVED."""
     user = "u-4711"
-    slot, source = slot_of(tags()[range_of(user)]), master_of(url, user)
+    slot, source = slot_of(hash_tags()[range_of(user)]), master_of(url, user)
     target = next(master for master in read_topology(url).masters if master != source)
     users = [name for name in (f"u-{n}" for n in range(20_000)) if range_of(name) == range_of(user)][:20]
 
@@ -154,7 +154,7 @@ def test_keys_of_a_migrating_slot_stay_usable(settings: Settings, url: SecretStr
             expected = [100, None, *range(2, 19), 119, *([{"v": 2}] * 20)]
             assert await access.get_many([*tokens, *prefs]) == expected
             # The next rebalance finishes the interrupted migration.
-            assert [found[0] for found in unfinished(url, read_topology(url))] == [slot]
+            assert [found[0] for found in unfinished_migrations(url, read_topology(url))] == [slot]
             done = await asyncio.to_thread(sessions.rebalance, url, lambda: None, tolerance=100.0)
             assert (done.finished, done.shifts) == ((slot,), ())
             assert master_of(url, user).port == target.port
@@ -226,7 +226,7 @@ def test_ranges_are_rebalanced_while_sessions_are_used(settings: Settings, url: 
     for user in users:
         problem = explain([operation for who, operation in history if who == user])
         assert not problem, f"{user}: {problem}"
-    shown = sessions.show(url)
+    shown = sessions.list_range_groups(url)
     assert shown[0].first == 0
     assert shown[-1].last == 255
     assert sum(stretch.keys for stretch in shown) >= len(sleepers)
@@ -348,7 +348,7 @@ def new_node(directory: Path, url: SecretStr) -> Iterator[int]:
             wait_until(lambda: answers(found), "the new node")
         yield port
     finally:
-        stop(process, signal.SIGKILL, 10)
+        stop_process(process, signal.SIGKILL, 10)
 
 
 def has_replica(url: SecretStr, master: ClusterMaster) -> bool:

@@ -22,7 +22,7 @@ from tiering.access.plan.calendars import ZONES
 from tiering.access.preload import fit as preload_fit
 from tiering.access.preload import model as preload
 from tiering.access.preload import reads as preload_log
-from tiering.access.preload.keys import SlotTtls, day_before, habit_of, key_of, open_days
+from tiering.access.preload.keys import SlotTtls, day_before, habit_of, key_of, trading_hours_for
 from tiering.access.preload.plan.habits import FEATURES, ReadHabits
 from tiering.access.preload.plan.model import ModelScores, PreloadModel, rejection_reason
 from tiering.embedded import Stack
@@ -50,17 +50,17 @@ def world(stack: Stack) -> Iterator[Stores]:
 
 def ship(stores: Stores, desk: SimulatedTraders, day: Day) -> None:
     """Log a day as clients do, ten minutes at a time."""
-    before = day_before(open_days("CN", day.day), day.day)
+    before = day_before(trading_hours_for("CN", day.day), day.day)
     names = [key_of(habit, day.day, before) for habit in desk.habits]
     midnight = int(datetime.combine(day.day, time(), ZONES["CN"]).timestamp())
     told = day.reads
     for slot in np.unique(told.slot).tolist():
-        pairs, counts = np.unique(np.stack(told.within(slot)), axis=1, return_counts=True)
+        pairs, counts = np.unique(np.stack(told.reads_in_slot(slot)), axis=1, return_counts=True)
         found = {
             (names[key], reader + 1): count for key, reader, count in zip(*pairs.tolist(), counts.tolist(), strict=True)
         }
-        entry = reads.pack(midnight + slot * 600 + 300, found)
-        stores.heat._connected().xadd(reads.STREAM, {reads.FIELD: entry})
+        entry = reads.encode_entry(midnight + slot * 600 + 300, found)
+        stores.heat._get_client().xadd(reads.STREAM, {reads.FIELD: entry})
 
 
 @pytest.fixture(scope="module")
@@ -76,8 +76,8 @@ def test_model_is_trained_evaluated_and_stored(world: Stores, trained: preload.T
     assert not trained.refusal
     assert trained.scores is not None
     assert trained.scores.model > max(trained.scores.frequency, trained.scores.recency)
-    assert preload.show(world) == trained
-    assert reads.waiting(world.heat) == []
+    assert preload.latest_training(world) == trained
+    assert reads.pending_entries(world.heat) == []
 
 
 def test_predicts_todays_keys_from_earlier_reads(world: Stores, trained: preload.TrainingResult) -> None:
@@ -95,29 +95,29 @@ def test_recent_reads_affect_the_prediction(world: Stores, trained: preload.Trai
     before = preload.predict(world, NOW, least=0.0)
     last = before[-1].key
     pairs = {(last, reader): 5 for reader in range(1, 16)}
-    world.heat._connected().xadd(reads.STREAM, {reads.FIELD: reads.pack(int(NOW.timestamp()) - 300, pairs)})
+    world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: reads.encode_entry(int(NOW.timestamp()) - 300, pairs)})
     after = {one.key: one.probability for one in preload.predict(world, NOW, least=0.0)}
     assert after[last] > before[-1].probability
 
 
 def test_collecting_twice_stores_each_minute_once(world: Stores, trained: preload.TrainingResult) -> None:
-    connection = world.heat._connected()
+    connection = world.heat._get_client()
     at = int(NOW.timestamp()) + 86400
     for number in range(3):
-        connection.xadd(reads.STREAM, {reads.FIELD: reads.pack(at + number, {("tech:X:rsi", 0): 1})})
-    entries = reads.waiting(world.heat)
-    minutes = [reads.unpack(*entry) for entry in entries[:2]]
+        connection.xadd(reads.STREAM, {reads.FIELD: reads.encode_entry(at + number, {("tech:X:rsi", 0): 1})})
+    entries = reads.pending_entries(world.heat)
+    minutes = [reads.decode_entry(*entry) for entry in entries[:2]]
     # Another run stored the first two entries, and died before it trimmed the stream.
-    preload_log._keep(world, entries[0][0], entries[1][0], minutes)
+    preload_log._store_entries(world, entries[0][0], entries[1][0], minutes)
     assert preload_log.collect(world) >= 1
     (day,) = preload_log.load(world, "CN", datetime.fromtimestamp(at, UTC))
     assert len(day.key) == 3
 
 
 def test_malformed_log_entries_are_skipped(world: Stores, trained: preload.TrainingResult) -> None:
-    world.heat._connected().xadd(reads.STREAM, {reads.FIELD: b"cos\nsystem\n(S'true'\ntR."})
+    world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: b"cos\nsystem\n(S'true'\ntR."})
     assert preload_log.collect(world) == 0
-    assert reads.waiting(world.heat) == []
+    assert reads.pending_entries(world.heat) == []
 
 
 def test_damaged_model_is_rejected(world: Stores, trained: preload.TrainingResult) -> None:
@@ -140,7 +140,7 @@ def test_pickled_model_is_rejected(world: Stores) -> None:
     digest = hashlib.sha256(data).hexdigest()
     world.objects.put_new("preload/object.npz.gz", io.BytesIO(data), len(data), digest)
     with pytest.raises(errors.CorruptCopy, match="of object"):
-        preload._get(world, "preload/object.npz.gz", digest)
+        preload._load_arrays(world, "preload/object.npz.gz", digest)
 
 
 @pytest.mark.slow
@@ -158,7 +158,7 @@ def test_worse_model_is_not_deployed_and_the_previous_one_stays(world: Stores, t
         for slot in range(54, 70):
             found = {(names[key], 1): 1 for key in dice.integers(100, size=10).tolist()}
             at = int(midnight.timestamp()) + slot * 600
-            world.heat._connected().xadd(reads.STREAM, {reads.FIELD: reads.pack(at, found)})
+            world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: reads.encode_entry(at, found)})
     later = preload.train(world, datetime(2026, 4, 22, 2, tzinfo=ZONES["CN"]))
     assert later.refusal
     assert str(later).startswith("not deployed: ")
@@ -184,7 +184,7 @@ def test_deploy_is_idempotent(world: Stores) -> None:
 
 def test_sweep_keeps_the_deployed_model(world: Stores) -> None:
     used = model_objects(world.objects)
-    swept = leftovers.sweep_reads(world, datetime.now(UTC) + timedelta(days=61), dry_run=False)
+    swept = leftovers.sweep_read_logs(world, datetime.now(UTC) + timedelta(days=61), dry_run=False)
     assert swept
     left = {stat.key for prefix in ("reads/", "preload/") for stat in world.objects.list(prefix)}
     assert left == used
@@ -196,14 +196,14 @@ def test_exported_model_matches_scikit_learn() -> None:
     features = dice.random((3000, len(FEATURES))).astype(np.float32)
     told = features[:, 0] + features[:, 3] * features[:, 5] > 0.8
     trees = HistGradientBoostingClassifier(max_iter=20, max_leaf_nodes=15, early_stopping=False).fit(features, told)
-    exported = preload_fit.exported(trees)
+    exported = preload_fit.export_trees(trees)
     assert exported.score(features) == pytest.approx(trees.decision_function(features), abs=1e-9)
     arrays = exported.arrays()
-    assert (PreloadModel.restored(arrays).score(features) == exported.score(features)).all()
+    assert (PreloadModel.from_arrays(arrays).score(features) == exported.score(features)).all()
     round_trip = arrays["left"].copy()
     round_trip[0, 1] = 0
     with pytest.raises(ValueError, match="invalid tree nodes"):
-        PreloadModel.restored(arrays | {"left": round_trip})
+        PreloadModel.from_arrays(arrays | {"left": round_trip})
 
 
 def test_too_few_days_is_not_an_error(world: Stores) -> None:
@@ -215,12 +215,12 @@ def test_reads_of_only_quotes_train_no_model(world: Stores) -> None:
     for number in range(14):
         midnight = datetime(2025, 4, 7, tzinfo=ZONES["CN"]) + timedelta(days=number)
         for slot in (54, 60):
-            entry = reads.pack(int(midnight.timestamp()) + slot * 600, {("quote:600519:CN", 1): 1})
-            world.heat._connected().xadd(reads.STREAM, {reads.FIELD: entry})
+            entry = reads.encode_entry(int(midnight.timestamp()) + slot * 600, {("quote:600519:CN", 1): 1})
+            world.heat._get_client().xadd(reads.STREAM, {reads.FIELD: entry})
     preload_log.collect(world)
     days = preload_log.load(world, "CN", datetime(2025, 4, 7, tzinfo=ZONES["CN"]))[:14]
     index = preload_log.make_index("CN", days, 10, 10)
-    told = [preload_log.numbered("CN", day, index) for day in days]
+    told = [preload_log.index_reads("CN", day, index) for day in days]
     with pytest.raises(preload_fit.NothingToLearn, match="read again"):
         preload_fit.fit(ReadHabits(np.zeros(1, np.int64), 2), told, SlotTtls(index.habits, "CN"), 0)
 
@@ -235,7 +235,7 @@ def test_prediction_horizon_is_the_ttl() -> None:
 
 def test_habits_are_independent_of_the_date() -> None:
     monday, friday = date(2026, 3, 9), date(2026, 3, 6)
-    assert day_before(open_days("CN", monday), monday) == friday
+    assert day_before(trading_hours_for("CN", monday), monday) == friday
     assert habit_of("news:600519:2026-03-09", monday, friday) == "news:600519:today"
     assert habit_of("ohlcv:600519:2026-03-06", monday, friday) == "ohlcv:600519:before"
     assert habit_of("ohlcv:600519:2025-01-02", monday, friday) is None

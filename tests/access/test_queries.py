@@ -97,7 +97,7 @@ def sentiment(symbol: str, at: datetime, score: float) -> dict[str, Any]:
 @pytest.mark.slow
 def test_sentiment_and_price_in_one_call(place: tuple[InstalledTable, Settings]) -> None:
     world, settings = place
-    social = lifecycle.dataset_named(world.stores, "social_sentiment")
+    social = lifecycle.require_dataset(world.stores, "social_sentiment")
     install.install_dataset(world.stores, social)
     begin, hours = TODAY - timedelta(hours=12), range(12)
     scores = [(-1) ** n * n / 12 for n in hours]

@@ -17,7 +17,7 @@ from tests.support.setups.access_client import EASY
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering.access import open_sync_access
 from tiering.access.directory import UnitLocation
-from tiering.access.read.ranges import RangeQuery, steps
+from tiering.access.read.ranges import RangeQuery, split_range
 from tiering.model import Tier
 from tiering.settings import load_settings
 
@@ -78,7 +78,7 @@ def test_steps_cover_a_range_and_keep_the_tiers_apart(kinds, first, hours, newes
     def within(part):
         return [unit for unit in units if unit.begin < part.end and unit.end > part.begin]
 
-    found = list(steps(request, within(request)))[:: -1 if newest_first else 1]
+    found = list(split_range(request, within(request)))[:: -1 if newest_first else 1]
     assert (found[0].request.begin, found[-1].request.end) == (request.begin, request.end)
     assert all(one.request.end == other.request.begin for one, other in pairwise(found))
     for step in found:
@@ -89,4 +89,4 @@ def test_steps_cover_a_range_and_keep_the_tiers_apart(kinds, first, hours, newes
 def test_ten_thousand_units_take_a_few_steps():
     units = [UnitLocation(days_ago(n + 1), days_ago(n), Tier.COLD, 1, "STANDARD") for n in range(10_000, 0, -1)]
     request = RangeQuery("x", days_ago(20_000), NOW, newest_first=True, limit=1)
-    assert [len(step.units) for step in steps(request, units)] == [0, 1, 4, 16, 64, 256, 1024, 4096, 4539]
+    assert [len(step.units) for step in split_range(request, units)] == [0, 1, 4, 16, 64, 256, 1024, 4096, 4539]

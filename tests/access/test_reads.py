@@ -12,7 +12,7 @@ import pytest
 from tests.support.setups.access_client import OneRedis, client, installed, one_redis, run
 from tiering.access import INFERENCE, NEWS, SESSION, TECH, Access, reading_as
 from tiering.access.plan.keys import READER
-from tiering.access.plan.sessions import keys_of
+from tiering.access.plan.sessions import all_user_keys
 from tiering.access.read.read_log import PAIRS_MAX
 from tiering.settings import Settings
 from tiering.stores.redis import reads
@@ -42,9 +42,9 @@ async def none() -> None:
 def shipped(redis: OneRedis) -> list[reads.MinuteOfReads]:
     """Return the entries of the stream."""
     counters = HeatCounters(redis.url, timeout_seconds=10)
-    found = [reads.unpack(entry, packed) for entry, packed in reads.waiting(counters)]
+    found = [reads.decode_entry(entry, packed) for entry, packed in reads.pending_entries(counters)]
     if found:
-        reads.forget(counters, found[-1].entry)
+        reads.trim_stream(counters, found[-1].entry)
     counters.close()
     return found
 
@@ -63,7 +63,7 @@ def test_reads_are_counted_by_key_and_reader_without_user_ids(ours: Settings, re
                 assert await access.get(SESSION.key("alice-liddell")) == {"page": 1}
                 await access.get(INFERENCE.key("model", "alice-liddell"), one)
                 await access.get(TECH.key("alice-liddell", "rsi"), none)  # a mistyped symbol has no value
-            assert await access._reading.log.ship()
+            assert await access._reading.log.send_counts()
 
     run(read())
     (minute,) = shipped(redis)
@@ -85,7 +85,7 @@ def test_user_has_the_same_pseudonym_in_every_process(ours: Settings, redis: One
     numbers = {reader for minute in shipped(redis) for reader in minute.readers}
     assert len(numbers) == 1
     assert numbers != {0}
-    assert READER.key("carol").text in keys_of("carol")  # so `tiering erase` deletes it
+    assert READER.key("carol").text in all_user_keys("carol")  # so `tiering erase` deletes it
 
 
 def test_log_is_bounded_under_load(ours: Settings, redis: OneRedis) -> None:
@@ -93,9 +93,9 @@ def test_log_is_bounded_under_load(ours: Settings, redis: OneRedis) -> None:
         async with client(ours) as access:
             keys = [TECH.key(f"S{number}", "rsi") for number in range(PAIRS_MAX + 500)]
             for key in keys:
-                access._reading.log.note(key)
+                access._reading.log.count_read(key)
             await asyncio.gather(*(access.get(keys[0], one) for _ in range(200)))
-            assert await access._reading.log.ship()
+            assert await access._reading.log.send_counts()
 
     run(read())
     (minute,) = shipped(redis)
@@ -106,7 +106,7 @@ def test_log_is_bounded_under_load(ours: Settings, redis: OneRedis) -> None:
 def test_reads_succeed_and_the_log_is_dropped_without_redis(ours: Settings) -> None:
     async def read(access: Access) -> None:
         assert await access.get(TECH.key("600519", "rsi"), one) == 1
-        assert not await access._reading.log.ship()
+        assert not await access._reading.log.send_counts()
         assert await access.get(TECH.key("600519", "rsi"), one) == 1
 
     async def work() -> None:

@@ -28,7 +28,7 @@ PAGE = Path(__file__).parents[2] / "docs/guides/platform.md"
 @pytest.fixture
 def access(fresh_settings: Settings, redis_url: SecretStr, tmp_path: Path) -> Iterator[SyncAccess]:
     with installed(fresh_settings, tmp_path / "journal", redis_url) as (world, settings):
-        install.install_dataset(world.stores, lifecycle.dataset_named(world.stores, "index_bars"))
+        install.install_dataset(world.stores, lifecycle.require_dataset(world.stores, "index_bars"))
         policies = parse_policies(settings.policies.read_text(), "policies")
         with open_sync_access(settings, policies=policies, budgets=EASY) as opened:
             yield opened

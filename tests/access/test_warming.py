@@ -50,7 +50,7 @@ def desk(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Iterator[
                 await access.write("market_bars", [bar(symbol, minute) for symbol in SYMBOLS for minute in range(3)])
 
         run(write())
-        install.install_dataset(world.stores, lifecycle.dataset_named(world.stores, "user_activity"))
+        install.install_dataset(world.stores, lifecycle.require_dataset(world.stores, "user_activity"))
         with world.stores.hot.transaction("arrange", "users") as connection:
             watched = json.dumps({"watchlist": SYMBOLS[1:]})
             for user, settings_of in (("u-1", watched), ("u-2", "[1]")):

@@ -13,8 +13,8 @@ import google_crc32c
 import pytest
 
 from tiering import errors
-from tiering.backup.stores.postgres.base_tar import HashedTar, unpack
-from tiering.backup.stores.postgres.manifest import NAME
+from tiering.backup.stores.postgres.base_tar import HashedTar, unpack_backup
+from tiering.backup.stores.postgres.manifest import MANIFEST_NAME
 
 SEED = 20261217
 SIZES = (0, 1, 511, 512, 513, (1 << 20) - 1, 1 << 20, (1 << 20) + 1)
@@ -47,7 +47,7 @@ def manifest_of(contents: dict[str, bytes], algorithm: str = "SHA256") -> bytes:
 
 def tar_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
     """Write a stream as it is stored: the manifest is the last file."""
-    return archive_of(contents | {NAME: manifest_of(contents)}, *others)
+    return archive_of(contents | {MANIFEST_NAME: manifest_of(contents)}, *others)
 
 
 def archive_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
@@ -69,9 +69,9 @@ def archive_of(contents: dict[str, bytes], *others: tarfile.TarInfo) -> bytes:
 
 def test_every_file_is_extracted_unchanged(tmp_path: Path) -> None:
     print(f"seed {SEED}")
-    unpack(io.BytesIO(tar_of(files())), manifest_of(files()), tmp_path, "backup")
+    unpack_backup(io.BytesIO(tar_of(files())), manifest_of(files()), tmp_path, "backup")
     there = {path.relative_to(tmp_path).as_posix(): path for path in tmp_path.rglob("*") if path.is_file()}
-    assert {name: path.read_bytes() for name, path in there.items() if name != NAME} == files()
+    assert {name: path.read_bytes() for name, path in there.items() if name != MANIFEST_NAME} == files()
     assert {path.stat().st_mode & 0o777 for path in there.values()} == {0o600}
     assert {path.stat().st_mode & 0o777 for path in tmp_path.rglob("*") if path.is_dir()} == {0o700}
 
@@ -99,7 +99,7 @@ def link() -> tarfile.TarInfo:
 )
 def test_malformed_backup_is_refused(tmp_path: Path, stream: bytes, said: str) -> None:
     with pytest.raises(errors.CorruptCopy, match=said):
-        unpack(io.BytesIO(stream), manifest_of(files()), tmp_path / "in", "backup")
+        unpack_backup(io.BytesIO(stream), manifest_of(files()), tmp_path / "in", "backup")
     assert not (tmp_path / "out").exists()
 
 
@@ -107,9 +107,9 @@ def backed_up(stream: bytes, manifest: bytes, size: int = 100 * 512) -> tuple[by
     """Return the stored form of a server's stream, and the separately stored manifest."""
     told: list[int] = []
     tar, data = HashedTar(told.append, "backup"), memoryview(stream)
-    kept = b"".join(tar.keep(data[at : at + size]) for at in range(0, len(data), size))
+    kept = b"".join(tar.consume_block(data[at : at + size]) for at in range(0, len(data), size))
     assert sum(told) == len(kept)
-    listed, end = tar.end(manifest)
+    listed, end = tar.finish(manifest)
     return kept + end, listed
 
 
@@ -117,10 +117,10 @@ def backed_up(stream: bytes, manifest: bytes, size: int = 100 * 512) -> tuple[by
 def test_crc32c_manifest_is_stored_with_sha256(tmp_path: Path, size: int) -> None:
     stored, manifest = backed_up(archive_of(files()), manifest_of(files(), "CRC32C"), size)
     with tarfile.open(fileobj=io.BytesIO(stored)) as archive:
-        assert archive.getnames()[-1] == NAME
-    unpack(io.BytesIO(stored), manifest, tmp_path, "backup")
+        assert archive.getnames()[-1] == MANIFEST_NAME
+    unpack_backup(io.BytesIO(stored), manifest, tmp_path, "backup")
     assert {name: (tmp_path / name).read_bytes() for name in files()} == files()
-    assert (tmp_path / NAME).read_bytes() == manifest
+    assert (tmp_path / MANIFEST_NAME).read_bytes() == manifest
 
 
 @pytest.mark.parametrize(

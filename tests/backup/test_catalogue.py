@@ -108,7 +108,7 @@ def test_state_advances_with_each_check_and_drops_on_failure(catalogue: Catalogu
     catalogue.publish(backup)
 
     def state_after(state: BackupState, hour: int, problem: str = "") -> tuple[BackupState, datetime | None, str]:
-        catalogue.mark(backup, state, NOW + timedelta(hours=hour), {"rows": 7}, problem)
+        catalogue.mark_state(backup, state, NOW + timedelta(hours=hour), {"rows": 7}, problem)
         entry = catalogue.entry(backup.backup_id)
         return entry.state, entry.proven_at, entry.problem
 
@@ -120,9 +120,9 @@ def test_state_advances_with_each_check_and_drops_on_failure(catalogue: Catalogu
     assert state_after(BackupState.PROVEN, 5) == (BackupState.PROVEN, second, "")
     assert len(catalogue.checks(backup)) == 5
     with pytest.raises(errors.AlreadyExists):
-        catalogue.mark(backup, BackupState.PROVEN, second, {"rows": 8})
+        catalogue.mark_state(backup, BackupState.PROVEN, second, {"rows": 8})
     with pytest.raises(ValueError, match="publish"):
-        catalogue.mark(backup, BackupState.UPLOADED, second, {})
+        catalogue.mark_state(backup, BackupState.UPLOADED, second, {})
 
 
 def test_inconclusive_check_does_not_fail_the_backup(tmp_path: Path) -> None:
@@ -131,10 +131,10 @@ def test_inconclusive_check_does_not_fail_the_backup(tmp_path: Path) -> None:
     backup = upload(catalogue)
     catalogue.publish(backup)
     for reason in (errors.Unsupported, errors.AccessDenied, errors.StoreUnavailable, errors.StoreFull):
-        with pytest.raises(reason), catalogue.checking(backup, BackupState.PROVEN, NOW):
+        with pytest.raises(reason), catalogue.record_check(backup, BackupState.PROVEN, NOW):
             raise reason("prove", backup.backup_id, "not to be had here")
-        assert [entry.state for entry in catalogue.usable(PG, "main")] == [BackupState.UPLOADED]
-    with pytest.raises(errors.CorruptCopy), catalogue.checking(backup, BackupState.PROVEN, NOW):
+        assert [entry.state for entry in catalogue.usable_entries(PG, "main")] == [BackupState.UPLOADED]
+    with pytest.raises(errors.CorruptCopy), catalogue.record_check(backup, BackupState.PROVEN, NOW):
         raise errors.CorruptCopy("prove", backup.backup_id, "a byte differs")
     assert catalogue.entry(backup.backup_id).state is BackupState.FAILED
 
@@ -196,7 +196,7 @@ def test_covered_coalesces_adjacent_ranges(catalogue: Catalogue) -> None:
     ]
     for timeline, begins, ends in spans:
         catalogue.put_log(PG, "main", "7410", timeline, f"0/{begins:X}", f"0/{ends:X}", b"x")
-    covered = catalogue.covered(PG, "main", "7410")
+    covered = catalogue.covered_ranges(PG, "main", "7410")
     assert merge_spans(covered) == merge_spans(catalogue.logs(PG, "main")) == {1: [(0, 20), (21, 40)], 2: [(40, 50)]}
     assert len(covered) == 7
 
@@ -267,7 +267,7 @@ def test_one_of_many_contenders_gets_the_lease(catalogue: Catalogue, objects: Ob
 @pytest.mark.slow
 def test_renewals_keep_a_lease_and_leave_few_objects(catalogue: Catalogue, objects: ObjectStore) -> None:
     def beats() -> list[str]:
-        return [stat.key for stat in catalogue.vault.names("lease/") if "/beat-" in stat.key]
+        return [stat.key for stat in catalogue.vault.list_objects("lease/") if "/beat-" in stat.key]
 
     with catalogue.lease(PG, "main", "the first", NOW):
         for number in (2, 6):
@@ -305,11 +305,11 @@ def test_lease_of_a_dead_machine_is_awaited_until_it_expires(
     catalogue: Catalogue, objects: ObjectStore, caplog: pytest.LogCaptureFixture
 ) -> None:
     epochs = EpochLog(catalogue.vault, "postgresql/main", "")
-    epochs.enter(1, "who is gone", NOW, "token", f"another-boot {os.getpid() + 1} 1")
+    epochs.acquire_epoch(1, "who is gone", NOW, "token", f"another-boot {os.getpid() + 1} 1")
     with pytest.raises(errors.LeaseHeld, match="who is gone"):
         patient(objects).lease(PG, "main", "the next", NOW).__enter__()
     waiting = replace(catalogue, expires_after=timedelta(seconds=5), awaits_expiry=True)
-    epochs.beat(1, "last")
+    epochs.write_renewal(1, "last")
     with waiting.lease(PG, "main", "the next", NOW - timedelta(days=400)) as lease:
         lease.check()
     assert "who is gone has held it" in caplog.text
@@ -325,7 +325,7 @@ def test_waiting_for_a_lease_ends_when_its_holder_renews_it(catalogue: Catalogue
 def test_holder_of_an_expired_lease_cannot_publish(catalogue: Catalogue, objects: ObjectStore) -> None:
     """The holder stalls and a successor takes over. Only one of them publishes, whatever their clocks show."""
     what = f"{PG}/main"
-    lease = backup_lease.take(catalogue.vault, what, "stalled", NOW, timedelta(days=1))
+    lease = backup_lease.hold_lease(catalogue.vault, what, "stalled", NOW, timedelta(days=1))
     stalled = lease.__enter__()
     catalogue._held[(PG, "main")] = stalled
     early, late = upload(catalogue), upload(catalogue)
@@ -364,7 +364,7 @@ def test_leases_work_in_a_bucket_with_object_lock() -> None:
             Bucket="locked", ObjectLockConfiguration={"ObjectLockEnabled": "Enabled", "Rule": rule}
         )
         catalogue = opened(objects)
-        killed = backup_lease.take(catalogue.vault, f"{PG}/main", "who is killed", NOW, timedelta(days=1))
+        killed = backup_lease.hold_lease(catalogue.vault, f"{PG}/main", "who is killed", NOW, timedelta(days=1))
         killed.__enter__()
         with pytest.raises(errors.LeaseHeld, match="who is killed"):
             patient(objects).lease(PG, "main", "who asks", NOW).__enter__()
@@ -375,4 +375,4 @@ def test_leases_work_in_a_bucket_with_object_lock() -> None:
         for second in range(1, 5):
             entry = bson.encode({"op": "n", "ts": bson.Timestamp(second, 0)})
             catalogue.put_log(MONGO, "main", "one", 0, f"{second},0", f"{second + 1},0", entry)
-        assert oplog.merge(catalogue, "main", "one", 2) == 3
+        assert oplog.merge_small_ranges(catalogue, "main", "one", 2) == 3

@@ -16,7 +16,7 @@ from tests.support.setups.postgres_backup import DATABASE, SOURCE, ArchivedPostg
 from tiering import errors
 from tiering.backup import api
 from tiering.backup.interface import RestoreRequest, StoreBackups
-from tiering.backup.postgres.wal.fetch import fetch
+from tiering.backup.postgres.wal.fetch import fetch_wal_file
 from tiering.backup.stores.postgres.wal import read_header, segment_name
 from tiering.model.backup import lsn_number
 from tiering.recovery.recover import plan_recovery
@@ -62,17 +62,17 @@ def test_one_backup_of_a_staging_cluster_hides_nothing(worlds: tuple[ArchivedPos
     assert rows(production, before[0].at.isoformat()) == {0}
     assert rows(production, backup_id=own.backup_id) == PRODUCTION
     assert rows(production, backup_id=stray.backup_id) == STAGING
-    assert production.backups.newest().backup == own
+    assert production.backups.newest_entry().backup == own
     with production.backups.restore_to_scratch(production.backups.window().ends) as drilled:
         assert drilled.backup_id == own.backup_id
 
     entries = production.catalogue.all_entries()
     [archive] = api.describe_archives(production.catalogue, entries, None)
     assert [archive.clusters.state_of(cluster) for cluster in archive.clusters.all] == ["primary", "stray"]
-    assert not api.gaps_of(production.catalogue, entries, [archive])
+    assert not api.find_log_gaps(production.catalogue, entries, [archive])
     for world, backup in ((production, own), (staging, stray)):
         path = world.data / "pg_wal" / "RECOVERYXLOG"
-        assert fetch(world.catalogue, SOURCE, segment_name(1, lsn_number(backup.begins), 16 << 20), path)
+        assert fetch_wal_file(world.catalogue, SOURCE, segment_name(1, lsn_number(backup.begins), 16 << 20), path)
         assert read_header(path.read_bytes(), "fetched").system_id == backup.incarnation
 
 

@@ -17,7 +17,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.files import restore as restore_files
 from tiering.backup.files import take as backup_files
 from tiering.backup.files.backups import ConfigurationBackups, collect_configuration
-from tiering.backup.stores.configuration import redact
+from tiering.backup.stores.configuration import redact_setting
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import StoreName
@@ -58,7 +58,7 @@ def test_configuration_is_restored_and_changes_are_detected(fresh_settings: Sett
         third = look(15)
         assert third is not None
     assert ConfigurationBackups(catalogue).prove(third, NOW)["files"] == third.facts["files"]
-    restore_files.restore(catalogue.vault, third, tmp_path / "there")
+    restore_files.restore_snapshot(catalogue.vault, third, tmp_path / "there")
     there = tmp_path / "there"
     assert (there / "policies.yaml").read_bytes() == POLICIES.read_bytes()
     assert (there / "project" / "prefect.yaml").read_bytes() == (ROOT / "prefect.yaml").read_bytes()
@@ -91,4 +91,4 @@ def test_env_is_backed_up_without_the_keys(fresh_settings: Settings, tmp_path: P
     ],
 )
 def test_secrets_are_hidden(name: str, value: str, expected: str) -> None:
-    assert redact(name, value) == expected
+    assert redact_setting(name, value) == expected

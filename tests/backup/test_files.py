@@ -62,7 +62,7 @@ def tree(tmp_path: Path) -> Path:
 
 
 def take(catalogue: Catalogue, root: Path, now: datetime = NOW, **options: Any) -> Backup:
-    found = backup_files.backup(catalogue, FILES, SnapshotSources({"": root}), now, **options)
+    found = backup_files.take_snapshot(catalogue, FILES, SnapshotSources({"": root}), now, **options)
     assert found is not None
     return found
 
@@ -84,15 +84,15 @@ def test_tree_is_restored_unchanged_and_proven(catalogue: Catalogue, tree: Path,
     assert ApplicationDataBackups(catalogue).verify(backup, NOW)["bytes"] == backup.size_bytes
     assert ApplicationDataBackups(catalogue).prove(backup, NOW)["files"] == backup.facts["files"] == 303
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN
-    done = restore_files.restore(catalogue.vault, backup, tmp_path / "there")
+    done = restore_files.restore_snapshot(catalogue.vault, backup, tmp_path / "there")
     assert done.left_out == ("outside",)
     expected = looks(tree)
     del expected["outside"]
     assert looks(tmp_path / "there") == expected
-    assert restore_files.restore(catalogue.vault, backup, tmp_path / "all", outside_links=True).left_out == ()
+    assert restore_files.restore_snapshot(catalogue.vault, backup, tmp_path / "all", outside_links=True).left_out == ()
     assert os.readlink(tmp_path / "all" / "outside") == "/etc/passwd"
     with pytest.raises(errors.AlreadyExists, match="not empty"):
-        restore_files.restore(catalogue.vault, backup, tmp_path / "there")
+        restore_files.restore_snapshot(catalogue.vault, backup, tmp_path / "there")
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ def test_chunks_are_deduplicated_and_their_names_reveal_nothing(
     share = int(str(later.facts["new_bytes"])) / later.size_bytes
     print(f"stored anew: {first.facts['new_bytes']} of {first.size_bytes}, 0 of {again.size_bytes}, {share:.1%} after")
     assert share < 0.4
-    names = [stat.key for stat in catalogue.vault.names("")]
+    names = [stat.key for stat in catalogue.vault.list_objects("")]
     assert not any("chart" in name or "history" in name for name in names)
     other = Catalogue(Vault(DirectoryObjects(tmp_path / "o"), Keyring(SecretStr(b64encode(b"o" * 32).decode()))))
     chunks = {stored.name for stored in take(other, tree).objects} & set(names)
@@ -136,7 +136,7 @@ def test_configuration_is_backed_up_only_when_changed(catalogue: Catalogue, tmp_
     assert second is not None
     for backup, text in ((first, "a: 1\n"), (second, "a: 2\n")):
         into = tmp_path / backup.backup_id
-        restore_files.restore(catalogue.vault, backup, into)
+        restore_files.restore_snapshot(catalogue.vault, backup, into)
         assert (into / "deployments" / "policies.yaml").read_text() == text
         assert (into / "servers" / "redis.conf").read_bytes() == b"maxmemory 1\n"
         ApplicationDataBackups(catalogue).prove(backup, NOW)
@@ -154,7 +154,7 @@ def test_changing_file_is_read_again_or_reported_as_torn(catalogue: Catalogue, t
     backup = take(catalogue, tree, progress=once)
     assert backup.facts["torn"] == []
     assert ApplicationDataBackups(catalogue).prove(backup, NOW)["files"] == 303
-    listed = {one.node.path: one.node for one in backup_files.list_of(catalogue.vault, backup)[1]}
+    listed = {one.node.path: one.node for one in backup_files.read_snapshot_listing(catalogue.vault, backup)[1]}
     assert listed["history.db"].size == 6 << 20
 
     stop = threading.Event()
@@ -238,12 +238,12 @@ def test_chunks_are_deleted_with_the_last_backup_that_references_them(catalogue:
     recent = [take(catalogue, tree, real + timedelta(days=day)) for day in (100, 101)]
     for backup in recent:
         ApplicationDataBackups(catalogue).prove(backup, backup.began_at)
-    before = {stat.key for stat in catalogue.vault.names("chunks/")}
+    before = {stat.key for stat in catalogue.vault.list_objects("chunks/")}
     later = real + timedelta(days=102)
     ClockRecords(catalogue.vault, FILES, "main").record_expiry(later)  # an earlier run has left the long interval
-    dry = sweep_backups.retain(catalogue, strategy, later, "test")
+    dry = sweep_backups.expire_backups(catalogue, strategy, later, "test")
     assert [one.entry.backup.backup_id for one in dry[0].plan.removed] == [old.backup_id]
-    with_clock = sweep_backups.retain(catalogue, strategy, later, "test", apply=True)
+    with_clock = sweep_backups.expire_backups(catalogue, strategy, later, "test", apply=True)
     assert "clock" in with_clock[0].skipped  # no machine's clock runs months ahead of the bucket's
     doomed = {name for name in dry[0].leftovers if name.startswith("chunks/")}
     in_use = {stored.name for backup in recent for stored in backup.objects}
@@ -255,11 +255,11 @@ def test_snapshot_dated_in_the_future_is_not_the_latest(catalogue: Catalogue, tm
     (data := tmp_path / "data").mkdir()
     sources, now = SnapshotSources({"": data}), datetime.now(UTC)
     (data / "note").write_text("taken with a wrong clock")
-    future = backup_files.backup(catalogue, FILES, sources, now + timedelta(days=400))
+    future = backup_files.take_snapshot(catalogue, FILES, sources, now + timedelta(days=400))
     backups = ApplicationDataBackups(catalogue)
-    assert backups.newest().backup.backup_id == future.backup_id  # there is no other
+    assert backups.newest_entry().backup.backup_id == future.backup_id  # there is no other
     (data / "note").write_text("taken later")
-    backup_files.backup(catalogue, FILES, sources, now)
+    backup_files.take_snapshot(catalogue, FILES, sources, now)
 
     backups.restore(RestoreRequest("latest", str(tmp_path / "restored"), now))
 

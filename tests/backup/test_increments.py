@@ -86,7 +86,7 @@ def test_files_that_lack_a_block_are_reported() -> None:
         "global/INCREMENTAL.14": incremental(2),
     }.items():
         for place in range(len(data)):  # one byte at a time
-            sent.keep(name, memoryview(data[place : place + 1]))
+            sent.consume_bytes(name, memoryview(data[place : place + 1]))
     needed = {
         (5, 11): {7, 8, 9},  # the file has no block 9
         (5, 12): {1, 8},
@@ -94,11 +94,11 @@ def test_files_that_lack_a_block_are_reported() -> None:
         (0, 14): {1},
         (5, 15): {3},  # it was sent in full
     }
-    assert list(sent.missing(needed, PAGES)) == [
+    assert list(sent.files_missing_blocks(needed, PAGES)) == [
         "base/5/INCREMENTAL.12", "base/5/INCREMENTAL.13.1", "global/INCREMENTAL.14",
     ]  # fmt: skip
     with pytest.raises(CorruptCopy, match="not an incremental file"):
-        sent.keep("base/5/INCREMENTAL.16", memoryview(bytes(12)))
+        sent.consume_bytes("base/5/INCREMENTAL.16", memoryview(bytes(12)))
 
 
 def test_only_blocks_since_the_last_truncation_count() -> None:

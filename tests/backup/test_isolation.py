@@ -21,11 +21,11 @@ from tests.support.setups.postgres_backup import DATABASE, SOURCE, ArchivedPostg
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.interface import RestoreRequest
-from tiering.backup.postgres.wal.fetch import fetch
+from tiering.backup.postgres.wal.fetch import fetch_wal_file
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, is_running, spawn, stop_process
 from tiering.model.backup import lsn_number
 
 SEGMENT_BYTES, PAGE_BYTES = 16 << 20, 8192
@@ -71,7 +71,7 @@ def started(world: ArchivedPostgres, data: Path) -> Iterator[str]:
         wait_until(is_open, "the restored server accepts connections")
         yield url
     finally:
-        stop(process, signal.SIGINT, 60.0)
+        stop_process(process, signal.SIGINT, 60.0)
 
 
 def side_copy(world: ArchivedPostgres, into: Path, to: str = "latest") -> str:
@@ -173,13 +173,15 @@ def test_restore_command_refuses_wal_that_links_to_a_tablespace_in_use(world: Ar
     standby = new_directory(ground / "standby" / "pg_wal")
 
     with pytest.raises(errors.PermanentError, match=f"creates tablespace .* in {ground / 'big'}"):
-        fetch(world.catalogue, SOURCE, name, standby / "RECOVERYXLOG")
+        fetch_wal_file(world.catalogue, SOURCE, name, standby / "RECOVERYXLOG")
     assert not list(standby.iterdir())
-    assert fetch(world.catalogue, SOURCE, name, world.data / "pg_wal" / "RECOVERYXLOG"), "the tablespace is its own"
+    assert fetch_wal_file(world.catalogue, SOURCE, name, world.data / "pg_wal" / "RECOVERYXLOG"), (
+        "the tablespace is its own"
+    )
     world.stack.kill("postgres")
     shutil.rmtree(ground / "big")
     new_directory(ground / "big")  # as on another machine
-    assert fetch(world.catalogue, SOURCE, name, standby / "RECOVERYXLOG")
+    assert fetch_wal_file(world.catalogue, SOURCE, name, standby / "RECOVERYXLOG")
 
 
 @pytest.mark.slow

@@ -21,13 +21,13 @@ from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
-from tiering.backup.catalogue import Catalogue, mirror
+from tiering.backup.catalogue import Catalogue, mirror_to_postgres
 from tiering.backup.lake import restore as restore_lake
 from tiering.backup.lake import take as backup_lake
 from tiering.backup.lake.backups import LakeBackups
 from tiering.backup.stores import lake as lake_walk
 from tiering.backup.vault.encrypted import Keyring, Vault
-from tiering.erasure.api import reapply
+from tiering.erasure.api import reapply_erasures
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.model import Transition
@@ -68,12 +68,12 @@ def cool(world: InstalledTable, day: datetime) -> None:
 def take(catalogue: Catalogue, world: InstalledTable) -> Backup:
     buckets = {"lake": world.stores.objects, "files": world.stores.files}
     names = {"lake": world.stores.objects.bucket, "files": world.stores.files.bucket}
-    pointed = partial(lake_walk.pointers, world.stores.warm)
-    return backup_lake.backup(catalogue, buckets, pointed, datetime.now(UTC), names=names)
+    pointed = partial(lake_walk.read_table_pointers, world.stores.warm)
+    return backup_lake.take_inventory(catalogue, buckets, pointed, datetime.now(UTC), names=names)
 
 
 def restore(catalogue: Catalogue, world: InstalledTable, *, is_approved: bool = False) -> restore_lake.RestoredLake:
-    return restore_lake.restore(catalogue, world.stores.warm, world.stores.objects, is_approved=is_approved)
+    return restore_lake.restore_in_place(catalogue, world.stores.warm, world.stores.objects, is_approved=is_approved)
 
 
 def data_keys(world: InstalledTable) -> list[str]:
@@ -82,7 +82,7 @@ def data_keys(world: InstalledTable) -> list[str]:
 
 def is_sound(world: InstalledTable) -> bool:
     """Return whether a restored lake needs no repair, and passes `fsck` once the restore has been acknowledged."""
-    done = reconcile(world.stores, world.now, "test", reapply)
+    done = reconcile(world.stores, world.now, "test", reapply_erasures)
     assert (done.repairs, done.losses) == ((), ())
     return not [one for one in fsck(world.stores, world.now, deep=True).findings if not one.is_note]
 
@@ -114,7 +114,7 @@ def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Ca
     expected, objects = world.rows(), world.stores.objects
     deleted, spoiled = data_keys(world)
     objects._client.delete_object(Bucket=objects.bucket, Key=deleted)  # adds a delete marker
-    objects.put_over(spoiled, b"something else")
+    objects.put_new_version(spoiled, b"something else")
     before = [version.version_id for version in objects.versions()]
     with pytest.raises(errors.HeldError, match="found 1 object with wrong contents"):
         restore(catalogue, world)
@@ -188,7 +188,7 @@ def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: I
     far = world.now + timedelta(days=3653)
 
     def codes() -> list[str]:
-        mirror(catalogue, world.stores.warm)
+        mirror_to_postgres(catalogue, world.stores.warm)
         plan = lifecycle.plan_dataset(world.stores, waiting, far)
         assert all(move.transition is not Transition.EXPIRE or move.unit.begin == OLD for move in plan.moves)
         by_begin = {move.unit.begin: str(move.transition) for move in plan.moves}
@@ -202,7 +202,7 @@ def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: I
     cool(world, OLDER)
     assert codes() == ["expire", "waiting_for_backup"]
     second = take(catalogue, world)
-    catalogue.mark(second, BackupState.FAILED, datetime.now(UTC), {}, "a part is damaged")
+    catalogue.mark_state(second, BackupState.FAILED, datetime.now(UTC), {}, "a part is damaged")
     assert codes() == ["expire", "waiting_for_backup"]
     assert first.began_at < second.began_at
 
@@ -215,13 +215,13 @@ def test_object_moved_to_an_archive_class_keeps_its_copy(catalogue: Catalogue) -
         files.ensure_bucket(versioned=True)
         data = hashlib.shake_256(b"chart").digest(PART_BYTES + 1)
         files.put_new("chart", io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
-        first = backup_lake.backup(catalogue, {"files": files}, dict, datetime.now(UTC))
+        first = backup_lake.take_inventory(catalogue, {"files": files}, dict, datetime.now(UTC))
         before = files.stat("chart").etag
         files.change_class("chart", "DEEP_ARCHIVE", before)
         assert files.stat("chart").etag != before
-        second = backup_lake.backup(catalogue, {"files": files}, dict, datetime.now(UTC))
+        second = backup_lake.take_inventory(catalogue, {"files": files}, dict, datetime.now(UTC))
     assert (first.facts["uncopied_count"], second.facts["uncopied_count"]) == (0, 0)
-    (version,) = [one for one in backup_lake.inventory(catalogue.vault, second)[1] if one.is_latest]
+    (version,) = [one for one in backup_lake.read_inventory(catalogue.vault, second)[1] if one.is_latest]
     assert version.sha256 == hashlib.sha256(data).hexdigest()
     assert sum(piece.length for piece in version.pieces) == len(data)
 
@@ -245,8 +245,8 @@ def test_object_deleted_during_the_backup_is_excluded(catalogue: Catalogue, fres
     for name in ("a", "b", "c"):
         files.put_new(name, io.BytesIO(name.encode()), 1, hashlib.sha256(name.encode()).hexdigest())
     files.doomed = ("a", "b", "c")
-    taken = backup_lake.backup(catalogue, {"files": files}, dict, datetime.now(UTC))
+    taken = backup_lake.take_inventory(catalogue, {"files": files}, dict, datetime.now(UTC))
     assert taken.facts["uncopied_count"] == 0
     assert not [
-        one for one in backup_lake.inventory(catalogue.vault, taken)[1] if one.is_latest and not one.is_deletion
+        one for one in backup_lake.read_inventory(catalogue.vault, taken)[1] if one.is_latest and not one.is_deletion
     ]

@@ -14,7 +14,7 @@ from tiering.embedded.scratch.servers import scratch_objects
 from tiering.errors import BadArgument, SettingsError
 from tiering.monitor.api import open_targets
 from tiering.settings import load_recovery_settings
-from tiering.stores.objects.backups import backup_objects
+from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.directory import INCOMING, BackupDirectory
 
 LAKE = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "lake", "s3_secret_key": "lake's", "s3_region": "eu-west-1"}
@@ -63,7 +63,7 @@ def site(fresh_settings, tmp_path):
 )
 def test_keys_of_the_lake_are_used_only_at_its_endpoint(tmp_path, values, expected):
     """Opening a location makes no request."""
-    objects = backup_objects(settings_of(tmp_path, **LAKE, **values))
+    objects = open_backup_location(settings_of(tmp_path, **LAKE, **values))
     assert (objects.endpoint_url, objects.access_key.get_secret_value(), objects.region) == expected
 
 
@@ -79,7 +79,7 @@ def test_keys_of_the_lake_are_used_only_at_its_endpoint(tmp_path, values, expect
 )
 def test_incomplete_or_ambiguous_location_is_refused(tmp_path, values, message):
     with pytest.raises(SettingsError, match=message) as caught:
-        backup_objects(settings_of(tmp_path, **values))
+        open_backup_location(settings_of(tmp_path, **values))
     assert "hunter2" not in str(caught.value)
 
 
@@ -93,7 +93,7 @@ def test_stack_keeps_the_lines_of_the_backup_location(stack, tmp_path):
 
 def test_warning_names_only_a_location_on_the_disk_of_the_data(tmp_path):
     def warning(stack_dir, **values):
-        return location.shared_disk(settings_of(tmp_path, **values), stack_dir)
+        return location.shared_disk_warning(settings_of(tmp_path, **values), stack_dir)
 
     assert "a lost disk loses both" in warning(tmp_path, **LAKE)
     assert str(tmp_path) in warning(tmp_path, backup_dir=tmp_path)
@@ -110,16 +110,16 @@ def test_copy_keeps_times_and_skips_leases_and_what_is_there(tmp_path):
     for key in ("log/a/1", "lease/a/1/held"):
         put(source, key, key.encode())
         source.set_modified_at(key, long_ago)
-    assert location.copy(source, target, None, lambda _: None) == location.VaultCopyResult(1, 7, 0)
+    assert location.copy_backups(source, target, None, lambda _: None) == location.VaultCopyResult(1, 7, 0)
     put(source, "log/a/2", b"later")
-    assert location.copy(source, target, None, lambda _: None) == location.VaultCopyResult(1, 5, 1)
+    assert location.copy_backups(source, target, None, lambda _: None) == location.VaultCopyResult(1, 5, 1)
     assert {stat.key: fetched(target, stat.key) for stat in target.list()} == {
         "log/a/1": b"log/a/1",
         "log/a/2": b"later",
     }
     assert target.stat("log/a/1").modified_at == long_ago
     with pytest.raises(BadArgument, match="overlaps"):
-        location.copy(source, BackupDirectory(source.root / "inside"), None, lambda _: None)
+        location.copy_backups(source, BackupDirectory(source.root / "inside"), None, lambda _: None)
     assert not (source.root / "inside").exists()
 
 

@@ -16,9 +16,9 @@ from tests.backup.plan.retention_checks import kept_of, plan_of
 from tests.support.directory_objects import DirectoryObjects
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.interface import read_back
-from tiering.backup.lake.take import backup as back_up_lake
-from tiering.backup.postgres.wal.archive import histories, store_history
+from tiering.backup.interface import verify_objects
+from tiering.backup.lake.take import take_inventory as back_up_lake
+from tiering.backup.postgres.wal.archive import read_histories, store_history
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupState, CatalogueEntry
 from tiering.recovery import baseline, evidence
@@ -34,31 +34,31 @@ def vault(tmp_path):
 
 def test_the_baseline_is_stored_again(vault):
     described = baseline.PrimaryBaseline(NOON, {"hot_pg": "trading"})
-    baseline.keep(vault(OLD), described)
+    baseline.store_if_changed(vault(OLD), described)
     with pytest.raises(errors.KeyMissing):
-        baseline.newest(vault(NEW))
+        baseline.read_newest(vault(NEW))
     again = replace(described, taken_at=NOON + timedelta(hours=1))
-    assert baseline.keep(vault(NEW), again)
-    assert baseline.around(vault(NEW), NOON) == (None, again)
-    assert baseline.around(vault(NEW, OLD), NOON) == (described, again)
+    assert baseline.store_if_changed(vault(NEW), again)
+    assert baseline.read_around(vault(NEW), NOON) == (None, again)
+    assert baseline.read_around(vault(NEW, OLD), NOON) == (described, again)
 
 
 def test_the_chain_of_evidence_continues(vault):
-    signer = evidence.EvidenceSigner.of(bytes(32))
+    signer = evidence.EvidenceSigner.from_secret(bytes(32))
     for name, key in (("1", OLD), ("2", OLD), ("3", NEW), ("4", NEW)):
-        evidence.keep(vault(key), signer, name, {"passed": False}, None)
-    assert [len(evidence.history(vault(*keys), [signer.public])) for keys in ([NEW], [NEW, OLD])] == [2, 4]
-    assert evidence.newest_passed(vault(NEW), [signer.public]) is None
+        evidence.store_record(vault(key), signer, name, {"passed": False}, None)
+    assert [len(evidence.read_history(vault(*keys), [signer.public_key])) for keys in ([NEW], [NEW, OLD])] == [2, 4]
+    assert evidence.last_passed_at(vault(NEW), [signer.public_key]) is None
     vault(NEW).discard(["evidence/2.json"])
     with pytest.raises(errors.CorruptCopy, match="was removed"):
-        evidence.history(vault(NEW, OLD), [signer.public])
+        evidence.read_history(vault(NEW, OLD), [signer.public_key])
 
 
 def test_a_history_file_is_stored_again_and_still_guards_its_timeline(vault):
     text = "1\t0/20\tafter LSN 0/18\n"
     for key in (OLD, NEW, NEW):
         store_history(Catalogue(vault(key)), "main", "7", 2, text)
-    assert histories(Catalogue(vault(NEW)), "main", "7") == {2: text}
+    assert read_histories(Catalogue(vault(NEW)), "main", "7") == {2: text}
     with pytest.raises(errors.PermanentError, match="a different timeline 2"):
         store_history(Catalogue(vault(NEW)), "main", "7", 2, "1\t0/30\tafter LSN 0/28\n")
 
@@ -70,7 +70,7 @@ def test_the_lake_is_copied_again_when_a_rotated_key_is_lost(vault, tmp_path):
         back_up_lake(Catalogue(vault(*keys)), {"lake": lake}, dict, NOON + timedelta(hours=hour))
         for hour, keys in enumerate([[OLD], [NEW, OLD], [NEW], [NEW]])
     ]
-    read_back(vault(NEW), taken[-1], {})
+    verify_objects(vault(NEW), taken[-1], {})
     assert [backup.facts["copied"] for backup in taken] == [1, 0, 1, 0]
 
 

@@ -27,15 +27,15 @@ from tiering.backup.mongo import oplog
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.mongo.backups import MongoBackups
-from tiering.backup.mongo.ranges import read_newest
+from tiering.backup.mongo.ranges import read_newest_range
 from tiering.backup.stores.mongo.replay import OplogReplay
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.bson.edit import apply_update, split
+from tiering.stores.bson.edit import apply_update, split_fields
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition, merged
+from tiering.stores.mongo.server.entries import OplogPosition, merge_entries
 
 Client = MongoClient[dict[str, Any]]
 SEED = 20261123
@@ -86,7 +86,7 @@ def test_backup_is_proven_only_with_its_key(source: SecretStr, catalogue: Catalo
     client["trading"]["a/b %"].insert_many([{"_id": i, "x": "y" * 50} for i in range(500)])
     client["trading"]["a/b %"].create_index([("x", 1)], unique=False, sparse=True)
     client["trading"].create_collection("seen", viewOn="a/b %", pipeline=[{"$match": {"_id": 1}}])
-    backup = backup_mongo.backup(catalogue, source, "main", now())
+    backup = backup_mongo.take_backup(catalogue, source, "main", now())
     assert backup.facts["collections"][0]["count"] == 500  # type: ignore[index]
     MongoBackups(catalogue).verify(backup, now())
     assert MongoBackups(catalogue).prove(backup, now())["documents"] == 500
@@ -103,20 +103,20 @@ def test_inexact_restore_is_refused(source: SecretStr, into: SecretStr, catalogu
     client: Client = MongoClient(source.get_secret_value())
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 1})
-        backup = backup_mongo.backup(catalogue, source, "main", now())
+        backup = backup_mongo.take_backup(catalogue, source, "main", now())
         client["trading"]["t"].insert_one({"_id": 2})
-        newest = MongoServer(source).now()
+        newest = MongoServer(source).committed_position()
         wait_until(lambda: archiver.has(newest), what="the archive has everything")
     end = max(OplogPosition.parse(one.ends) for one in catalogue.logs(StoreName.MONGODB, "main"))
     before = OplogPosition.parse(backup.begins).preceding
     for target in (str(end), (now() + timedelta(hours=1)).isoformat(), str(before)):
         with pytest.raises(errors.NotFound, match="restore mongodb main"):
-            restore_mongo.restore(catalogue, target, into, now=now())
+            restore_mongo.restore_server(catalogue, target, into, now=now())
     assert not MongoServer(into).databases()
-    done = restore_mongo.restore(catalogue, str(end.preceding), into, now=now())
+    done = restore_mongo.restore_server(catalogue, str(end.preceding), into, now=now())
     assert done.documents == 2
     with pytest.raises(errors.HeldError, match="it has \\d+ collections?, including"):
-        restore_mongo.restore(catalogue, "latest", into, now=now())
+        restore_mongo.restore_server(catalogue, "latest", into, now=now())
 
 
 @pytest.mark.slow
@@ -124,7 +124,7 @@ def test_oplog_rollover_is_reported_as_a_gap_that_no_restore_crosses(
     source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
     client: Client = MongoClient(source.get_secret_value())
-    backup_mongo.backup(catalogue, source, "main", now())
+    backup_mongo.take_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 1})
         wait_until(lambda: archiver.told, what="something is archived")
@@ -140,49 +140,49 @@ def test_oplog_rollover_is_reported_as_a_gap_that_no_restore_crosses(
         wait_until(lambda: archiver.gaps and archiver.told, what="the gap is told")
     assert "no longer reaches back" in archiver.gaps[0].reason
     with pytest.raises(errors.NotFound, match="gap"):
-        restore_mongo.restore(catalogue, "latest", into, now=now())
-    again = backup_mongo.backup(catalogue, source, "main", now())
-    assert restore_mongo.restore(catalogue, again.ends, into, now=now()).documents == 2
+        restore_mongo.restore_server(catalogue, "latest", into, now=now())
+    again = backup_mongo.take_backup(catalogue, source, "main", now())
+    assert restore_mongo.restore_server(catalogue, again.ends, into, now=now()).documents == 2
 
 
 def test_different_entry_at_the_archived_position_is_a_gap_that_no_restore_crosses(
     source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
-    backup = backup_mongo.backup(catalogue, source, "main", now())
+    backup = backup_mongo.take_backup(catalogue, source, "main", now())
     with MongoServer(source) as server:
         server.collection("trading.t").insert_one({"_id": 1})
-        at = server.now()
+        at = server.committed_position()
         other = bson.encode({"op": "n", "ns": "", "o": {}, "ts": _timestamp(at)})
         begins = OplogPosition.parse(backup.ends).following
         catalogue.put_log(StoreName.MONGODB, "main", backup.incarnation, 0, str(begins), str(at.following), other)
         with Archiver(catalogue, source) as archiver:
             server.collection("trading.t").insert_many([{"_id": 2}, {"_id": 3}])
             server.collection("trading.t").insert_one({"_id": 4})
-            wait_until(lambda: archiver.has(server.now()), what="the archive goes on")
+            wait_until(lambda: archiver.has(server.committed_position()), what="the archive goes on")
     assert [gap.reason for gap in archiver.gaps] == ["the oplog has a different entry there"]
     with pytest.raises(errors.NotFound, match="gap"):
-        restore_mongo.restore(catalogue, "latest", into, now=now())
+        restore_mongo.restore_server(catalogue, "latest", into, now=now())
 
 
 @pytest.mark.slow
 def test_restored_server_starts_a_new_incarnation(source: SecretStr, into: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
-    first = backup_mongo.backup(catalogue, source, "main", now())
+    first = backup_mongo.take_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver:
         client["trading"]["t"].insert_one({"_id": 2})
         wait_until(lambda: archiver.told, what="something is archived")
         kept = {one.stored.name for one in catalogue.logs(StoreName.MONGODB, "main")}
-        restore_mongo.restore(catalogue, first.ends, source, now=now(), is_approved=True)
+        restore_mongo.restore_server(catalogue, first.ends, source, now=now(), is_approved=True)
         client["trading"]["t"].insert_one({"_id": 3})
         histories = lambda: {one.incarnation for one in catalogue.logs(StoreName.MONGODB, "main")}  # noqa: E731
         wait_until(lambda: len(histories()) == 2, what="the new history is archived")
     assert kept <= {one.stored.name for one in catalogue.logs(StoreName.MONGODB, "main")}
     with pytest.raises(errors.NotFound, match="another history"):
-        restore_mongo.restore(catalogue, "latest", into, now=now())
-    second = backup_mongo.backup(catalogue, source, "main", now())
+        restore_mongo.restore_server(catalogue, "latest", into, now=now())
+    second = backup_mongo.take_backup(catalogue, source, "main", now())
     assert second.incarnation != first.incarnation
-    restore_mongo.restore(catalogue, "latest", into, now=now())
+    restore_mongo.restore_server(catalogue, "latest", into, now=now())
     assert differences(state_of(client), state_of(MongoClient(into.get_secret_value()))) == []
 
 
@@ -190,7 +190,7 @@ def test_concurrent_backup_and_rename_are_refused(source: SecretStr, catalogue: 
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_one({"_id": 1})
     with catalogue.lease(StoreName.MONGODB, "main", "another", now()), pytest.raises(errors.LeaseHeld):
-        backup_mongo.backup(catalogue, source, "main", now())
+        backup_mongo.take_backup(catalogue, source, "main", now())
     renamed = []
 
     def rename_once(_: int, what: str) -> None:
@@ -198,7 +198,7 @@ def test_concurrent_backup_and_rename_are_refused(source: SecretStr, catalogue: 
             renamed.append(client["trading"]["t"].rename("u"))
 
     with pytest.raises(errors.CommitConflict, match="renamed"):
-        backup_mongo.backup(catalogue, source, "main", now(), rename_once)
+        backup_mongo.take_backup(catalogue, source, "main", now(), rename_once)
     assert catalogue.entries(StoreName.MONGODB) == []
 
 
@@ -209,13 +209,13 @@ def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
     client: Client = MongoClient(source.get_secret_value())
     client["trading"]["t"].insert_many([{"_id": i} for i in range(100)])
     with Archiver(catalogue, source) as archiver:
-        backup = backup_mongo.backup(catalogue, source, "main", now())
+        backup = backup_mongo.take_backup(catalogue, source, "main", now())
         client["trading"]["t"].insert_one({"_id": "late"})
         wait_until(lambda: archiver.has(OplogPosition.parse(backup.ends)), what="the archive reaches the backup's end")
     dice = random.Random(SEED)
     print(f"seed {SEED}")
     names = [stored.name for stored in backup.objects]
-    names += [o.stored.name for o in restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), "main").ranges]
+    names += [o.stored.name for o in restore_mongo.plan_restore(catalogue, restore_mongo.OplogTarget(), "main").ranges]
     for name in names * 10:
         path = tmp_path / "objects" / name
         whole = path.read_bytes()
@@ -223,17 +223,17 @@ def test_a_flipped_byte_anywhere_is_found_before_anything_is_written(
         path.chmod(0o600)
         path.write_bytes(whole[:at] + bytes([whole[at] ^ 1 << dice.randrange(8)]) + whole[at + 1 :])
         with pytest.raises((errors.CorruptCopy, errors.KeyMissing)):
-            restore_mongo.restore(catalogue, "latest", into, now=now())
+            restore_mongo.restore_server(catalogue, "latest", into, now=now())
         path.write_bytes(whole)
     assert not MongoServer(into).databases()
-    restore_mongo.restore(catalogue, "latest", into, now=now())
+    restore_mongo.restore_server(catalogue, "latest", into, now=now())
 
 
 @pytest.mark.slow
 def test_archiving_resumes_after_the_server_is_killed(
     servers: tuple[Stack, Stack], source: SecretStr, into: SecretStr, catalogue: Catalogue
 ) -> None:
-    backup_mongo.backup(catalogue, source, "main", now())
+    backup_mongo.take_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver, Load(source.get_secret_value(), random.Random(SEED)) as load:
         for _ in range(30):
             load.step()
@@ -242,10 +242,10 @@ def test_archiving_resumes_after_the_server_is_killed(
         for _ in range(30):
             load.step()
         MongoClient[dict[str, Any]](source.get_secret_value())["trading"]["end"].insert_one({})
-        newest = MongoServer(source).now()
+        newest = MongoServer(source).committed_position()
         wait_until(lambda: archiver.has(newest), what="the archive has everything")
     assert not archiver.gaps
-    restore_mongo.restore(catalogue, "latest", into, now=now())
+    restore_mongo.restore_server(catalogue, "latest", into, now=now())
     clients = [MongoClient[dict[str, Any]](url.get_secret_value()) for url in (source, into)]
     assert differences(*map(state_of, clients)) == []
 
@@ -306,7 +306,7 @@ def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: Collectio
     with MongoServer(url) as server:
         replay = OplogReplay(server)
         for shape in dumped:
-            replay.begin(shape)
+            replay.create_collection(shape)
         replay.apply(stamped, may_be_newer=False)
         replay.finish()
     return MongoClient(url.get_secret_value())
@@ -356,7 +356,9 @@ def test_capped_collection_keeps_its_newest_documents_despite_evictions(into: Se
     with MongoServer(into) as server:
         for lost in (1, 2, 5):
             replay = OplogReplay(server)
-            replay.begin(CollectionShape("t", "recent", "collection", {"capped": True, "size": 4096, "max": 3}))
+            replay.create_collection(
+                CollectionShape("t", "recent", "collection", {"capped": True, "size": 4096, "max": 3})
+            )
             dumped = [bson.encode({"_id": number}) for number in (11, 12, 13)]
             replay.load("t.recent", RawBatch.from_documents(dumped))
             for entry in entries(11 - lost, 13):
@@ -382,7 +384,7 @@ def test_replay_on_newer_documents_converges() -> None:
         {"updatedFields": {"list": "none"}, "removedFields": [], "truncatedArrays": []},
         {"updatedFields": {"list": [5], "a.b": 1}, "removedFields": [], "truncatedArrays": []},
     ]
-    updates = [split(bson.encode({"$v": 2, "diff": change})) for change in changes]
+    updates = [split_fields(bson.encode({"$v": 2, "diff": change})) for change in changes]
     for number, state in enumerate(states):
         exact = bson.encode(state)
         if number < len(updates):
@@ -394,33 +396,33 @@ def test_replay_on_newer_documents_converges() -> None:
 
 def test_small_ranges_are_merged_and_a_running_restore_continues(source: SecretStr, catalogue: Catalogue) -> None:
     client: Client = MongoClient(source.get_secret_value())
-    backup = backup_mongo.backup(catalogue, source, "main", now())
+    backup = backup_mongo.take_backup(catalogue, source, "main", now())
     with Archiver(catalogue, source) as archiver:
         for number in range(5):
             seen = len(archiver.told)
             client["trading"]["t"].insert_one({"_id": number})
             wait_until(lambda: len(archiver.told) > seen, what="it is archived")  # noqa: B023
-    plan = restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), "main")
-    before = [entry for entries in restore_mongo.read_log(catalogue, plan) for entry in entries]
+    plan = restore_mongo.plan_restore(catalogue, restore_mongo.OplogTarget(), "main")
+    before = [entry for entries in restore_mongo.read_oplog(catalogue, plan) for entry in entries]
     listed = catalogue.logs(StoreName.MONGODB, "main", backup.incarnation)
     assert len(plan.ranges) >= 5
-    assert oplog.merge(catalogue, "main", backup.incarnation, count=len(plan.ranges)) == 0
-    assert oplog.merge(catalogue, "main", backup.incarnation, count=2) == len(plan.ranges) - 1
-    assert oplog.merge(catalogue, "main", backup.incarnation, count=2) == 0
-    anew = restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), "main")
+    assert oplog.merge_small_ranges(catalogue, "main", backup.incarnation, count=len(plan.ranges)) == 0
+    assert oplog.merge_small_ranges(catalogue, "main", backup.incarnation, count=2) == len(plan.ranges) - 1
+    assert oplog.merge_small_ranges(catalogue, "main", backup.incarnation, count=2) == 0
+    anew = restore_mongo.plan_restore(catalogue, restore_mongo.OplogTarget(), "main")
     assert (len(anew.ranges), anew.until) == (2, plan.until)
     # A listing between the merge and the deletion shows both.
     both = replace(plan, ranges=(anew.ranges[0], *plan.ranges))
     for one in (plan, anew, both):
-        assert [entry for entries in restore_mongo.read_log(catalogue, one) for entry in entries] == before
+        assert [entry for entries in restore_mongo.read_oplog(catalogue, one) for entry in entries] == before
     # A reader that took the second newest range for the newest finds the current one.
-    assert read_newest(catalogue, listed[:-1]) == read_newest(catalogue, listed)
+    assert read_newest_range(catalogue, listed[:-1]) == read_newest_range(catalogue, listed)
     catalogue.vault.discard([anew.ranges[0].stored.name])
     for one in (plan, anew, both):
         with pytest.raises(errors.NotFound):
-            list(restore_mongo.read_log(catalogue, one))
+            list(restore_mongo.read_oplog(catalogue, one))
     with pytest.raises(errors.NotFound):
-        read_newest(catalogue, listed[:-1])
+        read_newest_range(catalogue, listed[:-1])
 
 
 def test_late_or_duplicate_ranges_are_replayed_in_order() -> None:
@@ -428,7 +430,7 @@ def test_late_or_duplicate_ranges_are_replayed_in_order() -> None:
         return bson.encode({"ts": Timestamp(second, 1), "op": "n", "o": {"t": text}})
 
     one, two, late = entry(1, "a") + entry(3, "c"), entry(3, "c") + entry(4, "d"), entry(2, "b") + entry(2, "b2")
-    texts = [bson.decode(raw)["o"]["t"] for _, raw in merged([one, two, late])]
+    texts = [bson.decode(raw)["o"]["t"] for _, raw in merge_entries([one, two, late])]
     assert texts == ["a", "b", "b2", "c", "d"]
 
 

@@ -23,12 +23,12 @@ from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
-from tiering.backup.postgres.restore import restore
+from tiering.backup.postgres.restore import restore_directory
 from tiering.backup.postgres.wal import archive as wal_archive
-from tiering.backup.postgres.wal.fetch import fetch
-from tiering.backup.postgres.wal.stream import push
+from tiering.backup.postgres.wal.fetch import fetch_wal_file
+from tiering.backup.postgres.wal.stream import push_wal_file
 from tiering.backup.postgres.wal.watch import ArchiveWatch, check_wal_archive
-from tiering.backup.stores.postgres.base_backup import base_backup
+from tiering.backup.stores.postgres.base_backup import open_base_backup
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
@@ -163,7 +163,7 @@ def test_prove_starts_a_server_and_checks_every_relation(history: History) -> No
 @pytest.mark.slow
 def test_backup_marked_failed_by_mistake_can_be_proven_again(history: History) -> None:
     world = history.world
-    world.catalogue.mark(history.full, BackupState.FAILED, datetime.now(UTC), {}, "by mistake")
+    world.catalogue.mark_state(history.full, BackupState.FAILED, datetime.now(UTC), {}, "by mistake")
     world.backups.prove(history.full, datetime.now(UTC))
     assert world.catalogue.entry(history.full.backup_id).state is BackupState.PROVEN
 
@@ -198,15 +198,17 @@ def test_a_flipped_byte_of_any_stored_object_is_found_before_a_server_starts(his
             assert [entry.state for entry in Catalogue(catalogue.vault).entries()][-1] is BackupState.FAILED
         else:
             with pytest.raises((errors.CorruptCopy, errors.KeyMissing)):
-                restore(Catalogue(catalogue.vault), LATEST, ground / f"flip{number}", SOURCE, history.world.tools)
+                restore_directory(
+                    Catalogue(catalogue.vault), LATEST, ground / f"flip{number}", SOURCE, history.world.tools
+                )
         file.write_bytes(whole)
-    restore(Catalogue(catalogue.vault), LATEST, ground / "whole", SOURCE, history.world.tools)
+    restore_directory(Catalogue(catalogue.vault), LATEST, ground / "whole", SOURCE, history.world.tools)
 
 
 def test_nothing_is_decrypted_without_the_key(history: History, ground: Path) -> None:
     stranger = Catalogue(Vault(DirectoryObjects(history.bucket), Keyring(OTHER_KEY)))
     with pytest.raises(errors.KeyMissing, match="TIERING_BACKUP_KEY"):
-        restore(stranger, LATEST, ground / "stranger", SOURCE, history.world.tools)
+        restore_directory(stranger, LATEST, ground / "stranger", SOURCE, history.world.tools)
 
 
 class Outage(DirectoryObjects):
@@ -225,14 +227,16 @@ class Outage(DirectoryObjects):
 def test_outage_at_any_read_fails_the_restore(history: History, ground: Path) -> None:
     bucket = Outage(history.bucket)
     catalogue = Catalogue(Vault(bucket, Keyring(KEY)))
-    restore(catalogue, LATEST, ground / "counted", SOURCE, history.world.tools)
+    restore_directory(catalogue, LATEST, ground / "counted", SOURCE, history.world.tools)
     reads = 10**9 - bucket.left
     assert reads > 3
     choice = random.Random(SEED)
     for number, left in enumerate([0, 1, reads - 1, *(choice.randrange(reads) for _ in range(3))]):
         bucket.left = left
         with pytest.raises(errors.StoreUnavailable):
-            restore(Catalogue(catalogue.vault), LATEST, ground / f"outage{number}", SOURCE, history.world.tools)
+            restore_directory(
+                Catalogue(catalogue.vault), LATEST, ground / f"outage{number}", SOURCE, history.world.tools
+            )
 
 
 @pytest.mark.slow
@@ -263,30 +267,32 @@ def test_wal_gap_never_shortens_a_recovery_and_triggers_a_full_backup(history: H
 @pytest.mark.slow
 def test_archive_command_never_replaces_and_small_objects_are_merged(history: History, ground: Path) -> None:
     world = history.world
-    WalServer(world.url).switch()
+    WalServer(world.url).switch_segment()
     world.insert(1000, 1)
     segment = sorted((world.data / "pg_wal").glob("0" * 7 + "1" + "?" * 16))[0]
     copy = ground / "pushed" / "pg_wal" / segment.name
     copy.parent.mkdir(parents=True)
     shutil.copy(segment, copy)
     catalogue = Catalogue(Vault(DirectoryObjects(ground / "pushed"), Keyring(KEY)))
-    assert [push(catalogue, SOURCE, copy) for _ in range(2)] == ["stored", "stored already"]
+    assert [push_wal_file(catalogue, SOURCE, copy) for _ in range(2)] == ["stored", "stored already"]
     data = bytearray(copy.read_bytes())
     data[5000] ^= 1
     copy.write_bytes(data)
     with pytest.raises(errors.AlreadyExists, match="different bytes"):
-        push(catalogue, SOURCE, copy)
+        push_wal_file(catalogue, SOURCE, copy)
     shutil.copy(segment, copy.with_name("00000001000000FF00000001"))
     with pytest.raises(errors.CorruptCopy):
-        push(catalogue, SOURCE, copy.with_name("00000001000000FF00000001"))
+        push_wal_file(catalogue, SOURCE, copy.with_name("00000001000000FF00000001"))
     incarnation = history.full.incarnation
     before = len(world.catalogue.logs(StoreName.POSTGRESQL, SOURCE))
     rows = world.rows_at(parse_target(at(history.entries[-1])))
     under_way = wal_archive.LogArchive(world.catalogue, SOURCE, incarnation, 16 << 20)
     timeline, begins = max(under_way._by_segment, key=lambda place: len(under_way._by_segment[place]))
-    wanted = list(wal_archive.LogArchive(world.catalogue, SOURCE, incarnation, 16 << 20).pieces(timeline, begins << 24))
-    assert wal_archive.merge(world.catalogue, SOURCE, incarnation, 16 << 20) > 0
-    (start, whole), *more = under_way.pieces(timeline, begins << 24)
+    wanted = list(
+        wal_archive.LogArchive(world.catalogue, SOURCE, incarnation, 16 << 20).read_pieces(timeline, begins << 24)
+    )
+    assert wal_archive.merge_small_ranges(world.catalogue, SOURCE, incarnation, 16 << 20) > 0
+    (start, whole), *more = under_way.read_pieces(timeline, begins << 24)
     assert (start, whole, more) == (wanted[0][0], b"".join(piece for _, piece in wanted), [])
     assert len(world.catalogue.logs(StoreName.POSTGRESQL, SOURCE)) < before
     assert world.rows_at(parse_target(at(history.entries[-1]))) == rows
@@ -296,16 +302,16 @@ def test_archive_command_never_replaces_and_small_objects_are_merged(history: Hi
 def test_fetch_distinguishes_the_end_of_the_archive_from_a_failure(history: History, ground: Path) -> None:
     catalogue = history.world.catalogue
     target = ground / "fetched"
-    assert fetch(catalogue, SOURCE, "000000010000000000000003", target)
+    assert fetch_wal_file(catalogue, SOURCE, "000000010000000000000003", target)
     assert target.stat().st_size == 16 << 20
-    assert not fetch(catalogue, SOURCE, "0000000100000FFF00000003", target)
-    assert not fetch(catalogue, SOURCE, "00000002.history", target)
+    assert not fetch_wal_file(catalogue, SOURCE, "0000000100000FFF00000003", target)
+    assert not fetch_wal_file(catalogue, SOURCE, "00000002.history", target)
     with pytest.raises(errors.NotFound, match="has a gap"):
-        fetch(catalogue, SOURCE, "000000010000000000000000", target)
+        fetch_wal_file(catalogue, SOURCE, "000000010000000000000000", target)
     outage = Outage(history.bucket)
     outage.left = 0
     with pytest.raises(errors.StoreUnavailable):
-        fetch(Catalogue(Vault(outage, Keyring(KEY))), SOURCE, "000000010000000000000003", target)
+        fetch_wal_file(Catalogue(Vault(outage, Keyring(KEY))), SOURCE, "000000010000000000000003", target)
 
 
 @pytest.mark.slow
@@ -327,7 +333,7 @@ def test_damaged_pages_are_reported_and_no_backup_is_published(history: History)
 
 def test_stalled_server_does_not_block_closing_the_backup(history: History) -> None:
     world, room = history.world, np.empty(2 * history.full.size_bytes, np.uint8)
-    with ThreadPoolExecutor(1) as pool, base_backup(world.url, "silent") as stream:
+    with ThreadPoolExecutor(1) as pool, open_base_backup(world.url, "silent") as stream:
         [(pid,)] = world.execute("SELECT pid FROM pg_stat_activity WHERE query LIKE 'BASE_BACKUP%%silent%%'")
         os.kill(int(str(pid)), signal.SIGSTOP)
         try:
@@ -392,8 +398,8 @@ def lose_slot(world: ArchivedPostgres) -> None:
     WalServer(world.url).drop_slot("tiering")
 
     def is_gone() -> bool:
-        WalServer(world.url).mark()
-        WalServer(world.url).switch()
+        WalServer(world.url).write_empty_commit()
+        WalServer(world.url).switch_segment()
         world.execute("CHECKPOINT")
         return not (world.data / "pg_wal" / name).exists()
 

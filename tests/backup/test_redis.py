@@ -30,7 +30,7 @@ __all__ = ["catalogue", "cluster"]
 
 
 def backup_of(catalogue: Catalogue, stack: Stack) -> Backup:
-    return backup_redis.backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC))
+    return backup_redis.take_backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC))
 
 
 def test_cluster_is_restored_on_other_nodes_and_proven(cluster: Stack, catalogue: Catalogue) -> None:
@@ -39,11 +39,11 @@ def test_cluster_is_restored_on_other_nodes_and_proven(cluster: Stack, catalogue
     assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == KEYS
     assert catalogue.entry(backup.backup_id).state is BackupState.PROVEN
     expected = contents(RedisCluster.from_url(cluster.redis.url))
-    with restore_redis.load(catalogue, backup, scratch_redis) as copy:
+    with restore_redis.open_loaded_backup(catalogue, backup, scratch_redis) as copy:
         there = RedisCluster.from_url(copy.urls[0].get_secret_value())
         assert contents(there) == expected
         assert there.cluster_info(target_nodes=there.PRIMARIES)  # every master answers
-        ids = {part.node_id for part in backup_redis.parts_of(backup)}
+        ids = {part.node_id for part in backup_redis.master_parts(backup)}
         assert ids.isdisjoint(master.node_id for master in read_topology(copy.urls[0]).masters)
 
 
@@ -53,11 +53,11 @@ def test_cluster_is_restored_into_a_running_one_with_another_topology(cluster: S
     expected = contents(RedisCluster.from_url(cluster.redis.url))
     with tempfile.TemporaryDirectory() as directory, Stack(Path(directory), services={"redis"}) as other:
         into = SecretStr(other.redis.url)
-        assert restore_redis.restore(catalogue, backup, into, scratch_redis) == KEYS
+        assert restore_redis.restore_keys(catalogue, backup, into, scratch_redis) == KEYS
         assert contents(RedisCluster.from_url(other.redis.url)) == expected
         with pytest.raises(errors.HeldError, match=f"the destination has {KEYS:,} keys"):
-            restore_redis.restore(catalogue, backup, into, scratch_redis)
-        assert restore_redis.restore(catalogue, backup, into, scratch_redis, is_approved=True) == KEYS
+            restore_redis.restore_keys(catalogue, backup, into, scratch_redis)
+        assert restore_redis.restore_keys(catalogue, backup, into, scratch_redis, is_approved=True) == KEYS
 
 
 @pytest.mark.slow
@@ -65,11 +65,11 @@ def test_standalone_server_is_restored(catalogue: Catalogue, tmp_path: Path) -> 
     empty = tmp_path / "empty.rdb"
     empty.write_bytes(b"REDIS0009\xff" + bytes(8))  # a zero checksum disables the check
     with scratch_redis([empty], []) as [url], scratch_redis([empty], []) as [other]:
-        backup = backup_redis.backup(catalogue, url, "single", datetime.now(UTC))
+        backup = backup_redis.take_backup(catalogue, url, "single", datetime.now(UTC))
         assert RedisBackups(catalogue).prove(backup, datetime.now(UTC))["keys"] == 0
         fill(Redis.from_url(url.get_secret_value()), 100)
-        backup = backup_redis.backup(catalogue, url, "single", datetime.now(UTC))
-        assert restore_redis.restore(catalogue, backup, other, scratch_redis) == 100
+        backup = backup_redis.take_backup(catalogue, url, "single", datetime.now(UTC))
+        assert restore_redis.restore_keys(catalogue, backup, other, scratch_redis) == 100
         assert len(contents(Redis.from_url(other.get_secret_value()))) == 100
 
 
@@ -93,7 +93,7 @@ def test_change_of_masters_during_the_backup_is_refused(cluster: Stack, catalogu
         cluster.redis.connect("redis-1").execute_command("CLUSTER BUMPEPOCH")
 
     with pytest.raises(errors.CommitConflict, match="changed during the backup"):
-        backup_redis.backup(catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), bump)
+        backup_redis.take_backup(catalogue, SecretStr(cluster.redis.url), "main", datetime.now(UTC), bump)
     assert catalogue.entries() == []
 
 
@@ -141,7 +141,7 @@ def test_a_server_that_dies_while_it_sends_leaves_no_backup(catalogue: Catalogue
             stack.kill("redis")
 
         with pytest.raises(errors.StoreUnavailable):
-            backup_redis.backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC), kill)
+            backup_redis.take_backup(catalogue, SecretStr(stack.redis.url), "main", datetime.now(UTC), kill)
         assert catalogue.entries(StoreName.REDIS) == []
         wait_until(lambda: not catalogue.entries())
 

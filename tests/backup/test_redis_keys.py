@@ -18,7 +18,7 @@ from redis.exceptions import ConnectionError as NotUp
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.stores.redis import keys
-from tiering.backup.stores.redis.by_type import PART
+from tiering.backup.stores.redis.by_type import BATCH_SIZE
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.ports import choose_port
 
@@ -54,7 +54,7 @@ def fill(client: Redis) -> None:
     """Write values of every type, smaller and larger than one batch, with and without a TTL."""
     choice = random.Random(SEED)
     print(f"seed {SEED}")
-    for size in (1, 3, 2 * PART + 5):
+    for size in (1, 3, 2 * BATCH_SIZE + 5):
         words = [choice.randbytes(choice.randrange(40)) + b"%d" % number for number in range(size)]
         client.set(f"string{size}", b"".join(words))
         client.rpush(f"list{size}", *words, words[0])
@@ -67,7 +67,7 @@ def fill(client: Redis) -> None:
         client.xdel(f"stream{size}", "1-0")
         client.xgroup_create(f"stream{size}", "readers", id="0")
         client.xgroup_createconsumer(f"stream{size}", "readers", "idle")
-        client.xreadgroup("readers", "busy", {f"stream{size}": ">"}, count=PART + 1)
+        client.xreadgroup("readers", "busy", {f"stream{size}": ">"}, count=BATCH_SIZE + 1)
     client.xgroup_create("empty stream", "readers", mkstream=True)
     client.set("", "the empty key", pxat=LATER)
     client.pexpireat("zset3", LATER)
@@ -82,7 +82,7 @@ def contents(client: Any, names: Iterable[bytes] = ()) -> dict[bytes, Any]:
             told = client.xinfo_stream(key, full=True)
             waiting = [
                 (one["message_id"], one["consumer"], one["times_delivered"])
-                for one in client.xpending_range(key, "readers", "-", "+", 10 * PART)
+                for one in client.xpending_range(key, "readers", "-", "+", 10 * BATCH_SIZE)
             ]
             consumers = sorted(one["name"] for one in client.xinfo_consumers(key, "readers"))
             counters = [told[name] for name in ("length", "last-generated-id", "entries-added", "max-deleted-entry-id")]

@@ -21,7 +21,7 @@ from tests.backup.plan.retention_checks import check_moments
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.fakes import Tripwire, Wired
 from tiering.backup import retention as sweep_backups
-from tiering.backup.catalogue import Catalogue, mirror, new_backup_id
+from tiering.backup.catalogue import Catalogue, mirror_to_postgres, new_backup_id
 from tiering.backup.clock import ClockRecords
 from tiering.backup.primary import find_primary
 from tiering.backup.vault.encrypted import Keyring, Vault
@@ -80,7 +80,9 @@ def fill(catalogue: Catalogue, history: History) -> History:
         stored = tuple(catalogue.vault.put(f"{backup.prefix}base/{part:05d}", b"x" * 100) for part in range(2))
         catalogue.publish(replace(backup, objects=stored))
         if entry.state is not BackupState.UPLOADED:
-            catalogue.mark(backup, entry.state, backup.ended_at, {}, "why" if entry.state is BackupState.FAILED else "")
+            catalogue.mark_state(
+                backup, entry.state, backup.ended_at, {}, "why" if entry.state is BackupState.FAILED else ""
+            )
         made.append(replace(entry, backup=replace(backup, objects=stored)))
     catalogue.vault.put(f"backups/{PG}/main/20260101T000000Z-full-ffffff/base/00000", b"a crash left it")
     ClockRecords(catalogue.vault, PG, "main").record_expiry(history.now)  # earlier runs have left the long intervals
@@ -92,7 +94,7 @@ def strategy_of(history: History) -> BackupStrategy:
 
 
 def left(catalogue: Catalogue) -> list[str]:
-    return [stat.key for prefix in ("backups/", "catalogue/", "log/") for stat in catalogue.vault.names(prefix)]
+    return [stat.key for prefix in ("backups/", "catalogue/", "log/") for stat in catalogue.vault.list_objects(prefix)]
 
 
 @pytest.fixture(params=["directory", "s3 with versions"])
@@ -111,13 +113,13 @@ def test_dry_run_gives_reasons_changes_nothing_and_matches_the_real_run(objects:
     catalogue = opened(objects)
     history = fill(catalogue, short_history())
     before = left(catalogue)
-    [said] = sweep_backups.retain(catalogue, strategy_of(history), history.now, "me")
+    [said] = sweep_backups.expire_backups(catalogue, strategy_of(history), history.now, "me")
     assert left(catalogue) == before
     assert not said.is_applied
     gone = [one.entry.backup.backup_id for one in said.plan.removed]
     assert gone == [history.entries[at].backup.backup_id for at in (1, 0)]
     assert all(one.reasons for one in said.plan.backups)
-    [done] = sweep_backups.retain(catalogue, strategy_of(history), history.now, "me", apply=True)
+    [done] = sweep_backups.expire_backups(catalogue, strategy_of(history), history.now, "me", apply=True)
     assert (done.is_applied, done.skipped) == (True, "")
     assert done.plan == said.plan
     entries = opened(objects).entries()
@@ -135,7 +137,7 @@ def test_primary_descriptions_and_drill_evidence_are_kept(objects: ObjectStore) 
     for name in names:
         catalogue.vault.put(name, b"{}")
     for later in (timedelta(0), timedelta(minutes=1)):
-        [done] = sweep_backups.retain(catalogue, strategy_of(history), history.now + later, "me", apply=True)
+        [done] = sweep_backups.expire_backups(catalogue, strategy_of(history), history.now + later, "me", apply=True)
         assert done.is_applied
         assert not set(names) & set(done.leftovers)
     for name in names:
@@ -148,7 +150,7 @@ def test_source_that_is_being_backed_up_is_skipped(objects: ObjectStore) -> None
     history = fill(catalogue, short_history())
     before = left(catalogue)
     with opened(objects).lease(PG, "main", "a backup", history.now):
-        [said] = sweep_backups.retain(catalogue, strategy_of(history), history.now, "me", apply=True)
+        [said] = sweep_backups.expire_backups(catalogue, strategy_of(history), history.now, "me", apply=True)
     assert "a backup has held it" in said.skipped
     assert left(catalogue) == before
 
@@ -160,7 +162,7 @@ def test_machine_whose_clock_is_ahead_deletes_nothing(tmp_path: Path) -> None:
     later = history.now + timedelta(days=3)
     catalogue.publish(replace(newest, ended_at=later))
     before = left(catalogue)
-    [said] = sweep_backups.retain(catalogue, strategy_of(history), later, "me", apply=True)
+    [said] = sweep_backups.expire_backups(catalogue, strategy_of(history), later, "me", apply=True)
     assert "ahead of the bucket's" in said.skipped
     assert left(catalogue) == before
 
@@ -169,7 +171,7 @@ def _retain_and_die(root: Path, history: History, at: int, after: bool) -> None:
     wire = Tripwire()
     wire.arm(at, after=after)
     wired: ObjectStore = Wired(DirectoryObjects(root), "objects", wire)  # type: ignore[assignment]
-    sweep_backups.retain(opened(wired, patient=True), strategy_of(history), history.now, "who dies", apply=True)
+    sweep_backups.expire_backups(opened(wired, patient=True), strategy_of(history), history.now, "who dies", apply=True)
 
 
 @pytest.mark.slow
@@ -182,7 +184,7 @@ def test_run_killed_at_any_call_resumes_to_the_same_result(tmp_path: Path) -> No
     wire = Tripwire()
     wire.arm(None)
     wired: ObjectStore = Wired(DirectoryObjects(tmp_path / "whole"), "objects", wire)  # type: ignore[assignment]
-    sweep_backups.retain(opened(wired), strategy_of(filled), history.now, "me", apply=True)
+    sweep_backups.expire_backups(opened(wired), strategy_of(filled), history.now, "me", apply=True)
     wanted, calls = left(whole), len(wire.calls)
     assert calls > 25
     context = multiprocessing.get_context("fork")
@@ -197,7 +199,7 @@ def test_run_killed_at_any_call_resumes_to_the_same_result(tmp_path: Path) -> No
         ids = {entry.backup.backup_id for entry in resumed.entries()}
         assert all(e.backup.parent_id in ids for e in resumed.entries() if e.backup.parent_id)
         assert all(resumed.vault.fetch(stored) for e in resumed.entries() for stored in e.backup.objects)
-        sweep_backups.retain(resumed, strategy_of(filled), history.now, "who resumes", apply=True)
+        sweep_backups.expire_backups(resumed, strategy_of(filled), history.now, "who resumes", apply=True)
         assert left(resumed) == wanted, f"killed at call {at} of {calls}"
 
 
@@ -208,11 +210,11 @@ def test_mirror_in_postgresql_matches_the_bucket(fresh_settings: Settings, tmp_p
     with database.transaction("prepare", "ledger") as connection:
         execute(connection, sql.SQL(tiering.sql.read("ledger")))
     told: Callable[[], list[tuple[object, ...]]] = lambda: _rows(database)  # noqa: E731
-    assert mirror(catalogue, database) == 5
+    assert mirror_to_postgres(catalogue, database) == 5
     assert told() == [(e.backup.backup_id, "PROVEN", e.backup.size_bytes) for e in history.entries]
-    sweep_backups.retain(catalogue, strategy_of(history), history.now, "me", apply=True)
-    catalogue.mark(history.entries[-1].backup, BackupState.FAILED, history.now, {}, "bad")
-    assert mirror(catalogue, database) == 3
+    sweep_backups.expire_backups(catalogue, strategy_of(history), history.now, "me", apply=True)
+    catalogue.mark_state(history.entries[-1].backup, BackupState.FAILED, history.now, {}, "bad")
+    assert mirror_to_postgres(catalogue, database) == 3
     states = ["PROVEN", "PROVEN", "FAILED"]
     assert [row[:2] for row in told()] == list(
         zip([e.backup.backup_id for e in history.entries[2:]], states, strict=True)
@@ -230,16 +232,16 @@ def _rows(database: Postgres) -> list[tuple[object, ...]]:
 
 def add_proven(catalogue: Catalogue, at: datetime, cluster: str = "7", **facts: str) -> str:
     """Publish a proven full backup that a machine took when its clock showed `at`."""
-    position = 0x100 * (len(catalogue.listed()) + 1)
+    position = 0x100 * (len(catalogue.list_backups()) + 1)
     backup_id, span = new_backup_id(BackupKind.FULL, at), (f"0/{position:X}", f"0/{position + 8:X}")
     backup = Backup(backup_id, PG, "main", BackupKind.FULL, None, cluster, at, at, *span, (), {"timeline": 1, **facts})
     catalogue.publish(backup)
-    catalogue.mark(backup, BackupState.PROVEN, at, {})
+    catalogue.mark_state(backup, BackupState.PROVEN, at, {})
     return backup_id
 
 
 def retain_at(catalogue: Catalogue, now: datetime) -> sweep_backups.RetentionResult:
-    [retained] = sweep_backups.retain(catalogue, MONTH_OF_FULL_BACKUPS, now, "me", apply=True)
+    [retained] = sweep_backups.expire_backups(catalogue, MONTH_OF_FULL_BACKUPS, now, "me", apply=True)
     assert not retained.skipped
     return retained
 
@@ -302,9 +304,9 @@ def test_backup_dated_in_the_future_has_no_age(fresh_settings: Settings, tmp_pat
     with closing(Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")) as database:
         with database.transaction("prepare", "ledger") as connection:
             execute(connection, sql.SQL(tiering.sql.read("ledger")))
-        mirror(catalogue, database)
+        mirror_to_postgres(catalogue, database)
         with database.transaction("read", "mirror", read_only=True) as connection:
-            assert backup_rows.newest(connection) == {("postgresql", "main"): days_ago(3)}
+            assert backup_rows.newest_backup_times(connection) == {("postgresql", "main"): days_ago(3)}
 
 
 @pytest.mark.parametrize("is_confirmed", [False, True])

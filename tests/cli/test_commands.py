@@ -146,7 +146,7 @@ def test_failed_dataset_does_not_hide_results_of_others(run: Run, fresh_settings
     run("install", "--at", AT)
     run("seed", "--symbols", "1", "--days", "1", "--at", AT)
     with open_stores(fresh_settings, parse_policies(POLICIES.read_text(), str(POLICIES))) as stores:
-        bars = lifecycle.dataset_named(stores, "market_bars")
+        bars = lifecycle.require_dataset(stores, "market_bars")
         plan = lifecycle.plan_dataset(stores, bars, datetime.fromisoformat(AT), [Transition.HOT_TO_WARM])
         first, *_ = lifecycle.begin_moves(stores, plan)
         with stores.hot.transaction("break", "a dataset") as connection:

@@ -12,7 +12,7 @@ from tests.text.outputs import terminal
 from tiering.cli import output
 from tiering.cli.table import format_value
 from tiering.model.text import format_bytes, significant
-from tiering.monitor.plan.metrics import shown_seconds
+from tiering.monitor.plan.metrics import format_seconds
 
 UNREADABLE = re.compile(r"-0\.0+\b|\d[eE][+-]\d\d\b|(?<![\d.,:])\b1 (units|moves|rows|objects|keys|files|days|pins)\b")
 UNIT = "technical_indicators/2024-01-05/g1"
@@ -62,7 +62,7 @@ def test_numbers_have_no_negative_zero_and_no_exponent() -> None:
     assert format_value(-0.00001) == "0.000"
     numbers = (0, -1e-12, 0.0000123, 12.34, 100, 999.6, 2922)
     assert [significant(number) for number in numbers] == ["0", "0", "0.0000123", "12.3", "100", "1,000", "2,922"]
-    assert shown_seconds(2922 * 86_400) == "2,922 days"
+    assert format_seconds(2922 * 86_400) == "2,922 days"
     assert [format_bytes(size) for size in (999, 1000, 12_345_678, 2 * 10**12)] == [
         "999 B",
         "1.0 kB",

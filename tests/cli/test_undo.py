@@ -13,7 +13,7 @@ from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.setups.table_dataset import own_policies
 from tiering.model.watched import Series
 from tiering.monitor.data import collect_data
-from tiering.monitor.plan.alerts import evaluate, firing
+from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
 from tiering.stores.opening import open_stores
 
 slow = pytest.mark.slow
@@ -44,7 +44,7 @@ def alerts(settings):
     with open_stores(settings, own_policies()) as stores:
         values = collect_data(stores, NOW).values
     assert Series("unusually_expired_units", "index_bars") in values
-    return firing(evaluate({}, values, 0))
+    return firing_keys(evaluate_rules({}, values, 0))
 
 
 @slow

@@ -3,14 +3,14 @@
 from contextlib import contextmanager
 
 from tests.deletion.notes import TODAY
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 
 
 @contextmanager
 def stores_of(site, dataset):
-    with site.entered(), opened() as stores:
+    with site.entered(), open_current_stores() as stores:
         yield stores, stores.policies.dataset(dataset)
 
 

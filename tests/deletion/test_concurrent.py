@@ -22,7 +22,9 @@ both = pytest.mark.parametrize("dataset", DATASETS)
 def test_a_hot_row_that_is_corrected_after_the_query_stays(site, dataset):
     site.write(dataset, [HOT])
     with stores_of(site, dataset) as (stores, definition):
-        selection = api.select(stores, definition, DeleteCondition(stores, definition, "note = 'first'", TODAY).find)
+        selection = api.select_rows(
+            stores, definition, DeleteCondition(stores, definition, "note = 'first'", TODAY).find_keys
+        )
         site.write(dataset, [HOT], ["anna"], "corrected")
         assert api.delete(stores, selection, TODAY, "test").row_count == 1
     assert site.rows(dataset) == [(("anna", HOT), "corrected")]
@@ -37,14 +39,14 @@ def test_a_row_that_is_corrected_during_the_delete_goes_only_if_it_still_matches
     with stores_of(site, dataset) as (stores, definition):
 
         def find(span):
-            found = DeleteCondition(stores, definition, "note LIKE 'first%'", TODAY).find(span)
+            found = DeleteCondition(stores, definition, "note LIKE 'first%'", TODAY).find_keys(span)
             if next(queries) == after_query:
                 site.write(dataset, [HOT, WARM, COLD], ["anna"], "corrected")
                 site.write(dataset, [HOT, WARM], ["bert"], "first, and still wrong")
                 site.run(dataset, *["merge"] * (after_query - 1))
             return found
 
-        done = api.delete(stores, api.select(stores, definition, find), TODAY, "test")
+        done = api.delete(stores, api.select_rows(stores, definition, find), TODAY, "test")
 
     site.forget(dataset, lambda person, age, note: person == "bert")
     assert done.row_count == 3

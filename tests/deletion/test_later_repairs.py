@@ -49,7 +49,7 @@ def test_an_undo_does_not_bring_back_the_warm_documents_of_a_killed_delete(site)
     )
 
     with stores_of(site, DOCUMENTS) as (stores, dataset):
-        lifecycle.finish_open(stores, dataset, TODAY, "test")
+        lifecycle.finish_interrupted_moves(stores, dataset, TODAY, "test")
         assert return_unit(stores, dataset, time_of(WARM).replace(hour=0), TODAY, "test", "a test")
 
     site.check(DOCUMENTS)

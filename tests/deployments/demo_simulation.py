@@ -10,8 +10,8 @@ from pathlib import Path
 from random import Random
 
 from deployments.demo import expectations
-from deployments.demo.expectations import BARS, NEWS, RELEASED, WAVES, expect, home_of, scale_of
-from tiering.ingest.seed.api import units_of
+from deployments.demo.expectations import BARS, NEWS, RELEASED, WAVES, compute_expectations, scale_of, tier_by_age
+from tiering.ingest.seed.api import units_to_seed
 from tiering.ingest.seed.documents import FILES
 from tiering.ingest.seed.plan import SESSION_BEGIN, SESSION_MINUTES, trading_days
 from tiering.lifecycle.plan.moves import next_storage, plan_moves
@@ -49,12 +49,12 @@ class DemoSimulation:
     """A simulation of the demo's units: where the real planner puts each one, wave after wave."""
 
     def __init__(self, now: datetime) -> None:
-        self.now, self.expected = now, expect(policies(), now)
+        self.now, self.expected = now, compute_expectations(policies(), now)
         self.datasets = [
             d for d in policies().datasets if d.state == "moves" and d.name not in ("index_bars", "originals")
         ]
         self.homes = {
-            dataset.name: [Residence(unit, Tier.HOT, "") for unit in units_of(dataset, now, self._scale(dataset))]
+            dataset.name: [Residence(unit, Tier.HOT, "") for unit in units_to_seed(dataset, now, self._scale(dataset))]
             for dataset in self.datasets
         }
         self._newest = {dataset.name: self._newest_row(dataset) for dataset in self.datasets}
@@ -162,7 +162,7 @@ def check_story(now: datetime) -> None:
         if dataset.name in (BARS, NEWS, "social_posts", "user_activity", "audit_log"):
             homes = story.homes[dataset.name]
             assert {home.unit.begin: home.tier for home in homes} == {
-                home.unit.begin: home_of(dataset, home.unit, now) for home in homes
+                home.unit.begin: tier_by_age(dataset, home.unit, now) for home in homes
             }
     assert [story.find(unit).unit.generation for unit in expected.late] == [2, 2, 2]
     charts: Counter[StorageClass] = Counter()

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from deployments.demo import expectations
-from deployments.demo.expectations import BARS, expect
+from deployments.demo.expectations import BARS, compute_expectations
 from tests.deployments.demo_simulation import DAYS, FIRST, check_story, instants, policies
 
 SEED = 20261218
@@ -43,4 +43,4 @@ def test_policies_without_a_suitable_unit_are_reported() -> None:
     never_cold = replace(bars, policy=replace(bars.policy, warm_to_cold=None, retention=None))
     changed = replace(whole, datasets=tuple(never_cold if d.name == BARS else d for d in whole.datasets))
     with pytest.raises(expectations.Impossible, match="market_bars become expired"):
-        expect(changed, FIRST)
+        compute_expectations(changed, FIRST)

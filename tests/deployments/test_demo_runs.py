@@ -17,7 +17,7 @@ import pytest
 import yaml
 
 from deployments.demo import bars
-from deployments.demo.report import Broken
+from deployments.demo.report import DemoFailed
 from deployments.runtime import bringup
 from tests.support.processes import left_in
 from tests.support.wait import wait_until
@@ -89,5 +89,5 @@ def test_a_missing_doubled_or_changed_bar_fails_the_comparison() -> None:
     first, *others = source
     bars.require_equal(reversed(source), source, "the result")
     for wrong in ([], [first, first], [others[0]], [first._replace(close=first.close + Decimal("1e-8"))]):
-        with pytest.raises(Broken, match="the result has"):
+        with pytest.raises(DemoFailed, match="the result has"):
             bars.require_equal([*wrong, *others], source, "the result")

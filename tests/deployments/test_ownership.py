@@ -10,8 +10,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from deployments.external import find_external, remove_ours
-from deployments.ownership import InstallationIdentity, choose_pool, is_unmarked_ours
+from deployments.external import find_external, remove_embedded_variables
+from deployments.ownership import InstallationIdentity, choose_pool, is_our_unmarked_deployment
 from deployments.runtime import bringup
 from tiering import errors
 from tiering.embedded import Stack, find_given_services
@@ -67,7 +67,7 @@ def test_the_users_lines_stay_in_the_env_file(tmp_path, written):
     text = file.read_text().replace(written["PREFECT_API_URL"], THEIRS)
     file.write_text(text.replace(written["PREFECT_API_AUTH_STRING"], "me:mine"))
     assert external(tmp_path) == {"PREFECT_API_URL": THEIRS, "PREFECT_API_AUTH_STRING": "me:mine"}
-    remove_ours(file, tmp_path / ".stack")
+    remove_embedded_variables(file, tmp_path / ".stack")
     left = [line for line in file.read_text().splitlines() if line.startswith(("PREFECT_API", "PREFECT_CLIENT"))]
     assert left == [f"PREFECT_API_URL={THEIRS}", "PREFECT_API_AUTH_STRING=me:mine"]
 
@@ -94,14 +94,14 @@ def test_a_store_whose_url_is_in_a_block_is_the_users(tmp_path):
 def test_name_entrypoint_and_tag_do_not_make_a_deployment_ours():
     found = {"entrypoint": "flows.backup.backup", "tags": ["tiering"], "work_pool_name": "local", "job_variables": {}}
     wanted = {"entrypoint": "flows.backup.backup"}
-    assert not is_unmarked_ours(found, wanted, True, ())
+    assert not is_our_unmarked_deployment(found, wanted, True, ())
     released = found | {"job_variables": {"env": {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering"}}}
-    assert is_unmarked_ours(released, wanted, True, ())
-    assert not is_unmarked_ours(released, None, False, ["local"]), "a user's own deployment of our flow"
+    assert is_our_unmarked_deployment(released, wanted, True, ())
+    assert not is_our_unmarked_deployment(released, None, False, ["local"]), "a user's own deployment of our flow"
     assert choose_pool([{"name": "local", "type": "process", "base_job_template": {}}], [found]) == "tiering"
     assert choose_pool([{"name": "local", "type": "process"}], [], if_unused=True) == "local"
     assert choose_pool([{"name": "local", "type": "process"}], [found], if_unused=True) == "tiering"
-    assert not InstallationIdentity("/app", "s3.a/lake").may_be(InstallationIdentity("/app", "s3.b/lake"))
+    assert not InstallationIdentity("/app", "s3.a/lake").may_equal(InstallationIdentity("/app", "s3.b/lake"))
 
 
 def test_doctor_is_silent_without_a_server_and_names_one_that_is_away(monkeypatch):

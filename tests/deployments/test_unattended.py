@@ -15,7 +15,7 @@ from deployments.runtime import bringup
 from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
 from tests.faults.power_cuts import TO_COLD, TO_WARM, installed
 from tests.support.servers.shared_prefect import add_run
-from tiering.embedded.processes import ServerCommand, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, is_running, spawn, stop_process
 from tiering.launch import command_of
 
 
@@ -122,7 +122,7 @@ def supervised(site):
         assert is_running(supervisor), log.read_text()
         yield supervisor, log
     finally:
-        stop(supervisor, signal.SIGTERM, 60)
+        stop_process(supervisor, signal.SIGTERM, 60)
 
 
 def kill_and_await_restart(site, *names):

@@ -34,7 +34,7 @@ from tests.support.servers.shared_prefect import (
 from tests.support.setups.flow_runs import PROJECT, environment
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import ServerCommand, spawn, stop
+from tiering.embedded.processes import ServerCommand, spawn, stop_process
 from tiering.embedded.state import env_line
 from tiering.launch import command_of
 from tiering.prefect_api import PrefectServer
@@ -337,7 +337,7 @@ def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shar
     try:
         state = run_to_end(shared, "tell/a", file=str(project / "told"), waits=True)
     finally:
-        stop(worker, signal.SIGTERM, 15.0)
+        stop_process(worker, signal.SIGTERM, 15.0)
     assert state["type"] == "COMPLETED", (project / "worker.log").read_text()
     told = [str(project), "own.yaml", "30", "5", url, "json://hook-token@127.0.0.1:9"]
     assert (project / "told").read_text().splitlines() == told

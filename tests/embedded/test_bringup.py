@@ -30,7 +30,7 @@ from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.postgres.wal.watch import check_wal_archive
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
 from tiering.model.backup import StoreName
 from tiering.settings import RecoverySettings, Settings
@@ -142,7 +142,7 @@ def test_up_starts_backups_archiving_and_the_heartbeat(project: Path) -> None:
     settings = Settings(_env_file=project / ".env")  # type: ignore[call-arg]
     recovery = RecoverySettings(_env_file=project / ".env")  # type: ignore[call-arg]
     assert settings.hot_mongo_url is not None
-    catalogue = Catalogue(vault_of(recovery))
+    catalogue = Catalogue(open_vault(recovery))
     for store in (StoreName.POSTGRESQL, StoreName.MONGODB):
         wait_until(lambda store=store: catalogue.entries(store, "main"), f"a full backup of {store}")
     with Stack(project / ".stack").postgres.connect("trading") as connection, connection.cursor() as cursor:

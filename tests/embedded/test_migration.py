@@ -24,8 +24,8 @@ from tests.support.wait import run_program, wait_until
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_secantus
 from tiering.embedded.errors import StackError
-from tiering.embedded.migration.secantus import KEPT, NEEDS_BACKUP, NEW, OLD, needs_migration
-from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop
+from tiering.embedded.migration.secantus import KEPT_NAME, NEEDS_BACKUP, SOURCE_NAME, TARGET_NAME, needs_migration
+from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop_process
 from tiering.embedded.state import StackState
 
 pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="SecantusDB has no wheel for this Python")
@@ -91,7 +91,7 @@ def original(tmp_path_factory):
                 if documents:
                     collection(client, namespace).insert_many(documents)
     finally:
-        stop(process, signal.SIGTERM, 30)
+        stop_process(process, signal.SIGTERM, 30)
     (directory / "mongo" / "has-user").touch()
     state.drop_ports("mongo")
     return directory
@@ -111,7 +111,7 @@ def assert_migrated(stack):
             found = collection(client, namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
             assert sorted(document.raw for document in found.find()) == sorted(map(bson.encode, documents))
             assert set(found.index_information()) == {"_id_", *INDEXES.get(namespace, ())}
-    assert (stack.directory / KEPT / "data" / "WiredTiger").exists()
+    assert (stack.directory / KEPT_NAME / "data" / "WiredTiger").exists()
     assert (stack.directory / "mongo" / NEEDS_BACKUP).exists()
     assert set(stack.status()) == {"mongo"}
 
@@ -132,7 +132,7 @@ def test_a_running_secantusdb_is_replaced_with_documents_indexes_views_and_users
 
     # Killed between the two renames.
     stack.down()
-    (stack.directory / "mongo").rename(stack.directory / NEW)
+    (stack.directory / "mongo").rename(stack.directory / TARGET_NAME)
     Stack(stack.directory, {"mongo"}).up()
     assert_migrated(stack)
 
@@ -166,18 +166,18 @@ def test_a_killed_migration_loses_nothing(original, stack):
     """Each kill comes shortly after a step begins; every other one also kills the servers, like a power failure."""
     chance, directory = random.Random(choose_seed()), stack.directory
     steps = [
-        lambda: (directory / NEW / "data").exists(),
-        lambda: is_running(stack.state.process(OLD)),
-        lambda: (directory / NEW / "data" / "WiredTiger").exists(),
-        lambda: (directory / NEW / "has-user").exists(),
-        lambda: (directory / NEW / "has-user").exists() and not stack.state.process(NEW),
-        lambda: (directory / KEPT).exists(),
+        lambda: (directory / TARGET_NAME / "data").exists(),
+        lambda: is_running(stack.state.process(SOURCE_NAME)),
+        lambda: (directory / TARGET_NAME / "data" / "WiredTiger").exists(),
+        lambda: (directory / TARGET_NAME / "has-user").exists(),
+        lambda: (directory / TARGET_NAME / "has-user").exists() and not stack.state.process(TARGET_NAME),
+        lambda: (directory / KEPT_NAME).exists(),
     ]
     chance.shuffle(steps)
     for number in range(KILLS):
         with subprocess.Popen([sys.executable, "-c", UP + "; input()", directory], stdin=subprocess.PIPE) as up:
             step = steps[number % len(steps)]
-            wait_until(lambda step=step, up=up: step() or (directory / KEPT).exists() or up.poll() is not None)
+            wait_until(lambda step=step, up=up: step() or (directory / KEPT_NAME).exists() or up.poll() is not None)
             time.sleep(chance.uniform(0, 0.3))
             up.kill()
         assert up.returncode == -signal.SIGKILL

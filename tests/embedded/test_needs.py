@@ -4,13 +4,13 @@ import pytest
 
 from tests.policy.samples import DOCUMENTS, OWN
 from tiering.embedded import Stack, find_unused_services
-from tiering.embedded.stack import GIVEN_BY
+from tiering.embedded.stack import URL_VARIABLES
 from tiering.errors import PolicyError
 
 
 @pytest.fixture
 def project(tmp_path, monkeypatch):
-    for variable in ("TIERING_POLICIES", *(name for names in GIVEN_BY.values() for name in names)):
+    for variable in ("TIERING_POLICIES", *(name for names in URL_VARIABLES.values() for name in names)):
         monkeypatch.delenv(variable, raising=False)
     return tmp_path
 

@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.wait import run_program, wait_until
 from tiering.embedded import Stack
-from tiering.embedded.ports import choose_port, is_port_free, keep_port
+from tiering.embedded.ports import choose_port, is_port_free, reclaim_port
 from tiering.embedded.processes import (
     ProcessIdentity,
     ServerCommand,
@@ -25,8 +25,8 @@ from tiering.embedded.processes import (
     inspect_portably,
     is_listening,
     is_running,
-    may_serve,
-    read_start,
+    may_serve_directory,
+    read_start_token,
     spawn,
 )
 from tiering.embedded.progress import measure_work
@@ -42,7 +42,7 @@ def child(tmp_path: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 
 def identify(pid: int) -> ProcessIdentity:
-    return ProcessIdentity(pid, str(read_start(pid)))
+    return ProcessIdentity(pid, str(read_start_token(pid)))
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="earlier releases ran on Linux only")
@@ -68,7 +68,7 @@ def test_a_zombie_is_not_running(child, tmp_path: Path) -> None:
     assert not is_running(process)
     assert inspect_portably(child.pid)[1]
     assert process not in find_descendants(os.getpid())
-    assert not may_serve(child.pid, tmp_path)
+    assert not may_serve_directory(child.pid, tmp_path)
     child.wait()
     assert inspect_portably(child.pid) == (None, False)
     assert (find_descendants(child.pid), measure_work([child.pid])) == ([], (0.0, False))
@@ -113,14 +113,14 @@ def measure_threads() -> None:
 def test_a_claimed_port_is_free_for_its_server_and_refused_to_other_processes() -> None:
     port = choose_port(set())
     assert is_port_free(port)
-    assert keep_port(port)
-    code = f"from tiering.embedded.ports import keep_port; print(keep_port({port}))"
+    assert reclaim_port(port)
+    code = f"from tiering.embedded.ports import reclaim_port; print(reclaim_port({port}))"
     assert run_program([sys.executable, "-c", code], PROJECT).stdout == "False\n"
 
 
 def test_a_server_started_without_its_directory_as_an_argument_is_recognised(child, tmp_path: Path) -> None:
-    assert may_serve(child.pid, tmp_path)
-    assert not may_serve(child.pid, tmp_path.parent)
+    assert may_serve_directory(child.pid, tmp_path)
+    assert not may_serve_directory(child.pid, tmp_path.parent)
 
 
 def test_only_a_stale_postmaster_pid_file_is_removed(stack: Stack, child, tmp_path: Path) -> None:

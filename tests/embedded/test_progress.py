@@ -19,7 +19,7 @@ from tiering.embedded.processes import (
     inherited_environment,
     is_running,
     spawn,
-    stop,
+    stop_process,
     wait_ready,
 )
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
@@ -41,13 +41,13 @@ def processes() -> Iterator[list[subprocess.Popen[bytes]]]:
         process.kill()
         process.wait()
         for child in children:
-            stop(child, signal.SIGKILL, 10.0)
+            stop_process(child, signal.SIGKILL, 10.0)
 
 
 def _cause(progress: WaitProgress, seconds: float) -> str:
     """Wait until a stall is reported, or for at most `seconds`; return the cause."""
     ends_at = time.monotonic() + seconds
-    while not (cause := progress.stalled()) and time.monotonic() < ends_at:
+    while not (cause := progress.stall_reason()) and time.monotonic() < ends_at:
         progress.pause()
     return cause
 
@@ -123,5 +123,5 @@ def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     command = ServerCommand("deaf", [sys.executable, "-c", script + SLEEP], log, inherited_environment(), tmp_path)
     process = spawn(command)
     wait_ready("deaf", process, log, lambda: "1" in log.read_text())
-    stop(process, signal.SIGTERM, 1.0)
+    stop_process(process, signal.SIGTERM, 1.0)
     assert not is_running(process)

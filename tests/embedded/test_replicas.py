@@ -77,7 +77,7 @@ def test_replicas_are_added_and_removed_under_write_load(running: Stack) -> None
         assert running.replicas.are_settled()
         assert query(running.postgres, SLOTS) == ["tiering_replica_1", "tiering_replica_2"]
         assert None not in running.status().values()
-        first, second = running.replicas.wanted()
+        first, second = running.replicas.list_configured()
         running.set_replicas(1)
         assert query(running.postgres, SLOTS) == ["tiering_replica_1"], "a leftover slot would fill the disk with WAL"
         assert find_server(running.directory / second.name) is None
@@ -92,7 +92,7 @@ def test_replicas_are_added_and_removed_under_write_load(running: Stack) -> None
 @pytest.mark.slow
 def test_replicas_stop_and_restart_with_the_stack(running: Stack) -> None:
     running.set_replicas(1)
-    (replica,) = running.replicas.wanted()
+    (replica,) = running.replicas.list_configured()
     running.down()
     assert find_server(running.directory / replica.name) is None
     running.up()
@@ -110,7 +110,7 @@ def test_replicas_stop_and_restart_with_the_stack(running: Stack) -> None:
 @pytest.mark.slow
 def test_replica_without_its_slot_is_rebuilt(running: Stack) -> None:
     running.set_replicas(1)
-    (replica,) = running.replicas.wanted()
+    (replica,) = running.replicas.list_configured()
     running.stop("replica-1")
     replica.drop_slot()
     with writing(running) as acknowledged:
@@ -153,7 +153,7 @@ def test_kill_while_adding_a_replica(running: Stack, moment: str) -> None:
         running.up()
     assert running.replicas.are_settled()
     assert _slots(running) == 1
-    (replica,) = running.replicas.wanted()
+    (replica,) = running.replicas.list_configured()
     wait_until(lambda: query(replica, NUMBERS) == acknowledged)
     assert not list(running.directory.glob("replica-1.*"))
 

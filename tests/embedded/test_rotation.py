@@ -49,7 +49,7 @@ def start_change(stack, env, service, step):
 def assert_changed(running, service, before):
     stack, env, programs = running
     wait_until(lambda: stack.state.former_secret(service) is None, "the change to be completed")
-    with stack.state.locked("secrets.lock"):
+    with stack.state.hold_lock("secrets.lock"):
         assert before not in env.read_text()
         assert stack.state.secret(service) in env.read_text()
     programs.require_progress()

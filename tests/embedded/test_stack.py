@@ -34,7 +34,7 @@ from tiering.embedded.processes import (
     ServerCommand,
     is_open_to_all,
     is_running,
-    read_start,
+    read_start_token,
     run_tool,
 )
 from tiering.scaling.redis import EmbeddedMasters
@@ -189,7 +189,7 @@ def test_backup_key_is_generated_once_and_a_rotated_one_is_kept(full: Stack, tmp
 
 def test_reused_pid_is_not_mistaken_for_our_server() -> None:
     mine = os.getpid()
-    assert is_running(ProcessIdentity(mine, str(read_start(mine))))
+    assert is_running(ProcessIdentity(mine, str(read_start_token(mine))))
     assert not is_running(ProcessIdentity(mine, "another boot/1"))
 
 
@@ -325,7 +325,7 @@ def test_a_stopped_node_stays_down_until_it_is_started(full: Stack, capsys: pyte
     for words in (("stop", "redis-5"), ("stop", "redis-6"), ("start", "redis-5")):
         assert _command(capsys, full, "stack", *words)[0] == 0
     assert [name for name, process in full.status().items() if process is None] == ["redis-6"]
-    assert "redis-6 was stopped" in EmbeddedMasters(SecretStr(full.redis.url)).blocker()
+    assert "redis-6 was stopped" in EmbeddedMasters(SecretStr(full.redis.url)).blocking_reason()
     assert _command(capsys, full, "stack", "start", "redis")[0] == 0
     assert None not in full.status().values()
-    assert not EmbeddedMasters(SecretStr(full.redis.url)).blocker()
+    assert not EmbeddedMasters(SecretStr(full.redis.url)).blocking_reason()

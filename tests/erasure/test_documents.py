@@ -13,7 +13,7 @@ from tests.support.setups.document_dataset import open_documents
 from tests.support.setups.personal_data import NEIGHBOUR, PERSON, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.access import SESSION
-from tiering.erasure.api import erase, plan_erasure, verify
+from tiering.erasure.api import erase_person, plan_erasure, verify_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
 from tiering.settings import Settings
@@ -39,17 +39,17 @@ def check(settings: Settings) -> None:
         world.run()
         world.run()
         assert {r.tier for r in world.stores.ledger.units("social_posts")} == {Tier.WARM, Tier.COLD}
-        before = {key: value for key, value in world.seen().items() if not WHO.is_in(value[0])}
+        before = {key: value for key, value in world.seen().items() if not WHO.is_mentioned_in(value[0])}
         plan = plan_erasure(world.stores, WHO)
         assert sum(item.row_count for item in plan.found) >= 6
-        certificate = erase(world.stores, WHO, "request 30", "test", NOW)
+        certificate = erase_person(world.stores, WHO, "request 30", "test", NOW)
         assert certificate["proof"]["hits"] == []
         assert certificate["complete"]
         assert world.seen() == before
         assert len(before) == 12
-        assert erase(world.stores, DataSubject("4711"), "request 31", "test", NOW)["complete"]
+        assert erase_person(world.stores, DataSubject("4711"), "request 31", "test", NOW)["complete"]
         assert len(world.seen()) == 9
-        assert verify(world.stores, DataSubject(NEIGHBOUR)).hits
+        assert verify_erasure(world.stores, DataSubject(NEIGHBOUR)).hits
 
 
 def test_documents_of_every_tier(fresh_settings: Settings) -> None:
@@ -73,14 +73,14 @@ def test_keys_on_every_node_of_a_cluster(fresh_settings: Settings, redis_url: Se
             client.set(f"row:positions:{who}|600519", "100")
             client.set(f"row:alert_triggers:{who.encode().hex()}", b"V\xa7user_id\xa6" + who.encode())
         client.set("ticket:1:rows", f"{NEIGHBOUR}{PERSON}{PERSON}")
-        assert erase(people.stores, WHO, "request 32", "test", NOW)["complete"]
+        assert erase_person(people.stores, WHO, "request 32", "test", NOW)["complete"]
         assert client.exists(f"session:{PERSON}") == client.exists(f"watchlist:{{{PERSON}}}") == 0
         assert client.exists(SESSION.key(PERSON).text) == client.exists("ticket:1:rows") == 0
         assert client.exists(f"row:alert_triggers:{PERSON.encode().hex()}") == 0
         assert client.exists(SESSION.key(NEIGHBOUR).text) == client.exists(f"row:positions:{NEIGHBOUR}|600519") == 1
         assert client.exists(f"session:{NEIGHBOUR}") == client.exists(f"prefs:{NEIGHBOUR}") == 1
         client.set("cache:page", f"hello {PERSON}!")
-        assert [hit.place for hit in verify(people.stores, WHO).hits] == ["redis cache"]
+        assert [hit.place for hit in verify_erasure(people.stores, WHO).hits] == ["redis cache"]
         mine = (f"session:{NEIGHBOUR}", f"watchlist:{{{NEIGHBOUR}}}", f"prefs:{NEIGHBOUR}", "cache:page")
         alert = f"row:alert_triggers:{NEIGHBOUR.encode().hex()}"
         assert client.exists(alert) == 1

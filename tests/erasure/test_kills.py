@@ -11,7 +11,8 @@ from tests.support.children import DONE, GO, kill_after
 from tests.support.seeds import choose_seed
 from tests.support.setups.personal_data import PERSON, fill, open_people
 from tests.support.setups.table_dataset import NOW
-from tiering.erasure.api import erase, plan_erasure
+from tiering.erasure.api import erase_person as erase
+from tiering.erasure.api import plan_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.fsck import fsck

@@ -12,12 +12,12 @@ from botocore.exceptions import ClientError
 from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Tier
-from tiering.policy.spans import due
+from tiering.policy.spans import due_time
 from tiering.settings import Settings
 from tiering.stores.ledger.records import UnitRecord
 
@@ -45,7 +45,7 @@ def test_a_locked_object_can_be_neither_deleted_nor_overwritten(people: Personal
     key, client = people.stores.key(record.location), objects._client
     retention = people.audit_log.policy.retention
     assert retention is not None
-    until = due(record.unit.end, retention)
+    until = due_time(record.unit.end, retention)
     assert objects.locked_until(key) == until == datetime(2030, 2, 7, tzinfo=UTC)
     (version,) = objects.versions_of(key)
     with pytest.raises(errors.ObjectLocked):
@@ -92,10 +92,10 @@ def test_a_bucket_without_locks_is_refused_for_locked_datasets(fresh_settings: S
 def test_an_erasure_under_lock_is_refused_with_the_date(people: PersonalDatasets) -> None:
     rows, before = people.persons_rows(), people.others()
     with pytest.raises(ErasureRefused, match="2030-02-07") as caught:
-        erase(people.stores, WHO, "request 1", "test", NOW)
+        erase_person(people.stores, WHO, "request 1", "test", NOW)
     assert [(o.dataset, o.until) for o in caught.value.obstacles] == [("audit_log", datetime(2030, 2, 7, tzinfo=UTC))]
     assert people.persons_rows() == rows
-    certificate = erase(people.stores, WHO, "request 1", "test", NOW, except_locked=True)
+    certificate = erase_person(people.stores, WHO, "request 1", "test", NOW, except_locked=True)
     kept = [place for place in certificate["places"] if place["state"] == "KEPT"]
     assert [(place["place"], place["details"]["until"][:10]) for place in kept] == [
         (cold(people).location, "2030-02-07")

@@ -11,7 +11,7 @@ import pytest
 from tests.support.setups.personal_data import NEIGHBOUR, PERSON, PersonalDatasets, fill, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
-from tiering.erasure.api import erase, plan_erasure, verify
+from tiering.erasure.api import erase_person, plan_erasure, verify_erasure
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.compliance.audit import check_chain
@@ -39,15 +39,15 @@ def test_one_of_many_is_erased_from_every_tier(people: PersonalDatasets) -> None
     before = people.others()
     assert people.persons_rows() > 20
 
-    certificate = erase(people.stores, WHO, "request 17", "test", NOW)
+    certificate = erase_person(people.stores, WHO, "request 17", "test", NOW)
 
     assert people.persons_rows() == 0
     assert people.others() == before
     assert certificate["proof"]["hits"] == []
     assert certificate["complete"]
     assert plan_erasure(people.stores, WHO).found == ()
-    assert verify(people.stores, WHO).hits == ()
-    assert verify(people.stores, DataSubject(NEIGHBOUR)).hits != ()
+    assert verify_erasure(people.stores, WHO).hits == ()
+    assert verify_erasure(people.stores, DataSubject(NEIGHBOUR)).hits != ()
     assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
     assert PERSON not in str(certificate)
     people.run()
@@ -60,7 +60,7 @@ def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_setting
     with open_people(fresh_two_database_settings) as people:
         fill(people)
         before = people.others()
-        certificate = erase(people.stores, WHO, "request 17", "test", NOW)
+        certificate = erase_person(people.stores, WHO, "request 17", "test", NOW)
         assert (people.persons_rows(), certificate["proof"]["hits"]) == (0, [])
         assert people.others() == before
         assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
@@ -70,7 +70,7 @@ def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_setting
 def test_unknown_person_gets_an_empty_certificate(people: PersonalDatasets) -> None:
     people.insert(days_ago(40))
     people.run()
-    certificate = erase(people.stores, DataSubject("user-none"), "request 18", "test", NOW)
+    certificate = erase_person(people.stores, DataSubject("user-none"), "request 18", "test", NOW)
     assert (certificate["places"], certificate["complete"]) == ([], True)
     assert check_chain(people.stores) == []
 
@@ -82,7 +82,7 @@ def test_erasing_the_only_person_removes_the_unit(people: PersonalDatasets) -> N
         people.insert(days_ago(days), users=1)
     people.run()
     assert {r.tier for r in people.stores.ledger.units("user_activity")} == {Tier.WARM, Tier.COLD}
-    certificate = erase(people.stores, WHO, "request 19", "test", NOW)
+    certificate = erase_person(people.stores, WHO, "request 19", "test", NOW)
     assert certificate["complete"], certificate
     assert people.stores.ledger.units("user_activity") == []
     people.insert(days_ago(0), users=2)
@@ -99,18 +99,18 @@ def test_legal_hold_blocks_the_erasure_before_any_change(people: PersonalDataset
     people.stores.ledger.place_hold("user_activity", days_ago(40), "case 9", "lawyer")
     rows = people.persons_rows()
     with pytest.raises(ErasureRefused, match="case 9") as caught:
-        erase(people.stores, WHO, "request 20", "test", NOW)
+        erase_person(people.stores, WHO, "request 20", "test", NOW)
     assert {o.begin for o in caught.value.obstacles} == {days_ago(40)}
     assert people.persons_rows() == rows
 
     before = people.others()
-    certificate = erase(people.stores, WHO, "request 20", "test", NOW, except_locked=True)
+    certificate = erase_person(people.stores, WHO, "request 20", "test", NOW, except_locked=True)
     assert not certificate["complete"]
     assert {p["begin"][:10] for p in certificate["places"] if p["state"] == "KEPT"} == {days_ago(40).date().isoformat()}
     assert people.persons_rows() > 0
     assert people.others() == before
     people.stores.ledger.lift_hold("user_activity", days_ago(40), "closed", "lawyer")
-    assert erase(people.stores, WHO, "request 20", "test", NOW)["complete"]
+    assert erase_person(people.stores, WHO, "request 20", "test", NOW)["complete"]
     assert (people.persons_rows(), people.others()) == (0, before)
 
 
@@ -125,7 +125,7 @@ def test_unfinished_moves_are_redone_without_the_person(people: PersonalDatasets
             people.stores, [move_id], NOW, "half", [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY, MoveStep.VERIFY]
         )
     before = people.others()
-    certificate = erase(people.stores, WHO, "request 21", "test", NOW)
+    certificate = erase_person(people.stores, WHO, "request 21", "test", NOW)
     assert certificate["complete"], certificate["proof"]
     for move_id in ids:
         assert lifecycle.run_move(people.stores, move_id, NOW, "half").state == "COMMITTED"
@@ -142,15 +142,15 @@ def test_erasure_waits_for_a_running_move(people: PersonalDatasets) -> None:
     (move_id,) = people.world(people.activity).begin(Transition.HOT_TO_WARM)
     lifecycle.run_moves(people.stores, [move_id], NOW, "other", [MoveStep.SEAL])
     with people.stores.ledger.lease(move_id, "other"), pytest.raises(errors.LeaseHeld, match="other"):
-        erase(people.stores, WHO, "request 22", "test", NOW, wait_seconds=0.5)
-    assert erase(people.stores, WHO, "request 22", "test", NOW)["complete"]
+        erase_person(people.stores, WHO, "request 22", "test", NOW, wait_seconds=0.5)
+    assert erase_person(people.stores, WHO, "request 22", "test", NOW)["complete"]
 
 
 @pytest.mark.slow
 def test_ledger_does_not_contain_the_name(people: PersonalDatasets) -> None:
     people.insert(days_ago(40))
     people.run()
-    erase(people.stores, WHO, "request 23", "test", NOW)
+    erase_person(people.stores, WHO, "request 23", "test", NOW)
     with people.stores.warm.transaction("read", "erasures") as connection:
         rows = fetch(connection, "SELECT * FROM tiering.erasure") + fetch(connection, "SELECT * FROM tiering.audit")
         rows += fetch(connection, "SELECT * FROM tiering.erasure_place")
@@ -173,7 +173,7 @@ def test_short_name_does_not_match_longer_names(people: PersonalDatasets) -> Non
                     (who, days_ago(days)),
                 )
     people.run()
-    certificate = erase(people.stores, DataSubject("12"), "request 24", "test", NOW)
+    certificate = erase_person(people.stores, DataSubject("12"), "request 24", "test", NOW)
     assert certificate["complete"], certificate["proof"]
     left = {row[0] for row in people.world(people.activity).rows()}
     assert {"123", "412"} < left
@@ -181,8 +181,8 @@ def test_short_name_does_not_match_longer_names(people: PersonalDatasets) -> Non
 
 
 def test_only_one_erasure_at_a_time(people: PersonalDatasets) -> None:
-    with people.stores.warm.exclusive("erase", "a person", ""), pytest.raises(errors.LeaseHeld):
-        erase(people.stores, WHO, "request 25", "test", NOW)
+    with people.stores.warm.lock_operation("erase", "a person", ""), pytest.raises(errors.LeaseHeld):
+        erase_person(people.stores, WHO, "request 25", "test", NOW)
 
 
 @pytest.mark.slow
@@ -208,13 +208,13 @@ def test_second_run_erases_concurrently_written_rows(people: PersonalDatasets) -
     with ThreadPoolExecutor(1) as pool:
         writer = pool.submit(write)
         try:
-            erase(people.stores, WHO, "request 26", "test", NOW)
+            erase_person(people.stores, WHO, "request 26", "test", NOW)
         finally:
             stop.set()
         writer.result()
     assert written
     people.run()
-    certificate = erase(people.stores, WHO, "request 26", "test", NOW)
+    certificate = erase_person(people.stores, WHO, "request 26", "test", NOW)
     assert certificate["proof"]["hits"] == []
     assert certificate["complete"]
     assert people.persons_rows() == 0

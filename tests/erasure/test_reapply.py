@@ -50,9 +50,9 @@ def stores_of(site):
 
 def reapply(site, *, dry_run=False):
     with stores_of(site) as stores:
-        done = api.reapply(stores, NOW, "test", dry_run=dry_run)
+        done = api.reapply_erasures(stores, NOW, "test", dry_run=dry_run)
         if not dry_run:
-            marks.settle(stores, "test")
+            marks.settle_divergences(stores, "test")
     assert PERSON not in str(done)
     return done
 
@@ -97,7 +97,7 @@ def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
         people.insert(personal_data.NOW, users=2)
         for days, expected in ((800, 2), (300, 4), (40, 6)):
             day, who = personal_data.days_ago(days), f"returning-{days}"
-            api.erase(stores, DataSubject(who), "request", "test", day + timedelta(minutes=30))
+            api.erase_person(stores, DataSubject(who), "request", "test", day + timedelta(minutes=30))
             with stores.hot.transaction("insert", "rows") as connection:
                 for minutes in (10, 30, 31, 50):
                     insert = "INSERT INTO hot.user_activity VALUES (%s, 'a', %s, 'view', NULL, NULL, NULL, NULL)"
@@ -106,11 +106,11 @@ def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
             people.run(rounds=3)
             others = [row for row in people.everybody() if who not in row]
 
-            assert len(api.reapply(stores, NOW, "test")) == 1
+            assert len(api.reapply_erasures(stores, NOW, "test")) == 1
 
             assert sum("returning" in row[1] for row in people.everybody()) == expected
             assert [row for row in people.everybody() if who not in row] == others
-            assert api.reapply(stores, NOW, "test") == []
+            assert api.reapply_erasures(stores, NOW, "test") == []
         assert [(r.tier, r.is_compressed) for r in stores.ledger.units("user_activity")] == [
             ("cold", False), ("warm", True), ("warm", False)
         ]  # fmt: skip

@@ -7,7 +7,7 @@ import pytest
 from tests.support import undone
 from tests.support.people import OTHER, PERSON, add_activity, erase
 from tests.support.setups.installation import NOW, Installation, days_ago
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.steps import run_step
@@ -82,8 +82,8 @@ def test_restored_samples_are_erased_again(site, has_rows):
 def test_the_report_for_an_artifact_has_no_personal_rows(site):
     site.ok("release", UNIT)
     reports = []
-    with site.entered(), opened() as stores:
-        plan = lifecycle.plan_dataset(stores, lifecycle.dataset_named(stores, "user_activity"), NOW, None)
+    with site.entered(), open_current_stores() as stores:
+        plan = lifecycle.plan_dataset(stores, lifecycle.require_dataset(stores, "user_activity"), NOW, None)
         run_step(stores, MoveStep.CHECK, lifecycle.begin_moves(stores, plan), NOW, "test", reports.append)
     assert [report.passed for report in reports] == [False]
     assert PERSON not in repr(reports)

@@ -31,9 +31,9 @@ from tests.support.setups.platform_database import AGGREGATED, HOURS, LATE, iden
 from tests.support.setups.table_dataset import POLICIES
 from tiering.embedded import Stack
 from tiering.ingest.platform import api
-from tiering.ingest.platform.api import follow_once, go_back, switch
+from tiering.ingest.platform.api import follow_once, switch, undo_switchover
 from tiering.ingest.platform.stores import ledger as migration
-from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.kernels import compile_all
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
@@ -97,8 +97,8 @@ class Campaign:
             else:
                 self.seconds = min(SECONDS_MAX, time.monotonic() - began)
             process.join()
-            if migration.switched(self.adoption.stores):
-                go_back(self.adoption.stores, self.adoption.platform)
+            if migration.read_cutover(self.adoption.stores):
+                undo_switchover(self.adoption.stores, self.adoption.platform)
 
     def write(self) -> None:
         """Write like the platform: a new bar, a changed bar, an article by two routes, and a replaced share."""
@@ -109,7 +109,7 @@ class Campaign:
         expected.bars["600519", "1d", day, "baostock"] = ("10.50000000", "2000", "21000.00")
         key = self.random.choice([key for key in expected.bars if key[3] == "baostock" and key[0] == "300750"])
         close = 10 + self.written / 1000
-        home = self.adoption.client[HOME]
+        home = self.adoption.client[MAIN_DATABASE]
         names = {"symbol": key[0], "trade_date": key[2], "data_source": key[3]}
         home["stock_daily_quotes"].update_one(names, {"$set": {"close": close, "updated_at": at}})
         expected.bars[key] = (f"{close:.8f}", *expected.bars[key][1:])
@@ -151,8 +151,8 @@ class Campaign:
     def restore(self, verdict: Verdict) -> None:
         """Lose the platform's databases, and compare what a restore gives back after some were killed."""
         adoption = self.adoption
-        before = contents(adoption.client, HOME, adoption.other)
-        for name in (HOME, adoption.other):
+        before = contents(adoption.client, MAIN_DATABASE, adoption.other)
+        for name in (MAIN_DATABASE, adoption.other):
             adoption.client.drop_database(name)
         for steps in sorted(self.random.sample(range(len(before) * 3 // 2), RESTORE_KILLS)):
             arguments = adoption.settings, adoption.other, RESTORE, self.context.Event(), steps
@@ -161,7 +161,7 @@ class Campaign:
             process.join()
             assert process.exitcode == -signal.SIGKILL
         api.restore(adoption.stores, adoption.platform, BEGIN, quiet)
-        _judge(verdict, list(contents(adoption.client, HOME, adoption.other).items()), before)
+        _judge(verdict, list(contents(adoption.client, MAIN_DATABASE, adoption.other).items()), before)
 
 
 def _share(number: int) -> str:

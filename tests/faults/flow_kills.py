@@ -32,7 +32,7 @@ from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import ProcessIdentity, find_descendants, is_running, read_start
+from tiering.embedded.processes import ProcessIdentity, find_descendants, is_running, read_start_token
 from tiering.policy.parser import parse_policies
 from tiering.prefect_api import PrefectServer
 from tiering.stores.opening import Stores, open_stores
@@ -126,7 +126,7 @@ class Killing(ABC):
             self.submit()
             time.sleep(self.random.uniform(0, PAUSE_SECONDS_MAX))
             victim = self.choose()
-            if (pid := self.find(victim)) is not None and (started := read_start(pid)) is not None:
+            if (pid := self.find(victim)) is not None and (started := read_start_token(pid)) is not None:
                 kill(ProcessIdentity(pid, started))
                 self.outcome.kills[victim] += 1
                 self.restart(victim)

@@ -23,7 +23,7 @@ from pydantic import SecretStr
 from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tiering.embedded import Stack
-from tiering.regions.mirror import OWN, BucketMirror, BucketPair
+from tiering.regions.mirror import MIRROR_PREFIX, BucketMirror, BucketPair
 from tiering.stores.objects.inventory import DifferenceKind
 from tiering.stores.objects.s3 import S3Objects
 
@@ -83,7 +83,7 @@ def _judge(pair: BucketPair) -> dict[str, int]:
 
 
 def _there(pair: BucketPair) -> set[str]:
-    return {stat.key for stat in pair.target.list() if not stat.key.startswith(OWN)}
+    return {stat.key for stat in pair.target.list() if not stat.key.startswith(MIRROR_PREFIX)}
 
 
 def main() -> int:

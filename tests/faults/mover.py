@@ -109,7 +109,7 @@ def carry_out(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire, ready:
         finish(on_wire, dataset, job, wire)
     wire.work = job.work
     if job.work == SWEEP:
-        unusual_expiry.accept(stores, dataset, job.owner)  # or the expired copies would be kept for two weeks
+        unusual_expiry.accept_expiries(stores, dataset, job.owner)  # or the expired copies would be kept for two weeks
         patiently(lambda: sweep(on_wire, job.now, job.owner))
     elif job.work != FINISH:
         run(on_wire, due(on_wire, dataset, job), job)
@@ -120,7 +120,7 @@ def finish(stores: Stores, dataset: Dataset, job: Job, wire: Tripwire | None = N
     wire = wire or Tripwire()
     job = replace(job, now=min(job.now, NOW))
     wire.work = FINISH
-    patiently(lambda: lifecycle.finish_open(stores, dataset, job.now, job.owner))
+    patiently(lambda: lifecycle.finish_interrupted_moves(stores, dataset, job.now, job.owner))
     for record in stores.ledger.moves(dataset.name, MOVING):
         wire.work = str(record.transition)
         run(stores, [record.move_id], job)
@@ -176,7 +176,7 @@ def settle_everything(stores: Stores, dataset: Dataset, job: Job) -> None:
         install.prepare_units(stores, dataset, job.now)
         plan = lifecycle.plan_dataset(stores, dataset, job.now)
         if not plan.moves:
-            unusual_expiry.accept(stores, dataset, job.owner)
+            unusual_expiry.accept_expiries(stores, dataset, job.owner)
             return
         run(stores, lifecycle.begin_moves(stores, plan), job)
     raise AssertionError(f"moves are still due after {RUNS_MAX} runs: {plan.moves[:3]}")
@@ -222,7 +222,7 @@ def _be_child(settings: Settings, policies: Policies, job: Job, write: int, log:
         wire = Tripwire(lambda: _die(write, wire), statements=job.statements, also_at=job.rare.has)
         wire_s3(settings, wire)
         with open_stores(mongo_through_wire(through_wire(settings, wire), wire), policies) as stores:
-            dataset = lifecycle.dataset_named(stores, job.dataset)
+            dataset = lifecycle.require_dataset(stores, job.dataset)
             carry_out(stores, dataset, job, wire, lambda: _say(write, {"ready": True}))
         _say(write, {"ending": "done", "calls": wire.calls})
         code = 0
@@ -260,7 +260,7 @@ def wait(child: Child, kill_after: float | None = None) -> Outcome:
     kill_at: float | None = None
     while True:
         pause = POLL_SECONDS if kill_at is None else max(0.0, min(POLL_SECONDS, kill_at - time.monotonic()))
-        cause = progress.stalled()
+        cause = progress.stall_reason()
         if cause or not pause:
             with suppress(ProcessLookupError):
                 os.kill(child.pid, signal.SIGTERM if cause else signal.SIGKILL)

@@ -30,7 +30,7 @@ from tests.support.interrupts import run_interruptible
 from tests.support.setups.installation import Installation
 from tests.support.wait import IDLE_SECONDS_MAX, run_program
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
 from tiering.embedded.processes import ProcessIdentity, find_descendants, inherited_environment, is_running, send_signal
 from tiering.embedded.progress import WaitProgress
@@ -119,7 +119,7 @@ class CrashableInstallation(Installation):
         self.wait_until_idle()
 
     def catalogue(self) -> Catalogue:
-        return Catalogue(vault_of(RecoverySettings(_env_file=self.directory / ".env")))  # type: ignore[call-arg]
+        return Catalogue(open_vault(RecoverySettings(_env_file=self.directory / ".env")))  # type: ignore[call-arg]
 
     def add_day(self, day: datetime) -> None:
         self.sql("INSERT INTO hot.readings SELECT n, %s, n FROM generate_series(1, %s) AS n", (day, SENSORS))
@@ -162,7 +162,7 @@ class CrashableInstallation(Installation):
 
     def wait_until_idle(self) -> None:
         """Wait until no run is in progress. A schedule that POLICY does not switch off may have runs in the future."""
-        self.wait_until(lambda: not read_runs(self.api, self.api.read_ours(), UNFINISHED), "all runs to end")
+        self.wait_until(lambda: not read_runs(self.api, self.api.read_own_deployments(), UNFINISHED), "all runs to end")
 
     def cut_power(self) -> None:
         """Kill the stack's recorded processes and their descendants. All are frozen first, so that none reacts."""
@@ -190,7 +190,7 @@ class CrashableInstallation(Installation):
     def check_leftovers(self) -> None:
         """Check that no run, slot, scratch directory or idle replication slot is left."""
         self.wait_until_idle()
-        assert not find_leaked_slots(self.api, self.api.read_ours())
+        assert not find_leaked_slots(self.api, self.api.read_own_deployments())
         assert not [path.name for path in self.scratch.iterdir()]
         idle = "SELECT slot_name FROM pg_replication_slots WHERE NOT active"
         self.wait_until(lambda: not self.sql(idle), "every replication slot to be in use")

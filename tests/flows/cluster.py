@@ -12,7 +12,7 @@ import distributed
 
 from tests.support.setups.flow_runs import PROJECT
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop_process
 
 WAIT_SECONDS_MAX = 120
 
@@ -29,7 +29,7 @@ def dask_cluster(
         for name, arguments in (("scheduler", scheduler), *((f"worker-{n + 1}", worker) for n in range(workers))):
             command, log = [sys.executable, "-m", "dask", *arguments], directory / f"{name}.log"
             process = spawn(ServerCommand(name, command, log, inherited_environment() | variables, PROJECT))
-            ending.callback(stop, process, signal.SIGKILL, 10.0)  # it has no state to save
+            ending.callback(stop_process, process, signal.SIGKILL, 10.0)  # it has no state to save
             pids.append(process.pid)
         client = ending.enter_context(distributed.Client(address, timeout=WAIT_SECONDS_MAX, set_as_default=False))
         client.wait_for_workers(workers, timeout=WAIT_SECONDS_MAX)

@@ -13,7 +13,7 @@ from prefect.client.schemas.objects import State
 
 from tests.support.setups.flow_runs import PROJECT, phrase_of, read_form, submit_form
 from tests.support.wait import wait_until
-from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop_process
 
 QUEUE = "approvals"
 LIMIT_OF_0_3 = {"concurrency_limit": 1, "concurrency_options": {"collision_strategy": "ENQUEUE"}}
@@ -58,7 +58,7 @@ def approve_late(variables: dict[str, str], directory: Path, name: str, paramete
             submit_form(run, phrase_of(form))
             return wait_until(lambda: _final_state(client, run), "the approved run to end")
         finally:
-            stop(worker, signal.SIGTERM, 15.0)
+            stop_process(worker, signal.SIGTERM, 15.0)
             for deployed in client.request("POST", "/deployments/filter", json={}).json():
                 client.request("DELETE", f"/deployments/{deployed['id']}")
 

@@ -14,7 +14,7 @@ from tests.support.setups.adoption import Adoption, assert_migrated, open_adopti
 from tests.support.setups.flow_runs import artifact, environment, failed_tasks
 from tests.support.setups.platform_database import LATE
 from tiering.ingest.platform.plan.routes import is_volatile
-from tiering.originals.store import writing
+from tiering.originals.store import lock_originals
 from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
@@ -54,7 +54,7 @@ def test_survey_copy_follow_and_verify(adoption: Adoption) -> None:
     assert message("follow") == "Completed: round 2: index_bars 1; 0 documents behind; 1 original saved"
     assert sum(row["written"] for row in artifact("adopt-follow-datasets")) == 1
     assert message("verify") == f"Completed: 0 rows written, {total + lasting + 2:,} compared"
-    with writing(adoption.stores):
+    with lock_originals(adoption.stores):
         assert message("follow").startswith("Skipped: another copy")
 
 

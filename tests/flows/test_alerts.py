@@ -38,7 +38,7 @@ from tiering.monitor.api import Monitor
 from tiering.monitor.pages.site import MonitorSite
 from tiering.monitor.plan.alerts import BY_NAME
 from tiering.monitor.runs import PAGE_RUNS, RunCollector
-from tiering.monitor.stores.silences import silence
+from tiering.monitor.stores.silences import put_silence
 from tiering.prefect_api import FIRST_BACKUP_TAG, TAG, URL, Entry, PrefectServer
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.postgres.connection import execute
@@ -116,7 +116,9 @@ def write_policy(file: Path, **stores: object) -> None:
 
 
 def back_up(store: StoreName, age: timedelta = timedelta()) -> str:
-    return backups.take(*backups.opened(), store, BackupKind.FULL, "main", datetime.now(UTC) - age).backup_id
+    return backups.take_backup(
+        *backups.open_configured_catalogue(), store, BackupKind.FULL, "main", datetime.now(UTC) - age
+    ).backup_id
 
 
 class WatchedMonitor:
@@ -153,7 +155,7 @@ class WatchedMonitor:
 @contextmanager
 def watch(world: InstalledTable, monkeypatch: pytest.MonkeyPatch) -> Iterator[WatchedMonitor]:
     for alert in ("StorageFills", "ReplicationLags"):  # this machine's disk, and the slots that other tests leave
-        silence(world.stores.warm, alert, datetime.now(UTC) + timedelta(days=9), "not under test", "test")
+        put_silence(world.stores.warm, alert, datetime.now(UTC) + timedelta(days=9), "not under test", "test")
     with http_receiver() as (port, posts), ExitStack() as until_end:
         monkeypatch.setenv("TIERING_NOTIFY_URLS", f"json://127.0.0.1:{port}/hook")
         monkeypatch.setenv("TIERING_MONITOR_FILE", "monitor.npz")
@@ -198,7 +200,7 @@ def test_each_kind_of_failure_sends_one_message_and_a_healthy_hour_none(
         write_policy(policy, configuration=DAILY)
         monitor.expect("BackupOverdue", "configuration/main", "The newest one is from")
 
-        catalogue = backups.opened()[1]
+        catalogue = backups.open_configured_catalogue()[1]
         taken = catalogue.entry(back_up(StoreName.MONGODB)).backup
         begins, ends = (str(OplogPosition(int(time.time()) + seconds, 1)) for seconds in (1000, 2000))
         catalogue.put_log(StoreName.MONGODB, "main", taken.incarnation, 0, begins, ends, b"the oplog after a gap")
@@ -214,7 +216,7 @@ def test_each_kind_of_failure_sends_one_message_and_a_healthy_hour_none(
 
         project.add_run(move, "COMPLETED")
         project.set_state(late, {"type": "COMPLETED"})
-        lifecycle.release(world.stores, Unit("market_bars", days_ago(30), days_ago(29)), "test", "checked")
+        lifecycle.release_unit(world.stores, Unit("market_bars", days_ago(30), days_ago(29)), "test", "checked")
         back_up(StoreName.CONFIGURATION)
         write_policy(policy, configuration=DAILY)
         assert monitor.wait() == [
@@ -301,7 +303,7 @@ def test_first_backups_are_taken_and_verified_one_at_a_time_and_once(project: Pr
         project.set_state(runs[-1]["id"], {"type": "COMPLETED"})
     first_backups.advance()
     assert project.first_backup_runs(paused) == []
-    entries = backups.opened()[1].entries()
+    entries = backups.open_configured_catalogue()[1].entries()
     assert [entry.state for entry in entries] == [BackupState.PROVEN] * 2
     assert by_archiver in [entry.backup.backup_id for entry in entries]
     write_policy(policy, configuration=DAILY)

@@ -32,7 +32,7 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered
 from tiering.model.text import one_line
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import evaluate
+from tiering.monitor.plan.alerts import evaluate_rules
 from tiering.monitor.plan.notices import Notification
 from tiering.recovery.recover import RecoveryPlan, RecoveryStep
 from tiering.settings import Settings
@@ -166,7 +166,7 @@ def test_events_carry_text_unchanged() -> None:
 @covers("deployments/runtime/events.py:emit_alert_events")
 def test_alert_that_fires_and_resolves_emits_events(prefect: None) -> None:
     values = {Series("silence", text): 400.0 for text in TEXTS.values() if len(text) < 500}
-    standings = evaluate({}, values, 0.0)
+    standings = evaluate_rules({}, values, 0.0)
     emit_alert_events(Notification(tuple(standings)), standings)
     emit_alert_events(Notification(resolved=(("StoreSilent", "redis"),)), {})
 

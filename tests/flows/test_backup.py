@@ -17,7 +17,7 @@ from flows.backup import backup, backup_retention, log_gaps
 from flows.drill import dr_drill
 from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.flow_runs import artifact, environment, failed_tasks, task_runs
-from tiering.backup.catalogue import Catalogue, mirror
+from tiering.backup.catalogue import Catalogue, mirror_to_postgres
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import BackupKind, BackupState, StoreName
@@ -131,7 +131,7 @@ def test_archive_is_checked_once_there_is_a_backup(catalogue: Catalogue, fresh_s
     assert state.is_completed(), state.message
     assert fresh_settings.hot_mongo_url
     now = datetime.now(UTC)
-    backup_mongo.backup(catalogue, fresh_settings.hot_mongo_url, "main", now)
+    backup_mongo.take_backup(catalogue, fresh_settings.hot_mongo_url, "main", now)
     state = log_gaps(now + timedelta(hours=1), return_state=True)
     assert state.is_failed()
     assert "mongodb/main: nothing has been archived since" in (state.message or "")
@@ -141,10 +141,10 @@ def test_archive_is_checked_once_there_is_a_backup(catalogue: Catalogue, fresh_s
 @pytest.mark.slow
 def test_backups_that_vanished_from_the_bucket_are_reported(catalogue: Catalogue, fresh_settings: Settings) -> None:
     assert fresh_settings.hot_mongo_url
-    backup_mongo.backup(catalogue, fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
+    backup_mongo.take_backup(catalogue, fresh_settings.hot_mongo_url, "main", datetime.now(UTC))
     with closing(Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")) as database:
-        assert mirror(catalogue, database) == 1
-    catalogue.vault.discard([stat.key for stat in catalogue.vault.names("")])
+        assert mirror_to_postgres(catalogue, database) == 1
+    catalogue.vault.discard([stat.key for stat in catalogue.vault.list_objects("")])
     state = log_gaps(return_state=True)
     assert state.is_failed()
     assert "mongodb/main: the bucket has no backup of it any more" in (state.message or "")

@@ -27,7 +27,7 @@ from tests.support.setups.flow_runs import answered, artifact, environment, fail
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.erasure.api import reapply
+from tiering.erasure.api import reapply_erasures
 from tiering.errors import LeaseHeld
 from tiering.model.recovery import Incident
 from tiering.recovery import api
@@ -75,7 +75,7 @@ def test_drill_publishes_a_report_and_evidence_despite_a_failed_notification(
     assert "json: NOT REACHED" in page
     assert wait_until(lambda: failed_tasks(state, 13), "the server has recorded the failed task") == ["notify"]
     assert state.result().passed
-    assert [document["passed"] for _, document in api.history()] == [True]
+    assert [document["passed"] for _, document in api.read_evidence_history()] == [True]
 
 
 def test_a_failed_drill_is_a_failed_run(
@@ -123,7 +123,7 @@ def test_a_retry_counts_its_rto_from_its_own_start(kit_in_environment: None) -> 
         assert "RTO missed" in first.message
         client.set_flow_run_state(run.id, AwaitingRetry(scheduled_time=run.expected_start_time), force=True)
         run_flow(dr_drill, client.read_flow_run(run.id), parameters, return_type="state")
-    (_, missed), (_, retried) = api.history()[-2:]
+    (_, missed), (_, retried) = api.read_evidence_history()[-2:]
     assert retried["incident_at"] > missed["ended_at"]
     assert "rto_missed" not in retried["failed_by"]
 
@@ -245,6 +245,6 @@ def test_a_second_recovery_is_refused_while_one_runs(kit_in_environment: None, p
     into = {"configuration": str(place)}
     plan = api.plan_recovery("latest", into)
     with api.open_recovery(into, plan, "", "the first"), pytest.raises(LeaseHeld, match="the first"):
-        api.run_recovery(into, plan, "", "the second", reapply)
+        api.run_recovery(into, plan, "", "the second", reapply_erasures)
     assert not place.exists()
-    assert api.run_recovery(into, plan, "", "the second", reapply).recovered[0].is_good
+    assert api.run_recovery(into, plan, "", "the second", reapply_erasures).recovered[0].is_good

@@ -46,7 +46,7 @@ from tiering.embedded.processes import (
     inherited_environment,
     is_running,
     spawn,
-    stop,
+    stop_process,
 )
 from tiering.settings import Settings
 
@@ -204,7 +204,7 @@ def test_without_the_fork_server_the_services_still_run(
         os.kill(fork_server.pid, signal.SIGKILL)
         wait_until(lambda: not is_running(second), "the services to exit with their supervisor")
     finally:
-        stop(fork_server, signal.SIGTERM, 15.0)
+        stop_process(fork_server, signal.SIGTERM, 15.0)
 
 
 def test_non_boolean_fork_server_setting_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -26,7 +26,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.integrity import marks
 from tiering.model import Tier, Unit
 from tiering.model.results import MoveResult
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import execute
 
@@ -58,7 +58,7 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: InstalledTable) -> None
     assert world.rows() == [row for row in rows if not days_ago(3660) <= row[3] < days_ago(3659)]  # type: ignore[operator]
 
     assert run(warm_to_cold, dataset=BARS).message == "0 units done"
-    after_window = add(NOW, world.stores.policies.undo_window).replace(minute=1)
+    after_window = add_span(NOW, world.stores.policies.undo_window).replace(minute=1)
     would = run(sweep, at=after_window, dry_run=True)
     assert would.message
     assert would.message.endswith("to delete")
@@ -71,7 +71,7 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: InstalledTable) -> None
 def test_runs_fail_while_the_stores_diverge(world: InstalledTable) -> None:
     for days in (0, 30):
         world.insert_day(days_ago(days))
-    marks.declare(world.stores, "a restore has begun")
+    marks.declare_divergence(world.stores, "a restore has begun")
     for ended in (run(hot_to_warm, dataset=BARS), run(sweep)):
         assert ended.is_failed()
         assert "a restore has begun. HINT: Run `tiering reconcile`" in str(ended.message)
@@ -160,7 +160,7 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: Installed
         "Quarantined",
         f"0 units done; 1 in quarantine until `tiering release`: {unit}",
     )
-    lifecycle.release(world.stores, unit, "test", "checked against the exchange")
+    lifecycle.release_unit(world.stores, unit, "test", "checked against the exchange")
     assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
 
 

@@ -24,7 +24,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import files as ops
 from tiering.lifecycle.install import install_schemas
 from tiering.policy.parser import parse_policies
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import put_objects
 from tiering.stores.opening import open_stores
@@ -51,8 +51,8 @@ def files(
             stores.objects.ensure_bucket(versioned=True)
             stores.files.ensure_bucket(versioned=True)
             install_schemas(stores)
-            dataset = lifecycle.dataset_named(stores, "charts")
-            made = InstalledFiles(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
+            dataset = lifecycle.require_dataset(stores, "charts")
+            made = InstalledFiles(stores, dataset, unit_bounds(datetime.now(UTC), dataset.unit)[0])
             for name in ("old1", "old2", "new"):
                 made.write(name)
             grow_old(made, "old1", "old2")
@@ -61,7 +61,7 @@ def files(
 
 def grow_old(files: InstalledFiles, *names: str) -> None:
     begin = files.today - timedelta(days=1100)
-    records = [r for found in ops._by_unit(files.stores, files.dataset).values() for r in found]
+    records = [r for found in ops._list_objects_by_unit(files.stores, files.dataset).values() for r in found]
     old = [replace(r, begin=begin, created_at=begin) for r in records if r.key.removeprefix("charts/") in names]
     with files.stores.warm.transaction("grow", "old") as connection:
         put_objects(connection, old)

@@ -22,7 +22,7 @@ from tests.support.setups.flow_runs import PROJECT, artifact, ask, refuse_unit, 
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering import context
-from tiering.embedded.processes import ServerCommand, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, is_running, spawn, stop_process
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.plan.steps import MoveGroup
@@ -182,7 +182,7 @@ def test_a_signal_ends_the_run_after_its_current_step(
             wait_until(lambda: command.log.read_text().count("Set cancel event") >= 5, "the steps to be cancelled")
         wait_until(lambda: not is_running(process), "the end of the run")
     finally:
-        stop(process, signal.SIGKILL, 10.0)
+        stop_process(process, signal.SIGKILL, 10.0)
     assert ask(world, "SELECT state FROM tiering.move") in ([("SEALED",)], [("COPIED",)])
     assert run(hot_to_warm, dataset="market_bars").message == "1 unit done"
 
@@ -191,15 +191,15 @@ def test_stores_are_reused_by_one_caller_at_a_time_until_an_error_or_a_change(
     world: InstalledTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def borrow() -> object:
-        with context.opened() as stores:
+        with context.open_current_stores() as stores:
             return stores
 
-    with context.reusing_stores():
+    with context.reuse_stores():
         first, elsewhere = borrow(), copy_context()
-        with context.opened() as lent:
+        with context.open_current_stores() as lent:
             assert lent is first
             assert elsewhere.run(borrow) is not first
-        with pytest.raises(ZeroDivisionError), context.opened() as failed:
+        with pytest.raises(ZeroDivisionError), context.open_current_stores() as failed:
             raise ZeroDivisionError
         kept = borrow()
         assert kept is not failed

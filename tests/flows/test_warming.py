@@ -58,11 +58,11 @@ def test_reads_are_stored_and_too_few_train_no_model(
 ) -> None:
     monkeypatch.setenv("TIERING_REDIS_URL", redis_url.get_secret_value())
     heat = HeatCounters(redis_url, timeout_seconds=10)
-    heat._connected().delete(reads.STREAM)
-    packed = reads.pack(int(NOW.timestamp()) - 2 * 86400, {("tech:600519:rsi", 0): 1})
-    heat._connected().xadd(reads.STREAM, {reads.FIELD: packed})
+    heat._get_client().delete(reads.STREAM)
+    packed = reads.encode_entry(int(NOW.timestamp()) - 2 * 86400, {("tech:600519:rsi", 0): 1})
+    heat._get_client().xadd(reads.STREAM, {reads.FIELD: packed})
     assert collect_reads(return_state=True).message == "1 client minute of reads stored"
-    assert reads.waiting(heat) == []
+    assert reads.pending_entries(heat) == []
     heat.close()
     ended = run(train_preload)
     assert (ended.is_completed(), ended.message) == (

@@ -29,7 +29,7 @@ from tests.support.setups.flow_runs import PROJECT, environment, refuse_unit, st
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import ServerCommand, spawn, stop
+from tiering.embedded.processes import ServerCommand, spawn, stop_process
 from tiering.settings import Settings
 
 __all__ = ["applied", "client", "resting"]
@@ -56,7 +56,7 @@ def watch(
         return subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
 
     yield run
-    stop(process, signal.SIGTERM, 15.0)
+    stop_process(process, signal.SIGTERM, 15.0)
 
 
 def test_each_deployment_gets_scheduled_runs(applied: dict[str, str], client: SyncPrefectClient) -> None:

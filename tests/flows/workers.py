@@ -27,7 +27,7 @@ from tiering.embedded.processes import (
     inherited_environment,
     is_running,
     spawn,
-    stop,
+    stop_process,
 )
 from tiering.settings import Settings
 
@@ -92,7 +92,7 @@ class WorkerProcesses:
         try:
             yield process
         finally:
-            stop(process, signal.SIGTERM, 15.0)
+            stop_process(process, signal.SIGTERM, 15.0)
 
     def worker(self) -> Any:
         return self.start("worker", "prefect", "worker", "start", "--pool", "local", "--type", "process")

@@ -20,19 +20,19 @@ from pydantic import SecretStr
 
 from tests.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tests.support.directory_objects import DirectoryObjects
-from tiering.backup.catalogue import RECORDS, UPLOADED, Catalogue, _to_json
-from tiering.backup.chunks import read_list
+from tiering.backup.catalogue import RECORDS_PREFIX, UPLOADED, Catalogue, _backup_to_json
+from tiering.backup.chunks import read_listing
 from tiering.backup.stores.mongo import layout
-from tiering.backup.stores.postgres.base_tar import unpack
+from tiering.backup.stores.postgres.base_tar import unpack_backup
 from tiering.backup.stores.postgres.manifest import parse_manifest
 from tiering.backup.stores.postgres.wal import read_segment_file
 from tiering.backup.vault import encrypted as vaults
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
-from tiering.recovery.baseline import PREFIX, newest
-from tiering.recovery.evidence import EvidenceSigner, verify
-from tiering.stores.bson.batches import ids
-from tiering.stores.mongo.server.entries import merged, parse, touched
-from tiering.stores.redis.snapshot import _sizes
+from tiering.recovery.baseline import PREFIX, read_newest
+from tiering.recovery.evidence import EvidenceSigner, verify_record
+from tiering.stores.bson.batches import document_ids
+from tiering.stores.mongo.server.entries import affected_documents, merge_entries, parse_entry
+from tiering.stores.redis.snapshot import _parse_key_counts
 
 # -- the vault ----------------------------------------------------------------------------------------------------
 
@@ -41,11 +41,11 @@ KEYS = vaults.Keyring(SecretStr(b64encode(bytes(range(32))).decode()))
 
 def sealed(name: str, frames: list[tuple[int, int, bytes]]) -> bytes:
     """Encrypt frames of (codec, stated size, compressed bytes) as the vault does, without validating them."""
-    key_id, master = KEYS.newest()
+    key_id, master = KEYS.newest_key()
     header = vaults.HEADER.pack(vaults.MAGIC, key_id, bytes(16))
     cipher, body = AESGCM(vaults._object_key(master, bytes(16))), header
     for number, (way, size, packed) in enumerate(frames):
-        last = vaults.LAST if number == len(frames) - 1 else 0
+        last = vaults.LAST_FRAME_BIT if number == len(frames) - 1 else 0
         head = vaults.FRAME.pack(len(packed) + vaults.TAG_BYTES | last, way, size)
         body += head + cipher.encrypt(vaults._nonce(number), packed, header + head + name.encode())
     return body
@@ -95,7 +95,7 @@ def read_chunk_list(directory: Path, data: bytes) -> object:
     """Read the list of a backup that holds these bytes."""
     catalogue = in_vault(directory, "list.00000", data)
     stored = StoredObject("list.00000", len(data), 1 << 20, "")
-    return read_list(catalogue.vault, a_backup((stored,), list_objects=1))
+    return read_listing(catalogue.vault, a_backup((stored,), list_objects=1))
 
 
 # -- PostgreSQL ---------------------------------------------------------------------------------------------------
@@ -216,13 +216,13 @@ def forged_bson(real: bytes) -> tuple[Forge, ...]:
 
 def read_dump(data: bytes) -> object:
     """Read a dump as a restore does."""
-    return [len(ids(batch)) for batch in layout.cut(io.BytesIO(data))]  # type: ignore[arg-type]
+    return [len(document_ids(batch)) for batch in layout.split_batches(io.BytesIO(data))]  # type: ignore[arg-type]
 
 
 def read_oplog(data: bytes) -> object:
     """Read a range as a restore does."""
-    entries = merged([data])
-    return [parse(raw) for _, raw in entries], touched(raw for _, raw in entries)
+    entries = merge_entries([data])
+    return [parse_entry(raw) for _, raw in entries], affected_documents(raw for _, raw in entries)
 
 
 def forged_snapshot(real: bytes) -> tuple[Forge, ...]:
@@ -236,11 +236,11 @@ def forged_snapshot(real: bytes) -> tuple[Forge, ...]:
 
 def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
     """List what is stored in the vault, or on its way there; some readers need a directory."""
-    backup = _to_json(a_backup((StoredObject("a", 5, 50, ""), StoredObject("b", 7, 50, ""))))
-    place = f"{RECORDS}lake/main/20261218T000000Z-full-0a1b2c/{UPLOADED}"
+    backup = _backup_to_json(a_backup((StoredObject("a", 5, 50, ""), StoredObject("b", 7, 50, ""))))
+    place = f"{RECORDS_PREFIX}lake/main/20261218T000000Z-full-0a1b2c/{UPLOADED}"
     names, line = b'["list.00000"]', b'\n["lake", "key", "1", "e", 5, "2026-12-18", true, false, "", "", [[0, 0, 5]]]'
     lines = names + line
-    signer = EvidenceSigner.of(bytes(32))
+    signer = EvidenceSigner.from_secret(bytes(32))
     receipt = json.dumps(signer.sign({"ok": True})).encode()
     expected = json.dumps({"site": {"lake_bucket": "a"}, "shapes": {}, "taken_at": NOW.isoformat()}).encode()
     at = f"{PREFIX}20261218T000000000000Z.json"
@@ -268,7 +268,7 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
             manifest(FILES), forged_manifest(), lambda data: parse_manifest(data, "manifest")
         ),
         "base backup": lambda: Kind(
-            base_tar(), forged_tar(), lambda data: unpack(io.BytesIO(data), manifest(FILES), None, "base")
+            base_tar(), forged_tar(), lambda data: unpack_backup(io.BytesIO(data), manifest(FILES), None, "base")
         ),
         "segment of the log": lambda: Kind(
             log_segment(),
@@ -278,9 +278,13 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
         "dump": lambda: Kind(dump, forged_bson(dump), read_dump),
         "shapes of collections": lambda: Kind(shapes, forged_json(shapes)[:3], layout.shapes_from_json),
         "oplog": lambda: Kind(oplog(), forged_bson(oplog()), read_oplog),
-        "Redis snapshot": lambda: Kind(snapshot, forged_snapshot(snapshot), lambda data: _sizes(data, "snapshot")),
-        "receipt of evidence": lambda: Kind(receipt, forged_json(receipt), lambda data: verify(data, [signer.public])),
+        "Redis snapshot": lambda: Kind(
+            snapshot, forged_snapshot(snapshot), lambda data: _parse_key_counts(data, "snapshot")
+        ),
+        "receipt of evidence": lambda: Kind(
+            receipt, forged_json(receipt), lambda data: verify_record(data, [signer.public_key])
+        ),
         "description of a site": lambda: Kind(
-            expected, forged_json(expected), lambda data: newest(in_vault(directory, at, data).vault)
+            expected, forged_json(expected), lambda data: read_newest(in_vault(directory, at, data).vault)
         ),
     }

@@ -20,14 +20,14 @@ import pyarrow.parquet as pq
 
 from tests.forged.forgery import NOW, Forge, Kind, cut, forged_json, large
 from tiering.access import codec
-from tiering.access.preload.model import parse_trained, unpack_arrays
+from tiering.access.preload.model import parse_manifest, unpack_arrays
 from tiering.access.preload.plan.habits import ReadHabits
-from tiering.access.preload.reads import _table, parse_log
+from tiering.access.preload.reads import _to_table, parse_log
 from tiering.access.stores.journal.segments import FORMAT, pack_record, read_segment
 from tiering.errors import CorruptCopy
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.stores.arrow.stream import read_stream
-from tiering.stores.arrow.types import columns_in
+from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
 from tiering.stores.redis import reads
 
@@ -104,7 +104,7 @@ def lake_file(rows: int, note: str | None = None) -> bytes:
 def read_lake(data: bytes) -> object:
     """Read a lake file as every mover does."""
     file = io.BytesIO(data)
-    return [batch.num_rows for batch in read_parquet_batches(file, columns_in(file, ITEMS))]
+    return [batch.num_rows for batch in read_parquet_batches(file, columns_in_file(file, ITEMS))]
 
 
 def log_of_reads(size: int = 0) -> bytes:
@@ -112,7 +112,7 @@ def log_of_reads(size: int = 0) -> bytes:
     keys = ("tech:X:rsi", "k" * size)
     minutes = [reads.MinuteOfReads("1-0", 1_700_000_000 + at, keys, (0, 1), (1, at)) for at in range(1 if size else 70)]
     file = io.BytesIO()
-    pq.write_table(_table(minutes), file, compression="zstd")
+    pq.write_table(_to_table(minutes), file, compression="zstd")
     return file.getvalue()
 
 
@@ -240,7 +240,7 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
 
     def habits(data: bytes) -> object:
         try:
-            return ReadHabits.restored(unpack_arrays(data, "habits"))
+            return ReadHabits.from_arrays(unpack_arrays(data, "habits"))
         except (ValueError, KeyError) as exc:  # as `predict` does
             raise CorruptCopy("load", "habits", str(exc)) from exc
 
@@ -254,10 +254,12 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
             log_of_reads(), forged_parquet(log_of_reads(), log_of_reads), lambda data: parse_log(data, "log")
         ),
         "minute of reads": lambda: Kind(
-            zlib.compress(minute), forged_msgpack(minute, lambda d: zlib.compress(d, 1)), lambda d: reads.unpack("1", d)
+            zlib.compress(minute),
+            forged_msgpack(minute, lambda d: zlib.compress(d, 1)),
+            lambda d: reads.decode_entry("1", d),
         ),
         "manifest of a model": lambda: Kind(
-            manifest_of_model, forged_json(manifest_of_model), lambda data: parse_trained(data, "manifest")
+            manifest_of_model, forged_json(manifest_of_model), lambda data: parse_manifest(data, "manifest")
         ),
         "habits and models": lambda: Kind(arrays({}), forged_arrays(), habits),
         "journal": lambda: Kind(FORMAT + pack_record(1, b"a"), forged_journal(), read_journal),

@@ -14,7 +14,7 @@ from bson import Code, DBRef, Decimal128, Int64, MinKey, ObjectId, Regex
 from tiering.gateway.plan import wire
 from tiering.gateway.plan.commands import StubCatalog, reach_of
 from tiering.gateway.plan.filters import stub_query
-from tiering.gateway.plan.pages import page_of
+from tiering.gateway.plan.pages import parse_limited_find
 from tiering.gateway.plan.stubs import StubSummary
 from tiering.gateway.stores import codec
 
@@ -70,11 +70,11 @@ def fuzz(count: int, seed: int) -> dict[str, int]:
         try:
             message = wire.parse(damaged(chance))
             command = codec.command_of(message)
-            wire.parse(codec.edited(message, without=["compression"]))
+            wire.parse(codec.edit_message(message, without=["compression"]))
         except wire.Malformed:
             counts["refused"] += 1
             continue
-        page_of(command, CATALOG)
+        parse_limited_find(command, CATALOG)
         for namespace, reach in reach_of(command, CATALOG).items():
             bson.encode(stub_query(namespace, reach))
         counts["analysed"] += 1

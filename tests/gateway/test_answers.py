@@ -203,14 +203,14 @@ def test_concurrent_clients_and_trims_lose_no_update(world: GatewayWithTwin) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_running", [True, False])
 def test_after_bringing_everything_back_the_gateway_can_go(world: GatewayWithTwin, is_running: bool) -> None:
-    assert api.scheduled(world.settings) == []
+    assert api.scheduled_collections(world.settings) == []
     world.trim(BARS)
-    assert api.scheduled(world.settings) == [f"{APP}.{BARS}"]
+    assert api.scheduled_collections(world.settings) == [f"{APP}.{BARS}"]
     if not is_running:
         world.stop()
     assert sum(one.recalled for one in world.recall_all()) == ALL
     assert contents(world.direct) == contents(world.twin)
-    assert (api.scheduled(world.settings), world.stubs.count_documents({})) == ([], 0)
+    assert (api.scheduled_collections(world.settings), world.stubs.count_documents({})) == ([], 0)
 
 
 @pytest.mark.slow

@@ -19,11 +19,11 @@ from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, GatewayWithTwin, contents
 from tests.support.wait import wait_until
 from tiering import errors
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.gateway.api import windows_of
 from tiering.gateway.stores.server import UpstreamServer
-from tiering.gateway.trim_proposals import propose
+from tiering.gateway.trim_proposals import propose_stubs
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Span, StorageClass, Transition
@@ -38,7 +38,7 @@ DELETE = "hangDuringBatchRemove"
 def test_writes_between_verification_and_trim_are_kept(world: GatewayWithTwin) -> None:
     (originals := Originals(world.stores)).install()
     with closing(UpstreamServer(world.settings.platform_url, "tiering trim")) as server:
-        (stubs,) = propose(server, originals, windows_of(world.settings)[f"{APP}.{BARS}"], NOW)
+        (stubs,) = propose_stubs(server, originals, windows_of(world.settings)[f"{APP}.{BARS}"], NOW)
     world.same(lambda db: db[BARS].update_one({"_id": OLD["_id"]}, {"$set": {"score": 2.0}}).modified_count)  # was 2
     world.same(lambda db: db[BARS].delete_one({"_id": document_of(BARS, 2, 2)["_id"]}).deleted_count)
     world.stubs.insert_many(stubs)
@@ -185,7 +185,7 @@ def test_originals_in_deep_archive_are_an_error_until_they_are_restored(fresh_se
             policies = world.stores.policies
             deep = replace(policies.dataset("originals"), storage=((StorageClass.DEEP_ARCHIVE, Span(months=24)),))
             stores = replace(world.stores, policies=replace(policies, datasets=(deep,)))
-            plan = plan_moves(deep, lifecycle.survey(stores, deep)[0], LATER, LATER, [Transition.ARCHIVE])
+            plan = plan_moves(deep, lifecycle.survey_dataset(stores, deep)[0], LATER, LATER, [Transition.ARCHIVE])
             for move in lifecycle.begin_moves(stores, plan):
                 lifecycle.run_move(stores, move, LATER, "test")
             refusals = []
@@ -205,7 +205,7 @@ def test_an_erased_person_does_not_come_back(empty: GatewayWithTwin) -> None:
     fill(empty.direct, 2, (POSTS,))
     empty.start()
     trimmed = empty.trim(POSTS)[0].trimmed
-    assert erase(empty.stores, DataSubject("user-0001"), "request 1", "test", NOW)["complete"]
+    assert erase_person(empty.stores, DataSubject("user-0001"), "request 1", "test", NOW)["complete"]
     assert empty.through[POSTS].count_documents({"author.user_id": "user-0001"}) == 30 - trimmed // 2 < 30
     assert empty.through[POSTS].count_documents({"author.user_id": "user-0000"}) == 30
 

@@ -15,10 +15,10 @@ from pymongo.errors import OperationFailure
 
 from tests.gateway.fuzz import ODD
 from tests.support.seeds import choose_seed
-from tiering.gateway.plan.filters import of_filter, stub_query
+from tiering.gateway.plan.filters import reach_of_filter, stub_query
 from tiering.gateway.plan.stubs import StubSummary
 from tiering.gateway.trim_proposals import stub_of
-from tiering.originals.plan import CollectionLayout, Original, locate
+from tiering.originals.plan import CollectionLayout, Original, locate_document
 from tiering.policy.gateway import parse_gateway
 from tiering.settings import Settings
 
@@ -44,7 +44,7 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings, count: int)
     chance, ruled_out = random.Random(choose_seed()), 0
     ids = [*range(60), "a", bson.ObjectId(b"a" * 12)]
     documents = [{"_id": key, "t": chance.choice(TIMES), "k": ODD[n % len(ODD)]} for n, key in enumerate(ids)]
-    originals = [Original(locate(CollectionLayout(), "", {}, raw), raw) for raw in map(bson.encode, documents)]
+    originals = [Original(locate_document(CollectionLayout(), "", {}, raw), raw) for raw in map(bson.encode, documents)]
     stubs = [stub_of(WINDOW, ["k", "k.b"], [one]) for one in originals]
     summary = reduce(operator.or_, (StubSummary(**stub["summary"]) for stub in stubs))
     with MongoClient[dict[str, Any]](fresh_settings.hot_mongo_url.get_secret_value()) as client:
@@ -57,7 +57,7 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings, count: int)
                 matched = {one["_id"] for one in database.documents.find(query, collation=collation)}
             except OperationFailure:
                 continue
-            reach = of_filter(bson.decode(bson.encode(query)), summary, collation is not None)
+            reach = reach_of_filter(bson.decode(bson.encode(query)), summary, collation is not None)
             recalled = set(database.stubs.distinct("ids", stub_query("d.c", reach)) if reach else ())
             assert matched <= recalled, (query, collation)
             ruled_out += 0 < len(matched) <= len(recalled) < len(ids)

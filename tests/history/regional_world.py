@@ -21,13 +21,13 @@ from tests.history.world import EAST, POLICY, WEST, HistoryEnvironment, make_che
 from tests.support.wait import wait_until
 from tiering.backup.mongo.service import OplogArchiveService
 from tiering.backup.postgres.service import WalArchiveService
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.embedded import Stack
 from tiering.embedded.processes import chown_to_nobody
 from tiering.embedded.stack import REGIONS
 from tiering.model.backup import lsn_number
 from tiering.policy.regions import parse_regions
-from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.regions.embedded import start_embedded_regions
 from tiering.stores.mongo.server.entries import OplogPosition
 
@@ -49,7 +49,7 @@ class RegionalEnvironment(HistoryEnvironment):
         self._start_regions()
         self.stacks[WEST] = Stack(self.stacks[EAST].directory / REGIONS / WEST, SERVICES)
         self.install()
-        with self.site.entered(), opened() as stores, HeartbeatWriter(ledgers_of(stores)) as writer:
+        with self.site.entered(), open_current_stores() as stores, HeartbeatWriter(open_beat_ledgers(stores)) as writer:
             wait_until(lambda: all(lane.acknowledged for lane in writer.lanes), "a failover needs a heartbeat")
 
     def close(self):

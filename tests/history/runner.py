@@ -27,7 +27,7 @@ def say(line):
 @contextmanager
 def shared_stack():
     share_no_lock_with_forks()
-    checkpoints.prepare()  # once, instead of in every fork
+    checkpoints.ensure_gx_imported()  # once, instead of in every fork
     with (
         tempfile.TemporaryDirectory(prefix="tiering-history-") as directory,
         Stack(Path(directory), {"postgres", "mongo", "s3"}) as stack,

@@ -18,7 +18,7 @@ from tests.history.model import DUE_AFTER_DAYS, RESTORE_WINDOW_DAYS, Key
 from tests.history.operations import DOCUMENTS, TABLE
 from tests.support.logins import make_logins_cheap
 from tests.support.setups.installation import Installation
-from tiering.context import opened
+from tiering.context import open_current_stores
 
 DAY_0 = datetime(2020, 1, 1, tzinfo=UTC)
 LEAD_DAYS = 30_000
@@ -171,7 +171,7 @@ class HistoryEnvironment(ABC):
         if self._stores is None:
             self._stores = ExitStack()
             with self.site.entered():
-                self._stores.enter_context(opened())
+                self._stores.enter_context(open_current_stores())
         return self.site.tiering(*words)
 
     def disconnect(self):

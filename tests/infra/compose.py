@@ -37,7 +37,7 @@ from tiering.embedded.processes import (
     find_descendants,
     is_running,
     spawn,
-    stop,
+    stop_process,
 )
 
 ROOT = Path(__file__).parents[2]
@@ -144,9 +144,9 @@ class Compose:
         for name in names or list(reversed(self._running)):
             process = self._running.pop(name)
             children = find_descendants(process.pid)
-            stop(process, signal.SIGINT if self._image(name) == "postgres" else signal.SIGTERM, 10.0)
+            stop_process(process, signal.SIGINT if self._image(name) == "postgres" else signal.SIGTERM, 10.0)
             for child in children:
-                stop(child, signal.SIGKILL, 10.0)
+                stop_process(child, signal.SIGKILL, 10.0)
 
     def down(self) -> None:
         """Stop everything, and keep only the named volumes."""

@@ -78,14 +78,14 @@ def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: I
         moved = {Transition.HOT_TO_WARM, Transition.WARM_TO_COLD}
         moved = {Transition.ARCHIVE} if dataset.form is Form.FILES else moved
         assert {r.transition for r in receipts} == moved | {Transition.EXPIRE}, dataset.name
-        homes, _ = lifecycle.survey(world.stores, dataset)
+        homes, _ = lifecycle.survey_dataset(world.stores, dataset)
         assert {home.tier for home in homes} == {Tier.HOT, Tier.WARM, Tier.COLD, Tier.EXPIRED}, dataset.name
     assert seed_again() == 0
 
 
 @pytest.mark.slow
 def test_documents_have_the_schema_drift_of_the_platform(world: InstalledTable) -> None:
-    dataset = lifecycle.dataset_named(world.stores, "news")
+    dataset = lifecycle.require_dataset(world.stores, "news")
     unit = Unit("news", NOW - timedelta(days=3), NOW - timedelta(days=2))
     made = [make_document(dataset, unit, n, NOW, (20, 20), 7) for n in range(100)]
     assert made == [make_document(dataset, unit, n, NOW, (20, 20), 7) for n in range(100)]
@@ -94,11 +94,11 @@ def test_documents_have_the_schema_drift_of_the_platform(world: InstalledTable) 
     undated = [d for d in made if isinstance(d["publish_time"], str)]
     assert len(undated) == 2
     assert load_documents(world.stores, dataset, unit, NOW, (20, 20), 7) == 10
-    (note,) = saved_plans.notes_of(world.stores, dataset)
+    (note,) = saved_plans.find_dataset_notes(world.stores, dataset)
     assert (note.code, note.text.split()[0]) == ("undated", "1")
     sizes = [len(encode_documents([d]).document(0)) for d in made]
     assert 1_000 < sum(sizes) / len(sizes) < 5_000
-    reports = lifecycle.dataset_named(world.stores, "research_reports")
+    reports = lifecycle.require_dataset(world.stores, "research_reports")
     report = encode_documents([make_document(reports, unit, 0, NOW, (3, 3), 7)])
     assert 15_000 < report.size_bytes < 90_000
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 
-from tiering.lifecycle.checkpoints.plan import COMPILED
+from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES
 
 INTEGERS = ("-1", "0", "1", "2", "7", "100")
 DECIMALS = ("-0.01", "0", "0.1", "0.5", "1", "2.5", "100")
@@ -61,7 +61,11 @@ def draw_rows(dice: random.Random) -> list[tuple[object, ...]]:
 
 def draw_suite(dice: random.Random) -> list[dict[str, object]]:
     """Draw one expectation of each compiled type, and more of those whose meaning depends most on the column."""
-    types = [*COMPILED, *["expect_column_values_to_be_between"] * 4, "expect_column_pair_values_a_to_be_greater_than_b"]
+    types = [
+        *COMPILED_TYPES,
+        *["expect_column_values_to_be_between"] * 4,
+        "expect_column_pair_values_a_to_be_greater_than_b",
+    ]
     suite = []
     for name in types:
         kwargs = _arguments(dice, name.removeprefix("expect_"))

@@ -14,13 +14,13 @@ from tests.support.fakes import Tripwire, wired
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
-from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import SweepResult, sweep
 from tiering.lifecycle.tables import hot_to_warm as handover
 from tiering.model import State, Transition
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.settings import Settings
 from tiering.stores.ledger.records import TrashRecord, UnitRecord
 from tiering.stores.postgres import partitions
@@ -45,7 +45,7 @@ def after_window(world: InstalledTable, since: datetime | None = None) -> dateti
 
     The default is the wall clock, because Iceberg snapshots have their real age whatever the run's `now` was.
     """
-    return add(since or datetime.now(UTC), world.stores.policies.undo_window) + timedelta(minutes=1)
+    return add_span(since or datetime.now(UTC), world.stores.policies.undo_window) + timedelta(minutes=1)
 
 
 def waiting(world: InstalledTable) -> list[TrashRecord]:
@@ -78,7 +78,7 @@ def is_there(world: InstalledTable, item: TrashRecord) -> bool:
         return any(world.stores.location(found.key) == item.location for found in world.stores.objects.list("lake/"))
     database = world.stores.hot if item.store == "hot" else world.stores.warm
     with database.transaction("look for", item.location) as connection:
-        return partitions.exists(connection, item.location)
+        return partitions.relation_exists(connection, item.location)
 
 
 def sweep_struck(
@@ -178,7 +178,7 @@ def test_conflict_while_retiring_the_source_does_not_repeat_the_commit(two: Inst
     assert wire.names.count("warm.begin commit") == 1
     assert wire.names.count("hot.begin settle") == 2
     with two.stores.hot.transaction("look", "sealed") as connection:
-        assert partitions.partitions(connection, two.dataset, partitions.sealed_parent(two.dataset.name)) == []
+        assert partitions.list_partitions(connection, two.dataset, partitions.sealed_parent(two.dataset.name)) == []
     assert two.rows() == rows
 
 
@@ -192,7 +192,7 @@ def test_crash_recovery_takes_one_query_however_many_moves_were_committed(two: I
         two.run(Transition.HOT_TO_WARM)
         wire = Tripwire(statements=True)
         wire.arm(None)
-        assert lifecycle.finish_open(wired(two.stores, wire), two.dataset, two.now, "next") == 0
+        assert lifecycle.finish_interrupted_moves(wired(two.stores, wire), two.dataset, two.now, "next") == 0
         statements.append(len(wire.calls))
     assert statements[0] == statements[1]
 
@@ -210,7 +210,7 @@ def test_two_movers_retire_the_same_source_concurrently(two: InstalledTable, at:
 
     def second() -> None:
         try:
-            handover.retire_source(work.at(committed))
+            handover.retire_source(work.with_record(committed))
             met.append(None)
         except errors.CommitConflict as exc:
             met.append(exc)
@@ -219,10 +219,10 @@ def test_two_movers_retire_the_same_source_concurrently(two: InstalledTable, at:
     wire.arm(at, after=True, name=("", "hot.execute"))
     handover.retire_source(MoveContext(wired(two.stores, wire), two.dataset, committed, two.now, "first"))
     assert len(met) == 1
-    handover.retire_source(work.at(committed))
+    handover.retire_source(work.with_record(committed))
     with two.stores.hot.transaction("look", "sealed") as connection:
-        assert partitions.partitions(connection, two.dataset, partitions.sealed_parent(two.dataset.name)) == []
-        assert partitions.exists(connection, partitions.trash_table(committed.unit, move_id, "hot"))
+        assert partitions.list_partitions(connection, two.dataset, partitions.sealed_parent(two.dataset.name)) == []
+        assert partitions.relation_exists(connection, partitions.trash_table(committed.unit, move_id, "hot"))
 
 
 # --- sweeping ---------------------------------------------------------------------------------------------------
@@ -269,7 +269,10 @@ def test_bucket_other_than_the_one_in_the_ledger_is_rejected(world: InstalledTab
             sweep(stores, after_window(world), "test")
         assert_clear(caught.value, item.location, other, "TIERING_LAKE_BUCKET")
         (unit,) = (u for u in stores.ledger.units(world.dataset.name) if u.tier == "expired")
-        with pytest.raises(errors.NotFound, match="TIERING_LAKE_BUCKET"), fetched(stores, at(unit, item.location)):
+        with (
+            pytest.raises(errors.NotFound, match="TIERING_LAKE_BUCKET"),
+            open_lake_file(stores, at(unit, item.location)),
+        ):
             pass
     assert waiting(world) == [item]
     assert is_there(world, item)

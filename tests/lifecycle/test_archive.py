@@ -14,9 +14,9 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.lake import deep_archive as restores
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.plan.storage_class import ready_about
+from tiering.lifecycle.plan.storage_class import restore_ready_at
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
 from tiering.settings import Settings
@@ -39,7 +39,7 @@ def in_lake(world: InstalledTable) -> set[str]:
 
 
 def read(world: InstalledTable) -> None:
-    with fetched(world.stores, unit(world)):
+    with open_lake_file(world.stores, unit(world)):
         pass
 
 
@@ -90,7 +90,7 @@ def test_object_that_differs_from_the_ledger_is_quarantined(world: InstalledTabl
     lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.COPY])
     with pytest.raises(errors.CorruptCopy, match=key):
         lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.VERIFY])
-    assert world.stores.ledger.move(move_id).state is State.QUARANTINED
+    assert world.stores.ledger.read_move(move_id).state is State.QUARANTINED
 
 
 @pytest.mark.slow
@@ -99,21 +99,21 @@ def test_reading_deep_archive_fails_fast_and_requests_one_restore(glacier: Insta
     with pytest.raises(errors.InDeepArchive, match="deep archive"):
         read(glacier)
     look(glacier, LOOKS)
-    expected = ready_about(now, "Standard")
+    expected = restore_ready_at(now, "Standard")
     for later in (now, now + timedelta(hours=1)):
         with pytest.raises(
             errors.InDeepArchive, match=f"restore requested, ready about {expected:%Y-%m-%d %H:%M}Z"
         ) as e:
             readable.require_readable(stores, unit(glacier), later)
         assert (e.value.is_requested, e.value.ready_about) == (True, expected)
-    (row,) = restores.find(stores, dataset=glacier.dataset)
+    (row,) = restores.find_objects(stores, dataset=glacier.dataset)
     assert (row.restore_state.value, row.asked_at, row.ready_at) == ("REQUESTED", now, expected)
-    assert restores.poll(stores, now, "test") == []
+    assert restores.poll_restores(stores, now, "test") == []
     look(glacier, LOOKS)
-    (change,) = restores.poll(stores, now + timedelta(hours=12), "test")
+    (change,) = restores.poll_restores(stores, now + timedelta(hours=12), "test")
     assert change.record.restore_state.value == "AVAILABLE"
     assert change.record.until
-    assert restores.poll(stores, now + timedelta(hours=12), "test") == [], "each change is reported once"
+    assert restores.poll_restores(stores, now + timedelta(hours=12), "test") == [], "each change is reported once"
     readable.require_readable(stores, unit(glacier), now + timedelta(hours=13))
     read(glacier)
     assert len(glacier.cold_rows()) == 60
@@ -124,16 +124,16 @@ def test_restore_is_requested_by_range_or_prefix(glacier: InstalledTable) -> Non
     stores, now = glacier.stores, glacier.now
     look(glacier, LOOKS)
     after = OLD + timedelta(days=1)
-    assert restores.find(stores, dataset=glacier.dataset, begin=after) == []
-    assert restores.find(stores, dataset=glacier.dataset, end=OLD) == []
-    assert restores.find(stores, prefix="lake/other") == []
-    found = restores.find(stores, dataset=glacier.dataset, begin=OLD, end=after, prefix="lake/market_bars/")
-    (asked,) = restores.request(stores, found, now, "test", days=2, speed="Bulk")
+    assert restores.find_objects(stores, dataset=glacier.dataset, begin=after) == []
+    assert restores.find_objects(stores, dataset=glacier.dataset, end=OLD) == []
+    assert restores.find_objects(stores, prefix="lake/other") == []
+    found = restores.find_objects(stores, dataset=glacier.dataset, begin=OLD, end=after, prefix="lake/market_bars/")
+    (asked,) = restores.request_restores(stores, found, now, "test", days=2, speed="Bulk")
     assert (asked.restore_state.value, asked.ready_at) == ("REQUESTED", now + timedelta(hours=48))
-    (again,) = restores.request(stores, found, now + timedelta(hours=5), "test", days=2, speed="Bulk")
+    (again,) = restores.request_restores(stores, found, now + timedelta(hours=5), "test", days=2, speed="Bulk")
     assert again.ready_at == now + timedelta(hours=48)
     with pytest.raises(errors.PermanentError, match="Standard or Bulk"):
-        restores.request(stores, found, now, "test", days=2, speed="Warp")
+        restores.request_restores(stores, found, now, "test", days=2, speed="Warp")
 
 
 @pytest.mark.slow

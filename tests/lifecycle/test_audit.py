@@ -18,7 +18,7 @@ from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, op
 from tiering import errors
 from tiering.lifecycle.compliance.audit import anchor_head, check_chain
 from tiering.settings import Settings
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one
 
 WRITER = """
@@ -45,7 +45,7 @@ def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
 def write(world: InstalledTable, count: int, actor: str = "test") -> None:
     for number in range(count):
         with world.stores.warm.transaction("write", "audit") as connection:
-            audit(connection, actor, "look", "market_bars", NOW, {"number": number, "text": 'ü "quoted" \\'})
+            append_audit(connection, actor, "look", "market_bars", NOW, {"number": number, "text": 'ü "quoted" \\'})
 
 
 def tamper(world: InstalledTable, *statements: str) -> None:
@@ -148,10 +148,10 @@ def test_writers_that_hold_other_locks_do_not_deadlock(world: InstalledTable) ->
     def many(statements: tuple[str, ...]) -> None:
         for _ in range(25):
             with world.stores.warm.transaction("write", "audit", lock_timeout_ms=20_000) as connection:
-                audit(connection, "first", "look", "market_bars", None, {})
+                append_audit(connection, "first", "look", "market_bars", None, {})
                 for statement in statements:
                     execute(connection, statement)
-                audit(connection, "last", "look", "market_bars", None, {})
+                append_audit(connection, "last", "look", "market_bars", None, {})
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(many, [(publish,), (share,), (publish, share), (publish, share)]))
@@ -160,7 +160,7 @@ def test_writers_that_hold_other_locks_do_not_deadlock(world: InstalledTable) ->
 
 def test_a_rolled_back_row_leaves_no_gap(world: InstalledTable) -> None:
     with suppress(ZeroDivisionError), world.stores.warm.transaction("write", "audit") as connection:
-        audit(connection, "test", "look", "market_bars", None, {})
+        append_audit(connection, "test", "look", "market_bars", None, {})
         execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
         raise ZeroDivisionError
     write(world, 1)
@@ -219,5 +219,5 @@ def test_hashes_do_not_depend_on_session_settings(world: InstalledTable) -> None
     """A session's time zone and date style change the text of a timestamp, but must not change the hash."""
     with world.stores.warm.transaction("write", "audit") as connection:
         execute(connection, "SET LOCAL TimeZone = 'Asia/Shanghai'; SET LOCAL DateStyle = 'German'")
-        audit(connection, "abroad", "look", "market_bars", days_ago(3), {"n": 1.5})
+        append_audit(connection, "abroad", "look", "market_bars", days_ago(3), {"n": 1.5})
     assert found(world) == []

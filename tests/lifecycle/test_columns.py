@@ -266,7 +266,7 @@ def test_incompatible_type_change_quarantines_the_affected_units(world: Installe
     drop = "DROP VIEW IF EXISTS live.market_bars"
     alter(world, drop, "ALTER TABLE hot.market_bars ALTER COLUMN trades TYPE integer USING trades::integer")
     install.install_dataset(world.stores, world.dataset)
-    lifecycle.release(world.stores, receipt.unit, "test")
+    lifecycle.release_unit(world.stores, receipt.unit, "test")
     assert [r.state for r in world.run(Transition.HOT_TO_WARM)] == [State.COMMITTED]
     assert query(world.stores, f"SELECT count(*) AS n FROM market_bars {OLDER}").column("n").to_pylist() == [6]
 

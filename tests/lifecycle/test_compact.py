@@ -20,7 +20,7 @@ from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.maintenance.compact import CompactionResult, compact
+from tiering.lifecycle.maintenance.compact import CompactionResult, compact_dataset
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
 from tiering.query.api import query
@@ -44,7 +44,7 @@ def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
 
 
 def join(world: InstalledTable, **limits: int) -> list[CompactionResult]:
-    return compact(world.stores, world.dataset, "test", **limits)
+    return compact_dataset(world.stores, world.dataset, "test", **limits)
 
 
 def published(world: InstalledTable) -> int:
@@ -74,7 +74,7 @@ def test_small_files_become_one_and_every_reader_sees_the_same_rows(
 ) -> None:
     before, units = rows(world), world.stores.ledger.units("market_bars")
     assert published(world) == 4
-    assert [one.files for one in compact(world.stores, world.dataset, "test", dry_run=True)] == [4]
+    assert [one.files for one in compact_dataset(world.stores, world.dataset, "test", dry_run=True)] == [4]
     assert published(world) == 4, "a dry run changes nothing"
     [done] = join(world)
     assert (done.files, done.row_count) == (4, 240)
@@ -181,11 +181,11 @@ def test_documents_are_compacted(fresh_settings: Settings) -> None:
                 assert receipt.state is State.COMMITTED
         assert world.seen() == raw(wanted)
         files = len(world.stores.lake.files(world.dataset.name))
-        [done] = compact(world.stores, world.dataset, "test")
+        [done] = compact_dataset(world.stores, world.dataset, "test")
         assert (done.files, done.row_count) == (files, 120)
         assert len(world.stores.lake.files(world.dataset.name)) == 1
         assert world.seen() == raw(wanted)
-        assert compact(world.stores, world.dataset, "test") == []
+        assert compact_dataset(world.stores, world.dataset, "test") == []
 
 
 @pytest.mark.slow

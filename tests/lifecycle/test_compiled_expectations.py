@@ -19,7 +19,7 @@ from tests.support.builders import dataset, unit
 from tests.support.seeds import choose_seed
 from tiering.lifecycle.checkpoints import gx, run_checkpoint
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
-from tiering.lifecycle.checkpoints.plan import COMPILED, CheckOperation, plan_checks
+from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES, CheckOperation, plan_checks
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN
 from tiering.stores.postgres import copy as pgcopy
@@ -44,7 +44,7 @@ def connection(fresh_settings):
 @pytest.fixture
 def oracle(fresh_settings, connection):
     """Validate the table with Great Expectations alone, and return a result for each expectation."""
-    gx.prepare()
+    gx.ensure_gx_imported()
     from great_expectations import ExpectationSuite
     from great_expectations.expectations.expectation_configuration import ExpectationConfiguration
 
@@ -129,15 +129,15 @@ def test_random_units_get_the_results_of_great_expectations(connection, oracle, 
         failed = [config for config, one in zip(configs, wanted, strict=True) if not one.success]
         assert wrong or report.passed == all(config["severity"] != "critical" for config in failed)
     for path in found:
-        met, unmet = (sum(totals[path, name, success] for name in COMPILED) for success in (True, False))
+        met, unmet = (sum(totals[path, name, success] for name in COMPILED_TYPES) for success in (True, False))
         print(f"{count} units in {path}: {met + unmet:,} results compared, {unmet:,} of them failures")
     assert not wrong, "\n".join(wrong[:30])
-    assert {name for path, name, _ in totals if path == "SQL"} == set(COMPILED)
+    assert {name for path, name, _ in totals if path == "SQL"} == set(COMPILED_TYPES)
     if count > 100:
-        expected = {(path, name, success) for path in found for name in COMPILED for success in (True, False)}
+        expected = {(path, name, success) for path in found for name in COMPILED_TYPES for success in (True, False)}
         sql_only = {
             name
-            for name, (operation, _) in COMPILED.items()
+            for name, (operation, _) in COMPILED_TYPES.items()
             if operation in (CheckOperation.UNIQUE, CheckOperation.REGEX)
         }
         assert {one for one in expected - set(totals) if one[0] == "SQL" or one[1] not in sql_only} == set()

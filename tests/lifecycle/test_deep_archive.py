@@ -14,7 +14,7 @@ from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering import errors
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
@@ -101,11 +101,11 @@ def test_erasure_in_deep_archive_resumes_after_the_restore(people: PersonalDatas
     before = archived(people)
     for _ in range(2):
         with pytest.raises(errors.InDeepArchive, match=f"2 objects of user_activity: {REQUESTED}"):
-            erase(people.stores, DataSubject(PERSON), "request 1", "test", NOW)
+            erase_person(people.stores, DataSubject(PERSON), "request 1", "test", NOW)
     assert archived(people) == before
     look_at_all()
     others = people.others()
-    certificate = erase(people.stores, DataSubject(PERSON), "request 1", "test", READY)
+    certificate = erase_person(people.stores, DataSubject(PERSON), "request 1", "test", READY)
     assert certificate["complete"], certificate
     assert certificate["proof"]["hits"] == []
     assert people.persons_rows() == 0

@@ -8,7 +8,7 @@ from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tiering import errors
 from tiering.access import open_sync_access
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.model import Transition
 
@@ -104,11 +104,11 @@ def test_the_client_a_load_and_the_checks_notice_an_edit_without_an_installation
 @slow
 def test_an_edit_stops_a_move_that_was_planned_before_it(shop):
     shop.ok("install")
-    with shop.entered(), opened() as stores:
+    with shop.entered(), open_current_stores() as stores:
         plan = lifecycle.plan_dataset(stores, stores.policies.dataset("events"), NOW, [Transition.HOT_TO_WARM])
         move_ids = lifecycle.begin_moves(stores, plan)
     shop.set_policy(EDITS["`time_column: at`"])
-    with shop.entered(), opened() as stores, pytest.raises(errors.PolicyError, match="time_column: at"):
+    with shop.entered(), open_current_stores() as stores, pytest.raises(errors.PolicyError, match="time_column: at"):
         lifecycle.run_moves(stores, move_ids, NOW, "test")
     assert shop.count("events") == 2001
 

@@ -21,7 +21,7 @@ from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import State, StorageClass, Tier, Transition
 from tiering.policy.parser import parse_policies
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
 
@@ -31,10 +31,10 @@ def files(fresh_settings: Settings) -> Iterator[InstalledFiles]:
     policies = parse_policies(POLICIES, "test")
     with open_stores(fresh_settings, policies) as stores:
         install_schemas(stores)
-        dataset = lifecycle.dataset_named(stores, "charts")
+        dataset = lifecycle.require_dataset(stores, "charts")
         # All objects of a test must fall into one unit, which is one day.
         wait_until(lambda: f"{datetime.now(UTC):%H:%M}" != "23:59", "the next day")
-        yield InstalledFiles(stores, dataset, unit_of(datetime.now(UTC), dataset.unit)[0])
+        yield InstalledFiles(stores, dataset, unit_bounds(datetime.now(UTC), dataset.unit)[0])
 
 
 @pytest.mark.slow
@@ -130,11 +130,11 @@ def test_expired_objects_are_kept_once_the_expiry_is_undone(files: InstalledFile
     files.write("a")
     if storage_class != "STANDARD":
         files.run(files.after(days=40))
-    before, at = lifecycle.survey(files.stores, files.dataset)[0][0], files.after(days=5 * 366)
+    before, at = lifecycle.survey_dataset(files.stores, files.dataset)[0][0], files.after(days=5 * 366)
     files.run(at)
     assert return_unit(files.stores, files.dataset, before.unit.begin, at, "test", "a mistake")
     assert sweep(files.stores, at + timedelta(days=2), "test") == []
-    (after,) = lifecycle.survey(files.stores, files.dataset)[0]
+    (after,) = lifecycle.survey_dataset(files.stores, files.dataset)[0]
     assert (after.tier, after.row_count, files.classes()) == (before.tier, 1, {"a": storage_class})
     files.run(at)
     sweep(files.stores, at + timedelta(days=2), "test")
@@ -187,7 +187,7 @@ def test_next_run_finishes_a_killed_move(files: InstalledFiles, fresh_settings: 
     finally:
         child.kill()
     changed = sum(name != "STANDARD" for name in files.classes().values())
-    print("killed at", files.stores.ledger.move(move_id).state, "with", changed, "changed")
+    print("killed at", files.stores.ledger.read_move(move_id).state, "with", changed, "changed")
     files.write("k7", b"overwritten between the runs")
     receipt = lifecycle.run_move(files.stores, move_id, at, "test")
     assert receipt.state is State.COMMITTED

@@ -174,7 +174,7 @@ def test_an_expectation_that_cannot_run_is_named(expectation, form, message, cap
 
 
 def test_the_lists_of_engines_agree_with_the_registry_of_great_expectations():
-    gx.prepare()
+    gx.ensure_gx_imported()
     from great_expectations.expectations import registry
 
     engines_of = {}

@@ -66,7 +66,7 @@ def test_partitions_of_another_length_are_left_alone(world: InstalledTable) -> N
     assert [unit.begin for unit in created] == [days_ago(4)]
     install.create_units(world.stores, world.dataset, [(days_ago(2), days_ago(1)), (days_ago(5), days_ago(4))])
     with world.stores.hot.transaction("list", "partitions") as connection:
-        begins = [p.begin for p in partitions.partitions(connection, world.dataset, "hot.market_bars") if p.begin]
+        begins = [p.begin for p in partitions.list_partitions(connection, world.dataset, "hot.market_bars") if p.begin]
     assert begins == [days_ago(5), days_ago(4), first, last, days_ago(-2)]
     assert world.rows() == rows
     world.run(Transition.HOT_TO_WARM)
@@ -98,12 +98,12 @@ def test_partition_sizes_are_read_only_on_request(world: InstalledTable) -> None
     install.prepare_units(world.stores, world.dataset, NOW)
     parent, unit = partitions.hot_parent(world.dataset), Unit(world.dataset.name, days_ago(0), days_ago(-1))
     with world.stores.hot.transaction("list", parent) as connection:
-        assert {part.size_bytes for part in partitions.partitions(connection, world.dataset, parent)} == {0}
+        assert {part.size_bytes for part in partitions.list_partitions(connection, world.dataset, parent)} == {0}
         sizes = {
             part.name: part.size_bytes
-            for part in partitions.partitions(connection, world.dataset, parent, with_sizes=True)
+            for part in partitions.list_partitions(connection, world.dataset, parent, with_sizes=True)
         }
-        found = partitions.find(connection, world.dataset, parent, unit)
+        found = partitions.find_partition(connection, world.dataset, parent, unit)
     assert found is not None
     assert 0.3 * found.size_bytes < sizes.pop(found.name) <= found.size_bytes
     assert sizes[partitions.hot_partition(Unit(unit.dataset, days_ago(-1), days_ago(-2)))] == 0, "it has no page"
@@ -285,7 +285,7 @@ def test_database_with_another_encoding_can_be_tiered(stack, fresh_settings, enc
             for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
                 assert {receipt.state for receipt in world.run(transition)} == {"COMMITTED"}, transition
             assert world.rows() == rows
-            stored = validation_results.read(world.stores.warm, f"market_bars/{days_ago(800):%Y-%m-%d}")
+            stored = validation_results.read_result(world.stores.warm, f"market_bars/{days_ago(800):%Y-%m-%d}")
             assert "low ≤ high" in validation_results.to_text(stored.validation)
         cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
@@ -366,7 +366,7 @@ def test_a_query_finds_rows_that_leave_a_published_late_partition_after_its_snap
     with open_world(settings) as world, ThreadPoolExecutor() as pool:
         rows = world.insert_day(days_ago(30))
         with world.stores.warm.transaction("hold up", "the query") as connection:
-            partitions.lock(connection, "tiering.rehydrated", "ACCESS EXCLUSIVE")  # it is read before any row
+            partitions.lock_table(connection, "tiering.rehydrated", "ACCESS EXCLUSIVE")  # it is read before any row
             answer = pool.submit(query, world.stores, "SELECT ts FROM market_bars")
             wait_until(lambda: ask(settings, "SELECT pid FROM pg_locks WHERE NOT granted"))
             assert install.prepare_units(world.stores, world.dataset, NOW)

@@ -80,7 +80,7 @@ def open_events(settings, table=TABLE):
     with open_stores(settings, replace(policies, datasets=(dataset,))) as stores:
         install.install_schemas(stores)
         events = Events(
-            InstalledTable(stores, lifecycle.dataset_named(stores, "events")), settings.hot_pg_url.get_secret_value()
+            InstalledTable(stores, lifecycle.require_dataset(stores, "events")), settings.hot_pg_url.get_secret_value()
         )
         events.sql(f"CREATE TABLE hot.events ({table}) PARTITION BY RANGE (ts)")
         events.install()

@@ -42,7 +42,7 @@ class LibraryInstallation(Installation):
             return function(stores, *arguments, **options)
 
     def diverged(self):
-        return {(one.store, one.kind) for one in self.call(marks.divergences)}
+        return {(one.store, one.kind) for one in self.call(marks.find_divergences)}
 
     def findings(self):
         return {f.code: f for f in self.call(fsck, NOW, deep=True).findings if f.code != "overdue_trash"}
@@ -79,24 +79,24 @@ def test_restored_ledger_stops_moves_the_sweep_and_affected_reads(site):
     assert "tiering reconcile" in site.tiering("query", "SELECT count(*) FROM news").err
     assert site.count("news", f"publish_time >= '{days_ago(2)}'") == site.count("market_bars") == 1
     assert "20 documents" in site.findings()["unknown_documents"].text
-    states = alerts.evaluate({}, site.call(collect_divergences).values, 0)
-    assert alerts.firing(states) == [("StoresDiverged", "")]
+    states = alerts.evaluate_rules({}, site.call(collect_divergences).values, 0)
+    assert alerts.firing_keys(states) == [("StoresDiverged", "")]
 
-    site.call(marks.settle, "test")
+    site.call(marks.settle_divergences, "test")
     assert site.diverged() == set()
-    assert alerts.evaluate(states, site.call(collect_divergences).values, 1) == {}
+    assert alerts.evaluate_rules(states, site.call(collect_divergences).values, 1) == {}
     assert site.sql("SELECT nextval(pg_get_serial_sequence('tiering.move', 'move_id'))")[0][0] > 1
 
 
 @pytest.mark.slow
 def test_dry_runs_warn_and_doctor_reports_a_problem(site, caplog):
-    site.call(lambda stores: marks.declare_in(stores.objects, "a restore has begun"))
+    site.call(lambda stores: marks.declare_in_bucket(stores.objects, "a restore has begun"))
     for words in (["plan"], ["explain", "news"], ["sweep", "--dry-run"], ["compact", "--dry-run"]):
         caplog.clear()
         site.ok(*words)
         assert caplog.text.count("a restore has begun") == 1, words
     assert "a restore has begun" in site.tiering("doctor", "--json").out
-    site.call(marks.settle, "test")
+    site.call(marks.settle_divergences, "test")
     assert site.diverged() == set()
 
 
@@ -107,13 +107,13 @@ def test_every_step_is_refused(site):
         plan = lifecycle.plan_dataset(stores, stores.policies.dataset("news"), NOW, [Transition.HOT_TO_WARM])
         ids = lifecycle.begin_moves(stores, plan)
         for step in MoveStep:
-            marks.declare(stores, "by hand")
-            before = stores.ledger.move(ids[0]).state
+            marks.declare_divergence(stores, "by hand")
+            before = stores.ledger.read_move(ids[0]).state
             with pytest.raises(errors.NotReconciled, match="by hand.*tiering reconcile"):
                 run_step(stores, step, ids, NOW, "test")
-            assert stores.ledger.move(ids[0]).state == before
+            assert stores.ledger.read_move(ids[0]).state == before
             run_step(replace(stores, is_reconciling=True), step, ids, NOW, "test")
-            marks.settle(stores, "test")
+            marks.settle_divergences(stores, "test")
     assert site.count("news") == 3
 
 
@@ -134,7 +134,7 @@ def test_each_restored_store_is_named_and_fails_only_its_own_reads(two, store, d
     with restore(two):
         two.move("news", "hot-to-warm")
     assert two.diverged() == {(store, "behind")}
-    assert two.call(marks.advance) is None
+    assert two.call(marks.advance_marks) is None
 
     async def read(name, days):
         async with client(two.settings) as access:
@@ -149,7 +149,7 @@ def test_each_restored_store_is_named_and_fails_only_its_own_reads(two, store, d
                 two.call(query, f"SELECT count(*) FROM {name}")
         else:
             assert len(run(read(name, 200))) == two.count(name) == 6
-    two.call(marks.settle, "test")
+    two.call(marks.settle_divergences, "test")
     assert two.diverged() == set()
 
 
@@ -170,13 +170,13 @@ def test_client_refuses_a_range_that_only_the_abandoned_history_moved(site):
 
 @pytest.mark.slow
 def test_divergence_lasts_until_settled_even_if_the_store_catches_up(site):
-    site.call(marks.advance)
+    site.call(marks.advance_marks)
     with undone.in_mongo(site):
         with site.mongo() as database:
             database.tiering_marks.delete_many({})
         assert site.tiering("sweep").code == 1
     assert site.diverged() == {("hot MongoDB", "behind")}
-    site.call(marks.settle, "test")
+    site.call(marks.settle_divergences, "test")
     site.ok("sweep")
 
 
@@ -187,7 +187,7 @@ def test_new_ledger_reuses_no_id_and_accepts_marks_that_come_back(site):
         site.move("news", "hot-to-warm")
         ((used,),) = site.sql("SELECT max(move_id) FROM tiering.move")
     abandoned = site.lake_keys("_marks/")
-    site.call(marks.settle, "test")
+    site.call(marks.settle_divergences, "test")
     site.ok("sweep")
     assert not set(abandoned) & set(site.lake_keys("_marks/"))
     for key in abandoned:
@@ -201,7 +201,7 @@ def test_new_ledger_reuses_no_id_and_accepts_marks_that_come_back(site):
 @pytest.mark.slow
 def test_concurrent_writers_and_readers_raise_no_false_alarm(two):
     with two.stores() as stores, ThreadPoolExecutor(6) as pool:
-        writers = [pool.submit(lambda: [marks.advance(stores) for _ in range(10)]) for _ in range(3)]
+        writers = [pool.submit(lambda: [marks.advance_marks(stores) for _ in range(10)]) for _ in range(3)]
 
         def watch(check):
             while not all(writer.done() for writer in writers):
@@ -212,7 +212,7 @@ def test_concurrent_writers_and_readers_raise_no_false_alarm(two):
                 while not all(writer.done() for writer in writers):
                     await access.read("news", days_ago(900), NOW)
 
-        checks = (lambda: marks.notice(stores), lambda: stores.objects.delete(marks.outdated_keys(stores)))
+        checks = (lambda: marks.record_divergences(stores), lambda: stores.objects.delete(marks.outdated_keys(stores)))
         for future in [*(pool.submit(watch, check) for check in checks), pool.submit(lambda: run(read()))]:
             future.result()
         assert all(mark for writer in writers for mark in writer.result())
@@ -221,7 +221,7 @@ def test_concurrent_writers_and_readers_raise_no_false_alarm(two):
 
 @pytest.mark.slow
 def test_move_ignores_stores_that_it_does_not_need(site):
-    site.call(marks.advance)
+    site.call(marks.advance_marks)
     site.add_bars(days_ago(100), 5)
     closed = SecretStr(site.setting("hot_mongo_url").replace("@", "x@", 1))  # a wrong password
     for changed in ({"hot_mongo_url": None}, {"hot_mongo_url": closed, "s3_secret_key": SecretStr("wrong")}):
@@ -260,13 +260,13 @@ def test_reconciling_accepts_a_restore_but_not_an_edit_before_it(site):
     with undone.in_postgres(site):
         site.ok("hold", "place", "news", "--reason", "a case")
         site.call(anchor_head, NOW)
-    site.call(marks.settle, "the operator")
+    site.call(marks.settle_divergences, "the operator")
     assert list(site.findings()) == ["restored_chain"]
     assert site.findings()["restored_chain"].text.startswith("the operator accepted")
 
     site.sql(REWRITE)
-    site.call(marks.declare, "a pretext")
-    site.call(marks.settle, "somebody")
+    site.call(marks.declare_divergence, "a pretext")
+    site.call(marks.settle_divergences, "somebody")
     assert "rewritten" in site.findings()["broken_chain"].text
 
 
@@ -285,7 +285,7 @@ def test_installation_from_before_marks_is_judged_by_its_anchors(site):
         site.sql("INSERT INTO tiering.audit (actor, action, dataset) VALUES ('test', 'hold', 'news')")
         anchor_as_before()
     assert site.diverged() == {("lake", "ahead")}
-    site.call(marks.settle, "test")
+    site.call(marks.settle_divergences, "test")
     assert list(site.findings()) == ["restored_chain"]
 
 

@@ -15,7 +15,7 @@ from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition, Unit
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, fetch
 
@@ -133,9 +133,9 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: Insta
         with pytest.raises(Exception, match="append-only"):
             execute(connection, "DELETE FROM tiering.audit")
 
-    unusual_expiry.accept(world.stores, world.dataset, "test")  # the rows arrived past their retention
+    unusual_expiry.accept_expiries(world.stores, world.dataset, "test")  # the rows arrived past their retention
     assert sweep(world.stores, world.now, "test") == []
-    later = add(world.now, world.stores.policies.undo_window)
+    later = add_span(world.now, world.stores.policies.undo_window)
     later = later.replace(minute=1)
     planned = sweep(world.stores, later, "test", dry_run=True)
     swept = sweep(world.stores, later, "test")
@@ -144,7 +144,7 @@ def test_expiry_leaves_an_audit_row_and_the_sweep_removes_the_bytes(world: Insta
     for item in swept:
         database = world.stores.hot if item.store == "hot" else world.stores.warm
         with database.transaction("look", item.location) as connection:
-            assert not partitions.exists(connection, item.location)
+            assert not partitions.relation_exists(connection, item.location)
 
 
 @pytest.mark.slow
@@ -188,7 +188,7 @@ def test_bad_unit_is_quarantined_and_the_others_move(world: InstalledTable) -> N
     assert "low" in bad.problem
     begin = days_ago(30)
     unit = Unit(world.dataset.name, begin, days_ago(29))
-    lifecycle.release(world.stores, unit, "test", "prices checked against the exchange")
+    lifecycle.release_unit(world.stores, unit, "test", "prices checked against the exchange")
     receipts = world.run(Transition.HOT_TO_WARM)
     assert [r.state for r in receipts] == [State.COMMITTED]
 
@@ -246,9 +246,9 @@ def test_copy_that_fails_verification_is_quarantined_and_repeated_after_release(
         )
     with pytest.raises(errors.VerificationError, match="sha256"):
         lifecycle.run_moves(world.stores, [move_id], world.now, "test", [MoveStep.VERIFY])
-    assert world.stores.ledger.move(move_id).state is State.QUARANTINED
+    assert world.stores.ledger.read_move(move_id).state is State.QUARANTINED
     assert world.rows() == rows
-    lifecycle.release(world.stores, record.unit, "test")
+    lifecycle.release_unit(world.stores, record.unit, "test")
     assert [r.state for r in world.run(Transition.WARM_TO_COLD)] == [State.COMMITTED]
     assert world.rows() == rows
 
@@ -259,7 +259,7 @@ def test_a_hold_keeps_superseded_copies_from_the_sweep(world: InstalledTable) ->
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
     world.run(Transition.COMPRESS)
-    later = add(world.now, world.stores.policies.undo_window).replace(minute=1)
+    later = add_span(world.now, world.stores.policies.undo_window).replace(minute=1)
     assert sweep(world.stores, later, "test", dry_run=True)
     world.stores.ledger.place_hold(world.dataset.name, days_ago(30), "case 7", "counsel")
     assert sweep(world.stores, later, "test") == []

@@ -13,8 +13,8 @@ from deployments.runtime.first_commands import first_commands
 from tests.support.setups.installation import NOW, SHIPPED, Installation, days_ago
 from tiering import errors
 from tiering.access import open_access
-from tiering.context import opened
-from tiering.ingest.platform.api import make_ready
+from tiering.context import open_current_stores
+from tiering.ingest.platform.api import install_targets
 
 POLICY = """\
 telemetry: {hot_to_warm: 7d, warm_to_cold: 6mo, retention: 5y}
@@ -170,8 +170,12 @@ def test_every_command_works_without_mongodb_and_redis(site, caplog):
     seeded = site.tiering("seed")
     assert (seeded.code, "no dataset of the shipped policy" in seeded.err) == (2, True)
     assert "the policy has no such dataset" in site.ok("warm").err
-    with site.entered(), opened() as stores, pytest.raises(errors.BadArgument, match=r"lacks these datasets: .*news"):
-        make_ready(stores)
+    with (
+        site.entered(),
+        open_current_stores() as stores,
+        pytest.raises(errors.BadArgument, match=r"lacks these datasets: .*news"),
+    ):
+        install_targets(stores)
 
 
 @pytest.mark.slow

@@ -16,11 +16,11 @@ from tiering.context import lint_policies
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.checkpoints import gx
-from tiering.lifecycle.checkpoints.plan import COMPILED
+from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES
 from tiering.lifecycle.checkpoints.trial import lint_suites
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
-from tiering.monitor.doctor import examine
+from tiering.monitor.doctor import run_checks
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.stores.opening import open_stores
@@ -50,7 +50,7 @@ def bars_with_own_suite(settings, directory):
     file = policy_with(directory, "market_bars")
     with open_stores(settings, parse_policies(file.read_text(), str(file))) as stores:
         install.install_tables(stores)
-        world = InstalledTable(stores, lifecycle.dataset_named(stores, "market_bars"))
+        world = InstalledTable(stores, lifecycle.require_dataset(stores, "market_bars"))
         install.install_dataset(stores, world.dataset)
         world.insert_day(days_ago(900))
         world.insert_day(days_ago(0))
@@ -64,7 +64,7 @@ def check(world, transition):
 
 
 def test_suite_saved_by_great_expectations_quarantines_until_it_is_edited(fresh_settings, tmp_path, caplog):
-    gx.prepare()
+    gx.ensure_gx_imported()
     from great_expectations import ExpectationSuite
     from great_expectations import expectations as gxe
 
@@ -91,7 +91,7 @@ def test_suite_saved_by_great_expectations_quarantines_until_it_is_edited(fresh_
 
         (tmp_path / "own.json").write_text(text.replace("1800", "1900"))
         (stopped,) = world.stores.ledger.moves("market_bars", [State.QUARANTINED])
-        lifecycle.release(world.stores, stopped.unit, "test")
+        lifecycle.release_unit(world.stores, stopped.unit, "test")
         for transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
             assert [one.state for one in world.run(transition)] == [State.COMMITTED]
         assert caplog.text.count("be_in_set(symbol): 20 violations") == 2
@@ -134,7 +134,7 @@ def test_doctor_reports_a_missing_column(fresh_settings, tmp_path):
     write(tmp_path / "own.json", expect("column_to_exist", column="vwap"))
     with bars_with_own_suite(fresh_settings, tmp_path) as world:
         settings = fresh_settings.model_copy(update={"policies": tmp_path / "policies.yaml"})
-        (remark,) = [one for one in examine(settings, world.stores.policies) if one.topic == "suite"]
+        (remark,) = [one for one in run_checks(settings, world.stores.policies) if one.topic == "suite"]
     assert (remark.server, remark.verdict) == ("hot.market_bars", "problem")
     assert "there is no column 'vwap'" in remark.text
 
@@ -204,7 +204,7 @@ def test_documents_get_compiled_and_other_expectations_with_samples(fresh_settin
 
 
 def test_great_expectations_loads_the_shipped_suites_and_the_example():
-    gx.prepare()
+    gx.ensure_gx_imported()
     from great_expectations import ExpectationSuite
     from great_expectations.core.expectation_suite import ExpectationSuiteSchema
 
@@ -218,4 +218,4 @@ def test_great_expectations_loads_the_shipped_suites_and_the_example():
 def test_guide_lists_the_compiled_expectations():
     section = GUIDE.read_text().split("\n## Compiled expectations\n")[1].split("\n## ")[0]
     table = "".join(line for line in section.splitlines() if line.startswith("|"))
-    assert set(re.findall(r"`(expect_\w+)`", table)) == set(COMPILED)
+    assert set(re.findall(r"`(expect_\w+)`", table)) == set(COMPILED_TYPES)

@@ -59,8 +59,8 @@ def patient(settings: Settings) -> HeatCounters:
 
 
 def place(world: InstalledTable, at: datetime = NOW) -> placement.AppliedPlacement:
-    outcome = placement.place(world.stores, patient_of(world), world.dataset, at)
-    return placement.apply(world.stores, outcome, "test")
+    outcome = placement.score_dataset(world.stores, patient_of(world), world.dataset, at)
+    return placement.apply_placement(world.stores, outcome, "test")
 
 
 def patient_of(world: InstalledTable) -> HeatCounters:
@@ -153,16 +153,16 @@ def test_pin_of_a_unit_that_is_no_longer_read_is_lifted_after_its_residency(worl
 
 @pytest.mark.slow
 def test_concurrent_runs_record_one_pin(world: InstalledTable) -> None:
-    outcomes = [placement.place(world.stores, patient_of(world), world.dataset, NOW) for _ in range(4)]
+    outcomes = [placement.score_dataset(world.stores, patient_of(world), world.dataset, NOW) for _ in range(4)]
     with ThreadPoolExecutor(4) as pool:
-        applied = list(pool.map(lambda outcome: placement.apply(world.stores, outcome, "test"), outcomes))
+        applied = list(pool.map(lambda outcome: placement.apply_placement(world.stores, outcome, "test"), outcomes))
     assert sum(one.shifts_changed for one in applied) == 2
     assert sum(len(one.left) for one in applied) == 6
     assert len(audit(world)) == 2
 
 
 def test_scoring_is_read_only_and_returns_the_hot_symbols(world: InstalledTable) -> None:
-    outcome = placement.place(world.stores, patient_of(world), world.dataset, NOW)
+    outcome = placement.score_dataset(world.stores, patient_of(world), world.dataset, NOW)
     assert len(outcome.changes) == 2
     assert [score.symbol for score in outcome.hot_symbols] == ["AAPL"]
     assert pins.list_pins(world.stores.warm, BARS) == []
@@ -173,8 +173,8 @@ def test_without_redis_nothing_is_pinned_and_moves_continue(fresh_settings: Sett
     with open_world(fresh_settings.model_copy(update={"redis_url": None})) as world:
         for day in (READ, UNREAD, days_ago(0)):
             world.insert_day(day)
-        applied = placement.apply(
-            world.stores, placement.place(world.stores, world.stores.heat, world.dataset, NOW), "test"
+        applied = placement.apply_placement(
+            world.stores, placement.score_dataset(world.stores, world.stores.heat, world.dataset, NOW), "test"
         )
         assert applied.outcome.heat == "no heat known: nothing is changed"
         assert not applied.written
@@ -189,12 +189,12 @@ def test_pins_outlive_a_killed_redis_until_they_expire(world: InstalledTable, st
         heat = HeatCounters(SecretStr(own.redis.url), timeout_seconds=5)
         heat.record(HeatTouch(BARS, NOW, [READ]))
         own.kill("redis")
-        outcome = placement.place(world.stores, heat, world.dataset, NOW + timedelta(hours=12))
+        outcome = placement.score_dataset(world.stores, heat, world.dataset, NOW + timedelta(hours=12))
         heat.close()
     assert outcome.heat == "no heat known: nothing is changed"
     assert not outcome.changes
     assert READ not in days(planned(world, NOW + timedelta(hours=12)))
-    lines = placement.lines_of(outcome)
+    lines = placement.format_decisions(outcome)
     assert "heat unknown (no counters): +0" in lines[READ]
     # The pin lasts for its residency plus a day; then the policy applies again.
     assert READ not in days(planned(world, NOW + timedelta(hours=47)))
@@ -204,7 +204,9 @@ def test_pins_outlive_a_killed_redis_until_they_expire(world: InstalledTable, st
 @pytest.mark.slow
 def test_explanations_name_every_term(world: InstalledTable) -> None:
     place(world)
-    told = placement.lines_of(placement.place(world.stores, patient_of(world), world.dataset, NOW + timedelta(hours=2)))
+    told = placement.format_decisions(
+        placement.score_dataset(world.stores, patient_of(world), world.dataset, NOW + timedelta(hours=2))
+    )
     assert told[None][0].startswith(
         "heat: 319.7 accesses a day, counted since 2024-06-10 12:00Z, with counters for 1 unit and 2 symbols"
     )

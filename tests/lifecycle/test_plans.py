@@ -48,13 +48,13 @@ def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
 
 
 def sealed(world: InstalledTable, **changed: Any) -> dict[str, Any]:
-    made = saved_plans.make(world.stores, [world.dataset], NOW, **changed)
+    made = saved_plans.make_plans(world.stores, [world.dataset], NOW, **changed)
     return saved_plans.to_document(made, world.stores.policies.version)
 
 
 def rehashed(document: dict[str, Any], **changed: Any) -> dict[str, Any]:
     content = {key: value for key, value in (document | changed).items() if key != "sha256"}
-    return content | {"sha256": saved_plans._digest(content)}
+    return content | {"sha256": saved_plans._content_digest(content)}
 
 
 def moved(world: InstalledTable) -> list[tuple[Any, ...]]:
@@ -119,12 +119,12 @@ def test_planning_works_in_a_read_only_session_and_writes_no_wal(
             execute(connection, "CREATE TEMPORARY TABLE scratch (x int)")
 
         def act() -> None:
-            made = saved_plans.make(stores, [world.dataset], NOW)
+            made = saved_plans.make_plans(stores, [world.dataset], NOW)
             assert {move.transition for move in made.plans[0].moves} == {
                 Transition.HOT_TO_WARM, Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD,
             }  # fmt: skip
-            saved_plans.write(saved_plans.to_document(made, stores.policies.version), tmp_path / "plan.json")
-            assert saved_plans.notes_of(stores, world.dataset) == ()
+            saved_plans.write_plan(saved_plans.to_document(made, stores.policies.version), tmp_path / "plan.json")
+            assert saved_plans.find_dataset_notes(stores, world.dataset) == ()
 
         assert_no_wal(world, act)
     assert (moved(world), objects(world)) == (before, things)
@@ -134,24 +134,24 @@ def test_planning_works_in_a_read_only_session_and_writes_no_wal(
 def test_saved_plan_is_private_complete_and_readable(world: InstalledTable, tmp_path: Path) -> None:
     path = tmp_path / "plan.json"
     document = sealed(world)
-    saved_plans.write(document, path)
+    saved_plans.write_plan(document, path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert [file.name for file in tmp_path.iterdir()] == ["plan.json"]
-    assert saved_plans.read(path) == json.loads(json.dumps(document))
+    assert saved_plans.read_plan(path) == json.loads(json.dumps(document))
     assert document["policy_version"] == world.stores.policies.version
     assert {row["transition"] for row in document["moves"]} == {"hot-to-warm", "merge", "compress", "warm-to-cold"}
     for row in document["moves"]:
         assert row["estimate"]["seconds"] > 0
         assert row["location"]
     with pytest.raises(errors.PermanentError, match="No such file"):
-        saved_plans.write(document, tmp_path / "nowhere" / "plan.json")
+        saved_plans.write_plan(document, tmp_path / "nowhere" / "plan.json")
 
 
 def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: InstalledTable) -> None:
     document, rows = sealed(world), world.rows()
     steps = {(row["begin"], row["transition"]) for row in document["moves"]}
     told: list[tuple[str, int, int]] = []
-    applied = saved_plans.apply(world.stores, document, NOW, OWNER, lambda *news: told.append(news))
+    applied = saved_plans.apply_plan(world.stores, document, NOW, OWNER, lambda *news: told.append(news))
     assert {(r.unit.begin.isoformat(), str(r.transition)) for r in applied.receipts} == steps
     assert {receipt.state for receipt in applied.receipts} == {State.COMMITTED}
     assert (applied.done_before, applied.problems) == (0, {})
@@ -160,10 +160,10 @@ def test_apply_moves_exactly_the_planned_units_and_is_idempotent(world: Installe
 
     before, things = moved(world), objects(world)
     for later in (NOW, NOW + timedelta(days=3)):
-        again = saved_plans.apply(world.stores, document, later, OWNER)
+        again = saved_plans.apply_plan(world.stores, document, later, OWNER)
         assert (again.done_before, again.receipts, again.problems) == (len(steps), (), {})
     assert (moved(world), objects(world)) == (before, things)
-    assert_no_wal(world, lambda: saved_plans.apply(world.stores, document, NOW, OWNER))
+    assert_no_wal(world, lambda: saved_plans.apply_plan(world.stores, document, NOW, OWNER))
 
 
 @pytest.mark.slow
@@ -172,7 +172,7 @@ def test_apply_skips_moves_finished_meanwhile_and_runs_the_rest(world: Installed
     world.run(Transition.HOT_TO_WARM)  # another scheduler finishes some moves first
     begun = world.begin(Transition.MERGE)  # … and crashes during another
     lifecycle.run_moves(world.stores, [begun[0]], NOW, "a run that died", [MoveStep.SEAL])
-    applied = saved_plans.apply(world.stores, document, NOW, OWNER)
+    applied = saved_plans.apply_plan(world.stores, document, NOW, OWNER)
     assert applied.done_before == 2
     assert {receipt.state for receipt in applied.receipts} == {State.COMMITTED}
     assert len(applied.receipts) == len(document["moves"]) - 2
@@ -185,8 +185,8 @@ def test_a_move_that_was_open_when_the_plan_was_made_is_finished_once(world: Ins
     document = sealed(world)
     assert "SEALED" in {row["open_at"] for row in document["moves"]}
     lifecycle.run_move(world.stores, first, NOW, "the run that carried it on")
-    assert saved_plans.apply(world.stores, document, NOW, OWNER).done_before == 1
-    assert saved_plans.apply(world.stores, document, NOW, OWNER).receipts == ()
+    assert saved_plans.apply_plan(world.stores, document, NOW, OWNER).done_before == 1
+    assert saved_plans.apply_plan(world.stores, document, NOW, OWNER).receipts == ()
 
 
 @pytest.mark.slow
@@ -196,7 +196,7 @@ def test_concurrent_applies_do_each_move_once(world: InstalledTable) -> None:
 
     def act() -> None:
         try:
-            ended.append(saved_plans.apply(world.stores, document, NOW, OWNER))
+            ended.append(saved_plans.apply_plan(world.stores, document, NOW, OWNER))
         except errors.TieringError as exc:
             ended.append(exc)
 
@@ -206,7 +206,7 @@ def test_concurrent_applies_do_each_move_once(world: InstalledTable) -> None:
     for person in people:
         person.join()
     assert len(ended) == 2
-    plans_left = saved_plans.apply(world.stores, document, NOW, OWNER)
+    plans_left = saved_plans.apply_plan(world.stores, document, NOW, OWNER)
     assert plans_left.problems == {}
     assert world.rows() == rows
     with world.stores.warm.transaction("look", "audit", read_only=True) as connection:
@@ -229,10 +229,10 @@ def test_an_altered_file_is_refused(
     world: InstalledTable, tmp_path: Path, spoil: Callable[[str], str], told: str
 ) -> None:
     path = tmp_path / "plan.json"
-    saved_plans.write(sealed(world), path)
+    saved_plans.write_plan(sealed(world), path)
     path.write_text(spoil(path.read_text()))
     with pytest.raises(errors.PermanentError, match=told) as caught:
-        saved_plans.read(path)
+        saved_plans.read_plan(path)
     assert "tiering plan --out" in caught.value.hint
 
 
@@ -263,7 +263,7 @@ def test_plan_whose_units_have_moved_is_rejected_and_changes_nothing(
     change(world)
     before = moved(world)
     with pytest.raises(errors.PermanentError, match=told) as caught:
-        saved_plans.apply(world.stores, document, NOW, OWNER)
+        saved_plans.apply_plan(world.stores, document, NOW, OWNER)
     assert "1 of its units changed" in str(caught.value)
     assert moved(world) == before
 
@@ -276,7 +276,7 @@ def test_hold_lease_or_new_generation_makes_the_plan_stale(world: InstalledTable
     assert [row["transition"] for row in document["moves"]] == ["expire"]
     hold(world)
     with pytest.raises(errors.PermanentError, match="case 12|warm-to-cold"):
-        saved_plans.apply(world.stores, document, NOW, OWNER)
+        saved_plans.apply_plan(world.stores, document, NOW, OWNER)
     world.stores.ledger.lift_hold(world.dataset.name, days_ago(4000), "closed", "test")
 
     document = sealed(world)
@@ -285,25 +285,25 @@ def test_hold_lease_or_new_generation_makes_the_plan_stale(world: InstalledTable
         world.stores.ledger.lease(merge, "run 7"),
         pytest.raises(errors.PermanentError, match="leased: run 7 is moving it"),
     ):
-        saved_plans.apply(world.stores, document, NOW, OWNER)
+        saved_plans.apply_plan(world.stores, document, NOW, OWNER)
     lifecycle.run_move(world.stores, merge, NOW, OWNER)
     world.insert_day(days_ago(30), symbols=1, minutes=5, source="later still")
     world.run(Transition.MERGE)
     stale = rehashed(document, ledger_position=10**6)  # as if those merges predated the plan
     with pytest.raises(errors.PermanentError, match="generation changed from 1 to 3"):
-        saved_plans.apply(world.stores, stale, NOW, OWNER)
+        saved_plans.apply_plan(world.stores, stale, NOW, OWNER)
 
 
 @pytest.mark.slow
 def test_plan_that_is_old_from_the_future_or_of_another_policy_is_rejected(world: InstalledTable) -> None:
     document, before = sealed(world), moved(world)
     with pytest.raises(errors.PermanentError, match="more than 24 h old"):
-        saved_plans.apply(world.stores, document, NOW + timedelta(hours=24, seconds=1), OWNER)
+        saved_plans.apply_plan(world.stores, document, NOW + timedelta(hours=24, seconds=1), OWNER)
     with pytest.raises(errors.PermanentError, match="which is after"):
-        saved_plans.apply(world.stores, document, NOW - timedelta(seconds=1), OWNER)
+        saved_plans.apply_plan(world.stores, document, NOW - timedelta(seconds=1), OWNER)
     other = replace(world.stores, policies=replace(world.stores.policies, version="another"))
     with pytest.raises(errors.PermanentError, match="policy file has changed"):
-        saved_plans.apply(other, document, NOW, OWNER)
+        saved_plans.apply_plan(other, document, NOW, OWNER)
     assert moved(world) == before
 
 
@@ -312,7 +312,7 @@ def test_lease_is_reported_only_while_it_is_held(world: InstalledTable) -> None:
     (merge,) = world.begin(Transition.MERGE)
 
     def owner() -> str:
-        homes, _ = lifecycle.survey(world.stores, world.dataset)
+        homes, _ = lifecycle.survey_dataset(world.stores, world.dataset)
         return next(home.lease_owner for home in homes if home.unit.begin == days_ago(30))
 
     assert owner() == ""
@@ -342,7 +342,7 @@ def test_rows_overlapping_a_partition_of_another_length_are_reported_and_not_pla
     plan = lifecycle.plan_dataset(world.stores, world.dataset, NOW)
     (stay,) = [stay for stay in plan.stays if stay.unit.begin == begin]
     assert (stay.tier, stay.reasons[0].code) == (Tier.HOT, "overlap")
-    applied = saved_plans.apply(world.stores, sealed(world), NOW, OWNER)
+    applied = saved_plans.apply_plan(world.stores, sealed(world), NOW, OWNER)
     assert applied.problems == {}
 
     # The remedy from docs/runbooks/stuck-unit.md: a partition for whatever range is free.
@@ -369,5 +369,5 @@ def test_rows_outside_the_calendar_are_counted(world: InstalledTable) -> None:
             """INSERT INTO hot.market_bars SELECT 'S', 'US', '1m', at, 1, 1, 1, 1, 1, 1, 'test'
                FROM unnest('{infinity,-infinity,9999-06-01}'::timestamptz[]) at""",
         )
-    (note,) = saved_plans.notes_of(world.stores, world.dataset)
+    (note,) = saved_plans.find_dataset_notes(world.stores, world.dataset)
     assert (note.code, note.text[:6]) == ("undated", "3 rows")

@@ -83,8 +83,8 @@ def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world
     class Slow(Ledger):
         """A ledger whose first result was read before everything else happened."""
 
-        def bounds(self, dataset):
-            found = first.bounds(dataset)
+        def unit_bounds(self, dataset):
+            found = first.unit_bounds(dataset)
             if not found:
                 world.run(Transition.HOT_TO_WARM)
                 with world.stores.hot.transaction("correct", "a bar") as connection:
@@ -98,7 +98,7 @@ def test_unit_that_moves_while_another_scheduler_prepares_is_not_recreated(world
     with world.stores.hot.transaction("look", "partitions") as connection:
         attached = {
             part.begin
-            for part in partitions.partitions(connection, world.dataset, partitions.hot_parent(world.dataset))
+            for part in partitions.list_partitions(connection, world.dataset, partitions.hot_parent(world.dataset))
         }
     assert day not in attached, "the correction would appear beside the old row and never be merged"
     assert [receipt.state for receipt in world.run(Transition.MERGE)] == [State.COMMITTED]
@@ -139,7 +139,7 @@ def test_survey_terminates_even_if_a_unit_moves_at_each_of_its_reads(world: Inst
                 hand_over(world, leaving.pop())
             return super().enter(name)
 
-    residences, newest = lifecycle.survey(wired(world.stores, Busy()), world.dataset)
+    residences, newest = lifecycle.survey_dataset(wired(world.stores, Busy()), world.dataset)
     assert len(residences) == 21
     assert newest == days_ago(0).replace(minute=19)
 
@@ -177,11 +177,14 @@ def test_sweep_drops_the_hot_copy_that_a_crash_left_attached(fresh_two_database_
             with suppress(Crash):
                 lifecycle.run_moves(wired(world.stores, wire), [move_id], world.now, "test", [MoveStep.COMMIT])
             at = learn.names.index("hot.begin settle") + 1
-        assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
+        assert lifecycle.read_receipt(world.stores, move_id).state is State.COMMITTED
 
         sweep(world.stores, world.now + timedelta(days=3), "test")
         with world.stores.hot.transaction("look", "sealed") as connection:
-            assert partitions.partitions(connection, world.dataset, partitions.sealed_parent(world.dataset.name)) == []
+            assert (
+                partitions.list_partitions(connection, world.dataset, partitions.sealed_parent(world.dataset.name))
+                == []
+            )
         with world.stores.warm.transaction("look", "warm") as connection:
             assert fetch(connection, "SELECT count(*) FROM warm.market_bars") == [(120,)]
 

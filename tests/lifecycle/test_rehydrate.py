@@ -15,7 +15,7 @@ from tests.support.seeds import choose_seed
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
 from tiering import errors
-from tiering.lifecycle.api import survey
+from tiering.lifecycle.api import survey_dataset
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.sweep import sweep
@@ -61,7 +61,7 @@ def bring(
 def copies(world: InstalledTable) -> list[int]:
     with world.stores.warm.transaction("list", "copies") as connection:
         found = list_copies(connection, "market_bars")
-        attached = partitions.children(connection, partitions.warm_parent("market_bars"))
+        attached = partitions.child_tables(connection, partitions.warm_parent("market_bars"))
     assert sorted(copy.location for copy in found) == sorted(attached)
     return [(days_ago(0) - copy.unit.begin).days for copy in found]
 
@@ -93,7 +93,7 @@ def test_rehydrated_range_is_seen_once_by_every_reader(world: InstalledTable, se
     assert world.stores.lake.metadata_location("market_bars") == pointer
     assert outside_catalog(settings).load_table(("lake", "market_bars")).scan().to_arrow().num_rows == 180
     assert fsck(world.stores, NOW, deep=True).findings == ()
-    residences, _ = survey(world.stores, world.dataset)
+    residences, _ = survey_dataset(world.stores, world.dataset)
     assert [r.rehydrated_until for r in residences if r.tier is Tier.COLD] == [None] + [NOW + timedelta(days=7)] * 2
 
 
@@ -221,7 +221,7 @@ def loop_until_killed(line: Connection, settings: Settings) -> None:
         line.send(GO)
         while True:
             bring(world, FIRST, THIRD - 1)
-            rehydrate.expire(world.stores, NOW + timedelta(days=30), "test")
+            rehydrate.expire_read_copies(world.stores, NOW + timedelta(days=30), "test")
 
 
 @pytest.mark.slow

@@ -44,9 +44,9 @@ def expectation(success=False, kwargs=None, **result):
 
 def test_no_row_value_is_outside_the_samples_and_nothing_is_lost():
     validation = validated()
-    plain, samples = validation_results.split(validation)
+    plain, samples = validation_results.split_samples(validation)
     assert not [word for word in ("value {{7", "key {{7", "observed {{7", "does not exist") if word in plain]
-    joined = validation_results.join(json.loads(plain), json.loads(samples))
+    joined = validation_results.join_samples(json.loads(plain), json.loads(samples))
     assert [one["result"] for one in joined["results"]] == [one["result"] for one in validation["results"]]
     assert joined["statistics"] == validation["statistics"]
 
@@ -55,10 +55,10 @@ def test_a_huge_result_is_bounded_and_keeps_its_failures():
     wide = {f"column {n}": "長" * 2000 for n in range(30)}
     failed = [expectation(unexpected_count=n, unexpected_rows=[wide] * 30) for n in range(20)]
     passed = [expectation(True, {"column": "a", "value_set": ["x" * 50] * 60})] * 700
-    plain, samples = validation_results.split({"success": False, "results": [*passed, *failed]})
+    plain, samples = validation_results.split_samples({"success": False, "results": [*passed, *failed]})
     assert len(plain.encode()) <= 256 << 10
     assert len(samples.encode()) <= 64 << 10
-    joined = validation_results.join(json.loads(plain), json.loads(samples))
+    joined = validation_results.join_samples(json.loads(plain), json.loads(samples))
     assert [one["result"]["unexpected_count"] for one in joined["results"][-20:]] == list(range(20))
     assert joined["results"][-20]["result"]["unexpected_rows"]
     assert len(joined["results"]) + joined["meta"]["results_omitted"] == 720
@@ -72,10 +72,10 @@ def test_values_that_postgresql_refuses_are_stored(fresh_settings):
         install_ledger(ledger)
         for _ in range(2):
             with ledger.transaction("store", "a result") as connection:
-                validation_results.store(
+                validation_results.store_result(
                     connection, move_of("odd", days_ago(1)), {"success": False, "results": [odd]}, False
                 )
-        stored = validation_results.read(ledger, "odd/2026-06-14T12")
+        stored = validation_results.read_result(ledger, "odd/2026-06-14T12")
     assert stored.validation["results"][0]["result"]["partial_unexpected_list"] == [NUL, HALF, "nan"]
     assert json.loads(validation_results.to_text(stored.validation)) == stored.validation
     assert len(stored.of_unit) == 1
@@ -92,7 +92,7 @@ def test_values_that_postgresql_refuses_are_stored(fresh_settings):
 )
 def test_links_have_no_credentials(settings, monitor, external, wanted):
     changed = settings.model_copy(update={"monitor_url": monitor, "monitor_external_url": external})
-    assert validation_results.link(changed, "x") == wanted
+    assert validation_results.data_docs_url(changed, "x") == wanted
 
 
 def test_a_quarantined_result_is_explained_forced_and_loses_its_samples_to_a_delete(site):
@@ -165,7 +165,7 @@ def test_an_upgrade_gives_samples_only_to_roles_that_move_rows(site):
         for role, wanted in ((reader, "withheld"), (mover, "shown")):
             dsn = psycopg2.extensions.make_dsn(url.get_secret_value(), options=f"-c role={role}")
             with closing(Postgres(SecretStr(dsn), "ledger")) as ledger:
-                stored = validation_results.read(ledger, BAD)
+                stored = validation_results.read_result(ledger, BAD)
             assert (stored.samples, "-4711" in str(stored.validation)) == (wanted, wanted == "shown")
     finally:
         site.sql(f"DROP OWNED BY {reader}, {mover}; DROP ROLE {reader}, {mover}")

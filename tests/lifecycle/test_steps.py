@@ -47,7 +47,7 @@ def test_verification_failure_is_still_reported_when_the_step_is_retried_for_ano
         for step in (MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY):
             outcome = take(world, ids, step)
             assert (outcome.remaining, outcome.leased, outcome.failed) == (tuple(ids), {}, {})
-        copy = identifier(world.stores.ledger.move(unequal).target)
+        copy = identifier(world.stores.ledger.read_move(unequal).target)
         with world.stores.warm.transaction("spoil", "a copy") as connection:
             execute(connection, "UPDATE " + copy.as_string(connection) + " SET volume = volume + 1 WHERE symbol = 'S1'")
             execute(connection, REFUSE_ONCE.format(move_id=broken))
@@ -71,6 +71,6 @@ def test_verification_failure_is_still_reported_when_the_step_is_retried_for_ano
         with world.stores.warm.transaction("count", "audit") as connection:
             noted = "SELECT count(*) FROM tiering.audit WHERE action = 'verification-failed'"
             assert fetch(connection, noted) == [(1,)]
-        (found,) = lifecycle.receipts(world.stores, [unequal])
+        (found,) = lifecycle.read_receipts(world.stores, [unequal])
         assert found.state is State.QUARANTINED
         assert world.rows() == rows

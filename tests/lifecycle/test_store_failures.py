@@ -141,7 +141,7 @@ def test_object_store_failure_in_each_step_of_an_export(
                 lifecycle.run_moves(stores, [move_id], world.now, "test", [MoveStep.COPY])
     finally:
         proxy.close()
-    assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
+    assert lifecycle.read_receipt(world.stores, move_id).state is State.COMMITTED
     assert world.rows() == rows
 
 
@@ -255,7 +255,7 @@ def test_postgres_restart_during_a_step(own_stack: Stack) -> None:
             assert error is None or isinstance(error, errors.TransientError), error
             assert world.rows() == rows
             lifecycle.run_moves(world.stores, [move_id], world.now + timedelta(seconds=1), "test", [step])
-        assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
+        assert lifecycle.read_receipt(world.stores, move_id).state is State.COMMITTED
         assert world.rows() == rows
 
 
@@ -329,7 +329,7 @@ def test_server_change_during_a_move_is_reported_with_a_remedy_and_the_move_resu
                     assert_clear(error, remedy, f"PostgreSQL at 127.0.0.1:{port}")
                 lifecycle.run_moves(world.stores, [move_id], world.now, "test", [step])
                 assert world.rows() == rows
-            assert lifecycle.receipt(world.stores, move_id).state is State.COMMITTED
+            assert lifecycle.read_receipt(world.stores, move_id).state is State.COMMITTED
     finally:
         say(f"ALTER DATABASE {database} OWNER TO tiering; REASSIGN OWNED BY {database} TO tiering")
         say(f"DROP OWNED BY {database}; DROP ROLE {database}")

@@ -15,7 +15,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.sweep import sweep
 from tiering.lifecycle.undo.undo_requests import list_undoable
 from tiering.model import Transition, Unit
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.settings import Settings
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute
@@ -41,9 +41,11 @@ def test_partitions_that_stay_empty_are_swept_after_the_grace_period(world: Inst
 
     def begins() -> list[datetime]:
         with world.stores.hot.transaction("list", "partitions") as connection:
-            return [p.begin for p in partitions.partitions(connection, world.dataset, "hot.market_bars") if p.begin]
+            return [
+                p.begin for p in partitions.list_partitions(connection, world.dataset, "hot.market_bars") if p.begin
+            ]
 
-    before, over = begins(), add(NOW, world.stores.policies.grace)
+    before, over = begins(), add_span(NOW, world.stores.policies.grace)
     assert not sweep(world.stores, NOW, "test")
     assert not sweep(world.stores, over - timedelta(seconds=1), "test")
     assert begins() == before

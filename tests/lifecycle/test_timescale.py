@@ -19,7 +19,7 @@ from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Tier, Transition
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.query.api import query
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import Postgres, execute, fetch
@@ -96,7 +96,7 @@ def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(
     if is_packed:
         world.run(Transition.COMPRESS)
     rows = world.rows()
-    later = add(world.now, world.dataset.policy.warm_to_cold)
+    later = add_span(world.now, world.dataset.policy.warm_to_cold)
     world.insert_day(later.replace(hour=0))
     rows = world.rows()
     receipts = world.run(Transition.WARM_TO_COLD, at=later)
@@ -107,10 +107,10 @@ def test_a_unit_goes_cold_in_one_transaction_and_can_be_undone_until_the_sweep(
         waiting = [t.location for t in world.stores.ledger.trash(world.dataset.name) if t.store == "warm"]
         assert [fetch(connection, f"SELECT count(*) FROM {location}") for location in waiting[-1:]] == [[(60,)]]
 
-    over = add(later, world.stores.policies.undo_window).replace(minute=1)
+    over = add_span(later, world.stores.policies.undo_window).replace(minute=1)
     sweep(world.stores, over, "test")
     with world.stores.warm.transaction("look", "trash") as connection:
-        assert not any(partitions.exists(connection, location) for location in waiting)
+        assert not any(partitions.relation_exists(connection, location) for location in waiting)
     assert world.rows() == rows
 
 
@@ -119,7 +119,7 @@ def test_failed_commit_leaves_the_chunk_frozen_in_place(world: InstalledTable) -
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
     world.run(Transition.COMPRESS)
-    later = add(world.now, world.dataset.policy.warm_to_cold)
+    later = add_span(world.now, world.dataset.policy.warm_to_cold)
     world.insert_day(later.replace(hour=0))
     rows, before = world.rows(), chunks(world)
 
@@ -151,7 +151,7 @@ def test_compressed_unit_expires_from_the_warm_tier(world: InstalledTable) -> No
     world.insert_day(days_ago(0))
     world.run(Transition.HOT_TO_WARM)
     world.run(Transition.COMPRESS)
-    later = add(world.now, world.dataset.policy.retention)
+    later = add_span(world.now, world.dataset.policy.retention)
     world.insert_day(later.replace(hour=0))
     world.run(Transition.EXPIRE, at=later)
     assert chunks(world) == []

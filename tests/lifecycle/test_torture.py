@@ -14,7 +14,7 @@ from psycopg2.extensions import connection as Connection
 from tests.support.setups.table_dataset import NOW, POLICIES, InstalledTable, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.model import State, Tier, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
@@ -80,7 +80,7 @@ def tortured(settings: Settings) -> Iterator[InstalledTable]:
                 execute(connection, TYPES)
         with stores.hot.transaction("create", "table") as connection:
             execute(connection, TABLE)
-        dataset = lifecycle.dataset_named(stores, "torture")
+        dataset = lifecycle.require_dataset(stores, "torture")
         install.install_dataset(stores, dataset)
         with stores.hot.transaction("insert", "rows") as connection:
             for number, values in enumerate(ROWS, start=1):
@@ -147,7 +147,7 @@ def test_torture_values_come_back_from_every_tier_unchanged(mode: str, request: 
         columns = install.install_dataset(stores, world.dataset)
         with stores.warm.transaction("bring back", "torture") as connection:
             execute(connection, "CREATE TABLE public.back (LIKE warm.torture)")
-            with fetched(stores, cold) as file:
+            with open_lake_file(stores, cold) as file:
                 batches = parquet.read_parquet_batches(file, columns)  # type: ignore[arg-type]
                 pgcopy.write_rows(connection, sql.Identifier("public", "back"), columns, batches)
             assert differences(connection, "public.back") == []
@@ -173,7 +173,7 @@ def test_a_late_correction_of_torture_values_merges_in_the_cold_tier(fresh_two_d
         columns = install.install_dataset(world.stores, world.dataset)
         with world.stores.warm.transaction("bring back", "torture") as connection:
             execute(connection, "CREATE TABLE public.back (LIKE warm.torture)")
-            with fetched(world.stores, cold) as file:
+            with open_lake_file(world.stores, cold) as file:
                 batches = parquet.read_parquet_batches(file, columns)  # type: ignore[arg-type]
                 pgcopy.write_rows(connection, sql.Identifier("public", "back"), columns, batches)
             assert differences(connection, "public.back") == []

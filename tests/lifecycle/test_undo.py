@@ -162,7 +162,7 @@ def test_a_leased_unit_and_a_damaged_object_are_refused(world):
     old = world.stores.ledger.unit("market_bars", DAY)
     lifecycle.run_move(world.stores, move_id, NOW, "test")
     merged = world.stores.ledger.unit("market_bars", DAY)
-    world.stores.objects.put_over(world.stores.key(old.location), b"x" * old.size_bytes)
+    world.stores.objects.put_new_version(world.stores.key(old.location), b"x" * old.size_bytes)
     assert undo(world) is None
     assert world.stores.ledger.unit("market_bars", DAY) == merged
 

@@ -5,7 +5,7 @@ import functools
 from datetime import timedelta
 
 from tests.support.difficult import TEXTS
-from tiering.lifecycle.checkpoints.gx import prepare
+from tiering.lifecycle.checkpoints.gx import ensure_gx_imported
 from tiering.model import State, Transition, Unit
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
@@ -27,7 +27,7 @@ def validated():
 
 @functools.cache
 def _validated():
-    prepare()
+    ensure_gx_imported()
     import great_expectations as gx
     import pandas
     from great_expectations import expectations as gxe

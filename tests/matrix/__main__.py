@@ -21,7 +21,7 @@ from tests.matrix.servers import SERVERS, Server, places_of
 from tests.support.interrupts import run_interruptible
 from tests.support.wait import IDLE_SECONDS_MAX
 from tiering import errors
-from tiering.backup.stores.postgres.programs import major_of
+from tiering.backup.stores.postgres.programs import major_version
 from tiering.embedded.progress import POLL_SECONDS, WaitProgress
 
 ROOT = Path(__file__).parents[2]
@@ -71,7 +71,7 @@ def wait_for(child: ForkProcess) -> str:
         progress = WaitProgress(lambda: [child.pid or 0], idle_seconds_max=IDLE_SECONDS_MAX)
         while child.is_alive():
             child.join(POLL_SECONDS)
-            if cause := progress.stalled():
+            if cause := progress.stall_reason():
                 trouble = trouble or f"no end, and {cause}"
                 end()
                 break
@@ -85,7 +85,7 @@ def try_column(server: Server, programs: Path, told: Path) -> None:
     if programs.is_dir():
         # Whoever restores a server of another version puts its programs first on PATH, as the manual says.
         os.environ["PATH"] = os.pathsep.join([str(programs), *os.get_exec_path()])
-        major_of.cache_clear()
+        major_version.cache_clear()
     cells: Cells = {}
     with tempfile.TemporaryDirectory(prefix="tiering-matrix-") as temporary:
         directory = Path(temporary)

@@ -28,14 +28,14 @@ from tiering.backup import api as kit
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import LATEST, RestoreRequest
 from tiering.backup.stores.postgres.programs import find_programs
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.embedded.scratch.postgres import LocalScratchPostgres
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.sweep import sweep
 from tiering.model import State, Transition
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
@@ -81,7 +81,7 @@ def moves(place: ServersUnderTest) -> None:
             expected = _read(world, shape)
             assert len(expected) == 3 * ROWS + 1
             assert world.run(Transition.MERGE), "the late row's unit was not due"
-            later = add(world.now, world.stores.policies.undo_window) + timedelta(hours=1)
+            later = add_span(world.now, world.stores.policies.undo_window) + timedelta(hours=1)
             assert sweep(world.stores, later, "matrix")
             assert _read(world, shape) == expected, "rows differ after the sweep"
             checked = fsck(world.stores, later, deep=True)
@@ -167,7 +167,7 @@ def snapshots(place: ServersUnderTest) -> None:
     assert url is not None
     with closing(Redis.from_url(url.get_secret_value())) as redis:
         fill(redis, KEYS)
-        expected, catalogue = contents(redis), Catalogue(vault_of(place.settings))
+        expected, catalogue = contents(redis), Catalogue(open_vault(place.settings))
         _take(place, catalogue, StoreName.REDIS)
         redis.flushall()
         request = RestoreRequest(LATEST, url.get_secret_value(), datetime.now(UTC))
@@ -177,9 +177,9 @@ def snapshots(place: ServersUnderTest) -> None:
 
 def dumps(place: ServersUnderTest) -> None:
     """MongoDB: every kind of change, replayed from the oplog; and a verified dump of the result."""
-    url, catalogue = place.settings.hot_mongo_url, Catalogue(vault_of(place.settings))
+    url, catalogue = place.settings.hot_mongo_url, Catalogue(open_vault(place.settings))
     with MongoServer(url) as source, scratch_mongo(MEMORY) as into, MongoServer(into) as target:
-        kit.take(place.settings, catalogue, StoreName.MONGODB, BackupKind.FULL, "main", datetime.now(UTC))
+        kit.take_backup(place.settings, catalogue, StoreName.MONGODB, BackupKind.FULL, "main", datetime.now(UTC))
         with Archiver(catalogue, url) as archiver:
             for name, change in changes.CHANGES.items():
                 change(source.database(name))
@@ -196,7 +196,7 @@ def _take(
     place: ServersUnderTest, catalogue: Catalogue, store: StoreName, kind: BackupKind = BackupKind.FULL
 ) -> Backup:
     """Take a backup, read it back and start a server on it, as `tiering backup` does."""
-    backup = kit.take(place.settings, catalogue, store, kind, "main", datetime.now(UTC))
+    backup = kit.take_backup(place.settings, catalogue, store, kind, "main", datetime.now(UTC))
     backups = kit.backups_of(catalogue, store, "main", place.settings.scratch_dir)
     backups.verify(backup, datetime.now(UTC))
     backups.prove(backup, datetime.now(UTC))
@@ -208,7 +208,7 @@ def _take(
 def _postgres(place: ServersUnderTest) -> Iterator[ArchivedPostgres]:
     server = SimpleNamespace(postgres=SimpleNamespace(url=place.postgres_url, bin=None))
     scratch = LocalScratchPostgres(MEMORY, find_programs=find_programs)
-    world = ArchivedPostgres(server, Catalogue(vault_of(place.settings)), scratch)  # type: ignore[arg-type]
+    world = ArchivedPostgres(server, Catalogue(open_vault(place.settings)), scratch)  # type: ignore[arg-type]
     world.execute("CREATE TABLE IF NOT EXISTS entries (id bigint PRIMARY KEY, made timestamptz DEFAULT now())")
     yield world
     assert world.told == [], world.told

@@ -27,12 +27,12 @@ from tests.matrix.cells import ServersUnderTest
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.wait import wait_until
-from tiering.backup.stores.postgres.programs import find_programs, major_of
-from tiering.backup.vault.opening import bucket_of
+from tiering.backup.stores.postgres.programs import find_programs, major_version
+from tiering.backup.vault.opening import open_bucket
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, spawn, stop_process
 from tiering.embedded.state import write_private
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
@@ -124,7 +124,7 @@ def _database_of(stack: Stack, name: str) -> str:
 def _make_bucket(settings: Settings, use: str, locks_for: int) -> None:
     """Make a bucket as companies do: encrypted by KMS and, for backups, locked for days, where that is asked for."""
     name = getattr(settings, f"{use}_bucket")
-    bucket = bucket_of(settings, name)
+    bucket = open_bucket(settings, name)
     bucket.ensure_bucket(versioned=use == "files", lockable=use == "lake" or bool(locks_for))
     if locks_for:
         rule = {"ApplyServerSideEncryptionByDefault": {"SSEAlgorithm": "aws:kms"}, "BucketKeyEnabled": True}
@@ -145,7 +145,7 @@ def _ours(running: ExitStack, programs: Path, directory: Path, stack: Stack) -> 
 def _mongo(running: ExitStack, programs: Path, directory: Path, stack: Stack) -> Started:
     with MongoServer(SecretStr(stack.mongo.url(""))) as server:
         version = ".".join(map(str, read_version(programs)[1]))
-        assert server.facts()["version"] == version, f"the stack does not run {programs}"
+        assert server.read_server_info()["version"] == version, f"the stack does not run {programs}"
     return Started()
 
 
@@ -175,7 +175,7 @@ def _start_redis(running: ExitStack, program: Path, directory: Path) -> SecretSt
         *(word for name, value in options.items() for word in (f"--{name}", str(value))),
     ]
     command = ServerCommand("redis", words, directory / "redis.log", bare_environment(directory), directory)
-    running.callback(stop, spawn(command), signal.SIGTERM, STOP_SECONDS)
+    running.callback(stop_process, spawn(command), signal.SIGTERM, STOP_SECONDS)
 
     def answers() -> bool:
         with closing(Redis(port=port)) as client, suppress(RedisError):
@@ -206,7 +206,7 @@ def _pgbouncer(ignored: str, running: ExitStack, programs: Path, directory: Path
     command = ServerCommand(
         "pgbouncer", [programs, home / "pgbouncer.ini"], home / "log", bare_environment(home), home, True
     )
-    running.callback(stop, spawn(command), signal.SIGINT, STOP_SECONDS)
+    running.callback(stop_process, spawn(command), signal.SIGINT, STOP_SECONDS)
 
     def answers() -> bool:
         with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
@@ -229,7 +229,7 @@ def _wheel(module: str, *path: str) -> Path | None:
 
 
 def _postgres_programs(major: int) -> Path | None:
-    on_path = (Path(directory) for directory in os.get_exec_path() if major_of(Path(directory)) == major)
+    on_path = (Path(directory) for directory in os.get_exec_path() if major_version(Path(directory)) == major)
     return find_programs(major, next(on_path, None))
 
 

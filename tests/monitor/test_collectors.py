@@ -21,7 +21,7 @@ from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import evaluate, firing
+from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
 from tiering.monitor.plan.replicas import REMEMBER_SECONDS, ReplicaTracker
 from tiering.monitor.stores.collectors import RedisCollector, collect_disks, collect_mongo, collect_postgres
 from tiering.stores.mongo.server.connection import MongoServer
@@ -38,11 +38,11 @@ def test_lag_of_a_lost_replica_grows_until_its_alert_fires():
     replicas, states = ReplicaTracker("redis"), {}
     replicas.observe({"a": 1.0, "b": 0.0}, 0.0)
     for now in range(15, 135, 15):
-        assert not firing(states)
+        assert not firing_keys(states)
         values = replicas.observe(replicas.with_missing({"b": 0.0}, now), now)
-        states = evaluate(states, values, now)
+        states = evaluate_rules(states, values, now)
     assert values[Series("replication_lag", "redis, a")] == 121
-    assert firing(states) == [("ReplicationLags", "redis, a")]
+    assert firing_keys(states) == [("ReplicationLags", "redis, a")]
     assert "a" not in replicas.with_missing({"b": 0.0, "c": 0.0}, 135), "c has replaced it"
     assert "a" not in replicas.with_missing({"b": 0.0}, REMEMBER_SECONDS)
 

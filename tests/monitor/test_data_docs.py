@@ -80,7 +80,7 @@ def write_suite(policy_file, validation):
 
 def store(ledger, validation, days=10, dataset="readings"):
     with ledger.transaction("store", "a result") as connection:
-        validation_results.store(connection, move_of(dataset, days_ago(days)), validation, validation["success"])
+        validation_results.store_result(connection, move_of(dataset, days_ago(days)), validation, validation["success"])
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from tests.support.commands import environment
 from tests.support.setups.table_dataset import POLICIES, open_world
 from tests.support.wait import run_program
 from tiering.embedded.ports import choose_port
-from tiering.monitor.doctor import examine
+from tiering.monitor.doctor import run_checks
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
@@ -21,7 +21,9 @@ from tiering.stores.postgres.connection import execute, fetch
 
 
 def remarks(settings: Settings) -> dict[tuple[str, str], DoctorRemark]:
-    return {(one.server, one.topic): one for one in examine(settings, parse_policies(POLICIES.read_text(), "policies"))}
+    return {
+        (one.server, one.topic): one for one in run_checks(settings, parse_policies(POLICIES.read_text(), "policies"))
+    }
 
 
 def test_embedded_servers_are_healthy_and_left_unchanged(fresh_settings: Settings, redis_url: SecretStr) -> None:

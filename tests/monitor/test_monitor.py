@@ -34,15 +34,15 @@ from tests.support.setups.access_client import (
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
 from tiering.model.watched import Series
 from tiering.monitor.api import open_targets
 from tiering.monitor.liveness import check_monitor
 from tiering.monitor.polling import Poller
-from tiering.monitor.stores.silences import list_silences, silence
+from tiering.monitor.stores.silences import list_silences, put_silence
 from tiering.monitor.web import MonitorServer
-from tiering.recovery.evidence import keep, signers_of
+from tiering.recovery.evidence import signers_of, store_record
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, execute
 
@@ -251,8 +251,8 @@ def test_silences_are_stored_in_the_database(settings: Settings) -> None:
     now = datetime.now(UTC)
     with closing(Postgres(settings.warm_pg_url, "warm")) as database:
         assert list_silences(database) == {}
-        silence(database, "StorageFills", now + timedelta(hours=1), "a new disk comes", "test")
-        silence(database, "SlowQueries", now - timedelta(hours=1), "over", "test")
+        put_silence(database, "StorageFills", now + timedelta(hours=1), "a new disk comes", "test")
+        put_silence(database, "SlowQueries", now - timedelta(hours=1), "over", "test")
         assert {name: reason for name, (_, reason) in list_silences(database).items()} == {
             "StorageFills": "a new disk comes"
         }
@@ -272,7 +272,7 @@ def test_backup_and_drill_ages_are_reported(settings: Settings) -> None:
             execute(connection, statement, row)
     for number, has_passed in enumerate((True, False)):
         report = {"passed": has_passed, "began_at": (now - timedelta(days=3 - number)).isoformat()}
-        keep(vault_of(settings), signers_of(settings)[0], f"drill-{number}", report, None)
+        store_record(open_vault(settings), signers_of(settings)[0], f"drill-{number}", report, None)
     with poller_of(settings) as poller:
         poller.poll()
         assert value(poller, "backup_age", "postgresql/main") == pytest.approx(8 * 3600, abs=600)

@@ -34,7 +34,7 @@ from tiering.monitor.plan.groups import GROUPS
 from tiering.monitor.plan.metrics import METRICS
 from tiering.monitor.polling import Poller
 from tiering.monitor.web import MonitorServer
-from tiering.recovery.evidence import keep, signers_of
+from tiering.recovery.evidence import signers_of, store_record
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
 
@@ -148,13 +148,13 @@ def test_recovery_follows_backups_and_drills(settings):
     with site_of(settings) as (site, _):
         assert "No backup yet postgresql Run tiering backup postgresql" in read(site)
         assert "Backups share the data's disk" in read(site)
-        backups.take(settings, catalogue, StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
+        backups.take_backup(settings, catalogue, StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
         assert "No backup yet" not in read(site)
         assert "No drill yet" in read(site)
         for number, has_passed in enumerate((True, False)):
             measured = [{"rto": 70.0 + number, "rpo": 2.0}, {"rto": 1.0, "rpo": 0.0}]
             report = {"passed": has_passed, "began_at": now.isoformat(), "measured": measured, "failed_by": ["rto"]}
-            keep(catalogue.vault, signers_of(settings)[0], f"{number}-tier1-complete_outage", report, None)
+            store_record(catalogue.vault, signers_of(settings)[0], f"{number}-tier1-complete_outage", report, None)
             assert f"{70 + number} s / 15 min 2 s / 24 h" in read(site)
             assert ("The last drill of recovery tier 1 failed" in read(site)) != has_passed
 

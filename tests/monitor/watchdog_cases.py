@@ -19,14 +19,14 @@ from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.table_dataset import NOW, open_world
 from tests.support.wait import wait_until
 from tiering.backup import lease
-from tiering.backup.stores.postgres.base_backup import base_backup
+from tiering.backup.stores.postgres.base_backup import open_base_backup
 from tiering.embedded import Stack
 from tiering.errors import NoProgress
 from tiering.monitor.watchdog import ProgressWatchdog
 from tiering.regions.stores.witness import PlainRecords
 from tiering.stores.lake.catalog import open_catalog
-from tiering.stores.objects.backups import backup_objects
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, lock_name
+from tiering.stores.objects.backups import open_backup_location
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, take_advisory_lock
 
 LIMIT = 0.5
 LONG = 4 * LIMIT
@@ -58,11 +58,11 @@ def proxied(url):
 def test_a_lock_that_is_never_released_stops_the_run_and_frees_its_own_locks(database):
     watchdog = ProgressWatchdog("a-flow", LIMIT, lambda error, steps: None)
     with database.transaction("hold", "a lock") as holder:
-        lock_name(holder, "theirs")
+        take_advisory_lock(holder, "theirs")
         waiting = database.transaction("wait for", "a lock")
         with pytest.raises(NoProgress) as raised, watchdog.step("1", "a step"), waiting as connection:  # noqa: PT012
-            lock_name(connection, "ours")
-            lock_name(connection, "theirs")
+            take_advisory_lock(connection, "ours")
+            take_advisory_lock(connection, "theirs")
         assert str(raised.value).startswith("run a-flow: no progress for ")
         assert "`a step`" in str(raised.value)
         assert f"waits for a lock of backend {holder.get_backend_pid()}" in str(raised.value)
@@ -133,16 +133,16 @@ def test_a_lock_on_the_iceberg_catalog_stops_the_run(fresh_settings):
 @pytest.mark.slow
 @pytest.mark.parametrize("words", [b"swallowed", b"BASE_BACKUP"])
 def test_a_connection_that_swallows_a_request_stops_the_run_while_its_lease_is_renewed(fresh_settings, words):
-    records, over = PlainRecords(backup_objects(fresh_settings)), threading.Event()
+    records, over = PlainRecords(open_backup_location(fresh_settings)), threading.Event()
     with proxied(fresh_settings.hot_pg_url) as (proxy, url), closing(Postgres(url, "hot")) as database:
         proxy.before[words] = over.wait
-        leased = lease.take(records, "a source", "first", NOW, timedelta(seconds=12))
+        leased = lease.hold_lease(records, "a source", "first", NOW, timedelta(seconds=12))
         with pytest.raises(NoProgress), step(5), leased:  # noqa: PT012
             ask(database, "SELECT 'swallowed'")
-            with base_backup(url, "a backup") as stream:
+            with open_base_backup(url, "a backup") as stream:
                 stream.readall()
         over.set()
-    with lease.take(records, "a source", "second", NOW, timedelta(days=1)):
+    with lease.hold_lease(records, "a source", "second", NOW, timedelta(days=1)):
         pass
 
 
@@ -158,7 +158,7 @@ def test_a_copy_over_a_slow_link_is_progress(settings):
 
 @pytest.mark.slow
 def test_calls_that_succeed_are_progress(fresh_settings):
-    objects = backup_objects(fresh_settings)
+    objects = open_backup_location(fresh_settings)
     with step(3):
         for _ in range(7):
             objects.require_bucket()

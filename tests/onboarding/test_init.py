@@ -9,7 +9,7 @@ from psycopg2.extensions import make_dsn
 from tests.onboarding.round_trip import OBJECTS, create_shop
 from tests.support.difficult import TEXTS, covers
 from tests.support.setups.installation import NOW, Installation
-from tiering.context import opened
+from tiering.context import open_current_stores
 
 DRAFT = "deployments/policies.yaml"
 
@@ -86,7 +86,7 @@ def test_drafted_collections_move(site):
         assert set(datasets) == {"page_views", "ticks", "lines"}
         assert ("n_1" in said(sources["pageViews"]), "latest" in said(sources["pageViews"])) == (True, True)
         site.ok("install")
-        with site.entered(), opened() as stores:
+        with site.entered(), open_current_stores() as stores:
             assert str(stores.policies.restore_window) == "35d"
         site.ok("run", "warm-to-cold", "--at", NOW)
         for name, entry in datasets.items():

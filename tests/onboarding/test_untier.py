@@ -6,7 +6,7 @@ from tests.support import undone
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import FAMILY, OrdersInstallation
 from tiering import errors
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Transition
@@ -91,7 +91,7 @@ def test_a_copy_that_differs_from_the_ledger_stays_away(either):
 
 @slow
 def test_an_open_move_is_given_up_and_an_earlier_plan_is_refused(either):
-    with either.entered(), opened() as stores:
+    with either.entered(), open_current_stores() as stores:
         plan = lifecycle.plan_dataset(stores, stores.policies.dataset("events"), NOW, [Transition.HOT_TO_WARM])
         lifecycle.run_moves(
             stores, lifecycle.begin_moves(stores, plan), NOW, "test", [MoveStep.SEAL, MoveStep.CHECK, MoveStep.COPY]

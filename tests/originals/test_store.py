@@ -11,7 +11,7 @@ import pytest
 from tests.support.move_units import NOW, cool
 from tests.support.setups.table_dataset import POLICIES
 from tiering import errors
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
 from tiering.originals.plan import CollectionLayout, pack_refs, unpack_refs
@@ -54,7 +54,7 @@ def test_an_erased_person_is_neither_recalled_nor_kept_again(store: Originals) -
     given = [document(name, author={"id": name}) for name in ("user-4711", "user-4712")]
     refs = [one.ref for one in store.keep("db.posts", LAYOUT, given, NOW)]
     cool(store.stores)
-    assert erase(store.stores, DataSubject("user-4711"), "request 1", "test", NOW)["complete"]
+    assert erase_person(store.stores, DataSubject("user-4711"), "request 1", "test", NOW)["complete"]
     assert [one.document for one in store.fetch("db.posts", refs, NOW)] == given[1:]
     assert [one.document for one in store.keep("db.posts", LAYOUT, given, NOW)] == given[1:]
 

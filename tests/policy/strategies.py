@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from tests.support import builders
 from tiering.model import Dataset, Policy, Residence, Span, State, Tier, Transition, Unit
-from tiering.policy.spans import never_longer, unit_of
+from tiering.policy.spans import is_never_longer, unit_bounds
 
 instants = st.datetimes(datetime(1971, 1, 1), datetime(2200, 1, 1), timezones=st.just(UTC))
 recent_instants = st.datetimes(datetime(2010, 1, 1), datetime(2030, 1, 1), timezones=st.just(UTC))
@@ -37,7 +37,7 @@ def policies(draw: st.DrawFn) -> Policy:
     for stage, age in ages.items():
         if age is None:
             continue
-        if floor is not None and not never_longer(floor, age):
+        if floor is not None and not is_never_longer(floor, age):
             age = ages[stage] = floor
         floor = age
     return builders.policy(**ages)
@@ -52,7 +52,7 @@ def datasets(draw: st.DrawFn) -> Dataset:
 @st.composite
 def residences(draw: st.DrawFn, dataset: Dataset) -> Residence:
     """One unit in any state that the ledger can hold."""
-    begin, end = unit_of(draw(recent_instants), dataset.unit)
+    begin, end = unit_bounds(draw(recent_instants), dataset.unit)
     home = builders.residence(
         Unit(dataset.name, begin, end, draw(st.integers(1, 3))),
         draw(st.sampled_from(Tier)),

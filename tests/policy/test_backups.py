@@ -97,14 +97,14 @@ def test_next_and_overdue_backups() -> None:
     assert strategy
     grace = timedelta(hours=1)
     begun = [(FULL, NOON.replace(hour=2)), (INCREMENTAL, NOON.replace(hour=8))]
-    full, incremental = backups.due_next(strategy, begun, NOON + timedelta(minutes=59), grace)
+    full, incremental = backups.list_due_backups(strategy, begun, NOON + timedelta(minutes=59), grace)
     assert (full.next_at, full.last_due_at, full.is_overdue) == (
         NOON.replace(day=24, hour=2), NOON.replace(hour=2), False,
     )  # fmt: skip
     assert (incremental.next_at, incremental.is_overdue) == (NOON.replace(hour=16), False)
-    later = backups.due_next(strategy, begun, NOON + timedelta(minutes=60), grace)
+    later = backups.list_due_backups(strategy, begun, NOON + timedelta(minutes=60), grace)
     assert [one.is_overdue for one in later] == [False, True]
-    nothing = backups.due_next(strategy, [], NOON, grace)
+    nothing = backups.list_due_backups(strategy, [], NOON, grace)
     assert [one.is_overdue for one in nothing] == [True, True]
 
 

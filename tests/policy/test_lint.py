@@ -11,7 +11,7 @@ import pytest
 from tests.policy.samples import CLASS, DOCUMENTS, OWN, TABLE
 from tiering.policy.lint import PolicyFile, lint
 from tiering.policy.parser import parse_policies
-from tiering.policy.usage import stores_named
+from tiering.policy.usage import used_stores
 
 SHIPPED = (Path(__file__).parents[2] / "deployments/policies.yaml").read_text()
 NO_WARM = "telemetry: {retention: 5y}\n"
@@ -67,4 +67,4 @@ def test_lint_reads_the_configured_file_and_exits_with_3_if_nothing_can_move(tmp
     ],
 )
 def test_postgresql_and_s3_are_always_used_and_other_stores_if_named(more, stores):
-    assert stores_named(OWN + more, "p.yaml") == {"postgresql", "s3"} | stores
+    assert used_stores(OWN + more, "p.yaml") == {"postgresql", "s3"} | stores

@@ -9,7 +9,7 @@ from tiering.errors import PolicyError
 from tiering.policy.lint import PolicyFile, lint
 from tiering.policy.parser import parse_policies
 from tiering.policy.recovery import parse_objectives
-from tiering.policy.usage import stores_named
+from tiering.policy.usage import used_stores
 
 PROJECT = Path(__file__).parents[2]
 DATA = """\
@@ -56,7 +56,7 @@ def test_a_released_policy_has_the_objectives_and_probes_of_the_shipped_one():
 )
 def test_a_tier_needs_only_the_stores_of_its_probes(text, stores):
     assert parse_objectives(text, "policy").of(1).stores == stores
-    assert ("redis" in stores_named(text, "policy")) == ("redis" in stores)
+    assert ("redis" in used_stores(text, "policy")) == ("redis" in stores)
 
 
 @pytest.mark.parametrize(

@@ -13,15 +13,15 @@ from tiering.errors import PolicyError
 from tiering.model import Span
 from tiering.policy.spans import (
     LATEST,
-    add,
-    due,
+    add_span,
+    due_time,
     in_utc,
-    joined,
-    never_longer,
-    overlaps,
+    is_never_longer,
+    merge_ranges,
+    overlaps_any,
     parse_span,
-    subtract,
-    unit_of,
+    subtract_span,
+    unit_bounds,
     unit_problem,
 )
 
@@ -96,41 +96,41 @@ def test_months_are_calendar_months(instant: datetime, text: str, expected: date
         with pytest.raises(PolicyError):
             parse_span(text)
     else:
-        assert subtract(instant, parse_span(text)) == expected
+        assert subtract_span(instant, parse_span(text)) == expected
 
 
 def test_addition_is_clamped_to_the_latest_datetime() -> None:
-    assert add(utc(9999, 12, 1), Span(months=2)) == LATEST
-    assert add(utc(9999, 12, 1), Span(days=90)) == LATEST
-    assert due(utc(9999, 12, 31), Span(months=120)) == LATEST
+    assert add_span(utc(9999, 12, 1), Span(months=2)) == LATEST
+    assert add_span(utc(9999, 12, 1), Span(days=90)) == LATEST
+    assert due_time(utc(9999, 12, 31), Span(months=120)) == LATEST
 
 
 def test_due_date_of_a_month_end() -> None:
-    assert due(utc(2023, 1, 31), Span(months=1)) == utc(2023, 3, 1)
-    assert due(utc(2024, 2, 29), Span(months=12)) == utc(2025, 3, 1)
-    assert due(utc(2024, 1, 15), Span(months=1)) == utc(2024, 2, 15)
+    assert due_time(utc(2023, 1, 31), Span(months=1)) == utc(2023, 3, 1)
+    assert due_time(utc(2024, 2, 29), Span(months=12)) == utc(2025, 3, 1)
+    assert due_time(utc(2024, 1, 15), Span(months=1)) == utc(2024, 2, 15)
 
 
 @given(instants, spans)
 def test_due_is_the_first_instant_that_is_old_enough(end: datetime, span: Span) -> None:
-    at = due(end, span)
-    assert subtract(at, span) >= end
-    assert subtract(at - timedelta(microseconds=1), span) < end
+    at = due_time(end, span)
+    assert subtract_span(at, span) >= end
+    assert subtract_span(at - timedelta(microseconds=1), span) < end
 
 
 @given(instants, instants, spans)
 def test_subtraction_preserves_order(one: datetime, other: datetime, span: Span) -> None:
     early, late = sorted((one, other))
-    assert subtract(early, span) <= subtract(late, span) <= late
+    assert subtract_span(early, span) <= subtract_span(late, span) <= late
 
 
 @given(instants, units_of_time)
 def test_units_tile_time_without_gap_or_overlap(instant: datetime, unit: Span) -> None:
-    begin, end = unit_of(instant, unit)
+    begin, end = unit_bounds(instant, unit)
     assert begin <= instant < end
-    assert unit_of(begin, unit) == (begin, end)
-    assert unit_of(end, unit)[0] == end
-    assert unit_of(end - timedelta(microseconds=1), unit) == (begin, end)
+    assert unit_bounds(begin, unit) == (begin, end)
+    assert unit_bounds(end, unit)[0] == end
+    assert unit_bounds(end - timedelta(microseconds=1), unit) == (begin, end)
 
 
 @pytest.mark.parametrize(
@@ -146,17 +146,17 @@ def test_units_tile_time_without_gap_or_overlap(instant: datetime, unit: Span) -
     ],
 )
 def test_units_are_aligned_in_utc(instant: datetime, text: str, begin: datetime, end: datetime) -> None:
-    assert unit_of(instant, parse_span(text)) == (begin, end)
+    assert unit_bounds(instant, parse_span(text)) == (begin, end)
 
 
 def test_other_time_zones_are_converted_to_utc() -> None:
     shanghai = timezone(timedelta(hours=8))
-    assert unit_of(datetime(2024, 1, 6, 7, tzinfo=shanghai), Span(days=1))[0] == utc(2024, 1, 5)
+    assert unit_bounds(datetime(2024, 1, 6, 7, tzinfo=shanghai), Span(days=1))[0] == utc(2024, 1, 5)
 
 
 def test_naive_datetime_raises() -> None:
     naive = datetime(2024, 1, 5)
-    for use in (in_utc, lambda at: subtract(at, Span(days=1)), lambda at: unit_of(at, Span(days=1))):
+    for use in (in_utc, lambda at: subtract_span(at, Span(days=1)), lambda at: unit_bounds(at, Span(days=1))):
         with pytest.raises(ValueError, match="no time zone"):
             use(naive)
 
@@ -167,7 +167,7 @@ def test_naive_datetime_raises() -> None:
 def test_span_that_does_not_tile_time_is_not_a_unit(unit: Span) -> None:
     assert unit_problem(unit)
     with pytest.raises(ValueError, match="unit"):
-        unit_of(utc(2024, 1, 5), unit)
+        unit_bounds(utc(2024, 1, 5), unit)
 
 
 @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ def test_span_that_does_not_tile_time_is_not_a_unit(unit: Span) -> None:
     ],
 )
 def test_never_longer_holds_in_every_month(one: str, other: str, expected: bool) -> None:
-    assert never_longer(parse_span(one), parse_span(other)) is expected
+    assert is_never_longer(parse_span(one), parse_span(other)) is expected
 
 
 DAYS = st.tuples(st.integers(0, 60), st.integers(1, 9)).map(
@@ -199,6 +199,6 @@ DAYS = st.tuples(st.integers(0, 60), st.integers(1, 9)).map(
 def test_merged_ranges_overlap_exactly_what_their_parts_overlap(
     ranges: list[tuple[datetime, datetime]], asked: tuple
 ) -> None:
-    covered = joined(ranges)
-    assert overlaps(*asked, covered) == any(begin < asked[1] and asked[0] < end for begin, end in ranges)
+    covered = merge_ranges(ranges)
+    assert overlaps_any(*asked, covered) == any(begin < asked[1] and asked[0] < end for begin, end in ranges)
     assert all(before[1] < after[0] for before, after in zip(covered, covered[1:], strict=False))

@@ -12,11 +12,18 @@ from hypothesis import strategies as st
 from tests.support.builders import dataset, unit
 from tiering.context import lint_policies
 from tiering.errors import PolicyError
-from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, unsigned_columns
+from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES, compile_expectation, unsigned_columns
 from tiering.lifecycle.checkpoints.trial import lint_suites
 from tiering.model import Column, Form, Kind, Span, Unit
 from tiering.policy.parser import parse_policies
-from tiering.policy.suites import SHIPPED, WARN_BELOW, common_expectations, is_comparable, parse_suite, row_count_floor
+from tiering.policy.suites import (
+    SHIPPED_SUITES,
+    WARN_BELOW,
+    common_expectations,
+    is_row_count_comparable,
+    parse_suite,
+    row_count_floor,
+)
 from tiering.suite_files import SHIPPED_DIR, load_suite
 
 FILE = Path(__file__).parents[2] / "deployments" / "policies.yaml"
@@ -43,11 +50,14 @@ def test_every_dataset_has_the_common_rules() -> None:
 
 
 def test_shipped_suites_are_the_files_and_name_their_rules() -> None:
-    assert {file.stem for file in SHIPPED_DIR.iterdir()} == set(SHIPPED)
-    for name in SHIPPED:
+    assert {file.stem for file in SHIPPED_DIR.iterdir()} == set(SHIPPED_SUITES)
+    for name in SHIPPED_SUITES:
         suite = load_suite(dataset(suite=name))
         assert suite.name == name
-        assert all(one.type in COMPILED and one.own_words and one.rule.isidentifier() for one in suite.expectations)
+        assert all(
+            one.type in COMPILED_TYPES and one.custom_description and one.rule.isidentifier()
+            for one in suite.expectations
+        )
 
 
 def test_document_suites_use_only_declared_fields() -> None:
@@ -127,7 +137,7 @@ KWARGS = st.builds(
     dict.__or__, st.fixed_dictionaries({"column": WORDS}), st.dictionaries(ARGUMENTS, VALUES, max_size=3)
 )
 EXPECTATIONS = st.fixed_dictionaries(
-    {"type": st.sampled_from(list(COMPILED)), "kwargs": KWARGS}, optional={"meta": VALUES}
+    {"type": st.sampled_from(list(COMPILED_TYPES)), "kwargs": KWARGS}, optional={"meta": VALUES}
 )
 
 
@@ -177,7 +187,7 @@ def test_column_is_unsigned_only_if_one_negative_value_fails_the_unit(more, seve
 )
 def test_row_count_is_compared_only_with_a_comparable_unit(of: Unit, before: int | None, floor: int) -> None:
     assert row_count_floor(of, before) == floor
-    assert is_comparable(of, before) is (floor > 1)
+    assert is_row_count_comparable(of, before) is (floor > 1)
 
 
 def test_a_warning_comes_well_before_a_failure() -> None:

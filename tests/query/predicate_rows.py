@@ -13,7 +13,7 @@ import bson
 
 from tests.query.predicates import EPOCH, MICROSECOND, Literal, float_literal, text_literal, time_literal
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind, Unit
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 
 NAN, INFINITY = float("nan"), float("inf")
 TEXTS = (
@@ -62,7 +62,7 @@ def choose_units(dice: random.Random, dataset: Dataset, oldest: datetime, newest
     turns = turns[: count - 1] + [oldest + timedelta(seconds=dice.randrange(length)) for _ in range(300)]
     found: list[Unit] = []
     for at in turns:
-        begin, end = unit_of(at, dataset.unit)
+        begin, end = unit_bounds(at, dataset.unit)
         unit = Unit(dataset.name, begin, end)
         if begin >= oldest and end <= newest and unit not in found and len(found) < count:
             found.append(unit)

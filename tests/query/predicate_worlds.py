@@ -27,7 +27,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.model import Column, Dataset, Form, Span, State, Tier, Transition, Unit
 from tiering.policy.parser import parse_policies
-from tiering.policy.spans import subtract, unit_of
+from tiering.policy.spans import subtract_span, unit_bounds
 from tiering.settings import Settings
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.opening import Stores, open_stores
@@ -193,9 +193,11 @@ def choose_places(dataset: Dataset, dice: random.Random) -> Places:
     assert policy.hot_to_warm is not None
     assert policy.warm_to_cold is not None
     assert policy.retention is not None
-    young, old, oldest = (subtract(NOW, age) for age in (policy.hot_to_warm, policy.warm_to_cold, policy.retention))
-    today = Unit(dataset.name, *unit_of(NOW, dataset.unit))
-    before = Unit(dataset.name, *unit_of(today.begin - timedelta(seconds=1), dataset.unit))
+    young, old, oldest = (
+        subtract_span(NOW, age) for age in (policy.hot_to_warm, policy.warm_to_cold, policy.retention)
+    )
+    today = Unit(dataset.name, *unit_bounds(NOW, dataset.unit))
+    before = Unit(dataset.name, *unit_bounds(today.begin - timedelta(seconds=1), dataset.unit))
     return Places(
         [today, *([before] if before.end > young else [])],
         choose_units(dice, dataset, old, young, 3),

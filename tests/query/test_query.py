@@ -15,7 +15,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery
 from tiering.stores.postgres.connection import execute
@@ -57,7 +57,7 @@ def test_result_is_the_same_in_every_tier_and_state(world: InstalledTable) -> No
         assert select(world, "SELECT * FROM market_bars ORDER BY ALL") == everything, transition
     world.run(Transition.EXPIRE)
     assert select(world, COUNTS)[0]["n"] == 180
-    later = add(NOW, world.stores.policies.undo_window).replace(minute=1)
+    later = add_span(NOW, world.stores.policies.undo_window).replace(minute=1)
     assert sweep(world.stores, later, "test")
     assert select(world, COUNTS)[0]["n"] == 180
 

@@ -19,7 +19,7 @@ from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.query.api import query
-from tiering.query.replicas import last_end, with_replica
+from tiering.query.replicas import last_record_end, open_replica
 from tiering.settings import Settings
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, fetch
@@ -31,7 +31,7 @@ EVERYTHING = "SELECT * FROM market_bars ORDER BY ALL"
 @pytest.fixture(scope="module")
 def replica(stack: Stack) -> Iterator[Server]:
     stack.set_replicas(1)
-    yield stack.replicas.wanted()[0]
+    yield stack.replicas.list_configured()[0]
     stack.set_replicas(0)
 
 
@@ -62,7 +62,7 @@ def paused(replica: Server) -> Iterator[None]:
 
 
 def uses_replica(stores: Stores) -> bool:
-    with with_replica(stores) as near:
+    with open_replica(stores) as near:
         return near is not None
 
 
@@ -71,7 +71,7 @@ def rows(world: InstalledTable, *, may_use_replica: bool = True) -> list[dict[st
 
 
 def test_wal_end_excludes_the_header_of_an_empty_page() -> None:
-    assert [last_end(position) for position in (8192, 8192 + 24, 16 << 20 | 40, 8192 + 32)] == [
+    assert [last_record_end(position) for position in (8192, 8192 + 24, 16 << 20 | 40, 8192 + 32)] == [
         8192,
         8192,
         16 << 20,

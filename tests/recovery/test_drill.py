@@ -28,8 +28,8 @@ from tiering.monitor.recovery import check_probes
 from tiering.policy.recovery import parse_objectives
 from tiering.query.api import query
 from tiering.recovery.drill import run_drill
-from tiering.recovery.plan.report import codes_of, document_of, markdown_of
-from tiering.recovery.probes import RestoredPlatform, ask, run_probe
+from tiering.recovery.plan.report import document_of, failure_codes, markdown_of
+from tiering.recovery.probes import RestoredPlatform, run_probe, run_probe_query
 from tiering.recovery.stores.queries import BadProbe
 from tiering.stores.mongo.server.connection import with_database
 from tiering.stores.postgres.connection import Postgres, execute, fetch
@@ -128,7 +128,7 @@ def test_drill_without_backups_reports_them_missing(world: DrillPlatform) -> Non
     missing = {defect.subject for defect in report.defects if defect.code == "missing_backup"}
     assert not report.passed
     assert {"configuration", "lake", "application_data", "postgresql", "mongodb"} <= missing
-    assert "not_recovered" in codes_of(report)
+    assert "not_recovered" in failure_codes(report)
     assert {(measured.rto, measured.rpo) for measured in report.measured} == {(None, None)}
 
 
@@ -162,7 +162,7 @@ def test_the_shipped_probes_answer_as_the_data_says(world: DrillPlatform) -> Non
 def test_probes_of_mongodb_and_redis_count_rows_and_reject_wrong_queries(world: DrillPlatform) -> None:
     def rows(store, text, is_dry=False):
         read = ProbeQuery(StoreName(store), text)
-        return ask(world.stores, world.settings.redis_url, read, timedelta(minutes=10), is_dry=is_dry).rows
+        return run_probe_query(world.stores, world.settings.redis_url, read, timedelta(minutes=10), is_dry=is_dry).rows
 
     with closing(connect_redis(world.settings.redis_url)) as client:
         client.hset("a hash", mapping={"one": b"\xff", "two": 2})

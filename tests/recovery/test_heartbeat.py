@@ -34,8 +34,8 @@ def ledgers(fresh_settings: Settings, redis_url: SecretStr) -> list[BeatLedger]:
     assert s.hot_mongo_url is not None
     objects = S3Objects(s.s3_url, s.files_bucket, s.s3_access_key, s.s3_secret_key, s.s3_region)
     redis = RedisBeats("redis/main", redis_url)
-    for key in redis._connected().scan_iter("tiering:heartbeat:*"):
-        redis._connected().unlink(key)
+    for key in redis._get_client().scan_iter("tiering:heartbeat:*"):
+        redis._get_client().unlink(key)
     return [
         PostgresBeats("postgresql/main", Postgres(s.hot_pg_url, "hot PostgreSQL")),
         MongoBeats("mongodb/main", MongoDatabase(s.hot_mongo_url, "hot MongoDB")),
@@ -157,7 +157,7 @@ def test_unreachable_store_delays_no_other_and_catches_up(stack: Stack) -> None:
         def read(self, limit: int) -> list[Beat]:
             return self.ledger.read(limit)
 
-        def forget(self, before: object) -> None:
+        def delete_before(self, before: object) -> None:
             return
 
     assert settings.hot_mongo_url is not None

@@ -11,7 +11,7 @@ from apprise.plugins.slack import NotifySlack
 from pydantic import SecretStr
 
 from tests.support.servers.receivers import http_receiver, mail_receiver
-from tiering.recovery.notify import Delivery, Notice, send, send_to
+from tiering.recovery.notify import Delivery, Notice, send_notification, send_to_channels
 
 GOOD = Notice("tier-1 drill passed", "RTO 00:41 of 15:00, RPO 1 s of 60 s", is_good=True)
 CANARY = "canary-5b1f9e"
@@ -20,7 +20,7 @@ CANARY = "canary-5b1f9e"
 def test_a_webhook_and_a_mail_arrive_with_title_body_and_kind() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
         urls = f"json://127.0.0.1:{http}/hook\nmailto://127.0.0.1:{smtp}?from=drill@example.org&to=ops@example.org"
-        deliveries = send(SecretStr(urls + "&mode=insecure"), GOOD)
+        deliveries = send_notification(SecretStr(urls + "&mode=insecure"), GOOD)
     assert deliveries == (Delivery("log"), Delivery("json"), Delivery("mailto"))
     assert (posts[0]["title"], posts[0]["message"], posts[0]["type"]) == (GOOD.title, GOOD.body, "success")
     assert "tier-1 drill passed" in mails[0]
@@ -39,7 +39,7 @@ def test_slack_receives_its_own_format() -> None:
             token_a="T1JJ3T3L2", token_b="A1BRTD4JD", token_c="TIiajkdnlazkcOXrIdevi7FQ", targets=["#ops"]
         )
         failed = Notice("tier-1 drill FAILED", "redis: 0 keys", is_good=False)
-        assert send_to([("slack", slack)], failed) == (Delivery("slack"),)
+        assert send_to_channels([("slack", slack)], failed) == (Delivery("slack"),)
     assert posts[0]["channel"] == "#ops"
     assert "tier-1 drill FAILED" in json.dumps(posts[0])
 
@@ -53,7 +53,7 @@ def test_failed_channels_are_reported_and_do_not_stop_the_others(caplog: pytest.
             f"json://user:{CANARY}@127.0.0.1:{refusing}/",
             f"nonsense://{CANARY}",
         ]
-        deliveries = send(SecretStr(" ".join([*urls, f"json://127.0.0.1:{port}"])), GOOD)
+        deliveries = send_notification(SecretStr(" ".join([*urls, f"json://127.0.0.1:{port}"])), GOOD)
     assert [one.channel for one in deliveries] == ["log", "json", "json", "nonsense", "json"]
     assert [bool(one.problem) for one in deliveries] == [False, True, True, True, False]
     assert len(posts) == 1
@@ -62,5 +62,5 @@ def test_failed_channels_are_reported_and_do_not_stop_the_others(caplog: pytest.
 
 def test_notice_is_logged_without_channels(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO):
-        assert send(None, GOOD) == (Delivery("log"),)
+        assert send_notification(None, GOOD) == (Delivery("log"),)
     assert "RTO 00:41" in caplog.text

@@ -195,7 +195,7 @@ def test_rows_that_left_the_primary_too_are_expected_only_while_it_cannot_be_ask
     site.sql("CREATE TABLE public.sensors AS SELECT 's1' AS sensor")
     with site.policy(with_probes([probe], "some")):
         with site.entered():
-            baseline.describe_primary()
+            baseline.update_baseline()
         site.sql("DELETE FROM public.sensors")
         site.wait_archived()
         with new_directory() as elsewhere:

@@ -83,7 +83,7 @@ class Bucket:
             raise errors.NotFound("read", name, "it does not exist")
         return self.objects[name]
 
-    def names(self, prefix):
+    def list_objects(self, prefix):
         self.point()
         return [ObjectStat(name, 0, "", NOW) for name in self.objects if name.startswith(prefix)]
 

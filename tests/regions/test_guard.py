@@ -90,7 +90,7 @@ def test_hung_guard_does_not_cause_split_brain(tmp_path: Path) -> None:
         wait_until(lambda: state(tmp_path) == OPEN, "no region took over, so it is unfenced")
 
         os.kill(guard.pid, signal.SIGSTOP)
-        first = lease.current()
+        first = lease.current_tenure()
         assert first is not None
         lease.revoke(first, WEST)
 
@@ -161,7 +161,7 @@ def test_primary_continues_without_the_witness_while_other_regions_accept_renewa
     assert (guard.state, state(tmp_path)) == ("primary", OPEN)
     mend("witness")
 
-    first = config.lease.current()
+    first = config.lease.current_tenure()
     assert first is not None
     config.lease.revoke(first, WEST)
     guard.check()
@@ -193,7 +193,7 @@ def test_watchdog_is_armed_before_unfencing_and_disarmed_after_fencing(tmp_path:
     config.fence()
     guard.check()
     assert state(tmp_path) == OPEN
-    config.lease.revoke(config.lease.current(), WEST)
+    config.lease.revoke(config.lease.current_tenure(), WEST)
     guard.check()
     assert set(fences) == {SHUT}
 

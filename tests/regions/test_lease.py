@@ -15,7 +15,7 @@ from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.wait import wait_until
 from tiering import errors
-from tiering.backup.lease import take as take_backup_lease
+from tiering.backup.lease import hold_lease as take_backup_lease
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import Settings
@@ -56,7 +56,7 @@ def hand_over(lease: RegionLease, tenure: Tenure, to: str) -> Tenure:
 
 
 def test_next_epoch_starts_once_the_previous_holder_is_fenced(lease: RegionLease) -> None:
-    assert lease.current() is None
+    assert lease.current_tenure() is None
     first = lease.take(EAST, NOW)
     assert (first.epoch, lease.take(EAST, NOW + timedelta(hours=1)).token) == (1, first.token)
     with pytest.raises(errors.LeaseHeld, match=f"{EAST} has been the primary since 2026-12-21 02:00Z, epoch 1"):
@@ -87,7 +87,7 @@ def test_expiry_is_measured_by_the_bucket_clock(lease: RegionLease) -> None:
         lease.take(WEST, NOW - timedelta(hours=1))
     assert not _is_free(replace(lease, ttl=timedelta(hours=1)), WEST)
     wait_until(lambda: _is_free(lease, WEST))
-    found = lease.current()
+    found = lease.current_tenure()
     assert found is not None
     assert (found.epoch, found.region, found.is_revoked) == (2, WEST, False)
 
@@ -134,7 +134,7 @@ def test_one_of_many_concurrent_takers_gets_the_epoch(
         for thread in threads:
             thread.join()
         [winner] = won
-        found = contested.current()
+        found = contested.current_tenure()
         assert found is not None
         assert (found.epoch, found.region, found.token) == (2, winner.region, winner.token)
 
@@ -160,7 +160,7 @@ def test_successor_waits_for_a_primary_that_is_cut_off_from_the_witness(lease: R
     lease = replace(lease, ttl=SHORT)
     first = lease.take(EAST, NOW)
     cut = replace(lease, witness=away(tmp_path))
-    wait_until(lambda: (found := lease.current()) and found.silent_for > SHORT)
+    wait_until(lambda: (found := lease.current_tenure()) and found.silent_for > SHORT)
     assert not cut.renew(first)
     lease.revoke(first, WEST)
     patient = replace(lease, ttl=timedelta(hours=1))
@@ -177,7 +177,7 @@ def test_witness_that_lost_its_records_allows_no_second_primary(lease: RegionLea
     with pytest.raises(errors.VerificationError, match="no record of epoch 2"):
         emptied.take(EAST, NOW)
     assert not emptied.renew(first)
-    found = emptied.current()
+    found = emptied.current_tenure()
     assert found is not None
     assert (found.epoch, found.region, found.token) == (2, WEST, first.token)
     assert emptied.renew(first), "it was written again"
@@ -199,7 +199,7 @@ def test_lease_operations_survive_lost_responses_and_outages(
             step()
 
     insist(lambda: lease.take(EAST, NOW))
-    first = lease.current()
+    first = lease.current_tenure()
     assert first is not None
     assert (first.epoch, first.region) == (1, EAST)
     insist(lambda: lease.renew(first), lambda: lease.revoke(first, WEST), lambda: lease.confirm_fenced(first))
@@ -207,9 +207,9 @@ def test_lease_operations_survive_lost_responses_and_outages(
         with pytest.raises(errors.TransientError):
             lease.take(WEST, NOW)
         with pytest.raises(errors.TransientError):
-            lease.current()
+            lease.current_tenure()
     insist(lambda: lease.take(WEST, NOW))
-    last = lease.current()
+    last = lease.current_tenure()
     assert last is not None
     assert (last.epoch, last.region) == (2, WEST)
 
@@ -217,7 +217,7 @@ def test_lease_operations_survive_lost_responses_and_outages(
 def test_a_region_that_is_not_in_the_policy_file_is_refused(lease: RegionLease) -> None:
     with pytest.raises(errors.BadArgument, match=r"no such region\. HINT: These have .*: us-east-1, us-west-2"):
         lease.take("mars", NOW)
-    assert lease.current() is None
+    assert lease.current_tenure() is None
 
 
 def test_backup_lease_of_an_earlier_release_is_respected(lease: RegionLease) -> None:

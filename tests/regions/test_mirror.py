@@ -17,11 +17,11 @@ from pydantic import SecretStr
 
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.wait import wait_until
-from tiering.regions.buckets import BucketPair, why_unmirrored
-from tiering.regions.mirror import BucketMirror, mirrors_of
+from tiering.regions.buckets import BucketPair, unmirrored_reason
+from tiering.regions.mirror import BucketMirror, open_mirrors
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.objects.directory import BackupDirectory
-from tiering.stores.objects.inventory import DifferenceKind, MirrorDifference, paired
+from tiering.stores.objects.inventory import DifferenceKind, MirrorDifference, pair_listings
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStat
 
@@ -87,7 +87,7 @@ def test_backups_are_mirrored_between_the_backup_locations_of_the_regions(fresh_
         text = "".join(f"TIERING_{name.upper()}={value}\n" for name, value in lines.items())
         (tmp_path / ".env.us-west-2").write_text(text)
         settings = fresh_settings.model_copy(update={"regions_dir": tmp_path, **own})
-        pairs = [mirror.pair for mirror in mirrors_of(settings, "us-east-1", "us-west-2")]
+        pairs = [mirror.pair for mirror in open_mirrors(settings, "us-east-1", "us-west-2")]
         return [(pair.source.location(""), pair.target.bucket) for pair in pairs if pair.name == "backups"]
 
     ours, theirs = fresh_settings.backup_bucket, fresh_settings.files_bucket
@@ -105,10 +105,10 @@ def test_backups_are_mirrored_between_the_backup_locations_of_the_regions(fresh_
 def test_regions_may_share_backups_only_at_a_separate_endpoint(tmp_path) -> None:
     east, west = RegionSettings(s3_url="https://east.example"), RegionSettings(s3_url="https://west.example")
     third = {"backup_s3_url": "https://third.example", "backup_s3_access_key": SecretStr("key")}
-    assert why_unmirrored("backups", east.model_copy(update=third), west.model_copy(update=third)) == ""
-    assert "the primary's" in why_unmirrored("backups", east, east)
-    assert "directory" in why_unmirrored("backups", east, west.model_copy(update={"backup_dir": tmp_path}))
-    assert "does not exist" in why_unmirrored("backups", east, west)
+    assert unmirrored_reason("backups", east.model_copy(update=third), west.model_copy(update=third)) == ""
+    assert "the primary's" in unmirrored_reason("backups", east, east)
+    assert "directory" in unmirrored_reason("backups", east, west.model_copy(update={"backup_dir": tmp_path}))
+    assert "does not exist" in unmirrored_reason("backups", east, west)
 
 
 def test_objects_are_copied_and_corrupt_or_missing_ones_are_reported(pair: BucketPair) -> None:
@@ -202,7 +202,7 @@ def test_object_locks_are_copied_and_overwritten_versions_are_kept(pair: BucketP
     assert target.locked_until("chart") is None
 
     def is_newer() -> bool:  # S3 timestamps have whole seconds
-        source.put_over("chart", b"new")
+        source.put_new_version("chart", b"new")
         mirror.catch_up()
         return len(list(target.versions_of("chart"))) > 1
 
@@ -260,7 +260,9 @@ def test_listings_are_joined_in_any_order() -> None:
         keys = {"/".join(choice.choices(["a", "a-b", "a.b", "b", "é"], k=choice.randrange(1, 4))) for _ in range(12)}
         here, there = ({key for key in keys if choice.random() < 0.8} for _ in range(2))
         orders = choice.choices([None, lambda key: key.split("/")], k=2)
-        both = list(paired(_stats(iter(sorted(here, key=orders[0]))), _stats(iter(sorted(there, key=orders[1])))))
+        both = list(
+            pair_listings(_stats(iter(sorted(here, key=orders[0]))), _stats(iter(sorted(there, key=orders[1]))))
+        )
         assert {one.key for one, other in both if one and other} == here & there
         assert {one.key for one, other in both if one and not other} == here - there
         assert {other.key for one, other in both if other and not one} == there - here
@@ -274,7 +276,7 @@ def test_listings_of_any_length_are_joined_in_little_memory() -> None:
 
     tracemalloc.start()
     try:
-        alone = sum(not (here and there) for here, there in paired(_stats(names(1)), _stats(names(2))))
+        alone = sum(not (here and there) for here, there in pair_listings(_stats(names(1)), _stats(names(2))))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

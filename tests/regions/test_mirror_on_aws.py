@@ -24,7 +24,7 @@ from tiering.regions.mirror import BucketMirror, open_mirror
 from tiering.regions.mirrors import MirrorService
 from tiering.regions.plan import listing_interval
 from tiering.settings import load_settings
-from tiering.stores.objects.ownership import why_refused
+from tiering.stores.objects.ownership import refusal_reason
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import open_stores
 
@@ -96,7 +96,7 @@ def test_default_names_of_strangers_get_nothing_and_stop_no_mirror(site, status)
 
     with http_proxy(site.url, answer) as url:
         site.write("north", s3_url=url)
-        MirrorService((reported := []).append).once()
+        MirrorService((reported := []).append).run_once()
         assert (list(classes(site.west["lake"])), classes(site.default["lake"]), reported) == (["lake/a"], {}, [])
         with open_stores(load_settings(), read_regions(load_settings()).policies) as stores:
             assert list(stores.open_regions()) == ["west"], "nor do they get compliance records"
@@ -107,7 +107,7 @@ def test_default_names_of_strangers_get_nothing_and_stop_no_mirror(site, status)
 def test_file_without_bucket_names_is_still_mirrored(site, may_list):
     with http_proxy(site.url, lambda request: None if may_list or request.path != "/" else Answer(403)) as url:
         site.write("west", s3_url=url)
-        MirrorService((reported := []).append).once()
+        MirrorService((reported := []).append).run_once()
     assert list(classes(site.default["lake"])) == ["lake/a"]
     assert ("Set TIERING_LAKE_BUCKET" in str(reported)) is not may_list
 
@@ -123,7 +123,7 @@ def test_backup_region_without_a_mirror_is_reported(site):
 
 
 def test_on_aws_an_unknown_owner_is_accepted_only_for_a_named_bucket():
-    assert [bool(why_refused(None, is_named=is_named, on_aws=True)) for is_named in (True, False)] == [False, True]
+    assert [bool(refusal_reason(None, is_named=is_named, on_aws=True)) for is_named in (True, False)] == [False, True]
 
 
 @pytest.mark.slow
@@ -136,7 +136,7 @@ def test_every_request_names_the_expected_owner(site):
 
     with http_proxy(site.url, answer) as url:
         site.write("west", site.west, s3_url=url, s3_owner=OURS)
-        MirrorService(print).once()
+        MirrorService(print).run_once()
         assert (owners, list(classes(site.west["lake"]))) == ({OURS}, ["lake/a"])
         site.write("west", site.west, s3_url=url, s3_owner="9" * 12)
         with pytest.raises(errors.PolicyError):
@@ -211,7 +211,7 @@ def test_long_interval_is_the_default_only_on_aws(site):
 
 
 def test_comparisons_of_60_000_objects_cost_under_a_dollar_a_month():
-    assert (2 * 61 + 3) * MONTH / listing_interval.rest_after(
+    assert (2 * 61 + 3) * MONTH / listing_interval.comparison_pause(
         120_000, 0, listing_interval.BILLED_INTERVAL
     ) * PUT_USD < 1
 

@@ -32,7 +32,7 @@ from tiering.regions.stores.fence import PostgresFence
 from tiering.settings import load_settings
 from tiering.stores.operators.patroni import Patroni
 from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.postgres.standby import promote, role_of
+from tiering.stores.postgres.standby import promote, read_role
 
 PASSWORD = "of-a-test"
 pytestmark = [
@@ -108,9 +108,9 @@ def clusters():
 
 def test_obstacles_to_promotion_are_reported_in_advance(clusters):
     _, west = clusters
-    assert role_of(west.database, west.patroni())[::2] == (Role.COPY, "")
-    assert role_of(west.database, west.patroni("wrong"))[2] == "Patroni: it responded Unauthorized"
-    assert "TIERING_HOT_PATRONI_URL" in role_of(west.database)[2]
+    assert read_role(west.database, west.patroni())[::2] == (Role.COPY, "")
+    assert read_role(west.database, west.patroni("wrong"))[2] == "Patroni: it responded Unauthorized"
+    assert "TIERING_HOT_PATRONI_URL" in read_role(west.database)[2]
 
 
 def test_slot_of_the_archive_survives_a_restart_until_it_is_released(clusters, fresh_settings, monkeypatch):

@@ -12,7 +12,7 @@ from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Role
 from tiering.regions.stores.fence import RedisFence
-from tiering.regions.stores.redis import STAY, RegionRedis
+from tiering.regions.stores.redis import NO_REPLICA_MIGRATION, RegionRedis
 
 pytestmark = pytest.mark.slow
 
@@ -57,7 +57,9 @@ def test_a_region_that_was_replaced_does_not_fence_its_successor(regions):
         nodes.refresh()
         nodes.take_over(is_planned=True)
     for stack in regions:
-        assert on_three(stack, lambda node: node.config_get(STAY[0])) == [dict([STAY])] * 3
+        assert (
+            on_three(stack, lambda node: node.config_get(NO_REPLICA_MIGRATION[0])) == [dict([NO_REPLICA_MIGRATION])] * 3
+        )
     # As after a failover that could not reach the east: no flag distinguishes the regions.
     on_three(west, lambda node: node.config_set("cluster-replica-no-failover", "no"))
     wait_until(lambda: not any(on_three(east, lambda node: "nofailover" in str(node.cluster("nodes")))))

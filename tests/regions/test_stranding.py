@@ -22,7 +22,7 @@ from tiering.backup.plan.heartbeat import first_beat
 from tiering.launch import command_of
 from tiering.model.regions import Step
 from tiering.regions.candidate import open_candidate
-from tiering.regions.failover import open_failover, switch
+from tiering.regions.failover import open_failover, run_switch
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import load_settings
 
@@ -81,7 +81,7 @@ def run(pair, hooks=None):
     one = failover(pair, lambda text: [hook() for start, hook in (hooks or {}).items() if text.startswith(start)])
     plan = one.plan()
     assert plan.is_planned, plan
-    return switch(load_settings(pair.env), one, plan, "Ada", plan.phrase)
+    return run_switch(load_settings(pair.env), one, plan, "Ada", plan.phrase)
 
 
 def die():

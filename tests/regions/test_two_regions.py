@@ -29,7 +29,7 @@ from tiering.regions.candidate import open_candidate
 from tiering.regions.drill import drill_regions
 from tiering.regions.embedded import require_primary, start_embedded_regions
 from tiering.regions.failover import open_failover
-from tiering.regions.status import collect_status, lags_of
+from tiering.regions.status import collect_status, lag_metrics
 from tiering.regions.switchover import open_incumbent
 from tiering.settings import load_settings
 
@@ -48,7 +48,7 @@ def test_every_store_replicates_and_is_read_only(world: TwoRegions) -> None:
     assert not [copy.why_not for copy in copies.values() if copy.why_not]
     picture = world.status()
     assert picture.primary == EAST
-    watched = {series.of: value for series, value in lags_of(picture, {}).values.items()}
+    watched = {series.of: value for series, value in lag_metrics(picture, {}).values.items()}
     assert {f"{WEST}, {store}" for store in STORES} <= watched.keys()
     with pytest.raises(pg_errors.ReadOnlySqlTransaction), world.west.postgres.connect("trading") as connection:
         connection.cursor().execute("CREATE TABLE public.astray (n int)")
@@ -171,7 +171,7 @@ def test_failover_resumes_after_being_killed_at_every_step(world: TwoRegions) ->
     refused = pytest.raises(DuplicateKeyError)
     with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client, refused:
         client["trading"]["users"].insert_one({"_id": 3, "name": "one"})
-    tenure = one.lease.current()
+    tenure = one.lease.current_tenure()
     assert tenure is not None
     assert (tenure.region, tenure.epoch, tenure.is_revoked) == (WEST, 2, False)
 
@@ -223,10 +223,10 @@ def test_guard_fences_a_region_whose_lease_was_revoked(world: TwoRegions) -> Non
     try:
         wait_until(lambda: "is the primary" in log.read_text() or guard.poll() is not None, "the first renewal")
         assert guard.poll() is None, log.read_text()
-        tenure = lease.current()
+        tenure = lease.current_tenure()
         assert tenure is not None
         lease.revoke(tenure, WEST)
-        wait_until(lambda: getattr(lease.current(WEST), "is_over", False), "the region to confirm fencing")
+        wait_until(lambda: getattr(lease.current_tenure(WEST), "is_over", False), "the region to confirm fencing")
         with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
             cursor.execute("SELECT count(*) FROM tiering.heartbeat")
             with pytest.raises(pg_errors.ReadOnlySqlTransaction):

@@ -10,7 +10,7 @@ import pytest
 from tests.support.setups.table_dataset import NOW, days_ago, open_world
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Transition
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.regions.mirror import BucketMirror, BucketPair
 from tiering.settings import Settings
 
@@ -23,7 +23,7 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
             world.insert_day(days_ago(days))
         for transition in (Transition.HOT_TO_WARM, Transition.COMPRESS, Transition.WARM_TO_COLD):
             world.run(transition)
-        before, later = world.rows(), add(NOW, world.stores.policies.undo_window) + timedelta(minutes=1)
+        before, later = world.rows(), add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1)
         mirrored = replace(world.stores.objects, bucket=fresh_settings.files_bucket)
         away = replace(mirrored, endpoint_url="http://127.0.0.1:9", timeout_seconds=1)
         superseded = {item.location for item in world.stores.ledger.trash("market_bars")}
@@ -38,7 +38,7 @@ def test_a_sweep_waits_for_a_mirror_that_lags(fresh_settings: Settings) -> None:
 
         stores = replace(world.stores, open_mirrors=lambda: {"us-west-2": mirrored})
         (cold,) = stores.ledger.units("market_bars")
-        mirrored.put_over(stores.key(cold.location), b"x" * cold.size_bytes)
+        mirrored.put_new_version(stores.key(cold.location), b"x" * cold.size_bytes)
         kept = {one.location: one.reason for one in sweep(stores, later, "test")}
         assert all("another size or hash in us-west-2" in kept[location] for location in superseded)
         mirrored.delete([stores.key(cold.location)])

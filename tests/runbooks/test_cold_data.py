@@ -8,7 +8,7 @@ import pytest
 from tests.runbooks.pages import Shell, follows
 from tests.support.setups.file_dataset import InstalledFiles
 from tests.support.setups.installation import NOW
-from tiering.context import opened
+from tiering.context import open_current_stores
 
 pytestmark = pytest.mark.slow
 
@@ -45,7 +45,7 @@ def test_archived_files_are_restored_in_each_way(served_site):
 
     def archive(key):
         site.s3().put_object(Bucket=site.setting("files_bucket"), Key=key, Body=b"a chart")
-        with chdir(site.directory), opened() as stores:
+        with chdir(site.directory), open_current_stores() as stores:
             InstalledFiles(stores, stores.policies.dataset("chart_images"), now).run(now + timedelta(days=800))
         assert states()[key] == ("DEEP_ARCHIVE", "")
 

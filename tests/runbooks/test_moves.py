@@ -9,7 +9,7 @@ import pytest
 
 from tests.runbooks.pages import Shell, follows
 from tests.support.setups.installation import NOW, days_ago
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Transition
@@ -49,8 +49,8 @@ def test_late_rows_are_merged_by_the_flow_and_by_the_command(served_site):
 
 def interrupt_export(site):
     """Leave the due move to the lake after its copy, as a killed run does; return the move's id."""
-    with chdir(site.directory), opened() as stores:
-        dataset = lifecycle.dataset_named(stores, "market_bars")
+    with chdir(site.directory), open_current_stores() as stores:
+        dataset = lifecycle.require_dataset(stores, "market_bars")
         [move_id] = lifecycle.begin_moves(
             stores, lifecycle.plan_dataset(stores, dataset, NOW, [Transition.WARM_TO_COLD])
         )

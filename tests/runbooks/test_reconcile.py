@@ -7,7 +7,7 @@ from tests.support import undone
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.table_dataset import own_policies
 from tiering.monitor.data import collect_damage
-from tiering.monitor.plan.alerts import evaluate, firing
+from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
 from tiering.stores.opening import open_stores
 
 pytestmark = pytest.mark.slow
@@ -50,7 +50,7 @@ def test_rows_that_are_in_no_store_are_written_off(site, shell):
 def test_damaged_object_fires_an_alert_and_is_repaired(site, shell, fresh_settings):
     def alerts():
         with open_stores(fresh_settings, own_policies()) as stores:
-            return firing(evaluate({}, collect_damage(stores).values, 0))
+            return firing_keys(evaluate_rules({}, collect_damage(stores).values, 0))
 
     site.add_bars(NOW, 10)
     site.add_bars(days_ago(900), 10)

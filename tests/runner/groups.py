@@ -138,7 +138,7 @@ class Run:
         )
         while (code := _reap(child)) is None:
             print(tail.read(), end="", flush=True)
-            if cause := progress.stalled():
+            if cause := progress.stall_reason():
                 return f"stopped: {cause}"
             progress.pause()
         return "" if code == 0 else f"exit code {code}" if code > 0 else f"killed by signal {-code}"

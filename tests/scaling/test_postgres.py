@@ -78,12 +78,12 @@ def busy(server: EmbeddedPostgres) -> Iterator[None]:
 @pytest.mark.slow
 def test_no_autoscaling_without_a_policy(running: Stack, want: Want) -> None:
     settings = want("")
-    found = scaling.step(PostgresStore(settings), NOW)
+    found = scaling.autoscale_once(PostgresStore(settings), NOW)
     assert (found.nodes, found.is_automatic, found.decision.action) == (0, False, Action.STAY)
     assert "auto_scaling.postgresql_replicas" in found.decision.reason
     assert [one.reader for one in found.use] == ["postgres"]
     assert scaling.scale_to(PostgresStore(settings), 1, NOW) == 0
-    assert [one.reader for one in scaling.inspect(PostgresStore(settings), NOW).use] == ["replica-1"]
+    assert [one.reader for one in scaling.inspect_store(PostgresStore(settings), NOW).use] == ["replica-1"]
     assert scaling.scale_to(PostgresStore(settings), 0, NOW) == 1
     assert slots(running) == 0
     with pytest.raises(errors.BadArgument, match="0 to 5"):
@@ -92,22 +92,22 @@ def test_no_autoscaling_without_a_policy(running: Stack, want: Want) -> None:
 
 def test_policy_limits_are_enforced(running: Stack, want: Want) -> None:
     settings = want("{min_nodes: 2, max_nodes: 3}")
-    assert scaling.inspect(PostgresStore(settings), NOW).decision.nodes == 2
+    assert scaling.inspect_store(PostgresStore(settings), NOW).decision.nodes == 2
     assert running.replicas.count == 0, "inspecting changes nothing"
-    scaling.step(PostgresStore(settings), NOW)
+    scaling.autoscale_once(PostgresStore(settings), NOW)
     assert (running.replicas.count, slots(running)) == (2, 2)
     for number in (1, 4):
         with pytest.raises(errors.BadArgument, match="2 to 3"):
             scaling.scale_to(PostgresStore(settings), number, NOW)
     running.kill("replica-2")
-    assert scaling.step(PostgresStore(settings), NOW + MINUTE).decision.action is Action.STAY
+    assert scaling.autoscale_once(PostgresStore(settings), NOW + MINUTE).decision.action is Action.STAY
     assert running.replicas.are_settled(), "the next step restarts a dead replica"
 
     settings = want("{max_nodes: 1}")
-    assert scaling.inspect(PostgresStore(settings), NOW + 2 * MINUTE).decision.action is Action.STAY, (
+    assert scaling.inspect_store(PostgresStore(settings), NOW + 2 * MINUTE).decision.action is Action.STAY, (
         "the cooldown applies"
     )
-    assert scaling.step(PostgresStore(settings), NOW + 40 * MINUTE).decision.action is Action.IN
+    assert scaling.autoscale_once(PostgresStore(settings), NOW + 40 * MINUTE).decision.action is Action.IN
     assert (running.replicas.count, slots(running)) == (1, 1)
 
 
@@ -115,12 +115,12 @@ def test_policy_limits_are_enforced(running: Stack, want: Want) -> None:
 def test_busy_readers_add_a_replica(running: Stack, want: Want) -> None:
     share = 0.1 / (os.cpu_count() or 1)
     settings = want(f"{{scale_out: {share}, scale_in: {share / 10}}}")
-    scaling.step(PostgresStore(settings), NOW)
-    (replica,) = running.replicas.wanted()
+    scaling.autoscale_once(PostgresStore(settings), NOW)
+    (replica,) = running.replicas.list_configured()
     decisions = []
     with busy(replica):
         for minute in range(1, 8):
-            decisions.append(scaling.step(PostgresStore(settings), NOW + minute * MINUTE).decision)
+            decisions.append(scaling.autoscale_once(PostgresStore(settings), NOW + minute * MINUTE).decision)
             if decisions[-1].action is Action.OUT:
                 break
     assert [one.action for one in decisions] == [Action.STAY] * 4 + [Action.OUT], decisions
@@ -144,7 +144,7 @@ def test_external_postgresql_is_unsupported(running: Stack, want: Want) -> None:
     port = running.state.port("postgres")
     theirs = SecretStr(f"postgresql://guest:guest@127.0.0.1:{port}/trading")
     with pytest.raises(errors.Unsupported, match="embedded stack"):
-        scaling.inspect(PostgresStore(settings.model_copy(update={"hot_pg_url": theirs})), NOW)
+        scaling.inspect_store(PostgresStore(settings.model_copy(update={"hot_pg_url": theirs})), NOW)
 
 
 @pytest.mark.slow

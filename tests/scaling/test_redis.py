@@ -26,7 +26,7 @@ from tiering.model.scaling import Action
 from tiering.scaling import api as scaling
 from tiering.scaling.redis import RedisStore, is_balanced
 from tiering.settings import Settings
-from tiering.stores.redis.slots import finish_moves, move_slots, read_topology, slot_owners, unfinished
+from tiering.stores.redis.slots import finish_moves, move_slots, read_topology, slot_owners, unfinished_migrations
 from tiering.stores.redis.topology import ClusterMaster
 
 USERS = 600
@@ -87,7 +87,7 @@ def test_scale_out_and_in(settings: Settings, cluster: Stack, url: SecretStr) ->
             async with busy(access) as acknowledged:
                 await asyncio.to_thread(cluster.add_redis)
                 assert not await asyncio.to_thread(is_balanced, url), "the new master has no slots yet"
-                found = await asyncio.to_thread(scaling.step, RedisStore(settings), now)
+                found = await asyncio.to_thread(scaling.autoscale_once, RedisStore(settings), now)
                 assert (found.nodes, found.decision.action) == (4, Action.STAY)
                 counts = [sum(end - begin + 1 for begin, end in m.slots) for m in read_topology(url).masters]
                 assert counts == [4096] * 4
@@ -110,7 +110,7 @@ def test_scale_out_and_in(settings: Settings, cluster: Stack, url: SecretStr) ->
 
 def test_external_redis_is_unsupported(settings: Settings) -> None:
     with one_redis() as server, pytest.raises(errors.Unsupported, match="embedded stack"):
-        scaling.inspect(RedisStore(settings.model_copy(update={"redis_url": server.url})), datetime.now(UTC))
+        scaling.inspect_store(RedisStore(settings.model_copy(update={"redis_url": server.url})), datetime.now(UTC))
 
 
 def test_master_is_drained(settings: Settings, url: SecretStr) -> None:
@@ -119,7 +119,7 @@ def test_master_is_drained(settings: Settings, url: SecretStr) -> None:
     giver, takers = masters[-1], masters[:2]
     abandon_migration(url, 16_000, giver, takers[0])
     leave_migrating(url, 3, masters[0], masters[1])
-    assert [slot for slot, *_ in unfinished(url, read_topology(url))] == [16_000]
+    assert [slot for slot, *_ in unfinished_migrations(url, read_topology(url))] == [16_000]
 
     async def work() -> None:
         async with client(settings) as access:

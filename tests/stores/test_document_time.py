@@ -21,7 +21,7 @@ from tiering.model import Dataset, Policy, Span, TimeFormat
 from tiering.model.document_time import TimeField, instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.mongo.documents import MongoDatabase
 
 TICK, HOUR = timedelta(microseconds=1), timedelta(hours=1)
@@ -61,8 +61,8 @@ def make_dataset(name, zone=""):
 @pytest.fixture
 def store(fresh_settings):
     with closing(MongoDatabase(fresh_settings.hot_mongo_url, "hot MongoDB")) as opened:
-        opened.prepare("news", TimeField("t"))
-        opened.prepare_undated("news", TimeField("t"))
+        opened.prepare_collection("news", TimeField("t"))
+        opened.index_undated("news", TimeField("t"))
         yield opened
 
 
@@ -123,12 +123,12 @@ def test_the_server_and_python_agree_on_every_value(store, news, name, zone):
     field, (batch, times) = time_field(dataset), draw_documents(rng, dataset)
     store.insert_missing("news", batch)
     assert [instant_of(dataset, one.get("t")) for one in news.find().sort("_id")] == times
-    assert typed(batch, dataset)[0].column("t").to_pylist() == times
+    assert to_lake_batch(batch, dataset)[0].column("t").to_pylist() == times
     undated = [index for index, at in enumerate(times) if at is None]
     assert sorted(one["_id"] for one in news.find(field.undated_filter())) == undated
 
     dated = [at for at in times if at]
-    assert store.newest("news", field) == max(dated)
+    assert store.newest_time("news", field) == max(dated)
     hours = Counter(at.replace(minute=0, second=0, microsecond=0) for at in dated)
     assert store.count_by_hour("news", field, EARLIEST, LATEST) == hours
     bounds = [at + shift for at in rng.sample(dated, 20) for shift in (0 * TICK, TICK)]

@@ -21,7 +21,7 @@ from tiering import errors
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.settings import Settings
-from tiering.stores.bson.batches import RawBatch, hash_batches, ids
+from tiering.stores.bson.batches import RawBatch, document_ids, hash_batches
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.remove import ConditionalRemoval
 from tiering.stores.servers.schema_shapes import mongo_shape
@@ -41,7 +41,7 @@ def url(fresh_settings: Settings) -> SecretStr:
 @pytest.fixture
 def store(url: SecretStr) -> Iterator[MongoDatabase]:
     opened = MongoDatabase(url, "hot MongoDB")
-    opened.prepare("news", T)
+    opened.prepare_collection("news", T)
     yield opened
     opened.close()
 
@@ -78,8 +78,8 @@ def test_difficult_values_round_trip_byte_for_byte(store: MongoDatabase) -> None
     assert [d for part in got for d in part.documents()] == raw
     assert hash_batches(got) == hash_batches([batch])
     store.put("news", batch)
-    assert sorted(store.find("news", ids(batch)).documents()) == sorted(raw)
-    assert [key for part in store.read_ids("news", T, DAY, DAY + SECOND) for key in part] == ids(batch)
+    assert sorted(store.find("news", document_ids(batch)).documents()) == sorted(raw)
+    assert [key for part in store.read_ids("news", T, DAY, DAY + SECOND) for key in part] == document_ids(batch)
     assert store.remove_unchanged("news", batch, T) == len(raw)
     assert everything(store) == []
 
@@ -99,7 +99,7 @@ def test_ids_of_every_type_are_found_and_removed(store: MongoDatabase, time_fiel
     batch = RawBatch.from_documents([document(key, element(9, "t", int64(DAY_MS))) for key in keys])
     assert store.insert_missing("news", batch) == len(keys)
     assert store.insert_missing("news", batch) == 0
-    assert sorted(store.find("news", ids(batch)).documents()) == sorted(batch.documents())
+    assert sorted(store.find("news", document_ids(batch)).documents()) == sorted(batch.documents())
     assert store.find("news", [b"\x10" + int32(77)]).documents() == []
     assert store.remove_unchanged("news", batch.part(0, 7), time_field) == 7
     assert everything(store) == sorted(batch.part(7, len(batch)).documents())
@@ -111,7 +111,7 @@ def test_ids_of_every_type_are_found_and_removed(store: MongoDatabase, time_fiel
 def test_ids_exceeding_one_command_are_found_and_removed(store: MongoDatabase, time_field: TimeField | None) -> None:
     batch = RawBatch.from_documents([bson.encode({"_id": f"{i:02}" + "x" * 1_000_000, "t": DAY}) for i in range(20)])
     store.insert_missing("news", batch)
-    assert sorted(store.find("news", ids(batch)).documents()) == batch.documents()
+    assert sorted(store.find("news", document_ids(batch)).documents()) == batch.documents()
     assert store.remove_unchanged("news", batch, time_field) == 20
 
 
@@ -140,8 +140,8 @@ def test_only_dates_of_the_range_are_read_counted_and_removed(store: MongoDataba
     assert got == [raw["first"], raw["last"]]
     assert store.count("news", T, DAY, DAY + SECOND) == 2
     assert store.count("news", T, DAY + SECOND, DAY) == 0
-    assert store.undated("news", T) == 10
-    assert store.newest("news", T) == datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC)
+    assert store.count_undated("news", T) == 10
+    assert store.newest_time("news", T) == datetime(9999, 12, 31, 23, 59, 59, 999000, tzinfo=UTC)
     assert store.first_at_or_after("news", T, None) == datetime(1, 1, 1, tzinfo=UTC)
     assert len(everything(store)) == 6
     assert store.remove_range("news", T, DAY, DAY + SECOND) == 2
@@ -149,13 +149,13 @@ def test_only_dates_of_the_range_are_read_counted_and_removed(store: MongoDataba
 
 
 def test_scan_skips_from_date_to_date(store: MongoDatabase) -> None:
-    assert store.newest("news", T) is None
+    assert store.newest_time("news", T) is None
     assert store.first_at_or_after("news", T, None) is None
     days = [DAY + timedelta(days=d, milliseconds=3) for d in (0, 1, 40, 2000)]
     store.insert_missing(
         "news", RawBatch.from_documents([bson.encode({"_id": i, "t": day}) for i, day in enumerate(days)])
     )
-    assert store.newest("news", T) == days[-1]
+    assert store.newest_time("news", T) == days[-1]
     found, at = [], store.first_at_or_after("news", T, None)
     while at is not None:
         found.append(at)
@@ -225,7 +225,7 @@ def test_without_transactions_a_filter_compares_the_whole_document(store: MongoD
         news = client.get_default_database()["news"]
         news.update_one({"_id": 3}, {"$set": {"n": 1}})
         news.update_one({"_id": 4}, {"$set": {"n": 0.0}})
-        assert ConditionalRemoval(client, news, None).by_filter(batch) == 18
+        assert ConditionalRemoval(client, news, None).delete_by_filter(batch) == 18
         assert sorted(d["_id"] for d in news.find()) == [3, 4]
 
 
@@ -295,7 +295,7 @@ def test_removal_during_an_open_write_transaction(store: MongoDatabase, client: 
 
 
 def test_collections_are_created_renamed_and_dropped(store: MongoDatabase) -> None:
-    store.prepare("news", T)
+    store.prepare_collection("news", T)
     store.insert_missing("news", make(10))
     assert store.collections() == ["news"]
     assert store.size_bytes("news", 1) == make(10).size_bytes // 10

@@ -24,7 +24,7 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 from tiering.model import Heat
 from tiering.stores.redis import heat as module
 from tiering.stores.redis.heat import HeatCounters, HeatTouch
@@ -168,7 +168,7 @@ def test_standalone_server_works(tmp_path: Path, name: str) -> None:
         assert single.read(name, NOW + DAY).units == {UNIT: pytest.approx(LN2 / 2)}
         single.close()
     finally:
-        stop(process, signal.SIGTERM, 10.0)
+        stop_process(process, signal.SIGTERM, 10.0)
 
 
 def answers(server: Redis) -> bool:

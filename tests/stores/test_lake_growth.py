@@ -24,7 +24,7 @@ def test_a_commit_copies_no_earlier_snapshot(bench: LakeWithTable) -> None:
         file = bench.bars(BEGIN + timedelta(days=day))
         copies.append(calls(lambda file=file: bench.publish(file), "__deepcopy__"))
     assert copies[-1] == copies[2]
-    assert len(bench.another_lake()._table("bars").metadata.snapshots) == 8
+    assert len(bench.another_lake()._load_table("bars").metadata.snapshots) == 8
 
 
 def test_expiring_more_snapshots_takes_no_more_searches(bench: LakeWithTable) -> None:
@@ -36,7 +36,7 @@ def test_expiring_more_snapshots_takes_no_more_searches(bench: LakeWithTable) ->
         )
 
     assert searches(4) == searches(10) > 0
-    metadata = bench.another_lake()._table("bars").metadata
+    metadata = bench.another_lake()._load_table("bars").metadata
     assert [one.parent_snapshot_id for one in metadata.snapshots] == [None]
     assert [one.snapshot_id for one in metadata.snapshot_log] == [metadata.current_snapshot_id]
     assert scanned(bench.settings).num_rows == 140
@@ -44,7 +44,7 @@ def test_expiring_more_snapshots_takes_no_more_searches(bench: LakeWithTable) ->
 
 def test_full_manifest_is_not_rewritten_on_append(bench: LakeWithTable) -> None:
     def manifests() -> list[str]:
-        table = bench.lake._table("bars")
+        table = bench.lake._load_table("bars")
         return [manifest.manifest_path for manifest in table.current_snapshot().manifests(table.io)]
 
     files = [bench.bars(count=1) for _ in range(MANIFEST_FILES_MAX + 25)]

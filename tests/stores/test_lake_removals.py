@@ -29,7 +29,7 @@ def test_file_is_found_among_many_manifests_with_fast_thread_switching(bench):  
 
 def test_file_is_found_in_an_unpartitioned_table(bench):  # noqa: F811
     bench.lake.ensure_table("weeks", BARS, Span(days=7), "ts")
-    assert bench.lake.partition("weeks") == ""
+    assert bench.lake.partition_transform("weeks") == ""
     old, new = (bench.write(bar_rows(BEGIN, count), dataset="weeks") for count in (1, 2))
     bench.lake.publish(bench.lake.stage("weeks", add=[old]))
     bench.lake.publish(bench.lake.stage("weeks", add=[new], remove=[old.location]))

@@ -14,7 +14,7 @@ from pymongo.errors import OperationFailure
 from tests.support.setups.lake_table import BARS, DAY
 from tiering import errors
 from tiering.stores.lake.schema import lake_schema, partition_spec, table_properties
-from tiering.stores.mongo.errors import translate
+from tiering.stores.mongo.errors import translate_error
 
 PROJECT = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 
@@ -30,7 +30,7 @@ def test_partition_field_id_differs_from_column_ids():
 
 @pytest.mark.parametrize("code", [290, 365, 402, 433, 449])
 def test_overloaded_mongodb_is_transient(code):
-    assert isinstance(translate(OperationFailure("busy", code), "move", "news"), errors.TransientError)
+    assert isinstance(translate_error(OperationFailure("busy", code), "move", "news"), errors.TransientError)
 
 
 @pytest.mark.parametrize(

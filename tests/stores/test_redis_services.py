@@ -17,7 +17,7 @@ from tiering.embedded.certificates import make_certificate
 from tiering.embedded.ports import choose_port
 from tiering.monitor.stores.facts import redis_facts
 from tiering.stores.redis.slots import read_topology
-from tiering.stores.redis.snapshot import _sizes, snapshot
+from tiering.stores.redis.snapshot import _parse_key_counts, open_snapshot
 from tiering.stores.redis.topology import node_url
 
 
@@ -27,7 +27,7 @@ def valkey():
 
 
 def count_keys(url):
-    with snapshot(url, "Redis") as (about, stream):
+    with open_snapshot(url, "Redis") as (about, stream):
         stream.read()
     return about.keys
 
@@ -88,7 +88,7 @@ def test_module_data_is_rejected_by_name():
         b"\xfa\x08aof-base\xc0\x00\xf7\x81\x82\xb6\xa9\x85\xd6\xadh\x12\x02\x01\x02\x00\x00\xfe\x00\xfb\x01\x00"
     )
     with pytest.raises(errors.Unsupported, match="module graphdata"):
-        _sizes(head, "Redis")
+        _parse_key_counts(head, "Redis")
 
 
 def test_data_of_the_built_in_module_is_backed_up():

@@ -9,7 +9,7 @@ from decimal import Decimal
 from typing import Any
 
 from tiering.model import Dataset, Policy, Residence, Span, Tier, Unit
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 
 NOW = datetime(2026, 7, 1, 12, tzinfo=UTC)
 DAY = Span(days=1)
@@ -49,7 +49,7 @@ def unit(
 ) -> Unit:
     """The unit that a day (or instant) falls into."""
     instant = datetime.fromisoformat(day).replace(tzinfo=UTC) if isinstance(day, str) else day
-    begin, end = unit_of(instant, length)
+    begin, end = unit_bounds(instant, length)
     return Unit(dataset, begin, end, generation)
 
 

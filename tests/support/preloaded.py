@@ -3,4 +3,4 @@
 import tests.support.setups.personal_data  # noqa: F401
 from tiering.lifecycle import checkpoints
 
-checkpoints.prepare()
+checkpoints.ensure_gx_imported()

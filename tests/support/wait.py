@@ -29,7 +29,7 @@ def wait_until(test: Callable[[], T], what: str = "", work_seconds_max: float = 
     """Poll until `test()` is true and return its value; fail on a stall or after `work_seconds_max` CPU seconds."""
     progress = _progress(work_seconds_max)
     while not (found := test()):
-        cause = progress.stalled()
+        cause = progress.stall_reason()
         assert not cause, f"{cause}, and still not so: {what or test}"
         progress.pause()
     return found
@@ -39,7 +39,7 @@ async def eventually(test: Callable[[], object]) -> None:
     """Let the loop run until `test()` is true."""
     progress = _progress()
     while not test():
-        cause = progress.stalled()
+        cause = progress.stall_reason()
         assert not cause, f"{cause}, and still not so: {test}"
         await asyncio.sleep(LOOP_SECONDS)
 
@@ -49,7 +49,7 @@ async def finish(work: Awaitable[T]) -> T:
     task, progress = asyncio.ensure_future(work), _progress()
     while not (await asyncio.wait([task], timeout=POLL_SECONDS))[0]:
         # Poll from another thread: the polling thread's CPU time is not counted as progress, but the loop's is.
-        if cause := await asyncio.to_thread(progress.stalled):
+        if cause := await asyncio.to_thread(progress.stall_reason):
             task.cancel()
             await asyncio.wait([task])
             raise AssertionError(f"{cause}, and it has not ended: {work}")
@@ -67,7 +67,7 @@ def run_program(
             try:
                 out, err = program.communicate(timeout=POLL_SECONDS)
             except subprocess.TimeoutExpired:
-                if cause := progress.stalled():
+                if cause := progress.stall_reason():
                     program.kill()
                     raise AssertionError(f"{cause}, and it has not ended: {arguments}") from None
             else:

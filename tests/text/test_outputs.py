@@ -39,7 +39,7 @@ from tiering.model.backup import StoreName
 from tiering.model.text import lines, one_line
 from tiering.model.watched import Series
 from tiering.monitor.api import Monitor
-from tiering.monitor.plan.alerts import evaluate
+from tiering.monitor.plan.alerts import evaluate_rules
 from tiering.monitor.plan.notices import Notification
 from tiering.monitor.plan.state import MonitorState
 from tiering.monitor.polling import Poller
@@ -47,7 +47,7 @@ from tiering.monitor.web import MonitorServer
 from tiering.policy.parser import parse_policies
 from tiering.query.export import files
 from tiering.recovery import evidence
-from tiering.recovery.notify import Notice, send
+from tiering.recovery.notify import Notice, send_notification
 from tiering.recovery.plan.report import markdown_of, summary_of
 from tiering.recovery.recover import RecoveryPlan, RecoveryStep
 from tiering.service import Reporter, Service
@@ -183,7 +183,11 @@ def test_notifications_and_mails_are_escaped() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
         urls = f"json://127.0.0.1:{http}/hook\nmailto://127.0.0.1:{smtp}?from=a@{'x.test'}&to=b@x.test&mode=insecure"
         for text in TEXTS.values():
-            assert not [told.problem for told in send(SecretStr(urls), Notice(text[:200], text, True)) if told.problem]
+            assert not [
+                told.problem
+                for told in send_notification(SecretStr(urls), Notice(text[:200], text, True))
+                if told.problem
+            ]
     for text, post, mail in zip(TEXTS.values(), posts, mails, strict=True):
         assert post["title"].strip() == one_line(text[:200]).strip()
         assert squeezed(post["message"]) == squeezed(lines(text))
@@ -237,7 +241,7 @@ def test_monitor_page_and_metrics_are_escaped() -> None:
     rounds = Poller([])
     values = {Series("replication_lag", text): 400.0 for text in TEXTS.values()}
     rounds.state = MonitorState(
-        1.0, values, evaluate(evaluate({}, values, 0.0), values, 100.0), {}, dict.fromkeys(TEXTS, 1.0), True
+        1.0, values, evaluate_rules(evaluate_rules({}, values, 0.0), values, 100.0), {}, dict.fromkeys(TEXTS, 1.0), True
     )
     with MonitorServer("127.0.0.1:0", rounds, None) as server:
         threading.Thread(target=server.serve_forever, daemon=True).start()
@@ -265,7 +269,9 @@ def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch, tmp_path
         told: list[str] = []
         for text in TEXTS.values():
             values = {Series("silence", text): 400.0}
-            state = MonitorState(0.0, values, evaluate({}, values, 0.0), {}, {}, True, (), dict.fromkeys(values, text))
+            state = MonitorState(
+                0.0, values, evaluate_rules({}, values, 0.0), {}, {}, True, (), dict.fromkeys(values, text)
+            )
             Monitor(told.append)._notify(Notification((("StoreSilent", text),)), state)
             Monitor(told.append).deliver(0.0)  # after a restart
     assert len(told) == len(posts) == len(TEXTS)
@@ -283,7 +289,7 @@ def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
     """Formulas too, with --raw."""
     texts = [*TEXTS.values(), NUL, "", None, *TEXTS.values()]
     answer = pa.table({"symbol": texts, "source": texts[::-1]})
-    files.write(answer, tmp_path / name, files.ExportFormat(name.removeprefix("rows."), is_raw=True))
+    files.write_file(answer, tmp_path / name, files.ExportFormat(name.removeprefix("rows."), is_raw=True))
     (sheet,) = open_sheets(tmp_path / name)
     read = pa.Table.from_batches([batch for _, batch in sheet.batches(len(sheet.head[:1]), 2)])
     assert read.to_pydict() == {"0": texts, "1": texts[::-1]}
@@ -293,18 +299,20 @@ def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
 
 def test_value_that_csv_cannot_represent_is_refused(tmp_path: Path) -> None:
     with pytest.raises(errors.BadArgument, match="does not support a column"):
-        files.write(pa.table({"a": [[1]]}), tmp_path / "rows.csv", files.ExportFormat())
+        files.write_file(pa.table({"a": [[1]]}), tmp_path / "rows.csv", files.ExportFormat())
     assert not list(tmp_path.iterdir())
 
 
 @covers("tiering/lifecycle/saved_plans.py:write", "tiering/recovery/evidence.py:keep")
 def test_saved_plans_and_evidence_preserve_text(tmp_path: Path) -> None:
-    saved_plans.write(TEXTS | {"it": HALF}, tmp_path / "plan.json")
+    saved_plans.write_plan(TEXTS | {"it": HALF}, tmp_path / "plan.json")
     assert json.loads((tmp_path / "plan.json").read_text(encoding="utf-8")) == TEXTS | {"it": HALF}
     key = Keyring(SecretStr(b64encode(secrets.token_bytes(32)).decode()))
-    signer = evidence.EvidenceSigner.of(secrets.token_bytes(32))
-    evidence.keep(Vault(DirectoryObjects(tmp_path / "bucket"), key), signer, "one", TEXTS, tmp_path / "one.json")
-    assert evidence.verify((tmp_path / "one.json").read_bytes(), [signer.public]) == TEXTS
+    signer = evidence.EvidenceSigner.from_secret(secrets.token_bytes(32))
+    evidence.store_record(
+        Vault(DirectoryObjects(tmp_path / "bucket"), key), signer, "one", TEXTS, tmp_path / "one.json"
+    )
+    assert evidence.verify_record((tmp_path / "one.json").read_bytes(), [signer.public_key]) == TEXTS
 
 
 # -- metrics, policies ---------------------------------------------------------------------------------------------

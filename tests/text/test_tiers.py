@@ -80,7 +80,7 @@ def test_an_object_keeps_its_name_and_its_tags(settings: Settings) -> None:
         for name in names:
             data = name.encode()
             store.put_new(f"new/{name}", BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
-            store.put_over(f"new/{name}", data)
+            store.put_new_version(f"new/{name}", data)
             write(store, f"tagged/{name}", data, Tagging=urlencode({"tag": tag}))
             store.change_class(f"tagged/{name}", "STANDARD_IA", store.stat(f"tagged/{name}").etag)
             assert fetched(store, f"new/{name}") == fetched(store, f"tagged/{name}") == data

@@ -12,13 +12,13 @@ from tests.support.pg_tables import connect, make_torture
 from tests.support.setups.personal_data import PERSON, open_people
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.lake.lake_file import fetched
-from tiering.lifecycle.maintenance.compact import compact
+from tiering.lifecycle.lake.lake_file import open_lake_file
+from tiering.lifecycle.maintenance.compact import compact_dataset
 from tiering.lifecycle.maintenance.rehydrate import rehydrate
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import Span, Transition
@@ -66,7 +66,7 @@ def change_ledger(people, statement, *values):
 def store_version_1(people, day):
     """Replace a cold unit's fingerprint with the one that a release would have stored."""
     columns, record = install.install_dataset(people.stores, people.activity), unit(people, day)
-    with fetched(people.stores, record) as file:
+    with open_lake_file(people.stores, record) as file:
         old = fingerprint_batches(read_parquet_batches(file, columns), columns, people.activity.key, 1)
     change_ledger(people, "UPDATE tiering.unit SET fingerprint = %s WHERE begin_at = %s", as_released(old), day)
 
@@ -98,15 +98,15 @@ def test_cold_units_of_version_1_are_checked_read_merged_compacted_and_erased(pe
     with pytest.raises(errors.FingerprintMismatch):
         rehydrate(stores, people.activity, days[0], days[1], NOW, Span(days=1), "test")
     with pytest.raises(errors.FingerprintMismatch):
-        erase(stores, DataSubject(PERSON), "a request", "test", NOW)
+        erase_person(stores, DataSubject(PERSON), "a request", "test", NOW)
     store_version_1(people, days[0])
 
     assert len(rehydrate(stores, people.activity, days[0], days[1], NOW, Span(days=1), "test")) == 1
-    assert compact(stores, people.activity, "test")
+    assert compact_dataset(stores, people.activity, "test")
     people.insert(days[1], 3, each=400)
     people.run()
     assert [unit(people, day).fingerprint.version for day in days] == [1, 2, 2]
-    assert erase(stores, DataSubject(PERSON), "a request", "test", NOW)["complete"]
+    assert erase_person(stores, DataSubject(PERSON), "a request", "test", NOW)["complete"]
     assert [unit(people, day).fingerprint.version for day in days] == [2, 2, 2]
     assert (problems(people), people.persons_rows()) == ([], 0)
 

@@ -18,11 +18,11 @@ import tiering.sql
 from tests.support.setups.installation import Installation, days_ago
 from tests.support.setups.table_dataset import own_policies
 from tiering import errors
-from tiering.monitor.doctor import examine
+from tiering.monitor.doctor import run_checks
 from tiering.monitor.plan.doctor import DoctorVerdict
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import LedgerDatabase, install_ledger
-from tiering.stores.postgres.connection import Postgres, fetch, lock_name
+from tiering.stores.postgres.connection import Postgres, fetch, take_advisory_lock
 
 DEFINITIONS = """
     SELECT concat_ws(' ', table_name, column_name, data_type, is_nullable, column_default, is_identity)
@@ -68,7 +68,7 @@ def version_of(url):
 
 
 def ledger_remark(settings):
-    [remark] = [one for one in examine(settings, own_policies()) if (one.server, one.topic) == ("ledger", "version")]
+    [remark] = [one for one in run_checks(settings, own_policies()) if (one.server, one.topic) == ("ledger", "version")]
     return remark
 
 
@@ -197,7 +197,7 @@ def test_concurrent_processes_migrate_once(url):
     variables = os.environ | {"URL": url.get_secret_value()}
     waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"
     with closing(psycopg2.connect(url.get_secret_value())) as gate:
-        lock_name(gate, "tiering.install")
+        take_advisory_lock(gate, "tiering.install")
         processes = [subprocess.Popen([sys.executable, "-c", FIRST_USE], env=variables) for _ in range(3)]
         while run(url, waiting) != [(3,)] and all(process.poll() is None for process in processes):
             run(url, "SELECT pg_sleep(0.05)")

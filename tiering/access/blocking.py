@@ -36,7 +36,7 @@ class StoreThreads:
 
     async def read(self, action: Callable[[Stores, Wait], Result]) -> Result:
         """Run `action` in a thread. It keeps running if the caller is cancelled."""
-        return await self.convert(lambda wait: action(self._opened(), wait), self._reads)
+        return await self.convert(lambda wait: action(self._ensure_stores(), wait), self._reads)
 
     async def convert(self, action: Callable[[Wait], Result], threads: ThreadPoolExecutor | None = None) -> Result:
         """Run `action` in a thread that needs no stores. By default it does not wait for the reads before it."""
@@ -53,9 +53,9 @@ class StoreThreads:
 
     async def write(self, action: Callable[[Stores], Result]) -> Result:
         """Run `action` in a thread, after earlier writes. It keeps running if the caller is cancelled."""
-        return await asyncio.get_running_loop().run_in_executor(self._writes, lambda: action(self._opened()))
+        return await asyncio.get_running_loop().run_in_executor(self._writes, lambda: action(self._ensure_stores()))
 
-    def _opened(self) -> Stores:
+    def _ensure_stores(self) -> Stores:
         with self._opening:
             if self._stores is None:
                 # An application must not migrate the ledger: that would lock out workers that are not upgraded yet.

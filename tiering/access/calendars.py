@@ -20,22 +20,22 @@ class CalendarCache:
         self._making: dict[tuple[str, int], asyncio.Task[None]] = {}
 
     @staticmethod
-    def has(market: str) -> bool:
+    def has_calendar(market: str) -> bool:
         """Return whether a market has a calendar."""
         return market in EXCHANGES
 
     def sessions(self, market: str, now: datetime) -> TradingHours | None:
         """Return a market's sessions; None if it has no calendar or the calendar is still being built."""
-        wanted = (market, now.astimezone(UTC).year)
-        if wanted in self._known or market not in EXCHANGES:
-            return self._known.get(wanted)
-        if wanted not in self._making:
-            self._making[wanted] = asyncio.get_running_loop().create_task(self._make(wanted, now))
+        market_year = (market, now.astimezone(UTC).year)
+        if market_year in self._known or market not in EXCHANGES:
+            return self._known.get(market_year)
+        if market_year not in self._making:
+            self._making[market_year] = asyncio.get_running_loop().create_task(self._build_calendar(market_year, now))
         return None
 
-    async def _make(self, wanted: tuple[str, int], now: datetime) -> None:
-        sessions = self._known[wanted] = await asyncio.to_thread(sessions_for, wanted[0], now)
-        if sessions is not None and (gap := sessions.gap(now)):
+    async def _build_calendar(self, market_year: tuple[str, int], now: datetime) -> None:
+        sessions = self._known[market_year] = await asyncio.to_thread(sessions_for, market_year[0], now)
+        if sessions is not None and (gap := sessions.coverage_warning(now)):
             log.warning("%s. Until then, every weekday has the short TTL of trading hours.", gap)
 
     def close(self) -> None:

@@ -27,7 +27,7 @@ from tiering.access.invalidation import row_key
 from tiering.access.metrics import CallCounter, ClientMetrics
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
-from tiering.access.plan.trends import SentimentHour, correlated, price_by_hour, sentiment_by_hour
+from tiering.access.plan.trends import SentimentHour, correlate_hours, price_by_hour, sentiment_by_hour
 from tiering.access.read.by_key import Answer, Budgets, KeyReader, Load
 from tiering.access.read.ranges import make_range
 from tiering.access.read.reader import RangeReader
@@ -36,10 +36,10 @@ from tiering.access.read.results import (
     SENTIMENT_COLUMNS,
     Correlation,
     Form,
-    as_stream,
-    in_form,
-    is_for_arrow,
-    of_records,
+    convert_records,
+    needs_arrow,
+    to_form,
+    to_ipc_stream,
 )
 from tiering.access.read.sessions import SessionStore
 from tiering.access.read.sources import CacheLoaders
@@ -86,7 +86,7 @@ class Access:
         self._warm_documents = AsyncDocuments(settings.warm_mongo_url or settings.hot_mongo_url, "warm MongoDB")
         self.cache = CacheClient(settings.redis_url)
         self._directory = DatasetDirectory(policies, self.hot, self.warm)
-        self.trust = CacheTrust(self.warm, self.cache.set_epoch, self._directory.units_moved)
+        self.trust = CacheTrust(self.warm, self.cache.set_epoch, self._directory.invalidate_locations)
         self._calendars = CalendarCache()
         self._reading = KeyReader(self.cache, self.trust, metrics, budgets, self._calendars)
         self._sessions = SessionStore(self.cache, settings.redis_url, metrics)
@@ -138,14 +138,18 @@ class Access:
     ) -> list[Any]:
         """Return the values of many keys in order. Cache hits take one round trip per server."""
         source = load or self._sources.load
-        sole = [key for key in wanted if key.kind.is_sole]
-        others = [key for key in wanted if not key.kind.is_sole] if sole else wanted
-        other_values = await self._reading.get_many(others, lambda key: lambda: source(key), budget)
-        if not sole:
+        session_keys = [key for key in wanted if key.kind.is_sole]
+        cache_keys = [key for key in wanted if not key.kind.is_sole] if session_keys else wanted
+        other_values = await self._reading.get_many(cache_keys, lambda key: lambda: source(key), budget)
+        if not session_keys:
             return other_values
-        values = dict(zip(sole, await asyncio.gather(*(self.get(key, budget=budget) for key in sole)), strict=True))
-        rest = iter(other_values)
-        return [values[key] if key.kind.is_sole else next(rest) for key in wanted]
+        values = dict(
+            zip(
+                session_keys, await asyncio.gather(*(self.get(key, budget=budget) for key in session_keys)), strict=True
+            )
+        )
+        remaining_values = iter(other_values)
+        return [values[key] if key.kind.is_sole else next(remaining_values) for key in wanted]
 
     async def put(self, key: Key, value: Any) -> bool:
         """Store the value of a key that has no source. It is kept only in Redis, until it expires.
@@ -162,9 +166,9 @@ class Access:
         if key.kind.is_sole:
             return await self._sessions.put(key, value, self.budgets.write)
         seconds = self._reading.lifetime(key)
-        until, payload = time.time() + seconds, encode(value)
+        fresh_until, payload = time.time() + seconds, encode(value)
         await self.cache.put(
-            key.text, lambda stamp: pack_header(VALUE, stamp, until) + payload, max(1, int(seconds * 1000))
+            key.text, lambda stamp: pack_header(VALUE, stamp, fresh_until) + payload, max(1, int(seconds * 1000))
         )
         return False
 
@@ -205,8 +209,10 @@ class Access:
             rows: Sequence[Any] = ()
             if not definition.is_tiered or definition.time_column not in key:
                 parameters = StatementParameters()
-                tests = " AND ".join(parameters.test(column, [key[column.name]]) for column in shape.typed(shape.key))
-                statement = f"SELECT * FROM {hot_table(definition)} WHERE {tests}"
+                conditions = " AND ".join(
+                    parameters.match_condition(column, [key[column.name]]) for column in shape.column_types(shape.key)
+                )
+                statement = f"SELECT * FROM {hot_table(definition)} WHERE {conditions}"
                 rows = await self.hot.fetch(statement, *parameters.values, seconds=self.budgets.warm, subject=dataset)
             if definition.is_tiered and not rows:
                 at, where = time_of(definition, key.get(definition.time_column)), {n: [v] for n, v in key.items()}
@@ -255,20 +261,20 @@ class Access:
             NotReconciled: after a restore or failover, the answer could be short until `tiering reconcile` has run.
             TimedOut, StoreUnavailable: a store does not respond within the budget.
         """
-        begin, end = (on_clock(self._directory.readable(dataset), at) for at in (begin, end))
+        begin, end = (on_clock(self._directory.readable_dataset(dataset), at) for at in (begin, end))
         request = make_range(dataset, begin, end, where, columns, newest_first, limit)
-        as_arrow = is_for_arrow(form)
+        as_arrow = needs_arrow(form)
         if tier == "auto":
-            return in_form(await self._reader.read(request, as_arrow, budget), form)
+            return to_form(await self._reader.read(request, as_arrow, budget), form)
         if tier == "cold":
-            with self._calls.timed("cold"):
+            with self._calls.time_call("cold"):
                 return await self._tickets.fetch(request).result(budget or self.budgets.cold, form)
         key = keys.LATEST.key(dataset, request.digest + ("a" if as_arrow else "r"))
         seconds = budget or (self.budgets.hot if tier == "hot" else self.budgets.warm)
 
         async def load(limit: float = max(seconds, self.budgets.warm)) -> Any:
             result = await self._reader.read(request, as_arrow, limit, lake="never")
-            return as_stream(result) if as_arrow else result
+            return to_ipc_stream(result) if as_arrow else result
 
         if tier == "hot":
             content = await self._reading.get(key, load, seconds)
@@ -276,11 +282,11 @@ class Access:
             try:
                 content = await load(seconds)
             except errors.StoreUnavailable:
-                content = (await self._reading.last_resort(key)).value
+                content = (await self._reading.read_unconfirmed(key)).value
             else:
                 with suppress(errors.StoreUnavailable, errors.PermanentError):  # or a value cannot be cached
                     await self.put(key, content)
-        return in_form(read_stream(content, key.text), form) if as_arrow else list(map(dict, content))
+        return to_form(read_stream(content, key.text), form) if as_arrow else list(map(dict, content))
 
     async def recent(
         self,
@@ -309,9 +315,9 @@ class Access:
         budget: float | None = None,
     ) -> Any:
         """Return hourly sentiment as rows of symbol, hour, score and posts. Raises the same errors as `read`."""
-        return of_records(await self._sentiment(symbols, begin, end, budget), SENTIMENT_COLUMNS, form)
+        return convert_records(await self._read_sentiment(symbols, begin, end, budget), SENTIMENT_COLUMNS, form)
 
-    async def _sentiment(
+    async def _read_sentiment(
         self, symbols: Sequence[str], begin: datetime, end: datetime, budget: float | None
     ) -> list[SentimentHour]:
         where, columns = {"symbol": symbols}, ("symbol", "ts", "score", "post_count")
@@ -340,10 +346,10 @@ class Access:
         where = {"symbol": symbol, "timeframe": timeframe}
         bars, sentiment = await asyncio.gather(
             self.read("market_bars", begin, end, where=where, columns=("ts", "close"), budget=budget),
-            self._sentiment([symbol], begin - lag, end - lag, budget),
+            self._read_sentiment([symbol], begin - lag, end - lag, budget),
         )
         hours = price_by_hour(bars, sentiment, lag)
-        return Correlation(symbol, correlated(hours), of_records(hours, PRICE_COLUMNS, form))
+        return Correlation(symbol, correlate_hours(hours), convert_records(hours, PRICE_COLUMNS, form))
 
     def fetch(
         self,
@@ -361,7 +367,7 @@ class Access:
         To get the result, use `await ticket.result()` or `ticket.on_ready(callback)`. Any process can also subscribe to
         the Redis channel `ticket.channel` or call `access.poll(ticket.id)`.
         """
-        begin, end = (on_clock(self._directory.readable(dataset), at) for at in (begin, end))
+        begin, end = (on_clock(self._directory.readable_dataset(dataset), at) for at in (begin, end))
         return self._tickets.fetch(make_range(dataset, begin, end, where, columns, newest_first, limit))
 
     async def poll(self, ticket_id: str) -> TicketStatus:
@@ -404,13 +410,13 @@ class Access:
         if mode not in ("real_time", "analytical", "archival"):
             hint = "Use one of real_time, analytical, archival."
             raise errors.PermanentError("write", dataset, f"no such mode: {mode}", hint)
-        with self._calls.timed(mode):
+        with self._calls.time_call(mode):
             if mode == "real_time":
                 return await self._writing.write(definition, rows, seconds)
             if mode == "archival":
                 return Written(await self._archival.write(definition, rows, budget or ARCHIVAL_SECONDS))
             await self._behind.write(definition, rows, seconds)
-            return _in_journal(len(rows))
+            return _journaled_result(len(rows))
 
     async def delete(
         self,
@@ -483,6 +489,6 @@ class Access:
 
 
 @lru_cache(maxsize=64)
-def _in_journal(row_count: int) -> Written:
+def _journaled_result(row_count: int) -> Written:
     """Return the result of an analytical write. Cached, so that single-row writes do not each allocate one."""
     return Written(row_count, is_durable=False, is_cached=False)

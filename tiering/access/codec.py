@@ -25,38 +25,38 @@ from uuid import UUID
 
 import msgpack
 
-from tiering.access.stores.driver_values import put_together, take_apart
+from tiering.access.stores.driver_values import decode_driver_value, encode_driver_value
 from tiering.errors import CorruptCopy, PermanentError
-from tiering.stores.limits import check_nested
+from tiering.stores.limits import check_msgpack_nesting
 
 _DECIMAL, _DATE, _UUID, _NAIVE, _TIME, _TEXT, _SPAN, _NETWORK, _BIG, _ADDRESS, _CIDR, _DRIVER = range(1, 13)
 
 
-def _extension(code: int, data: bytes) -> msgpack.ExtType:
+def _make_extension(code: int, data: bytes) -> msgpack.ExtType:
     """Create an ExtType without its validation, which costs more than the encoding."""
-    made: msgpack.ExtType = tuple.__new__(msgpack.ExtType, (code, data))
-    return made
+    extension: msgpack.ExtType = tuple.__new__(msgpack.ExtType, (code, data))
+    return extension
 
 
-def _pack_other(value: Any) -> Any:
+def _pack_extension(value: Any) -> Any:
     """Encode a value whose exact type msgpack lacks."""
     if type(value) is Decimal:
-        return _extension(_DECIMAL, str(value).encode())
+        return _make_extension(_DECIMAL, str(value).encode())
     if (pack := _PACK.get(type(value))) is not None:
-        return _extension(*pack(value))
-    if (parts := take_apart(value)) is not None:
-        return _extension(_DRIVER, encode(parts))
+        return _make_extension(*pack(value))
+    if (parts := encode_driver_value(value)) is not None:
+        return _make_extension(_DRIVER, encode(parts))
     for kind, convert in _BASES.items():
         if isinstance(value, kind):
             return convert(value)
     for kind, pack in _PACK.items():
         if isinstance(value, kind):
-            return _extension(*pack(value))
+            return _make_extension(*pack(value))
     raise PermanentError("cache", type(value).__name__, "a value of this type cannot be cached")
 
 
-def _of_integer(value: int) -> int | msgpack.ExtType:
-    return int(value) if -(2**63) <= value < 2**64 else _pack_other(int(value))
+def _pack_integer(value: int) -> int | msgpack.ExtType:
+    return int(value) if -(2**63) <= value < 2**64 else _pack_extension(int(value))
 
 
 _BASES: dict[type, Callable[[Any], Any]] = {
@@ -66,7 +66,7 @@ _BASES: dict[type, Callable[[Any], Any]] = {
     str: str.__str__,
     bytes: bytes,
     float: float,
-    int: _of_integer,
+    int: _pack_integer,
 }
 """Tuples, and subclasses such as enums, are encoded as the built-in type."""
 
@@ -84,7 +84,7 @@ _PACK: dict[type, Callable[[Any], tuple[int, bytes]]] = {
 }
 
 
-def _span(data: bytes) -> timedelta:
+def _unpack_timedelta(data: bytes) -> timedelta:
     return timedelta(*map(int, data.split(b",")))
 
 
@@ -95,16 +95,16 @@ _UNPACK: dict[int, Callable[[bytes], Any]] = {
     _NAIVE: lambda data: datetime.fromisoformat(data.decode()),
     _TIME: lambda data: time.fromisoformat(data.decode()),
     _TEXT: bytes.decode,
-    _SPAN: _span,
+    _SPAN: _unpack_timedelta,
     _NETWORK: lambda data: ip_interface(data.decode()),
     _BIG: lambda data: int(data.decode()),
     _ADDRESS: lambda data: ip_address(data.decode()),
     _CIDR: lambda data: ip_network(data.decode()),
-    _DRIVER: lambda data: put_together(*decode(data)),
+    _DRIVER: lambda data: decode_driver_value(*decode(data)),
 }
 
 
-def _unpack_other(code: int, data: bytes) -> Any:
+def _unpack_extension(code: int, data: bytes) -> Any:
     return _UNPACK[code](data)
 
 
@@ -115,7 +115,7 @@ def encode(value: Any) -> bytes:
         PermanentError: the value contains another type.
     """
     try:
-        packed: bytes = msgpack.packb(value, default=_pack_other, datetime=True, strict_types=True)
+        packed: bytes = msgpack.packb(value, default=_pack_extension, datetime=True, strict_types=True)
     except TypeError as exc:
         raise PermanentError("cache", type(value).__name__, str(exc)) from exc
     return packed
@@ -136,7 +136,7 @@ def decode(payload: bytes) -> Any:
         CorruptCopy: the bytes are not in our format.
     """
     try:
-        check_nested(payload)
-        return msgpack.unpackb(payload, ext_hook=_unpack_other, timestamp=3, strict_map_key=False)
+        check_msgpack_nesting(payload)
+        return msgpack.unpackb(payload, ext_hook=_unpack_extension, timestamp=3, strict_map_key=False)
     except (ValueError, LookupError, TypeError, ArithmeticError, RecursionError, msgpack.UnpackException) as exc:
         raise CorruptCopy("read", "cache", f"the value cannot be decoded: {type(exc).__name__}") from exc

@@ -8,7 +8,7 @@ from functools import cached_property
 
 import pyarrow as pa
 
-from tiering.access.stores.postgres import quoted
+from tiering.access.stores.postgres import quote_name
 
 _ARROW = {
     "boolean": pa.bool_(),
@@ -54,18 +54,18 @@ class ColumnType:
         return self.base.endswith("[]")
 
     @property
-    def plain(self) -> str:
+    def cast_type(self) -> str:
         """The type to which stored text is cast. A domain's constraints may have changed since it was stored."""
         return self.element + ("[]" if self.is_array else "")
 
     @property
     def sorts_like_python(self) -> bool:
-        """Whether Python compares its values as PostgreSQL does in `ordered`."""
+        """Whether Python compares its values as PostgreSQL does in `sort_expression`."""
         return self.base in _LIKE_PYTHON
 
-    def ordered(self, expression: str = "") -> str:
+    def sort_expression(self, expression: str = "") -> str:
         """Return the sort expression. Text is sorted by code point, on which all databases and the lake agree."""
-        return (expression or quoted(self.name)) + (' COLLATE "C"' if self.is_collatable else "")
+        return (expression or quote_name(self.name)) + (' COLLATE "C"' if self.is_collatable else "")
 
     @cached_property
     def _arrow_element(self) -> pa.DataType | None:

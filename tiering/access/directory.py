@@ -13,7 +13,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.column_types import ColumnType
-from tiering.access.stores.postgres import AsyncPostgres, quoted
+from tiering.access.stores.postgres import AsyncPostgres, quote_name
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier
 from tiering.model.definition import Definition
@@ -95,7 +95,7 @@ class TableShape:
         """Every column that a read returns."""
         return {column.name: column for column in self.types}
 
-    def typed(self, names: Sequence[str]) -> tuple[ColumnType, ...]:
+    def column_types(self, names: Sequence[str]) -> tuple[ColumnType, ...]:
         """Return the named columns, or all if there are no names. Raises SchemaMismatch for an unknown column."""
         for name in names:
             if name not in self.by_name:
@@ -144,14 +144,14 @@ class DatasetDirectory:
         """Return a dataset by name, or raise NotFound."""
         dataset = self._datasets.get(name)
         if dataset is None:
-            known = ", ".join(self._datasets)
-            raise errors.NotFound("find", name, "no such dataset in the policy file", f"Known: {known}.")
+            known_names = ", ".join(self._datasets)
+            raise errors.NotFound("find", name, "no such dataset in the policy file", f"Known: {known_names}.")
         if dataset.parent:
             hint = f"Read it with `tiering query` or from live.{name}, and write to {dataset.table} with SQL."
             raise errors.PermanentError("access", name, f"it is a child of {dataset.parent.name}", hint)
         return dataset
 
-    def readable(self, name: str) -> Dataset:
+    def readable_dataset(self, name: str) -> Dataset:
         """Return a dataset of rows or documents by name. Raises NotFound, or PermanentError for one of files."""
         dataset = self.dataset(name)
         if dataset.form is Form.FILES:
@@ -196,14 +196,14 @@ class DatasetDirectory:
         """
         if self._whole_views.get(dataset.name) == shape.signature:
             return shape.by_name.keys()
-        shown = await self._hot.fetch(_VIEW, hot_table(dataset), seconds=seconds, subject=dataset.name)
+        columns = await self._hot.fetch(_VIEW, hot_table(dataset), seconds=seconds, subject=dataset.name)
         for database in dict.fromkeys((self._hot, self._ledger)):
             view = await database.fetch(_VIEW, f"live.{dataset.name}", seconds=seconds, subject=dataset.name)
-            is_prefix = all(tuple(its) == tuple(own) for its, own in zip(view, shown, strict=False))
-            shown = shown[: len(view)] if is_prefix and len(view) <= len(shape.types) else []
-        if len(shown) == len(shape.types):
+            is_prefix = all(tuple(in_view) == tuple(in_table) for in_view, in_table in zip(view, columns, strict=False))
+            columns = columns[: len(view)] if is_prefix and len(view) <= len(shape.types) else []
+        if len(columns) == len(shape.types):
             self._whole_views[dataset.name] = shape.signature
-        return {name for name, _ in shown}
+        return {name for name, _ in columns}
 
     async def require_complete_rows(
         self, dataset: Dataset, rows: Sequence[Mapping[str, Any]], seconds: float, *, is_retry: bool = False
@@ -223,17 +223,17 @@ class DatasetDirectory:
             raise errors.PermanentError("write", dataset.name, cause, "Pass the row's time.")
         locations = await self.locations(dataset.name, EARLIEST, LATEST, seconds)
         incomplete = ((time_of(dataset, row.get(dataset.time_column)), row) for row in rows if len(row) < len(names))
-        partial = [(at.astimezone(UTC), row) for at, row in incomplete if at]
-        if not partial:
+        partial_rows = [(at.astimezone(UTC), row) for at, row in incomplete if at]
+        if not partial_rows:
             return
-        oldest, first = min(partial, key=itemgetter(0))
+        oldest, rejected_row = min(partial_rows, key=itemgetter(0))
         if hot_until(dataset, self.policies.placement, oldest) > datetime.now(UTC) + WRITE_DELAY_MAX:
-            first = next((row for at, row in partial if unit_at(locations, at)), {})
-        if first and not is_retry:  # the missing column may have been dropped
+            rejected_row = next((row for at, row in partial_rows if unit_at(locations, at)), {})
+        if rejected_row and not is_retry:  # the missing column may have been dropped
             self.forget_shape(dataset.name)
             await self.require_complete_rows(dataset, rows, seconds, is_retry=True)
-        elif first:
-            missing = ", ".join(name for name in names if name not in first)
+        elif rejected_row:
+            missing = ", ".join(name for name in names if name not in rejected_row)
             cause = f"a row lacks {missing}, and its unit has left the hot tier or is about to"
             hint = "Pass every column, with None for empty ones: the row replaces the old one entirely."
             raise errors.PermanentError("write", dataset.name, cause, hint)
@@ -243,7 +243,7 @@ class DatasetDirectory:
         self._shapes.pop(dataset, None)
         self._whole_views.pop(dataset, None)
 
-    def units_moved(self) -> None:
+    def invalidate_locations(self) -> None:
         """Invalidate the cached unit locations."""
         self._changes += 1
         self.defined = set()
@@ -257,7 +257,7 @@ class DatasetDirectory:
             position = self._position = (await self._ledger.fetch(statement, seconds=seconds, subject="ledger"))[0][0]
         return int(position)
 
-    async def is_unchanged(
+    async def is_range_unchanged(
         self, dataset: str, span: tuple[datetime, datetime], seen: Sequence[UnitLocation], position: int, seconds: float
     ) -> bool:
         """Ask the ledger whether a range still has the units `seen`, and no undo has returned rows since `position`."""
@@ -266,7 +266,7 @@ class DatasetDirectory:
         )
         if not is_given_back and units == [(unit.begin, unit.end, unit.tier, unit.generation) for unit in seen]:
             return True
-        self.units_moved()
+        self.invalidate_locations()
         return False
 
     async def locations(self, dataset: str, begin: datetime, end: datetime, seconds: float) -> list[UnitLocation]:
@@ -281,7 +281,7 @@ class DatasetDirectory:
 
     async def _load_locations(self, seconds: float) -> dict[str, list[UnitLocation]]:
         while self._locations is None:
-            before = self._changes
+            changes_before = self._changes
             rows = await self._ledger.fetch(_UNITS, seconds=seconds, subject="ledger")
             locations: dict[str, list[UnitLocation]] = {}
             for row in rows:
@@ -289,25 +289,25 @@ class DatasetDirectory:
             with suppress(errors.NotFound):  # a ledger of an earlier version
                 rows = await self._ledger.fetch(DEFINITIONS, seconds=seconds, subject="ledger")
                 self._definitions = {name: Definition.from_json(text) for name, text in rows}
-            if before == self._changes:  # otherwise a unit moved during the query
+            if changes_before == self._changes:  # otherwise a unit moved during the query
                 self._locations = locations
         return self._locations
 
 
 def hot_table(dataset: Dataset) -> str:
     """Return the quoted name of a dataset's hot table."""
-    return quoted(*dataset.hot_table.split("."))
+    return quote_name(*dataset.hot_table.split("."))
 
 
-def missing_key(dataset: Dataset, columns: Sequence[str]) -> errors.PermanentError:
+def missing_key_error(dataset: Dataset, columns: Sequence[str]) -> errors.PermanentError:
     """Return the error for a written row that lacks these key columns."""
     return errors.PermanentError("write", dataset.name, f"a row lacks {', '.join(columns)}", "Pass every key column.")
 
 
 def unit_at(locations: Sequence[UnitLocation], at: datetime) -> UnitLocation | None:
     """Find the unit that contains a timestamp in a sorted list. None means that it is hot."""
-    place = bisect_right(locations, at, key=lambda unit: unit.begin) - 1
-    return locations[place] if place >= 0 and at < locations[place].end else None
+    index = bisect_right(locations, at, key=lambda unit: unit.begin) - 1
+    return locations[index] if index >= 0 and at < locations[index].end else None
 
 
 def tier_of(locations: Sequence[UnitLocation], begin: datetime, end: datetime) -> Tier:

@@ -9,7 +9,7 @@ from typing import Any
 
 from tiering.access.plan import keys
 from tiering.access.plan.calendars import local_date
-from tiering.access.plan.key_text import escaped_all
+from tiering.access.plan.key_text import escape_parts
 from tiering.access.plan.keys import Key, market_of
 from tiering.model import Dataset
 from tiering.model.document_time import instant_of
@@ -28,10 +28,10 @@ _TIMES = ("ts", "publish_time")
 
 def row_key(dataset: str, key: Sequence[str], row: Row) -> Key:
     """Return a row's cache key, built from its primary key."""
-    return keys.ROW.key(dataset, "|".join(_as_text(row[name]) for name in key))
+    return keys.ROW.key(dataset, "|".join(_format_key_part(row[name]) for name in key))
 
 
-def _as_text(value: Any) -> str:
+def _format_key_part(value: Any) -> str:
     """Format a value so that equal values give equal text, with the separator escaped."""
     if isinstance(value, datetime):
         return str(value.astimezone(UTC) if value.tzinfo else value)
@@ -50,19 +50,19 @@ def affected_keys(dataset: Dataset, row: Row) -> list[Key]:
         affected = [keys.PRICE.key(symbol), keys.VOLUME.key(symbol)]
         if row.get("market"):
             affected.append(keys.QUOTE.key(symbol, str(row["market"])))
-        return affected + _dated(keys.OHLCV, symbol, row.get("ts"))
+        return affected + _keys_for_day(keys.OHLCV, symbol, row.get("ts"))
     if dataset.name == "technical_indicators" and symbol and row.get("indicator"):
         return [keys.TECH.key(symbol, str(row["indicator"]))]
     if dataset.name == "user_configurations" and row.get("user_id"):
         return [keys.PREFS.key(str(row["user_id"])), keys.WATCHLIST.key(str(row["user_id"]))]
     if dataset.name == "news" and symbol:
-        return _dated(keys.NEWS, symbol, instant_of(dataset, row.get(dataset.time_column)))
+        return _keys_for_day(keys.NEWS, symbol, instant_of(dataset, row.get(dataset.time_column)))
     if dataset.name == "analysis_sessions" and symbol and row.get("session_id"):
         return [keys.ANALYSIS.key(symbol, str(row["session_id"]))]
     return []
 
 
-def _dated(kind: keys.Kind, symbol: str, at: Any) -> list[Key]:
+def _keys_for_day(kind: keys.Kind, symbol: str, at: Any) -> list[Key]:
     if not isinstance(at, datetime):
         return []
     market = market_of(kind.key(symbol, "1970-01-01"))
@@ -78,30 +78,30 @@ def affected_key_texts(
 ) -> set[str]:
     """Return all cache keys invalidated by rows in COPY text format. `key` and `types` describe the primary key."""
     texts = dict(zip(columns, decode_columns(lines), strict=True))
-    own = [_as_texts(texts[name], pg_type) for name, pg_type in zip(key, types, strict=True)]
+    key_parts = [_format_key_parts(texts[name], pg_type) for name, pg_type in zip(key, types, strict=True)]
     prefix = keys.ROW.key(dataset.name, "x").text[:-1]
-    affected = {prefix + text for text in escaped_all(list(map("|".join, zip(*own, strict=True))))}
+    affected = {prefix + text for text in escape_parts(list(map("|".join, zip(*key_parts, strict=True))))}
     # Deduplicate by the deciding columns, truncating times to the hour: every market's day starts on a whole hour.
     names = [name for name in columns if name in KEY_INPUTS]
-    deciding = [texts[name] for name in names]
-    rough = [[at and at[:13] for at in texts[name]] if name in _TIMES else texts[name] for name in names]
-    for values in dict(zip(zip(*rough, strict=True), zip(*deciding, strict=True), strict=True)).values():
+    key_inputs = [texts[name] for name in names]
+    hourly_inputs = [[at and at[:13] for at in texts[name]] if name in _TIMES else texts[name] for name in names]
+    for values in dict(zip(zip(*hourly_inputs, strict=True), zip(*key_inputs, strict=True), strict=True)).values():
         row: dict[str, Any] = dict(zip(names, values, strict=True))
-        row.update((name, _instant(row[name])) for name in _TIMES if row.get(name))
-        affected.update(changed.text for changed in affected_keys(dataset, row))
+        row.update((name, _parse_timestamp(row[name])) for name in _TIMES if row.get(name))
+        affected.update(cache_key.text for cache_key in affected_keys(dataset, row))
     return affected
 
 
-def _instant(text: str) -> datetime | None:
+def _parse_timestamp(text: str) -> datetime | None:
     try:
         return datetime.fromisoformat(text)
     except ValueError:  # infinity, or a column of that name with another type
         return None
 
 
-def _as_texts(values: Sequence[str | None], pg_type: str) -> list[str]:
-    """Apply `_as_text` to a column in COPY text format."""
+def _format_key_parts(values: Sequence[str | None], pg_type: str) -> list[str]:
+    """Apply `_format_key_part` to a column in COPY text format."""
     if pg_type.startswith("numeric"):
-        return [_as_text(Decimal(value or 0)) for value in values]
+        return [_format_key_part(Decimal(value or 0)) for value in values]
     texts = [value or "" for value in values]
-    return list(map(_as_text, texts)) if any(character in "".join(texts) for character in "\\|") else texts
+    return list(map(_format_key_part, texts)) if any(character in "".join(texts) for character in "\\|") else texts

@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 from typing_extensions import override
 
 from tiering import errors
-from tiering.access.plan.histogram import step_of
+from tiering.access.plan.histogram import bucket_of
 from tiering.access.plan.reports import DATABASE, ClientReport
 
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
@@ -80,36 +80,36 @@ class CallCounter:
         self._errors: Counter[str] = Counter()
         self._times: defaultdict[str, Counter[int]] = defaultdict(Counter)
 
-    def timed(self, path: str) -> _TimedCall:
+    def time_call(self, path: str) -> _TimedCall:
         """Time the call in a `with` block, and count a transient error as a failure."""
         return _TimedCall(self, path)
 
-    def note_call(self, path: str, seconds: float, problem: BaseException | None) -> None:
+    def record_call(self, path: str, seconds: float, problem: BaseException | None) -> None:
         """Record a finished call."""
         if isinstance(problem, errors.TransientError):
             self._errors[path] += 1
             self._metrics.errors.labels(path).inc()
         self._metrics.seconds.observe(path, seconds)
-        self.note(path, seconds)
+        self.record_latency(path, seconds)
 
-    def note(self, name: str, seconds: float) -> None:
+    def record_latency(self, name: str, seconds: float) -> None:
         """Record a latency."""
-        self._times[name][step_of(seconds)] += 1
+        self._times[name][bucket_of(seconds)] += 1
 
     def note_query(self, database: str, seconds: float) -> None:
         """Record a database query's latency, including the wait for a connection."""
-        self.note(f"{DATABASE} {database}", seconds)
+        self.record_latency(f"{DATABASE} {database}", seconds)
 
-    def take(self) -> ClientReport | None:
+    def take_report(self) -> ClientReport | None:
         """Return and reset the counts; None if there was no activity."""
         reads: Counter[str] = Counter()
         for family in self._metrics.reads.collect():
             for sample in family.samples:
                 if sample.name.endswith("_total"):
                     reads[sample.labels["outcome"]] += int(sample.value)
-        new = {outcome: count - self._reads.get(outcome, 0) for outcome, count in reads.items()}
+        deltas = {outcome: count - self._reads.get(outcome, 0) for outcome, count in reads.items()}
         self._reads = dict(reads)
-        report = ClientReport({name: count for name, count in new.items() if count}, self._errors, dict(self._times))
+        report = ClientReport({name: count for name, count in deltas.items() if count}, self._errors, dict(self._times))
         self._errors, self._times = Counter(), defaultdict(Counter)
         return report if report.reads or report.times else None
 
@@ -126,4 +126,4 @@ class _TimedCall:
         self._began = time.perf_counter()
 
     def __exit__(self, kind: object, problem: BaseException | None, trace: object) -> None:
-        self._calls.note_call(self._path, time.perf_counter() - self._began, problem)
+        self._calls.record_call(self._path, time.perf_counter() - self._began, problem)

@@ -44,14 +44,14 @@ async def open_access(
     Raises:
         SettingsError, PolicyError: a setting or the policy file is invalid.
     """
-    chosen = settings or load_settings()
-    known = policies or load_policies(chosen.policies)
-    kind: type[Access] = Access
-    if chosen.traces:
+    active_settings = settings or load_settings()
+    active_policies = policies or load_policies(active_settings.policies)
+    client_class: type[Access] = Access
+    if active_settings.traces:
         from tiering.access.tracing import TracedAccess  # deferred: it imports OpenTelemetry
 
-        kind = TracedAccess
-    access = kind(chosen, known, budgets or Budgets(), ClientMetrics(registry))
+        client_class = TracedAccess
+    access = client_class(active_settings, active_policies, budgets or Budgets(), ClientMetrics(registry))
     try:
         await access.start()
         yield access
@@ -59,15 +59,15 @@ async def open_access(
         await access.close(drain_seconds)
 
 
-def _blocking(
+def _make_blocking(
     method: Callable[Concatenate[Access, Params], Coroutine[Any, Any, Result]],
 ) -> Callable[Concatenate[SyncAccess, Params], Result]:
     """Wrap a coroutine method of `Access` as a blocking method."""
 
     def call(self: SyncAccess, /, *args: Params.args, **options: Params.kwargs) -> Result:
         # Look it up by name, because TracedAccess overrides it.
-        own: Callable[Params, Coroutine[Any, Any, Result]] = getattr(self._access, method.__name__)
-        answer: Result = self._loop.call(partial(own, *args, **options))
+        bound_method: Callable[Params, Coroutine[Any, Any, Result]] = getattr(self._access, method.__name__)
+        answer: Result = self._loop.call(partial(bound_method, *args, **options))
         return answer
 
     return update_wrapper(call, method)
@@ -79,21 +79,21 @@ class SyncAccess:
     def __init__(self, access: Access, loop: BlockingPortal) -> None:
         self._access, self._loop = access, loop
 
-    get = _blocking(Access.get)
-    get_many = _blocking(Access.get_many)
-    look = _blocking(Access.look)
-    put = _blocking(Access.put)
-    forget = _blocking(Access.forget)
-    preload = _blocking(Access.preload)
-    read = _blocking(Access.read)
-    read_row = _blocking(Access.read_row)
-    recent = _blocking(Access.recent)
-    sentiment_by_hour = _blocking(Access.sentiment_by_hour)
-    correlate = _blocking(Access.correlate)
-    write = _blocking(Access.write)
-    delete = _blocking(Access.delete)
-    flush = _blocking(Access.flush)
-    recover = _blocking(Access.recover)
+    get = _make_blocking(Access.get)
+    get_many = _make_blocking(Access.get_many)
+    look = _make_blocking(Access.look)
+    put = _make_blocking(Access.put)
+    forget = _make_blocking(Access.forget)
+    preload = _make_blocking(Access.preload)
+    read = _make_blocking(Access.read)
+    read_row = _make_blocking(Access.read_row)
+    recent = _make_blocking(Access.recent)
+    sentiment_by_hour = _make_blocking(Access.sentiment_by_hour)
+    correlate = _make_blocking(Access.correlate)
+    write = _make_blocking(Access.write)
+    delete = _make_blocking(Access.delete)
+    flush = _make_blocking(Access.flush)
+    recover = _make_blocking(Access.recover)
 
 
 @contextmanager

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from pydantic import SecretStr
 
-from tiering.access.plan.sessions import TOLERANCE, SessionRangeMove, group_ranges, plan_rebalance, tags
+from tiering.access.plan.sessions import TOLERANCE, SessionRangeMove, group_ranges, hash_tags, plan_rebalance
 from tiering.model.hash_slots import SLOTS, slot_of
 from tiering.stores.redis import slots as redis_slots
 from tiering.stores.redis.slots import read_topology
@@ -49,22 +49,31 @@ class RebalanceResult:
     keys: int = 0
 
 
-def show(url: SecretStr) -> list[RangeGroup]:
+def list_range_groups(url: SecretStr) -> list[RangeGroup]:
     """List the user ranges by master. A standalone server has them all.
 
     Raises:
         StoreUnavailable: a master does not respond.
     """
-    topology, slots = read_topology(url), [slot_of(tag) for tag in tags()]
+    topology, slots = read_topology(url), [slot_of(tag) for tag in hash_tags()]
     if not topology.is_cluster:
-        only = topology.masters[0]
-        return [RangeGroup(0, len(slots) - 1, (tags()[0], tags()[-1]), (slots[0], slots[-1]), _name(only), 0)]
+        master = topology.masters[0]
+        return [
+            RangeGroup(
+                0, len(slots) - 1, (hash_tags()[0], hash_tags()[-1]), (slots[0], slots[-1]), _master_address(master), 0
+            )
+        ]
     owners, counts = redis_slots.slot_owners(topology), redis_slots.key_counts(url, topology, slots)
     return [
         RangeGroup(
-            first, last, (tags()[first], tags()[last]), (slots[first], slots[last]), name, sum(counts[first : last + 1])
+            first,
+            last,
+            (hash_tags()[first], hash_tags()[last]),
+            (slots[first], slots[last]),
+            name,
+            sum(counts[first : last + 1]),
         )
-        for first, last, name in group_ranges([_name(owners[slot]) for slot in slots])
+        for first, last, name in group_ranges([_master_address(owners[slot]) for slot in slots])
     ]
 
 
@@ -81,32 +90,34 @@ def rebalance(
     topology, finished, count = redis_slots.settled_topology(url, dry_run=dry_run)
     if not topology.is_cluster:
         return RebalanceResult("keys", {}, ())
-    masters = {_name(master): master for master in topology.masters}
-    owners = [_name(master) for master in redis_slots.slot_owners(topology)]
-    measure, loads = _measured(url, topology, wait)
-    ranges = [slot_of(tag) for tag in tags()]
+    masters = {_master_address(master): master for master in topology.masters}
+    owners = [_master_address(master) for master in redis_slots.slot_owners(topology)]
+    measure, loads = _measure_slot_loads(url, topology, wait)
+    ranges = [slot_of(tag) for tag in hash_tags()]
     totals = dict.fromkeys(masters, 0.0)
     for name, load in zip(owners, loads, strict=True):
         totals[name] += load
-    others = dict(totals)
+    fixed_loads = dict(totals)
     for slot in ranges:
-        others[owners[slot]] -= loads[slot]
-    shifts = plan_rebalance([owners[slot] for slot in ranges], [loads[slot] for slot in ranges], others, tolerance)
+        fixed_loads[owners[slot]] -= loads[slot]
+    shifts = plan_rebalance([owners[slot] for slot in ranges], [loads[slot] for slot in ranges], fixed_loads, tolerance)
     if not dry_run:
         count += redis_slots.move_slots(url, [(s.slot, masters[s.source], masters[s.target]) for s in shifts])
     return RebalanceResult(measure, totals, shifts, finished, count)
 
 
-def _measured(url: SecretStr, topology: ClusterTopology, wait: Callable[[], object]) -> tuple[str, list[float]]:
+def _measure_slot_loads(
+    url: SecretStr, topology: ClusterTopology, wait: Callable[[], object]
+) -> tuple[str, list[float]]:
     """Measure each slot's CPU time while `wait` runs. Without slot statistics, count its keys instead."""
-    with redis_slots.measuring(url, topology) as has_statistics:
+    with redis_slots.enable_slot_stats(url, topology) as has_statistics:
         if has_statistics:
-            before = redis_slots.microseconds(url, topology)
+            before = redis_slots.slot_cpu_microseconds(url, topology)
             wait()
-            after = redis_slots.microseconds(url, topology)
+            after = redis_slots.slot_cpu_microseconds(url, topology)
             return "microseconds", [float(max(b - a, 0)) for a, b in zip(before, after, strict=True)]
     return "keys", list(map(float, redis_slots.key_counts(url, topology, range(SLOTS))))
 
 
-def _name(master: ClusterMaster | None) -> str:
+def _master_address(master: ClusterMaster | None) -> str:
     return master.address if master else "nobody"

@@ -22,7 +22,7 @@ class TracedAccess(Access):
     """The client, with a span around each method in TRACED."""
 
 
-def _traced(name: str) -> Callable[..., Awaitable[Any]]:
+def _trace_method(name: str) -> Callable[..., Awaitable[Any]]:
     method = getattr(Access, name)
 
     @functools.wraps(method)
@@ -44,4 +44,4 @@ def _traced(name: str) -> Callable[..., Awaitable[Any]]:
 
 
 for _name in TRACED:
-    setattr(TracedAccess, _name, _traced(_name))
+    setattr(TracedAccess, _name, _trace_method(_name))

@@ -51,13 +51,13 @@ class Watch:
         """Update once. An unavailable server is skipped silently: its circuit breaker's metric shows the failure."""
         self._observe()
         with contextlib.suppress(errors.TieringError):
-            await self._count()
+            await self._publish_counts()
             servers = await read_memory(self._cache, with_idle=False)
             self._metrics.evicted.set(sum(server.evicted_keys for server in servers))
             self._metrics.used_bytes.set(sum(server.used_bytes for server in servers))
 
-    async def _count(self) -> None:
-        if report := self._calls.take():
+    async def _publish_counts(self) -> None:
+        if report := self._calls.take_report():
             await self._cache.append(STREAM, FIELD, report.text().encode(), LENGTH_MAX)
         symbol_reads = dict(self._symbol_reads)
         self._symbol_reads.clear()
@@ -74,4 +74,4 @@ class Watch:
             self._task.cancel()
             with contextlib.suppress(errors.TieringError, TimeoutError):
                 async with asyncio.timeout(CLOSE_SECONDS):
-                    await self._count()
+                    await self._publish_counts()

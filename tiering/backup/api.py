@@ -25,8 +25,8 @@ from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.postgres.connection import Postgres
 
-FILES = (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
-LOGGED = (StoreName.POSTGRESQL, StoreName.MONGODB)
+FILE_STORES = (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
+PITR_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
 """The stores that have a WAL or an oplog, and therefore timelines."""
 
 
@@ -86,21 +86,21 @@ def is_configured_server(store: StoreName, place: str) -> bool:
     """Return whether the destination of a restore is a MongoDB server that this installation uses."""
     if store is not StoreName.MONGODB:
         return False
-    from tiering.stores.mongo.server.connection import places_of
+    from tiering.stores.mongo.server.connection import url_addresses
 
     with suppress(errors.SettingsError):  # there may be only the recovery kit
         urls = sources_to_back_up(load_settings(), store).values()
-        return any(places_of(url) & places_of(SecretStr(place)) for url in urls)
+        return any(url_addresses(url) & url_addresses(SecretStr(place)) for url in urls)
     return False
 
 
-def opened() -> tuple[Settings, Catalogue]:
+def open_configured_catalogue() -> tuple[Settings, Catalogue]:
     """Load the settings and open the catalogue; raise SettingsError if no encryption key is set."""
     settings = load_settings()
     return settings, open_catalogue(settings)
 
 
-def strategy_of(settings: Settings) -> BackupStrategy:
+def read_strategy(settings: Settings) -> BackupStrategy:
     """Read the backup strategy from the policy file; raise PolicyError if the file is unreadable or invalid."""
     return parse_strategy(read_policies(settings.policies), str(settings.policies))
 
@@ -108,7 +108,7 @@ def strategy_of(settings: Settings) -> BackupStrategy:
 def backed_up_stores(settings: Settings) -> list[StoreName]:
     """List the stores that the policy file backs up; all of them while that file is unreadable or invalid."""
     with suppress(errors.PolicyError):
-        return [rules.store for rules in strategy_of(settings).stores]
+        return [rules.store for rules in read_strategy(settings).stores]
     return list(StoreName)
 
 
@@ -116,14 +116,14 @@ def describe_unscheduled(store: StoreName, kind: BackupKind) -> str:
     """Say that the policy file has no such backup. Return "" if it has, or is invalid: that must not stop backups."""
     with suppress(errors.PolicyError):
         settings = load_settings()
-        rules = strategy_of(settings).of(store)
+        rules = read_strategy(settings).of(store)
         if rules is None or all(schedule.kind != kind for schedule in rules.schedules):
             load_policies(settings.policies)
             return f"the policy file has no {kind} backup of {store}, so none was taken"
     return ""
 
 
-def take(
+def take_backup(
     settings: Settings, catalogue: Catalogue, store: StoreName, kind: BackupKind, source: str, now: datetime,
     progress: Progress = no_progress,
 ) -> Backup:  # fmt: skip
@@ -134,28 +134,28 @@ def take(
         PermanentError: the source does not exist, or the store does not support this kind of backup.
     """
     if kind not in KINDS[store]:
-        known = ", ".join(KINDS[store])
-        raise errors.PermanentError("back up", str(store), f"it has no {kind} backups", f"Supported kinds: {known}.")
+        choices = ", ".join(KINDS[store])
+        raise errors.PermanentError("back up", str(store), f"it has no {kind} backups", f"Supported kinds: {choices}.")
     sources = sources_to_back_up(settings, store)
     if source not in sources:
-        known = ", ".join(sources) or f"none, because {store} is not configured"
-        raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"Sources: {known}.")
+        choices = ", ".join(sources) or f"none, because {store} is not configured"
+        raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"Sources: {choices}.")
     return backups_of(catalogue, store, source).take(settings, sources[source], kind, now, progress)
 
 
-def first_to_prove(
+def first_backup_to_prove(
     settings: Settings, catalogue: Catalogue, store: StoreName, source: str, now: datetime
 ) -> Backup | None:
     """Return a source's newest full backup, taking one if it has none; None if a backup has passed a test restore."""
     if has_proven_backup(catalogue, store, source):
         return None
-    full = [backup for backup in catalogue.backups(store, source) if backup.kind is BackupKind.FULL]
-    return full[-1] if full else take(settings, catalogue, store, BackupKind.FULL, source, now)
+    full_backups = [backup for backup in catalogue.backups(store, source) if backup.kind is BackupKind.FULL]
+    return full_backups[-1] if full_backups else take_backup(settings, catalogue, store, BackupKind.FULL, source, now)
 
 
 def has_proven_backup(catalogue: Catalogue, store: StoreName, source: str) -> bool:
     """Return whether a source has a backup that has passed a test restore, by the names of its records alone."""
-    records = (record for listed in catalogue.listed(store, source) if listed.exists for record in listed.records)
+    records = (record for listed in catalogue.list_backups(store, source) if listed.exists for record in listed.records)
     return any(record.state is BackupState.PROVEN for record in records)
 
 
@@ -173,17 +173,17 @@ def take_if_changed(
     backups = backups_of(catalogue, store, source)
     if not isinstance(backups, FileBackups) or source not in sources_of(settings, store):
         cause = "the source does not exist, or does not support backups on change"
-        raise errors.PermanentError("back up", backups.subject, cause, f"Supported stores: {', '.join(FILES)}.")
-    return backup_if_changed(catalogue, store, backups.collect(settings), now, source=source)
+        raise errors.PermanentError("back up", backups.subject, cause, f"Supported stores: {', '.join(FILE_STORES)}.")
+    return backup_if_changed(catalogue, store, backups.collect_sources(settings), now, source=source)
 
 
-def retain(
+def apply_retention(
     settings: Settings, catalogue: Catalogue, now: datetime, owner: str, *, apply: bool, store: StoreName | None = None,
     progress: Callable[[int], None] = lambda _: None, expire_unreadable: bool = False,
 ) -> list[retention.RetentionResult]:  # fmt: skip
     """Apply the retention rules of the policy file. Without `apply`, only report what would expire."""
-    strategy = strategy_of(settings)
-    return retention.retain(
+    strategy = read_strategy(settings)
+    return retention.expire_backups(
         catalogue,
         strategy,
         now,
@@ -195,19 +195,19 @@ def retain(
     )
 
 
-def mirror(settings: Settings, catalogue: Catalogue) -> int:
+def mirror_catalogue(settings: Settings, catalogue: Catalogue) -> int:
     """Copy the catalogue to the warm database for SQL queries, and return the number of backups."""
     with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database:
-        return catalogues.mirror(catalogue, database)
+        return catalogues.mirror_to_postgres(catalogue, database)
 
 
 def describe_archives(
     catalogue: Catalogue, entries: list[CatalogueEntry], scratch_dir: Path | None
 ) -> list[ArchiveState]:
     """Describe the archived WAL and oplog of every source, without contacting the servers."""
-    logged = [entry.backup for entry in entries if entry.backup.store in LOGGED and entry.backup.facts]
+    pitr_entries = [entry.backup for entry in entries if entry.backup.store in PITR_STORES and entry.backup.facts]
     states = []
-    for store, source in sorted({(backup.store, backup.source) for backup in logged}):
+    for store, source in sorted({(backup.store, backup.source) for backup in pitr_entries}):
         backups = backups_of(catalogue, store, source, scratch_dir)
         timelines, latest_at, problem, clusters = Timelines(backups.subject, ()), None, "", None
         try:
@@ -221,9 +221,15 @@ def describe_archives(
     return states
 
 
-def gaps_of(catalogue: Catalogue, entries: list[CatalogueEntry], archives: Sequence[ArchiveState] = ()) -> list[LogGap]:
+def find_log_gaps(
+    catalogue: Catalogue, entries: list[CatalogueEntry], archives: Sequence[ArchiveState] = ()
+) -> list[LogGap]:
     """Find the gaps in the archived WAL and oplog of every source, on the current timelines of `archives`."""
-    current = {(one.store, one.source): one.timelines.current.name for one in archives if one.timelines.current}
+    current = {
+        (archive.store, archive.source): archive.timelines.current.name
+        for archive in archives
+        if archive.timelines.current
+    }
     newest = {(entry.backup.store, entry.backup.source): entry.backup for entry in entries if not entry.is_key_missing}
     return [
         LogGap(store, source, text)
@@ -233,30 +239,30 @@ def gaps_of(catalogue: Catalogue, entries: list[CatalogueEntry], archives: Seque
     ]
 
 
-def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, late: timedelta) -> list[LogGap]:
-    """Check that every WAL and oplog archive has no gaps and is at most `late` behind its server.
+def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_lag: timedelta) -> list[LogGap]:
+    """Check that every WAL and oplog archive has no gaps and is at most `max_lag` behind its server.
 
     Servers that have never been backed up are skipped, because their archive has no backup to start from.
     """
 
     def problems(store: StoreName, source: str, url: SecretStr) -> list[str]:
-        if entries := catalogue.readable(store, source):
-            return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, late)
-        if began := _newest_in_mirror(settings).get((str(store), source)):
-            return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began:%F %TZ}"]
+        if entries := catalogue.readable_entries(store, source):
+            return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, max_lag)
+        if began_at := _newest_in_mirror(settings).get((str(store), source)):
+            return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began_at:%F %TZ}"]
         return []
 
     return [
         LogGap(store, source, text)
-        for store in strategy_of(settings).archived
+        for store in read_strategy(settings).archived
         for source, url in sources_of(settings, store).items()
         for text in problems(store, source, url)
     ]
 
 
-def check_configured_archives(now: datetime, late: timedelta) -> list[LogGap]:
+def check_configured_archives(now: datetime, max_lag: timedelta) -> list[LogGap]:
     """Like `check_archives`, from the settings. A policy that archives nothing needs no backup location or key."""
-    return check_archives(*opened(), now, late) if strategy_of(load_settings()).archived else []
+    return check_archives(*open_configured_catalogue(), now, max_lag) if read_strategy(load_settings()).archived else []
 
 
 def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:
@@ -266,5 +272,5 @@ def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:
         closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
         database.transaction("read", "the mirror of the catalogue", read_only=True) as connection,
     ):
-        return backup_rows.newest(connection)
+        return backup_rows.newest_backup_times(connection)
     return {}

@@ -22,30 +22,30 @@ POLICY_SECONDS = 5.0
 
 
 class ArchiverSupervisor(Service):
-    """Runs the service that `make` returns while the store has a server and `log: continuous`, and idles otherwise.
+    """Runs the service that `make_service` returns while the store has a server and `log: continuous`, and idles otherwise.
 
     The policy file is read again every `POLICY_SECONDS`. An unreadable or invalid one never stops the archiving.
     """
 
-    def __init__(self, report: Reporter, store: StoreName, make: Callable[[], Service]) -> None:
-        self._report, self._store, self._make = report, store, make
+    def __init__(self, report: Reporter, store: StoreName, make_service: Callable[[], Service]) -> None:
+        self._report, self._store, self._make = report, store, make_service
         self._settings = load_settings()
         self._running: Service | None = None
 
     @override
     def run(self, stop: threading.Event) -> None:
         if not sources_of(self._settings, self._store):
-            if self._is_wanted(False):
+            if self._should_archive(False):
                 self._report(f"not archiving: backup_strategy.{self._store} has `log: continuous`, but no URL is set")
             stop.wait()
         while not stop.is_set():
-            if self._is_wanted(True):
+            if self._should_archive(True):
                 self._archive(stop)
                 continue
             self._report(f"not archiving: backup_strategy.{self._store} has no `log: continuous` in the policy file")
             if self._store is StoreName.POSTGRESQL:
                 self._release_slots()
-            while not stop.wait(POLICY_SECONDS) and not self._is_wanted(False):
+            while not stop.wait(POLICY_SECONDS) and not self._should_archive(False):
                 pass
 
     @override
@@ -56,32 +56,32 @@ class ArchiverSupervisor(Service):
     def result(self) -> dict[str, object]:
         return self._running.result() if self._running else {}
 
-    def _is_wanted(self, so_far: bool) -> bool:
+    def _should_archive(self, is_archiving: bool) -> bool:
         with suppress(errors.PolicyError):
             text, file = read_policies(self._settings.policies), str(self._settings.policies)
-            if (self._store in parse_strategy(text, file).archived) != so_far:
+            if (self._store in parse_strategy(text, file).archived) != is_archiving:
                 parse_policies(text, file)  # a mistyped section, or a file that is half saved, changes nothing
-                return not so_far
-        return so_far
+                return not is_archiving
+        return is_archiving
 
     def _archive(self, stop: threading.Event) -> None:
-        self._running, ending = self._make(), threading.Event()
+        self._running, stop_archiver = self._make(), threading.Event()
         with ThreadPoolExecutor(1, "archive") as pool:
-            archiving = pool.submit(self._running.run, ending)
+            future = pool.submit(self._running.run, stop_archiver)
             try:
-                while not stop.wait(POLICY_SECONDS) and not archiving.done() and self._is_wanted(True):
+                while not stop.wait(POLICY_SECONDS) and not future.done() and self._should_archive(True):
                     pass
             finally:
-                ending.set()
+                stop_archiver.set()
         self._running = None
-        archiving.result()
+        future.result()
 
     def _release_slots(self) -> None:
         from tiering.backup.postgres.wal.slot import release_slot
-        from tiering.stores.operators.patroni import patroni_of
+        from tiering.stores.operators.patroni import open_patroni
 
         if self._settings.backup_key is not None:  # without a key, nothing was ever archived
             for source, url in sources_of(self._settings, self._store).items():
-                patroni = patroni_of(self._settings, source)
+                patroni = open_patroni(self._settings, source)
                 for text in release_slot(open_catalogue(self._settings), url, source, patroni):
                     self._report(f"{source}: {text}")

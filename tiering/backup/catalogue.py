@@ -26,9 +26,9 @@ from dataclasses import asdict, dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from tiering.backup.lease import EXPIRES_AFTER, BackupLease, take
+from tiering.backup.lease import EXPIRES_AFTER, BackupLease, hold_lease
 from tiering.backup.vault.encrypted import Vault
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.errors import (
     AccessDenied,
     AlreadyExists,
@@ -56,7 +56,7 @@ from tiering.model.backup import (
 from tiering.model.text import plural
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings
 from tiering.stores.ledger import catalogue as backup_rows
-from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, over_limit, parse_json, plain_limit
+from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, decompressed_limit, over_limit_error, parse_json
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
 
@@ -65,10 +65,10 @@ log = logging.getLogger(__name__)
 Progress = Callable[[int, str], None]
 """Receives a number of bytes or oplog entries processed, and the name of what they belong to."""
 
-RECORDS = "catalogue/"
+RECORDS_PREFIX = "catalogue/"
 UPLOADED = "UPLOADED"
 REMOVED = "REMOVED"
-_INCONCLUSIVE = (TransientError, KeyMissing, AccessDenied, SettingsError, StoreFull, Unsupported)
+_INCONCLUSIVE_ERRORS = (TransientError, KeyMissing, AccessDenied, SettingsError, StoreFull, Unsupported)
 """Errors that abort a check without showing that the backup is bad: an outage, a missing key or permission, a full
 disk, or a later oplog entry that cannot be replayed."""
 
@@ -112,9 +112,9 @@ class ListedBackup:
         return self.is_uploaded and not self.is_removed
 
     @property
-    def place(self) -> str:
+    def record_prefix(self) -> str:
         """The key prefix of the backup's records."""
-        return _place(self.store, self.source, self.backup_id)
+        return _record_prefix(self.store, self.source, self.backup_id)
 
     @property
     def prefix(self) -> str:
@@ -128,7 +128,7 @@ class Catalogue:
 
     Attributes:
         expires_after: how long a lease lasts after its last renewal.
-        awaits_expiry: before a lease is refused, wait to see whether its holder is alive (`lease.take`).
+        awaits_expiry: before a lease is refused, wait to see whether its holder is alive (`lease.hold_lease`).
     """
 
     vault: Vault
@@ -151,28 +151,30 @@ class Catalogue:
         self._check_complete(backup)
         if lease := self._held.get((backup.store, backup.source)):
             lease.close_epoch()
-        self._put_once(_place(backup.store, backup.source, backup.backup_id) + UPLOADED, _to_json(backup))
+        self._put_once(
+            _record_prefix(backup.store, backup.source, backup.backup_id) + UPLOADED, _backup_to_json(backup)
+        )
 
     @contextmanager
-    def checking(self, backup: Backup, state: BackupState, now: datetime) -> Iterator[dict[str, object]]:
+    def record_check(self, backup: Backup, state: BackupState, now: datetime) -> Iterator[dict[str, object]]:
         """Run a check, and record `state` with the details that the body fills in, or FAILED if the body raises.
 
-        Nothing is recorded for errors that do not show the backup to be bad (`_INCONCLUSIVE`).
+        Nothing is recorded for errors that do not show the backup to be bad (`_INCONCLUSIVE_ERRORS`).
         """
-        began, details = time.monotonic(), dict[str, object]()
+        started_at, details = time.monotonic(), dict[str, object]()
         try:
             yield details
-        except _INCONCLUSIVE:
+        except _INCONCLUSIVE_ERRORS:
             raise
         except TieringError as exc:
-            ended_at = now + timedelta(seconds=time.monotonic() - began)
+            ended_at = now + timedelta(seconds=time.monotonic() - started_at)
             details["check"] = "prove" if state is BackupState.PROVEN else "verify"
-            self.mark(backup, BackupState.FAILED, ended_at, details, " ".join(str(exc).split()))
+            self.mark_state(backup, BackupState.FAILED, ended_at, details, " ".join(str(exc).split()))
             raise
-        seconds = details["seconds"] = round(time.monotonic() - began, 3)
-        self.mark(backup, state, now + timedelta(seconds=seconds), details)
+        seconds = details["seconds"] = round(time.monotonic() - started_at, 3)
+        self.mark_state(backup, state, now + timedelta(seconds=seconds), details)
 
-    def mark(
+    def mark_state(
         self, backup: Backup, state: BackupState, at: datetime, details: Mapping[str, object], problem: str = ""
     ) -> None:
         """Record a check of a backup. Earlier records are kept.
@@ -182,18 +184,18 @@ class Catalogue:
         """
         if state is BackupState.UPLOADED:
             raise ValueError("UPLOADED is written by publish()")
-        name = f"{_place(backup.store, backup.source, backup.backup_id)}{state}-{at.astimezone(UTC):{_RECORD_TIME}}"
+        name = f"{_record_prefix(backup.store, backup.source, backup.backup_id)}{state}-{at.astimezone(UTC):{_RECORD_TIME}}"
         record = {"state": state, "at": at.isoformat(), "details": dict(details), "problem": problem}
         self._put_once(name, json.dumps(record, sort_keys=True).encode())
 
     def all_entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
         """Return all backups, oldest first. One with an unreadable record is returned as FAILED, with the reason."""
-        uploaded = [listed for listed in self.listed(store, source) if listed.exists]
+        uploaded = [listed for listed in self.list_backups(store, source) if listed.exists]
         with ThreadPoolExecutor(_READERS, "catalogue") as pool:
             entries = sorted(pool.map(self._entry_or_placeholder, uploaded), key=lambda entry: entry.backup.sort_key)
-        if (missing := sum(entry.is_key_missing for entry in entries)) and not self._has_warned.is_set():
+        if (keyless_count := sum(entry.is_key_missing for entry in entries)) and not self._has_warned.is_set():
             self._has_warned.set()
-            log.warning(_KEY_MISSING, plural(missing, "backup"), store or "all stores")
+            log.warning(_KEY_MISSING, plural(keyless_count, "backup"), store or "all stores")
         return entries
 
     def entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
@@ -203,7 +205,7 @@ class Catalogue:
             self.entry(entries[-1].backup.backup_id)  # raises the error that names the key
         return entries
 
-    def readable(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
+    def readable_entries(self, store: StoreName | None = None, source: str | None = None) -> list[CatalogueEntry]:
         """Like `all_entries`, without those whose key is missing. A lost key must not block new backups."""
         return [entry for entry in self.all_entries(store, source) if not entry.is_key_missing]
 
@@ -214,16 +216,16 @@ class Catalogue:
             NotFound: no backup has this id.
             CorruptCopy, KeyMissing: its record cannot be read.
         """
-        for listed in self.listed():
+        for listed in self.list_backups():
             if listed.backup_id == backup_id and listed.exists:
-                return self._entry(listed)
+                return self._read_entry(listed)
         raise NotFound("find", backup_id, "no such backup in the catalogue", _HINT)
 
     def backups(self, store: StoreName, source: str) -> list[Backup]:
-        """Return the backups that are not FAILED, oldest first. Unlike `usable`, the result may be empty."""
-        return [entry.backup for entry in self.readable(store, source) if entry.state is not BackupState.FAILED]
+        """Return the backups that are not FAILED, oldest first. Unlike `usable_entries`, the result may be empty."""
+        return [entry.backup for entry in self.readable_entries(store, source) if entry.state is not BackupState.FAILED]
 
-    def usable(self, store: StoreName, source: str, at: datetime | None = None) -> list[CatalogueEntry]:
+    def usable_entries(self, store: StoreName, source: str, at: datetime | None = None) -> list[CatalogueEntry]:
         """Return the backups that started at or before `at` and are not FAILED, oldest first.
 
         Raises:
@@ -236,21 +238,23 @@ class Catalogue:
             raise NotFound("find", f"{store}/{source}", cause, _HINT)
         return usable
 
-    def listed(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
+    def list_backups(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
         """List backups by the names of their records, including expired and unreadable ones."""
-        prefix = RECORDS + (f"{store}/" + (f"{source}/" if source else "") if store else "")
+        prefix = RECORDS_PREFIX + (f"{store}/" + (f"{source}/" if source else "") if store else "")
         names_by_backup: dict[tuple[str, str, str], list[str]] = {}
-        for stat in self.vault.names(prefix):
-            _, of_store, of_source, backup_id, name = stat.key.split("/")
-            if source in (None, of_source):
-                names_by_backup.setdefault((of_store, of_source, backup_id), []).append(name)
-        return [_listed(StoreName(key[0]), key[1], key[2], names) for key, names in names_by_backup.items()]
+        for stat in self.vault.list_objects(prefix):
+            _, store_name, source_name, backup_id, name = stat.key.split("/")
+            if source in (None, source_name):
+                names_by_backup.setdefault((store_name, source_name, backup_id), []).append(name)
+        return [
+            _parse_listed_backup(StoreName(key[0]), key[1], key[2], names) for key, names in names_by_backup.items()
+        ]
 
     def checks(self, backup: Backup) -> list[dict[str, object]]:
         """Return the records of all checks of a backup, oldest first."""
-        listing = self.listed(backup.store, backup.source)
+        listing = self.list_backups(backup.store, backup.source)
         records = [record for listed in listing if listed.backup_id == backup.backup_id for record in listed.records]
-        return [self._check(record) for record in records]
+        return [self._read_check(record) for record in records]
 
     def put_log(
         self,
@@ -267,12 +271,12 @@ class Catalogue:
         Raises:
             AlreadyExists: the range is stored with different bytes.
         """
-        place = _log_place(store, source, incarnation)
-        name = f"{place}{timeline:08x}/{encode_position(begins)}-{encode_position(ends)}"
+        prefix = _log_prefix(store, source, incarnation)
+        name = f"{prefix}{timeline:08x}/{encode_position(begins)}-{encode_position(ends)}"
         stored = None
         with suppress(KeyMissing):  # it was stored under a key that is lost, and no new backup needs it
             stored = self._put_once(name, data)
-        stat = next(self.vault.names(name))
+        stat = next(self.vault.list_objects(name))
         stored = stored or StoredObject(name, len(data), stat.size, "")
         return LogRange(store, source, incarnation, timeline, begins, ends, stored, stat.modified_at)
 
@@ -281,31 +285,34 @@ class Catalogue:
 
         Only names are read, so `stored` has no plaintext size or hash. `vault.read(name)` authenticates the contents.
         """
-        return [_log_range(store, source, stat) for stat in self.vault.names(_log_place(store, source, incarnation))]
+        return [
+            _parse_log_range(store, source, stat)
+            for stat in self.vault.list_objects(_log_prefix(store, source, incarnation))
+        ]
 
     def incarnations(self, store: StoreName, source: str) -> list[str]:
         """List the incarnations that have archived ranges, without listing the ranges."""
-        place, names, after = _log_place(store, source, None), list[str](), ""
-        while stat := next(self.vault.names(place, after=after), None):
-            names.append(stat.key.removeprefix(place).partition("/")[0])
-            after = f"{place}{names[-1]}/~"
+        prefix, names, after = _log_prefix(store, source, None), list[str](), ""
+        while stat := next(self.vault.list_objects(prefix, after=after), None):
+            names.append(stat.key.removeprefix(prefix).partition("/")[0])
+            after = f"{prefix}{names[-1]}/~"
         return names
 
     def logs_from(self, store: StoreName, source: str, incarnation: str, timeline: int, begins: str) -> list[LogRange]:
         """Like `logs`, but list only the ranges of one timeline that start at or after a position."""
-        place = f"{_log_place(store, source, incarnation)}{timeline:08x}/"
-        stats = self.vault.names(place, after=place + encode_position(begins))
-        return [_log_range(store, source, stat) for stat in stats]
+        prefix = f"{_log_prefix(store, source, incarnation)}{timeline:08x}/"
+        stats = self.vault.list_objects(prefix, after=prefix + encode_position(begins))
+        return [_parse_log_range(store, source, stat) for stat in stats]
 
-    def covered(self, store: StoreName, source: str, incarnation: str) -> list[LogRange]:
+    def covered_ranges(self, store: StoreName, source: str, incarnation: str) -> list[LogRange]:
         """Like `logs`, but coalesce adjacent ranges. The results serve to find gaps and cannot be read."""
         runs: list[tuple[str, ObjectStat]] = []
-        for stat in self.vault.names(_log_place(store, source, incarnation)):
+        for stat in self.vault.list_objects(_log_prefix(store, source, incarnation)):
             begins, _, ends = stat.key.rpartition("-")
             first = runs.pop()[1] if runs and runs[-1][0] == begins else stat
             runs.append((begins[: begins.rindex("/") + 1] + ends, first))
         return [
-            replace(_log_range(store, source, first), ends=decode_position(reach.rpartition("/")[2]))
+            replace(_parse_log_range(store, source, first), ends=decode_position(reach.rpartition("/")[2]))
             for reach, first in runs
         ]
 
@@ -318,7 +325,7 @@ class Catalogue:
         """
         key = (store, source)
         subject = f"{store}/{source}"
-        with take(self.vault, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry) as lease:
+        with hold_lease(self.vault, subject, owner, now, self.expires_after, awaits_expiry=self.awaits_expiry) as lease:
             if key in self._held:
                 raise LeaseHeld("lease", subject, "this process already holds it", "Wait for its release.")
             self._held[key] = lease
@@ -331,49 +338,51 @@ class Catalogue:
         """Mark a backup as expired, which hides it from all readers. Its objects are deleted afterwards."""
         record = {"reason": reason, "at": now.isoformat()}
         with suppress(AlreadyExists):
-            self.vault.put(listed.place + REMOVED, json.dumps(record, sort_keys=True).encode())
+            self.vault.put(listed.record_prefix + REMOVED, json.dumps(record, sort_keys=True).encode())
 
-    def _entry(self, listed: ListedBackup) -> CatalogueEntry:
-        name = listed.place + UPLOADED
+    def _read_entry(self, listed: ListedBackup) -> CatalogueEntry:
+        name = listed.record_prefix + UPLOADED
         backup = self._read.get(name)
         if backup is None:
-            backup = self._read.setdefault(name, _from_json(self.vault.read(name), name))
-        return self._with_state(backup, listed.records)
+            backup = self._read.setdefault(name, _backup_from_json(self.vault.read(name), name))
+        return self._entry_with_state(backup, listed.records)
 
     def _entry_or_placeholder(self, listed: ListedBackup) -> CatalogueEntry:
         try:
-            return self._entry(listed)
+            return self._read_entry(listed)
         except (CorruptCopy, KeyMissing) as exc:
             problem = f"record cannot be read: {exc}"
-            return CatalogueEntry(_unreadable(listed), BackupState.FAILED, None, problem, isinstance(exc, KeyMissing))
+            return CatalogueEntry(
+                _placeholder_backup(listed), BackupState.FAILED, None, problem, isinstance(exc, KeyMissing)
+            )
 
-    def _with_state(self, backup: Backup, records: tuple[CheckRecord, ...]) -> CatalogueEntry:
+    def _entry_with_state(self, backup: Backup, records: tuple[CheckRecord, ...]) -> CatalogueEntry:
         """Return the highest state reached. A failure overrides it until a later test restore succeeds."""
         state, proven_at, problem = BackupState.UPLOADED, None, ""
         for record in records:
             if record.state is BackupState.PROVEN:
                 state, proven_at, problem = record.state, record.at, ""
             elif record.state is BackupState.FAILED:
-                problem = str(self._check(record)["problem"])
+                problem = str(self._read_check(record)["problem"])
                 state = record.state
             elif state is BackupState.UPLOADED:
                 state = record.state
         return CatalogueEntry(backup, state, proven_at, problem)
 
-    def _check(self, record: CheckRecord) -> dict[str, object]:
+    def _read_check(self, record: CheckRecord) -> dict[str, object]:
         check = parse_json(self.vault.read(record.name), "read", record.name)
         if not isinstance(check, dict) or not {"details", "problem"} <= check.keys():
             raise CorruptCopy("read", record.name, "it is not the record of a check", _HINT)
         return check
 
     def _check_complete(self, backup: Backup) -> None:
-        sizes = {stat.key: stat.size for stat in self.vault.names(backup.prefix)}
+        sizes = {stat.key: stat.size for stat in self.vault.list_objects(backup.prefix)}
         for stored in backup.objects:
             if stored.name.startswith(backup.prefix) and sizes.get(stored.name) != stored.stored_bytes:
                 hint = "Nothing was published. Repeat the backup."
                 raise NotFound("publish", stored.name, "this object of the backup is missing from the bucket", hint)
         if backup.parent_id:
-            siblings = self.listed(backup.store, backup.source)
+            siblings = self.list_backups(backup.store, backup.source)
             if not any(listed.backup_id == backup.parent_id and not listed.is_removed for listed in siblings):
                 hint = "Take a full backup."
                 raise NotFound("publish", backup.backup_id, f"its parent {backup.parent_id} is missing", hint)
@@ -383,15 +392,15 @@ class Catalogue:
         try:
             return self.vault.put(name, data)
         except AlreadyExists:
-            stored, present = self.vault.recall(name)
-            if present != data:
+            stored, existing_data = self.vault.read_with_metadata(name)
+            if existing_data != data:
                 raise
             return stored
 
 
 def open_catalogue(settings: Settings | RecoverySettings | None = None) -> Catalogue:
     """Open the configured catalogue. Without `settings`, only those of the bucket and the key are loaded."""
-    return Catalogue(vault_of(settings or load_recovery_settings()))
+    return Catalogue(open_vault(settings or load_recovery_settings()))
 
 
 def new_backup_id(kind: BackupKind, now: datetime) -> str:
@@ -399,37 +408,37 @@ def new_backup_id(kind: BackupKind, now: datetime) -> str:
     return f"{now.astimezone(UTC):{_ID_TIME}}-{kind}-{secrets.token_hex(3)}"
 
 
-def mirror(catalogue: Catalogue, database: Postgres) -> int:
+def mirror_to_postgres(catalogue: Catalogue, database: Postgres) -> int:
     """Copy the catalogue to PostgreSQL for SQL queries, and return the number of backups."""
     entries = catalogue.all_entries()
-    backup_rows.mirror(database, entries)
+    backup_rows.mirror_catalogue(database, entries)
     return len(entries)
 
 
-def began_at(backup_id: str) -> datetime:
+def parse_start_time(backup_id: str) -> datetime:
     """Parse the start time from a backup id."""
     return datetime.strptime(backup_id.split("-")[0], _ID_TIME).replace(tzinfo=UTC)
 
 
-def _place(store: StoreName, source: str, backup_id: str) -> str:
-    return f"{RECORDS}{store}/{source}/{backup_id}/"
+def _record_prefix(store: StoreName, source: str, backup_id: str) -> str:
+    return f"{RECORDS_PREFIX}{store}/{source}/{backup_id}/"
 
 
-def _log_place(store: StoreName, source: str, incarnation: str | None) -> str:
+def _log_prefix(store: StoreName, source: str, incarnation: str | None) -> str:
     return f"log/{store}/{source}/" + (f"{incarnation}/" if incarnation else "")
 
 
-def _log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRange:
-    _, _, _, history, timeline, positions = stat.key.split("/")
+def _parse_log_range(store: StoreName, source: str, stat: ObjectStat) -> LogRange:
+    _, _, _, incarnation, timeline, positions = stat.key.split("/")
     begins, _, ends = positions.partition("-")
     stored, span = StoredObject(stat.key, 0, stat.size, ""), (decode_position(begins), decode_position(ends))
-    return LogRange(store, source, history, int(timeline, 16), *span, stored=stored, stored_at=stat.modified_at)
+    return LogRange(store, source, incarnation, int(timeline, 16), *span, stored=stored, stored_at=stat.modified_at)
 
 
-def _listed(store: StoreName, source: str, backup_id: str, names: list[str]) -> ListedBackup:
-    place = _place(store, source, backup_id)
+def _parse_listed_backup(store: StoreName, source: str, backup_id: str, names: list[str]) -> ListedBackup:
+    prefix = _record_prefix(store, source, backup_id)
     records = [
-        CheckRecord(BackupState(state), datetime.strptime(at, _RECORD_TIME).replace(tzinfo=UTC), place + name)
+        CheckRecord(BackupState(state), datetime.strptime(at, _RECORD_TIME).replace(tzinfo=UTC), prefix + name)
         for name in names
         for state, dash, at in [name.partition("-")]
         if dash
@@ -438,38 +447,38 @@ def _listed(store: StoreName, source: str, backup_id: str, names: list[str]) -> 
     return ListedBackup(store, source, backup_id, UPLOADED in names, REMOVED in names, tuple(records))
 
 
-def _unreadable(listed: ListedBackup) -> Backup:
+def _placeholder_backup(listed: ListedBackup) -> Backup:
     """Build a placeholder from the id of a backup whose record cannot be read."""
-    begun = began_at(listed.backup_id)
+    start_time = parse_start_time(listed.backup_id)
     kind = BackupKind(listed.backup_id.split("-")[1])
-    return Backup(listed.backup_id, listed.store, listed.source, kind, None, "", begun, begun, "", "", ())
+    return Backup(listed.backup_id, listed.store, listed.source, kind, None, "", start_time, start_time, "", "", ())
 
 
-def _to_json(backup: Backup) -> bytes:
+def _backup_to_json(backup: Backup) -> bytes:
     record = asdict(backup) | {"began_at": backup.began_at.isoformat(), "ended_at": backup.ended_at.isoformat()}
     return json.dumps(record, sort_keys=True).encode()
 
 
-def _stored(fields: Mapping[str, Any], name: str) -> StoredObject:
+def _parse_stored_object(fields: Mapping[str, Any], name: str) -> StoredObject:
     """Parse the description of an object, and reject sizes that the vault would not read."""
     stored = StoredObject(**fields)
-    for size, most in (
+    for size, limit in (
         (stored.stored_bytes, STORED_BYTES_MAX),
-        (stored.size_bytes, plain_limit(stored.stored_bytes, RECORD_RATIO_MAX)),
+        (stored.size_bytes, decompressed_limit(stored.stored_bytes, RECORD_RATIO_MAX)),
     ):
-        if not 0 <= size <= most:
-            raise over_limit("read", name, f"bytes of {stored.name}", size, most, _HINT)
+        if not 0 <= size <= limit:
+            raise over_limit_error("read", name, f"bytes of {stored.name}", size, limit, _HINT)
     return stored
 
 
-def _from_json(data: bytes, name: str) -> Backup:
+def _backup_from_json(data: bytes, name: str) -> Backup:
     hint = "It was written by another version of this program. Use that version."
     record = parse_json(data, "read", name, hint)
     try:
         record["store"], record["kind"] = StoreName(record["store"]), BackupKind(record["kind"])
         for key in ("began_at", "ended_at"):
             record[key] = datetime.fromisoformat(record[key])
-        record["objects"] = tuple(_stored(stored, name) for stored in record["objects"])
+        record["objects"] = tuple(_parse_stored_object(stored, name) for stored in record["objects"])
         return Backup(**record)
     except (ValueError, TypeError, KeyError, AttributeError) as exc:
         raise CorruptCopy("read", name, f"the record cannot be parsed ({exc})", hint) from exc

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.vault.chunking import cut, gear_of
+from tiering.backup.vault.chunking import gear_table, split_chunks
 from tiering.backup.vault.encrypted import THREADS, Vault
 from tiering.errors import AlreadyExists, CorruptCopy
 from tiering.model.backup import Backup, BackupState, CatalogueEntry, StoredObject, StoreName
@@ -40,25 +40,27 @@ class ChunkRange:
     length: int
 
 
-def place_of(store: StoreName, source: str) -> str:
+def chunk_prefix(store: StoreName, source: str) -> str:
     """Return the key prefix of a source's chunks."""
     return f"{CHUNKS}{store}/{source}/"
 
 
 def corrupt_chunks(catalogue: Catalogue, entries: Iterable[CatalogueEntry]) -> set[str]:
     """Return the names of the chunks that a check found corrupt."""
-    failed = [entry.backup for entry in entries if entry.problem or entry.state is BackupState.FAILED]
-    details = [cast("dict[str, object]", check["details"]) for backup in failed for check in catalogue.checks(backup)]
+    failed_backups = [entry.backup for entry in entries if entry.problem or entry.state is BackupState.FAILED]
+    details = [
+        cast("dict[str, object]", check["details"]) for backup in failed_backups for check in catalogue.checks(backup)
+    ]
     return {str(name) for detail in details for name in cast("list[str]", detail.get("spoiled", []))}
 
 
 class ChunkWriter:
     """Splits streams into chunks and stores the new ones. The caller must hold the source's lease."""
 
-    def __init__(self, vault: Vault, place: str, avoid: set[str]) -> None:
-        self._vault, self._place, self._avoid = vault, place, avoid
-        self._key, self._gear = vault.derive(b"chunk names"), gear_of(vault.derive(b"chunk cuts"))
-        self._sizes = {stat.key: stat.size for stat in vault.names(place)}
+    def __init__(self, vault: Vault, prefix: str, corrupt_names: set[str]) -> None:
+        self._vault, self._place, self._avoid = vault, prefix, corrupt_names
+        self._key, self._gear = vault.derive_secret(b"chunk names"), gear_table(vault.derive_secret(b"chunk cuts"))
+        self._sizes = {stat.key: stat.size for stat in vault.list_objects(prefix)}
         self.table: list[StoredObject] = []
         self._ends: list[int] = []
         self.new_bytes = 0
@@ -66,38 +68,38 @@ class ChunkWriter:
     def put(self, blocks: Iterable[bytes]) -> None:
         """Store a stream, several chunks at a time, and append its chunks to the table."""
         with ThreadPoolExecutor(THREADS, "chunks") as pool:
-            waiting: deque[Future[StoredObject]] = deque()
-            for chunk in cut(blocks, self._gear):
-                waiting.append(pool.submit(self._put_one, chunk))
-                if len(waiting) > THREADS:
-                    self._add(waiting.popleft().result())
-            for future in waiting:
-                self._add(future.result())
+            uploads: deque[Future[StoredObject]] = deque()
+            for chunk in split_chunks(blocks, self._gear):
+                uploads.append(pool.submit(self._put_chunk, chunk))
+                if len(uploads) > THREADS:
+                    self._append_to_table(uploads.popleft().result())
+            for future in uploads:
+                self._append_to_table(future.result())
 
     def locate(self, ranges: Sequence[tuple[int, int]]) -> list[tuple[ChunkRange, ...]]:
         """Map (offset, length) ranges of the stream, sorted by offset, to pieces of chunks."""
-        located: list[tuple[ChunkRange, ...]] = []
+        pieces: list[tuple[ChunkRange, ...]] = []
         number = 0
         for begin, length in ranges:
             while number < len(self._ends) and self._ends[number] <= begin:
                 number += 1
-            located.append(self._pieces_from(number, begin, length))
-        return located
+            pieces.append(self._pieces_from(number, begin, length))
+        return pieces
 
     def _pieces_from(self, number: int, begin: int, length: int) -> tuple[ChunkRange, ...]:
         pieces, end = [], begin + length
         while begin < end:
-            at = self._ends[number] - self.table[number].size_bytes
+            chunk_start = self._ends[number] - self.table[number].size_bytes
             last = min(end, self._ends[number])
-            pieces.append(ChunkRange(number, begin - at, last - begin))
+            pieces.append(ChunkRange(number, begin - chunk_start, last - begin))
             begin, number = last, number + 1
         return tuple(pieces)
 
-    def _add(self, stored: StoredObject) -> None:
+    def _append_to_table(self, stored: StoredObject) -> None:
         self.table.append(stored)
         self._ends.append((self._ends[-1] if self._ends else 0) + stored.size_bytes)
 
-    def _put_one(self, chunk: bytes) -> StoredObject:
+    def _put_chunk(self, chunk: bytes) -> StoredObject:
         digest = hashlib.blake2b(chunk, key=self._key, digest_size=32).hexdigest()
         name = base = f"{self._place}{digest[:2]}/{digest}"
         number = 0
@@ -108,7 +110,7 @@ class ChunkWriter:
             try:
                 stored = self._vault.put(name, chunk)
             except AlreadyExists:  # a lost response, or two threads storing the same chunk
-                self._sizes[name] = next(self._vault.names(name)).size
+                self._sizes[name] = next(self._vault.list_objects(name)).size
             else:
                 self._sizes[name] = stored.stored_bytes
                 self.new_bytes += stored.stored_bytes
@@ -139,22 +141,22 @@ class ChunkReader:
         for piece in pieces:
             if not 0 <= piece.chunk < len(self.table):
                 raise CorruptCopy("read", "chunks", f"a piece is in chunk {piece.chunk} of {len(self.table)}")
-            chunk = self._chunk(piece.chunk)
+            chunk = self._fetch_chunk(piece.chunk)
             if min(piece.begin, piece.length) < 0 or piece.begin + piece.length > len(chunk):
                 raise CorruptCopy("read", self.table[piece.chunk].name, "a piece extends beyond the chunk")
             yield chunk[piece.begin : piece.begin + piece.length]
 
-    def _chunk(self, number: int) -> bytes:
-        for wanted in range(number, min(number + _READ_AHEAD, len(self.table))):
-            if wanted not in self._held:
-                self._held[wanted] = self._pool.submit(self.vault.fetch, self.table[wanted])
+    def _fetch_chunk(self, number: int) -> bytes:
+        for index in range(number, min(number + _READ_AHEAD, len(self.table))):
+            if index not in self._held:
+                self._held[index] = self._pool.submit(self.vault.fetch, self.table[index])
         self._held.move_to_end(number)
         while len(self._held) > _CACHED_CHUNKS:
             self._held.popitem(last=False)
         return self._held[number].result()
 
 
-def put_list(
+def put_listing(
     vault: Vault, prefix: str, table: Sequence[StoredObject], lines: Iterable[object]
 ) -> tuple[StoredObject, ...]:
     """Store a backup's listing: the names of its chunks, then one line of JSON for each file or object."""
@@ -166,7 +168,7 @@ def put_list(
     return vault.put_stream(prefix, body)
 
 
-def read_list(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Any]]:
+def read_listing(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[Any]]:
     """Read a backup's listing as its chunk table and its parsed lines; raise CorruptCopy if it is damaged."""
     count = str(backup.facts.get("list_objects"))
     if not count.isdecimal() or int(count) > len(backup.objects):
@@ -174,14 +176,14 @@ def read_list(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[An
     parts = backup.objects[: int(count)]
     head, *lines = b"".join(vault.fetch(part) for part in parts).split(b"\n")
     names, *parsed = (parse_json(line, "read", backup.backup_id) for line in (head, *lines))
-    known = {stored.name: stored for stored in backup.objects}
+    by_name = {stored.name: stored for stored in backup.objects}
     if not isinstance(names, list):
         raise CorruptCopy("read", backup.backup_id, "its list does not start with the names of its chunks")
-    if missing := [name for name in names if str(name) not in known]:
+    if missing := [name for name in names if str(name) not in by_name]:
         raise CorruptCopy("read", backup.backup_id, f"its list names {missing[0]}, which is not part of the backup")
-    return [known[name] for name in names], parsed
+    return [by_name[name] for name in names], parsed
 
 
-def unique(objects: Iterable[StoredObject]) -> tuple[StoredObject, ...]:
+def unique_objects(objects: Iterable[StoredObject]) -> tuple[StoredObject, ...]:
     """Remove duplicate objects, keeping the order of first use."""
     return tuple({stored.name: stored for stored in objects}.values())

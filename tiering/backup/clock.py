@@ -41,12 +41,12 @@ class ClockRecords:
 
     def record_future(self, furthest: datetime, now: datetime) -> None:
         """Record the latest date of a backup or range, if it is in the future and no earlier run has seen it."""
-        if furthest - now > CLOCK_AHEAD_MAX and all(known < furthest for known in self.future_dates()):
+        if furthest - now > CLOCK_AHEAD_MAX and all(known_date < furthest for known_date in self.future_dates()):
             self._write("future", furthest, now)
 
     def _read(self, kind: str) -> dict[str, list[datetime]]:
         prefix = self._prefix(kind)
-        texts = {stat.key: stat.key.removeprefix(prefix).split("-") for stat in self.vault.names(prefix)}
+        texts = {stat.key: stat.key.removeprefix(prefix).split("-") for stat in self.vault.list_objects(prefix)}
         return {name: [datetime.strptime(at, _NAME_TIME).replace(tzinfo=UTC) for at in texts[name]] for name in texts}
 
     def _write(self, kind: str, *times: datetime) -> None:

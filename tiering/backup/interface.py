@@ -138,8 +138,8 @@ class StoreBackups(ABC):
             VerificationError, NotFound: the backup is damaged and was marked FAILED.
             TransientError, KeyMissing: the check could not run, and the state is unchanged.
         """
-        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
-            read_back(self.catalogue.vault, backup, details)
+        with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
+            verify_objects(self.catalogue.vault, backup, details)
         return details
 
     @abstractmethod
@@ -147,7 +147,7 @@ class StoreBackups(ABC):
         """Verify a backup by a test restore, and mark it PROVEN.
 
         Raises:
-            TieringError: as `verify`; see `Catalogue.checking` for the errors that leave the state unchanged.
+            TieringError: as `verify`; see `Catalogue.record_check` for the errors that leave the state unchanged.
         """
 
     @abstractmethod
@@ -167,7 +167,7 @@ class StoreBackups(ABC):
         return self.restore(RestoreRequest(at.isoformat(), place, at, is_approved))
 
     @abstractmethod
-    def occupant(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str:
         """Describe the data at a destination, for example "3 collections"; return "" if it is empty."""
 
     def redact(self, place: str) -> str:
@@ -191,9 +191,9 @@ class StoreBackups(ABC):
         """Describe the schemas of a scratch restore, under the names that a drill uses for those of the primary."""
         return {}
 
-    def newest(self, at: datetime | None = None) -> CatalogueEntry:
+    def newest_entry(self, at: datetime | None = None) -> CatalogueEntry:
         """Return the newest usable backup that started at or before `at`; raise NotFound if there is none."""
-        return (self.catalogue.usable(self.store, self.source, at) if at else self.snapshots())[-1]
+        return (self.catalogue.usable_entries(self.store, self.source, at) if at else self.snapshots())[-1]
 
     def snapshots(self) -> list[CatalogueEntry]:
         """Return the usable backups, oldest first. One that is dated in the future counts only if all are.
@@ -201,11 +201,11 @@ class StoreBackups(ABC):
         Raises:
             NotFound: there is no usable backup.
         """
-        usable, now = self.catalogue.usable(self.store, self.source), datetime.now(UTC)
-        credible = [entry for entry in usable if not entry.backup.is_dated_after(now)] or usable
-        if credible[-1] != usable[-1]:
-            log.warning(_DATED_IN_FUTURE, usable[-1].backup.backup_id, self.subject)
-        return credible
+        entries, now = self.catalogue.usable_entries(self.store, self.source), datetime.now(UTC)
+        past_entries = [entry for entry in entries if not entry.backup.is_dated_after(now)] or entries
+        if past_entries[-1] != entries[-1]:
+            log.warning(_DATED_IN_FUTURE, entries[-1].backup.backup_id, self.subject)
+        return past_entries
 
     def window(self) -> Window:
         """Return the recovery window. A store without WAL or oplog can be restored only to its snapshots.
@@ -244,7 +244,7 @@ class StoreBackups(ABC):
         return []
 
 
-def read_back(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
+def verify_objects(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
     """Read and check every object of a backup, and record the byte count and any corrupt objects in `details`.
 
     Raises:
@@ -252,7 +252,7 @@ def read_back(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
     """
     problems: dict[str, str] = {}
 
-    def read(stored: StoredObject) -> int:
+    def read_object(stored: StoredObject) -> int:
         try:
             return len(vault.fetch(stored))
         except (CorruptCopy, NotFound) as exc:
@@ -260,14 +260,14 @@ def read_back(vault: Vault, backup: Backup, details: dict[str, object]) -> None:
             return 0
 
     with ThreadPoolExecutor(THREADS, "verify") as pool:
-        details.update(objects=len(backup.objects), bytes=sum(pool.map(read, backup.objects)))
+        details.update(objects=len(backup.objects), bytes=sum(pool.map(read_object, backup.objects)))
     if problems:
         details.update(spoiled=sorted(problems))
         cause = f"{len(problems)} of {len(backup.objects)} parts are damaged: {next(iter(problems.values()))}"
         raise CorruptCopy("verify", backup.backup_id, cause, "Take a backup now. `tiering backups` lists older ones.")
 
 
-def refuse_side_copy(store: StoreName, source: str) -> PermanentError:
+def side_copy_error(store: StoreName, source: str) -> PermanentError:
     """Build the error for a backup or a stream of a server that `tiering restore` made."""
     cause = "the server is a side copy made by `tiering restore`, and its data must not pass for the primary's"
     hint = f"Check the server's URL. If it has replaced the primary, run `tiering backup {store} --primary`."

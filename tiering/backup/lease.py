@@ -59,13 +59,13 @@ class BackupLease:
         """
         if self._trouble:
             raise self._trouble
-        newest, objects = self.epochs.newest()
-        if newest != self.epoch or (self._is_open and CLOSED in objects):
-            raise self.epochs.refusal(_TAKEN_OVER)
+        newest_epoch, objects = self.epochs.newest_epoch()
+        if newest_epoch != self.epoch or (self._is_open and CLOSED in objects):
+            raise self.epochs.lease_held_error(_TAKEN_OVER)
 
     def taken_at(self) -> datetime:
         """Return when the lease was acquired, by the bucket's clock."""
-        return next(self.epochs.records.names(self.epochs.place(self.epoch) + HELD)).modified_at
+        return next(self.epochs.records.list_objects(self.epochs.epoch_prefix(self.epoch) + HELD)).modified_at
 
     def close_epoch(self) -> None:
         """Close the epoch before an action that only one holder may take. If it is closed already, enter the next.
@@ -75,10 +75,12 @@ class BackupLease:
         """
         with self._lock:
             if not self._is_open:
-                self.epoch = self.epochs.enter(self.epoch + 1, self.owner, self.since, self.token, identify_self())
+                self.epoch = self.epochs.acquire_epoch(
+                    self.epoch + 1, self.owner, self.since, self.token, identify_self()
+                )
                 self._is_open = True
             if not self.epochs.close(self.epoch, self.token):
-                raise self.epochs.refusal(_TAKEN_OVER)
+                raise self.epochs.lease_held_error(_TAKEN_OVER)
             self._is_open = False
 
     def release(self) -> None:
@@ -89,18 +91,18 @@ class BackupLease:
                     self.epochs.close(self.epoch, self.token)
             self._is_open = False
 
-    def renew(self, stop: threading.Event, every: timedelta) -> None:
+    def renew(self, stop: threading.Event, interval: timedelta) -> None:
         """Renew the lease until `stop` is set, deleting each previous renewal record. Runs in its own thread."""
         ignore_this_thread()
-        number, last = 0, ""
-        while not stop.wait(every.total_seconds()):
+        number, last_name = 0, ""
+        while not stop.wait(interval.total_seconds()):
             with self._lock:
                 name = f"{number:010d}"
                 try:
                     if self._is_open:
-                        self.epochs.beat(self.epoch, name)
-                        self.epochs.forget_beats(self.epoch, filter(None, [last]))
-                        last = name
+                        self.epochs.write_renewal(self.epoch, name)
+                        self.epochs.delete_renewals(self.epoch, filter(None, [last_name]))
+                        last_name = name
                     number += 1
                 except AlreadyExists:
                     number += 1
@@ -112,7 +114,7 @@ class BackupLease:
 
 
 @contextmanager
-def take(
+def hold_lease(
     records: RecordStore,
     subject: str,
     owner: str,
@@ -133,10 +135,10 @@ def take(
     if awaits_expiry:
         _await_renewal_or_expiry(epochs, expires_after)
     lease = BackupLease(epochs, owner, now, _free_epoch(epochs, expires_after))
-    epochs.enter(lease.epoch, owner, now, lease.token, identify_self())
+    epochs.acquire_epoch(lease.epoch, owner, now, lease.token, identify_self())
     stop = threading.Event()
-    every = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
-    thread = threading.Thread(target=lease.renew, args=(stop, every), daemon=True)
+    interval = max(expires_after / _RENEWALS_PER_EXPIRY, _RENEWAL_INTERVAL_MIN)
+    thread = threading.Thread(target=lease.renew, args=(stop, interval), daemon=True)
     thread.start()
     try:
         yield lease
@@ -147,32 +149,32 @@ def take(
 
 
 def _await_renewal_or_expiry(epochs: EpochLog, expires_after: timedelta) -> None:
-    epoch, objects = epochs.newest()
+    epoch, objects = epochs.newest_epoch()
     if not objects or CLOSED in objects or not (holder := _find_holder(epochs, epoch, expires_after)):
         return
     seconds = expires_after.total_seconds()
     log.warning("lease of %s: %s; waiting up to %.0f s to see whether it is alive", epochs.subject, holder, seconds)
     for _ in range(_POLLS_PER_EXPIRY + 1):
         time.sleep(seconds / _POLLS_PER_EXPIRY)
-        state = epochs.state(epoch)
-        if state.objects.keys() - objects.keys() or (state.silent_for() or timedelta()) >= expires_after:
+        state = epochs.read_state(epoch)
+        if state.objects.keys() - objects.keys() or (state.time_since_renewal() or timedelta()) >= expires_after:
             return
 
 
 def _free_epoch(epochs: EpochLog, expires_after: timedelta) -> int:
     """Return the epoch for the next holder, closing that of an expired lease first."""
-    epoch, objects = epochs.newest()
+    epoch, objects = epochs.newest_epoch()
     if objects and CLOSED not in objects:
         if holder := _find_holder(epochs, epoch, expires_after):
-            raise epochs.refusal(holder)
+            raise epochs.lease_held_error(holder)
         epochs.close(epoch, "")
     return epoch + 1
 
 
 def _find_holder(epochs: EpochLog, epoch: int, expires_after: timedelta) -> str:
     """Say who holds an epoch; empty if it is closed or has expired, or if its holder has exited."""
-    state = epochs.state(epoch)
-    silent_for = state.silent_for()
+    state = epochs.read_state(epoch)
+    silent_for = state.time_since_renewal()
     if silent_for is None or CLOSED in state.objects or silent_for >= expires_after:
         return ""
     try:

@@ -19,18 +19,18 @@ from urllib.parse import urlsplit
 from tiering.errors import AlreadyExists, BadArgument, NotFound, TieringError, Unsupported
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.epochs import LEASES
-from tiering.stores.objects.backups import BackupObjects, backup_objects, is_same_location
+from tiering.stores.objects.backups import BackupObjects, is_same_location, open_backup_location
 from tiering.stores.objects.directory import BackupDirectory
 from tiering.stores.objects.inventory import LANES
 from tiering.stores.ports import ObjectStat
 
 log = logging.getLogger(__name__)
 
-MOVE_THEM = (
+SHARED_DISK_HINT = (
     "Put them in a directory on another disk (TIERING_BACKUP_DIR) or at another S3 endpoint (TIERING_BACKUP_S3_URL); "
     "`tiering backups copy --help` has the steps."
 )
-"""The remedy for `shared_disk`."""
+"""The remedy for `shared_disk_warning`."""
 
 _NOT_COPIED = (LEASES, ".tiering-mirror/")
 _MEMORY_BYTES = 4 << 20
@@ -45,7 +45,7 @@ class VaultCopyResult:
     present: int
 
 
-def initialize(objects: BackupObjects) -> None:
+def initialize_location(objects: BackupObjects) -> None:
     """Mark a directory as a backup location, or create the bucket. Idempotent; existing backups are kept."""
     if isinstance(objects, BackupDirectory):
         objects.initialize()
@@ -62,23 +62,23 @@ def create_bucket(settings: Settings) -> None:
     """Create a missing backup bucket; a failure is only logged. Not a directory, which may be a missing mount."""
     if not settings.backup_dir:
         try:
-            initialize(backup_objects(settings))
+            initialize_location(open_backup_location(settings))
         except TieringError as exc:
             log.warning("bucket %s was not checked or created: %s", settings.backup_bucket, exc)
 
 
-def shared_disk(settings: Settings | RecoverySettings, stack_dir: Path) -> str:
+def shared_disk_warning(settings: Settings | RecoverySettings, stack_dir: Path) -> str:
     """Return a warning if the backups are known to be on the disk of the data, or else an empty string."""
-    objects, where = backup_objects(settings), ""
+    objects, location = open_backup_location(settings), ""
     if isinstance(objects, BackupDirectory):
         with suppress(OSError):  # no embedded stack, or no such directory
-            where = str(objects.root) if objects.root.stat().st_dev == stack_dir.stat().st_dev else ""
-    elif objects.endpoint_url == settings.s3_url and _is_local(settings.s3_url):
-        where = "this machine's object store"
-    return where and f"backups are in {where}, on the same disk as the data, so a lost disk loses both"
+            location = str(objects.root) if objects.root.stat().st_dev == stack_dir.stat().st_dev else ""
+    elif objects.endpoint_url == settings.s3_url and _is_local_url(settings.s3_url):
+        location = "this machine's object store"
+    return location and f"backups are in {location}, on the same disk as the data, so a lost disk loses both"
 
 
-def _is_local(url: str) -> bool:
+def _is_local_url(url: str) -> bool:
     host = urlsplit(url).hostname or ""
     try:
         return ipaddress.ip_address(host).is_loopback
@@ -86,7 +86,7 @@ def _is_local(url: str) -> bool:
         return host == "localhost"
 
 
-def copy(
+def copy_backups(
     source: BackupObjects, target: BackupObjects, scratch_dir: Path | None, progress: Callable[[int], None]
 ) -> VaultCopyResult:
     """Prepare `target`, and copy to it every object that it lacks. Idempotent; nothing is deleted or decrypted.
@@ -97,20 +97,20 @@ def copy(
     """
     if is_same_location(source, target):
         raise BadArgument("copy backups to", target.location(""), "it overlaps their present location", "Name another.")
-    listed = [stat for stat in source.list() if not stat.key.startswith(_NOT_COPIED)]
-    initialize(target)
-    present = {stat.key for stat in target.list()}
-    missing = [stat for stat in listed if stat.key not in present]
+    stats = [stat for stat in source.list() if not stat.key.startswith(_NOT_COPIED)]
+    initialize_location(target)
+    existing_keys = {stat.key for stat in target.list()}
+    missing = [stat for stat in stats if stat.key not in existing_keys]
     sizes = []
-    with ThreadPoolExecutor(LANES, "copy") as lanes:
-        for batch in _in_order(missing):
-            for size in lanes.map(partial(_copy_object, source, target, scratch_dir), batch):
+    with ThreadPoolExecutor(LANES, "copy") as pool:
+        for batch in _ordered_batches(missing):
+            for size in pool.map(partial(_copy_object, source, target, scratch_dir), batch):
                 sizes += [] if size is None else [size]
                 progress(1)
-    return VaultCopyResult(len(sizes), sum(sizes), len(listed) - len(missing))
+    return VaultCopyResult(len(sizes), sum(sizes), len(stats) - len(missing))
 
 
-def _in_order(stats: Sequence[ObjectStat]) -> Iterator[list[ObjectStat]]:
+def _ordered_batches(stats: Sequence[ObjectStat]) -> Iterator[list[ObjectStat]]:
     """Group objects into batches, so that the archives of one server are copied in the order in which they were stored.
 
     A bucket gives each copy a new time, and those times decide which of a server's histories is the newest. The first

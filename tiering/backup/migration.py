@@ -15,18 +15,18 @@ from tiering.settings import load_settings
 def back_up_migrated(stack: Stack, env: Path, report: Report) -> None:
     """Back up and verify each region's MongoDB that still needs it. After a failure the next `up` tries again."""
     regions = [(region, env.with_name(f"{env.name}.{region.directory.name}")) for region in stack.regions()]
-    for one, file in [(stack, env), *regions]:
-        if needs_backup(one.state) and one.pids("mongo"):
+    for region_stack, file in [(stack, env), *regions]:
+        if needs_backup(region_stack.state) and region_stack.pids("mongo"):
             try:
-                report("mongo", f"took and verified full backup {_back_up(file)}")
+                report("mongo", f"took and verified full backup {_take_verified_backup(file)}")
             except TieringError as exc:
                 report("mongo", f"the migrated data has no backup yet; the next `up` retries: {exc}")
             else:
-                record_backup(one.state)
+                record_backup(region_stack.state)
 
 
-def _back_up(env: Path) -> str:
-    from tiering.backup.api import backups_of, take
+def _take_verified_backup(env: Path) -> str:
+    from tiering.backup.api import backups_of, take_backup
     from tiering.backup.catalogue import open_catalogue
     from tiering.backup.sources import choose_source
     from tiering.model.backup import BackupKind, StoreName
@@ -34,6 +34,6 @@ def _back_up(env: Path) -> str:
     settings, now = load_settings(env), datetime.now(UTC)
     catalogue = open_catalogue(settings)
     source, _ = choose_source(settings, StoreName.MONGODB, None)
-    backup = take(settings, catalogue, StoreName.MONGODB, BackupKind.FULL, source, now)
+    backup = take_backup(settings, catalogue, StoreName.MONGODB, BackupKind.FULL, source, now)
     backups_of(catalogue, StoreName.MONGODB, source, settings.scratch_dir).prove(backup, now)
     return backup.backup_id

@@ -16,20 +16,22 @@ from tiering.model.backup import Backup, StoreName
 
 def find_primary(catalogue: Catalogue, store: StoreName, source: str) -> str:
     """Return the primary's cluster; "" if no backup names a cluster."""
-    backups = [entry.backup for entry in catalogue.readable(store, source)]
-    return primary_cluster(backups, _read_last(catalogue, store, source)[1])
+    backups = [entry.backup for entry in catalogue.readable_entries(store, source)]
+    return primary_cluster(backups, _read_last_confirmation(catalogue, store, source)[1])
 
 
 def is_of_another_cluster(catalogue: Catalogue, backup: Backup) -> bool:
     """Return whether a backup is of another cluster than the primary's."""
-    clusters = clusters_by_incarnation([entry.backup for entry in catalogue.readable(backup.store, backup.source)])
+    clusters = clusters_by_incarnation(
+        [entry.backup for entry in catalogue.readable_entries(backup.store, backup.source)]
+    )
     cluster = clusters.get(backup.incarnation)
     return cluster is not None and cluster != find_primary(catalogue, backup.store, backup.source)
 
 
 def confirm_primary(catalogue: Catalogue, store: StoreName, source: str, incarnation: str) -> None:
     """Record that an incarnation's cluster is the primary's. Idempotent."""
-    number, confirmed = _read_last(catalogue, store, source)
+    number, confirmed = _read_last_confirmation(catalogue, store, source)
     if confirmed != incarnation:
         with suppress(AlreadyExists):
             catalogue.vault.put(f"primary/{store}/{source}/{number + 1:08x}-{incarnation}", b"")
@@ -37,14 +39,14 @@ def confirm_primary(catalogue: Catalogue, store: StoreName, source: str, incarna
 
 def record_primary(catalogue: Catalogue, store: StoreName, source: str) -> None:
     """Record the primary's cluster before its old backups expire: a stray cluster's backup may then be the oldest."""
-    clusters = clusters_by_incarnation([entry.backup for entry in catalogue.readable(store, source)])
+    clusters = clusters_by_incarnation([entry.backup for entry in catalogue.readable_entries(store, source)])
     primary = find_primary(catalogue, store, source)
-    if own := [incarnation for incarnation, cluster in clusters.items() if cluster == primary]:
-        confirm_primary(catalogue, store, source, own[-1])
+    if incarnations := [incarnation for incarnation, cluster in clusters.items() if cluster == primary]:
+        confirm_primary(catalogue, store, source, incarnations[-1])
 
 
-def _read_last(catalogue: Catalogue, store: StoreName, source: str) -> tuple[int, str]:
+def _read_last_confirmation(catalogue: Catalogue, store: StoreName, source: str) -> tuple[int, str]:
     prefix = f"primary/{store}/{source}/"
-    name = max((stat.key.removeprefix(prefix) for stat in catalogue.vault.names(prefix)), default="0-")
+    name = max((stat.key.removeprefix(prefix) for stat in catalogue.vault.list_objects(prefix)), default="0-")
     number, _, incarnation = name.partition("-")
     return int(number, 16), incarnation

@@ -12,13 +12,13 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 
-from tiering.backup.catalogue import REMOVED, Catalogue, ListedBackup, began_at
-from tiering.backup.chunks import place_of
+from tiering.backup.catalogue import REMOVED, Catalogue, ListedBackup, parse_start_time
+from tiering.backup.chunks import chunk_prefix
 from tiering.backup.clock import ClockRecords
-from tiering.backup.plan.clock import redate, times_of
-from tiering.backup.plan.retention import RetentionPlan, keep_all, plan_retention
+from tiering.backup.plan.clock import clamp_future_dates, stored_times
+from tiering.backup.plan.retention import RetentionPlan, plan_keep_all, plan_retention
 from tiering.backup.plan.wal import parse_history
-from tiering.backup.postgres.wal.archive import histories
+from tiering.backup.postgres.wal.archive import read_histories
 from tiering.backup.primary import find_primary, record_primary
 from tiering.errors import LeaseHeld
 from tiering.model.backup import CLOCK_AHEAD_MAX, BackupStrategy, CatalogueEntry, StoreName, StoreStrategy, lsn_text
@@ -57,7 +57,7 @@ class _RetentionRun:
     expire_unreadable: bool
 
 
-def retain(
+def expire_backups(
     catalogue: Catalogue,
     strategy: BackupStrategy,
     now: datetime,
@@ -73,127 +73,129 @@ def retain(
     Idempotent, and safe to run at any time. A store that the strategy does not mention keeps everything. Backups whose
     key is missing are kept, unless `expire_unreadable` is set.
     """
-    sweep = _RetentionRun(catalogue, now, progress, expire_unreadable)
+    run = _RetentionRun(catalogue, now, progress, expire_unreadable)
     results = []
     for rules in strategy.stores:
         if store in (None, rules.store):
-            sources = sorted({listed.source for listed in catalogue.listed(rules.store)})
-            results += [_retain(sweep, rules, source, owner, apply) for source in sources]
-    for other in (one for one in StoreName if store in (None, one) and strategy.of(one) is None):
-        for source in sorted({listed.source for listed in catalogue.listed(other) if listed.exists}):
+            sources = sorted({listed.source for listed in catalogue.list_backups(rules.store)})
+            results += [_expire_source(run, rules, source, owner, apply) for source in sources]
+    for other in (name for name in StoreName if store in (None, name) and strategy.of(name) is None):
+        for source in sorted({listed.source for listed in catalogue.list_backups(other) if listed.exists}):
             entries, logs = catalogue.all_entries(other, source), catalogue.logs(other, source)
-            results.append(RetentionResult(keep_all(other, source, entries, logs, now)))
+            results.append(RetentionResult(plan_keep_all(other, source, entries, logs, now)))
     if apply:
-        _discard(sweep, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
+        _delete_objects(run, past_epoch_names(catalogue.vault, now - LEFTOVER_AFTER))
         catalogue.vault.drop_unfinished(now - LEFTOVER_AFTER)
     return results
 
 
-def _retain(sweep: _RetentionRun, strategy: StoreStrategy, source: str, owner: str, apply: bool) -> RetentionResult:
+def _expire_source(
+    run: _RetentionRun, strategy: StoreStrategy, source: str, owner: str, apply: bool
+) -> RetentionResult:
     if not apply:
-        return _plan(sweep, strategy, source)
+        return _plan_source(run, strategy, source)
     try:
-        with sweep.catalogue.lease(strategy.store, source, owner, sweep.now) as lease:
-            planned = _plan(sweep, strategy, source)
-            ahead = sweep.now - lease.taken_at()
-            if ahead > CLOCK_AHEAD_MAX:
-                return replace(planned, skipped=f"this machine's clock is {ahead} ahead of the bucket's")
-            _record_run(sweep, planned.plan)
-            return _apply(sweep, planned)
+        with run.catalogue.lease(strategy.store, source, owner, run.now) as lease:
+            result = _plan_source(run, strategy, source)
+            skew = run.now - lease.taken_at()
+            if skew > CLOCK_AHEAD_MAX:
+                return replace(result, skipped=f"this machine's clock is {skew} ahead of the bucket's")
+            _record_run(run, result.plan)
+            return _apply_plan(run, result)
     except LeaseHeld as exc:
-        return replace(_plan(sweep, strategy, source), skipped=str(exc))
+        return replace(_plan_source(run, strategy, source), skipped=str(exc))
 
 
-def _plan(sweep: _RetentionRun, strategy: StoreStrategy, source: str) -> RetentionResult:
-    entries = sweep.catalogue.all_entries(strategy.store, source)
-    logs = sweep.catalogue.logs(strategy.store, source)
-    clock = ClockRecords(sweep.catalogue.vault, strategy.store, source)
-    entries, logs = redate(entries, logs, sweep.now, clock.future_dates())
+def _plan_source(run: _RetentionRun, strategy: StoreStrategy, source: str) -> RetentionResult:
+    entries = run.catalogue.all_entries(strategy.store, source)
+    logs = run.catalogue.logs(strategy.store, source)
+    clock = ClockRecords(run.catalogue.vault, strategy.store, source)
+    entries, logs = clamp_future_dates(entries, logs, run.now, clock.future_dates())
     plan = plan_retention(
-        strategy, source, entries, logs, sweep.now, _forks(sweep, strategy.store, source),
-        expire_unreadable=sweep.expire_unreadable, primary=find_primary(sweep.catalogue, strategy.store, source),
-        last_expiry=clock.last_expiry(sweep.now),
+        strategy, source, entries, logs, run.now, _read_forks(run, strategy.store, source),
+        expire_unreadable=run.expire_unreadable, primary=find_primary(run.catalogue, strategy.store, source),
+        last_expiry=clock.last_expiry(run.now),
     )  # fmt: skip
-    kept = [verdict.entry for verdict in plan.backups if verdict.is_kept]
-    leftovers = _leftovers(sweep, strategy.store, source)
-    return RetentionResult(plan, (*leftovers, *_unreferenced_chunks(sweep, strategy.store, source, kept)))
+    kept_entries = [verdict.entry for verdict in plan.backups if verdict.is_kept]
+    leftovers = _find_leftovers(run, strategy.store, source)
+    return RetentionResult(plan, (*leftovers, *_unreferenced_chunks(run, strategy.store, source, kept_entries)))
 
 
-def _record_run(sweep: _RetentionRun, plan: RetentionPlan) -> None:
+def _record_run(run: _RetentionRun, plan: RetentionPlan) -> None:
     """Record what later runs cannot tell from the backups that remain."""
-    catalogue, where = sweep.catalogue, (plan.store, plan.source)
-    clock = ClockRecords(catalogue.vault, *where)
-    furthest = max(times_of(catalogue.all_entries(*where), catalogue.logs(*where)), default=sweep.now)
-    clock.record_future(furthest, sweep.now)
+    catalogue, source_key = run.catalogue, (plan.store, plan.source)
+    clock = ClockRecords(catalogue.vault, *source_key)
+    furthest = max(stored_times(catalogue.all_entries(*source_key), catalogue.logs(*source_key)), default=run.now)
+    clock.record_future(furthest, run.now)
     if plan.removed or plan.removed_logs:
-        catalogue.vault.discard(clock.record_expiry(sweep.now))
-        record_primary(catalogue, *where)
+        catalogue.vault.discard(clock.record_expiry(run.now))
+        record_primary(catalogue, *source_key)
 
 
-def _forks(sweep: _RetentionRun, store: StoreName, source: str) -> dict[tuple[str, int], str]:
+def _read_forks(run: _RetentionRun, store: StoreName, source: str) -> dict[tuple[str, int], str]:
     """Read from the history files where each PostgreSQL timeline branched off."""
     if store is not StoreName.POSTGRESQL:
         return {}
-    incarnations = {span.incarnation for span in sweep.catalogue.logs(store, source)}
+    incarnations = {span.incarnation for span in run.catalogue.logs(store, source)}
     return {
         (name, timeline): lsn_text(parse_history(timeline, text)[-1].begins)
         for name in incarnations
-        for timeline, text in histories(sweep.catalogue, source, name).items()
+        for timeline, text in read_histories(run.catalogue, source, name).items()
     }
 
 
-def _leftovers(sweep: _RetentionRun, store: StoreName, source: str) -> Iterable[str]:
+def _find_leftovers(run: _RetentionRun, store: StoreName, source: str) -> Iterable[str]:
     """Yield the objects of old backups that were never published."""
-    known = {listed.backup_id for listed in sweep.catalogue.listed(store, source) if listed.exists}
-    before = sweep.now - LEFTOVER_AFTER
-    for stat in sweep.catalogue.vault.names(f"backups/{store}/{source}/"):
+    known_ids = {listed.backup_id for listed in run.catalogue.list_backups(store, source) if listed.exists}
+    cutoff = run.now - LEFTOVER_AFTER
+    for stat in run.catalogue.vault.list_objects(f"backups/{store}/{source}/"):
         backup_id = stat.key.split("/")[3]
         # It must be old both by its id, which has the client's time, and by the bucket's clock.
-        if backup_id not in known and began_at(backup_id) < before and stat.modified_at < before:
+        if backup_id not in known_ids and parse_start_time(backup_id) < cutoff and stat.modified_at < cutoff:
             yield stat.key
 
 
 def _unreferenced_chunks(
-    sweep: _RetentionRun, store: StoreName, source: str, kept: Sequence[CatalogueEntry]
+    run: _RetentionRun, store: StoreName, source: str, kept_entries: Sequence[CatalogueEntry]
 ) -> Iterable[str]:
     """Yield the chunks that no kept backup references; none while a record is unreadable, as it may reference any."""
-    if any(not entry.backup.objects for entry in kept):
+    if any(not entry.backup.objects for entry in kept_entries):
         return
-    in_use = {stored.name for entry in kept for stored in entry.backup.objects}
-    for stat in sweep.catalogue.vault.names(place_of(store, source)):
-        if stat.key not in in_use and stat.modified_at < sweep.now - LEFTOVER_AFTER:
+    in_use = {stored.name for entry in kept_entries for stored in entry.backup.objects}
+    for stat in run.catalogue.vault.list_objects(chunk_prefix(store, source)):
+        if stat.key not in in_use and stat.modified_at < run.now - LEFTOVER_AFTER:
             yield stat.key
 
 
-def _apply(sweep: _RetentionRun, planned: RetentionResult) -> RetentionResult:
-    plan, freed = planned.plan, 0
-    by_id = {listed.backup_id: listed for listed in sweep.catalogue.listed(plan.store, plan.source)}
+def _apply_plan(run: _RetentionRun, result: RetentionResult) -> RetentionResult:
+    plan, freed_bytes = result.plan, 0
+    by_id = {listed.backup_id: listed for listed in run.catalogue.list_backups(plan.store, plan.source)}
     for half_removed in (listed for listed in by_id.values() if listed.is_removed):
-        freed += _destroy(sweep, half_removed)
+        freed_bytes += _delete_backup(run, half_removed)
     for verdict in plan.removed:
         listed = by_id[verdict.entry.backup.backup_id]
-        sweep.catalogue.mark_removed(listed, "; ".join(verdict.reasons), sweep.now)
-        freed += _destroy(sweep, listed)
+        run.catalogue.mark_removed(listed, "; ".join(verdict.reasons), run.now)
+        freed_bytes += _delete_backup(run, listed)
         log.info("expired %s: %s", listed.backup_id, "; ".join(verdict.reasons))
-    freed += sum(verdict.log.stored.stored_bytes for verdict in plan.removed_logs)
-    _discard(sweep, [verdict.log.stored.name for verdict in plan.removed_logs])
-    _discard(sweep, planned.leftovers)
-    return replace(planned, is_applied=True, freed_bytes=freed)
+    freed_bytes += sum(verdict.log.stored.stored_bytes for verdict in plan.removed_logs)
+    _delete_objects(run, [verdict.log.stored.name for verdict in plan.removed_logs])
+    _delete_objects(run, result.leftovers)
+    return replace(result, is_applied=True, freed_bytes=freed_bytes)
 
 
-def _destroy(sweep: _RetentionRun, listed: ListedBackup) -> int:
+def _delete_backup(run: _RetentionRun, listed: ListedBackup) -> int:
     """Delete a backup that is marked REMOVED: first its data, then its records, then the mark."""
-    vault = sweep.catalogue.vault
-    objects = list(vault.names(listed.prefix))
-    _discard(sweep, [stat.key for stat in objects])
-    mark = listed.place + REMOVED
-    _discard(sweep, [stat.key for stat in vault.names(listed.place) if stat.key != mark])
-    _discard(sweep, [mark])
+    vault = run.catalogue.vault
+    objects = list(vault.list_objects(listed.prefix))
+    _delete_objects(run, [stat.key for stat in objects])
+    mark = listed.record_prefix + REMOVED
+    _delete_objects(run, [stat.key for stat in vault.list_objects(listed.record_prefix) if stat.key != mark])
+    _delete_objects(run, [mark])
     return sum(stat.size for stat in objects)
 
 
-def _discard(sweep: _RetentionRun, names: Sequence[str]) -> None:
+def _delete_objects(run: _RetentionRun, names: Sequence[str]) -> None:
     for begin in range(0, len(names), _DELETE_BATCH):
-        some = names[begin : begin + _DELETE_BATCH]
-        sweep.catalogue.vault.discard(some)
-        sweep.progress(len(some))
+        batch = names[begin : begin + _DELETE_BATCH]
+        run.catalogue.vault.discard(batch)
+        run.progress(len(batch))

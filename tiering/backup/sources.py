@@ -12,7 +12,7 @@ from tiering.model.backup import PLATFORM, StoreName
 from tiering.settings import Settings
 
 MAIN = "main"
-NOWHERE = SecretStr("")
+NO_URL = SecretStr("")
 """The URL of a source that is not a server."""
 
 
@@ -22,27 +22,27 @@ def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
     A store that is not configured has no source. One that is not a server has a single source with an empty URL.
     """
     if store is StoreName.POSTGRESQL:
-        from tiering.backup.stores.postgres.wal import places_of as postgres_places
+        from tiering.backup.stores.postgres.wal import addresses_of as postgres_places
 
         return servers_of(settings.hot_pg_url, settings.warm_pg_url, postgres_places)
     if store is StoreName.MONGODB:
-        from tiering.stores.mongo.server.connection import places_of as mongo_places
+        from tiering.stores.mongo.server.connection import url_addresses as mongo_places
 
         return servers_of(settings.hot_mongo_url, settings.warm_mongo_url, mongo_places)
     if store is StoreName.REDIS:
         return {MAIN: settings.redis_url} if settings.redis_url else {}
     if store is StoreName.APPLICATION_DATA and not settings.app_data_dir:
         return {}
-    return {MAIN: NOWHERE}
+    return {MAIN: NO_URL}
 
 
 def sources_to_back_up(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
     """Return `sources_of`, and for MongoDB also the server of TradingAgents-CN, if that is another one."""
     sources = sources_of(settings, store)
     if store is StoreName.MONGODB and settings.platform_url:
-        from tiering.stores.mongo.server.connection import places_of
+        from tiering.stores.mongo.server.connection import url_addresses
 
-        if not any(places_of(url) & places_of(settings.platform_url) for url in sources.values()):
+        if not any(url_addresses(url) & url_addresses(settings.platform_url) for url in sources.values()):
             sources[PLATFORM] = settings.platform_url
     return sources
 

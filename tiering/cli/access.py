@@ -11,8 +11,8 @@ import typer
 from tiering import errors
 from tiering.access.plan.warming import Mode, mode_at
 from tiering.cli import output
-from tiering.cli.common import At, Json, instant
-from tiering.context import opened
+from tiering.cli.common import At, Json, parse_time_option
+from tiering.context import open_current_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -54,25 +54,25 @@ def warm(
 
     if market is not None and market not in MARKETS:
         raise typer.BadParameter(f"one of {', '.join(MARKETS)}", param_hint="--market")
-    now, settings = instant(at), load_settings()
-    with opened() as stores:
-        predicted = _predicted(stores, now)
+    now, settings = parse_time_option(at), load_settings()
+    with open_current_stores() as stores:
+        predicted = _predict_keys(stores, now)
         policies = stores.policies
     runs = []
     for market_code in [market] if market else MARKETS:
-        chosen = mode or mode_at(market_code, now)
+        warm_mode = mode or mode_at(market_code, now)
         with output.progress(f"warming {market_code}") as advance:
-            warmed = warm_market(
-                settings, policies, market_code, chosen, now, predicted=predicted, dry_run=dry_run, any_day=any_day,
-                advance=lambda done, total: advance(total=total, done=done),
+            result = warm_market(
+                settings, policies, market_code, warm_mode, now, predicted=predicted, dry_run=dry_run, any_day=any_day,
+                advance=lambda result, total: advance(total=total, done=result),
             )  # fmt: skip
-        runs.append(warmed)
-    _show_warmed(runs, as_json, dry_run)
-    if any(warmed.failed for warmed in runs):
+        runs.append(result)
+    _show_warming_results(runs, as_json, dry_run)
+    if any(result.failed for result in runs):
         raise typer.Exit(output.FAILED)
 
 
-def _predicted(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
+def _predict_keys(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
     from tiering.access.preload import model as preload
 
     try:
@@ -82,16 +82,16 @@ def _predicted(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
         return ()
 
 
-def _show_warmed(runs: list[WarmingResult], as_json: bool, dry_run: bool) -> None:
+def _show_warming_results(runs: list[WarmingResult], as_json: bool, dry_run: bool) -> None:
     """Print the runs. The tables show only the top keys of each; JSON has all."""
-    heads = ["key", "bytes", "probability", "reason", "skipped"]
+    headers = ["key", "bytes", "probability", "reason", "skipped"]
     tables = []
     for run in runs:
-        shown = (*run.failed, *run.loaded[:ROWS_MAX], *run.left_out[: ROWS_MAX // 4])
-        rows = [(c.candidate.key, c.size_bytes, c.candidate.probability, c.candidate.why, c.left_out) for c in shown]
+        top_keys = (*run.failed, *run.loaded[:ROWS_MAX], *run.left_out[: ROWS_MAX // 4])
+        rows = [(c.candidate.key, c.size_bytes, c.candidate.probability, c.candidate.why, c.left_out) for c in top_keys]
         title = f"{run.market} {run.mode}{' (dry run)' if dry_run else ''}: {run}"
         if rows:
-            tables.append(output.Table(title, heads, rows, ["probability", "bytes"]))
+            tables.append(output.Table(title, headers, rows, ["probability", "bytes"]))
         elif not as_json:
             output.note(title)
         for note in run.notes:
@@ -111,10 +111,10 @@ def train(at: At = None, as_json: Json = False) -> None:
     """
     from tiering.access.preload import model as preload
 
-    with opened() as stores:
-        trained = preload.train(stores, instant(at))
-    output.emit(trained, as_json)
-    output.note(str(trained))
+    with open_current_stores() as stores:
+        training = preload.train(stores, parse_time_option(at))
+    output.emit(training, as_json)
+    output.note(str(training))
 
 
 @preload_app.command("show")
@@ -126,13 +126,15 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
     """
     from tiering.access.preload import model as preload
 
-    now = instant(at)
-    with opened() as stores:
-        trained, expected = preload.show(stores), preload.predict(stores, now)
-    rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in expected]
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
+        training, predictions = preload.latest_training(stores), preload.predict(stores, now)
+    rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in predictions]
     title = f"keys expected at {now:%Y-%m-%d %H:%M}Z"
-    output.emit({"training": trained, "expected": expected}, as_json, output.Table(title, ["key", "probability"], rows))
-    output.note(f"last training: {trained or 'none yet'}")
+    output.emit(
+        {"training": training, "expected": predictions}, as_json, output.Table(title, ["key", "probability"], rows)
+    )
+    output.note(f"last training: {training or 'none yet'}")
 
 
 @sessions_app.command("show")
@@ -144,10 +146,10 @@ def show_sessions(as_json: Json = False) -> None:
     """
     from tiering.access import rebalance
 
-    ranges = rebalance.show(_url())
-    heads = ["ranges", "tags", "slots", "master", "keys"]
+    ranges = rebalance.list_range_groups(_redis_url())
+    headers = ["ranges", "tags", "slots", "master", "keys"]
     rows = [(f"{s.first}–{s.last}", " – ".join(s.tags), "–".join(map(str, s.slots)), s.master, s.keys) for s in ranges]
-    output.emit({"stretches": ranges}, as_json, output.Table("sessions", heads, rows))
+    output.emit({"stretches": ranges}, as_json, output.Table("sessions", headers, rows))
 
 
 @sessions_app.command()
@@ -167,15 +169,17 @@ def rebalance(
     """
     from tiering.access import rebalance
 
-    done = rebalance.rebalance(_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
-    rows = [(s.number, s.slot, s.source, s.target, round(s.load)) for s in done.shifts]
-    title = "ranges to move" if dry_run else f"ranges moved ({plural(done.keys, 'key')})"
-    table = output.Table(title, ["range", "slot", "from", "to", done.measure], rows)
-    loads = output.Table("load before", ["master", done.measure], [(name, round(n)) for name, n in done.loads.items()])
-    output.emit({"dry_run": dry_run, **output.plain(done)}, as_json, loads, table)
+    result = rebalance.rebalance(_redis_url(), lambda: time.sleep(seconds), tolerance=tolerance, dry_run=dry_run)
+    rows = [(s.number, s.slot, s.source, s.target, round(s.load)) for s in result.shifts]
+    title = "ranges to move" if dry_run else f"ranges moved ({plural(result.keys, 'key')})"
+    table = output.Table(title, ["range", "slot", "from", "to", result.measure], rows)
+    loads = output.Table(
+        "load before", ["master", result.measure], [(name, round(n)) for name, n in result.loads.items()]
+    )
+    output.emit({"dry_run": dry_run, **output.plain(result)}, as_json, loads, table)
 
 
-def _url() -> SecretStr:
+def _redis_url() -> SecretStr:
     from tiering.settings import load_settings
 
     url = load_settings().redis_url

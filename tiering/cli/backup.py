@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 GRACE = timedelta(hours=1)
 """How late a scheduled backup may be before it counts as overdue."""
 
-Only = Annotated[StoreName | None, typer.Option("--store", help="Only this store.")]
+StoreOption = Annotated[StoreName | None, typer.Option("--store", help="Only this store.")]
 Source = Annotated[str | None, typer.Option(help="The server: main, or hot or warm if there are two.")]
 WalSource = Annotated[str, typer.Option(help="The server: main, or hot or warm if there are two.")]
 FullOnGap = Annotated[bool, typer.Option(help="Take a full backup when the archive has a gap.")]
@@ -39,7 +39,7 @@ stream_app = typer.Typer(help="Archive the WAL or the oplog continuously.", no_a
 
 
 @backups_app.callback()
-def backups(context: typer.Context, store: Only = None, as_json: Json = False) -> None:
+def backups(context: typer.Context, store: StoreOption = None, as_json: Json = False) -> None:
     """List backups, their schedule, timelines and archive gaps.
 
     A backup is UPLOADED, then VERIFIED (every byte was read back), then PROVEN (verified by a test restore).
@@ -57,24 +57,24 @@ def backups(context: typer.Context, store: Only = None, as_json: Json = False) -
 
     now, kit, strategy = datetime.now(UTC), load_recovery_settings(), None
     with suppress(errors.SettingsError):
-        strategy = api.strategy_of(load_settings())
+        strategy = api.read_strategy(load_settings())
     catalogue = open_catalogue(kit)
     entries = catalogue.all_entries(store)
-    due = _due(strategy, entries, now, store) if strategy else []
+    due = _due_backups(strategy, entries, now, store) if strategy else []
     archives = api.describe_archives(catalogue, entries, kit.scratch_dir)
-    gaps, timelines = api.gaps_of(catalogue, entries, archives), _timelines(archives)
+    gaps, timelines = api.find_log_gaps(catalogue, entries, archives), _timeline_rows(archives)
     gaps = [gap for gap in gaps if strategy is None or gap.store in strategy.archived]
     latest = [{"store": a.store, "source": a.source, "at": a.latest_at, "problem": a.problem} for a in archives]
-    document = {"now": now, "backups": [_document_of(entry) for entry in entries], "due": due, "gaps": gaps}
+    document = {"now": now, "backups": [_entry_document(entry) for entry in entries], "due": due, "gaps": gaps}
     tables = [_entries_table(entries, now), *([_due_table(due)] if due else [])]
-    if clusters := _clusters(archives):
-        heads = ["store", "source", "cluster", "version", "state", "from", "to"]
-        tables.append(output.Table("clusters", heads, [tuple(cluster.values()) for cluster in clusters], ["source"]))
+    if clusters := _cluster_rows(archives):
+        headers = ["store", "source", "cluster", "version", "state", "from", "to"]
+        tables.append(output.Table("clusters", headers, [tuple(cluster.values()) for cluster in clusters], ["source"]))
     if archives:
-        heads = ["store", "source", "timeline", "state", "parent", "fork", "forked at", "from", "to"]
+        headers = ["store", "source", "timeline", "state", "parent", "fork", "forked at", "from", "to"]
         rows = [tuple(timeline.values()) for timeline in timelines]
-        tables.append(output.Table("timelines", heads, rows, ["source", "fork"]))
-        rows = [tuple(one.values()) for one in latest]
+        tables.append(output.Table("timelines", headers, rows, ["source", "fork"]))
+        rows = [tuple(row.values()) for row in latest]
         tables.append(output.Table("latest recoverable time", ["store", "source", "time", "problem"], rows))
     if gaps:
         tables.append(output.Table("gaps", ["store", "source", "gap"], [(g.store, g.source, g.text) for g in gaps]))
@@ -83,7 +83,7 @@ def backups(context: typer.Context, store: Only = None, as_json: Json = False) -
     )
 
 
-def _clusters(archives: list[ArchiveState]) -> list[dict[str, object]]:
+def _cluster_rows(archives: list[ArchiveState]) -> list[dict[str, object]]:
     return [
         {
             "store": archive.store, "source": archive.source, "cluster": cluster.system_id, "version": cluster.version,
@@ -95,21 +95,21 @@ def _clusters(archives: list[ArchiveState]) -> list[dict[str, object]]:
     ]  # fmt: skip
 
 
-def _timelines(archives: list[ArchiveState]) -> list[dict[str, object]]:
+def _timeline_rows(archives: list[ArchiveState]) -> list[dict[str, object]]:
     return [
         {
-            "store": archive.store, "source": archive.source, "timeline": one.name,
-            "state": archive.timelines.state_of(one), "parent": one.parent, "fork": one.fork,
-            "forked_at": one.forked_at, "begins_at": one.begins_at, "ends_at": one.ends_at,
+            "store": archive.store, "source": archive.source, "timeline": timeline.name,
+            "state": archive.timelines.state_of(timeline), "parent": timeline.parent, "fork": timeline.fork,
+            "forked_at": timeline.forked_at, "begins_at": timeline.begins_at, "ends_at": timeline.ends_at,
         }
         for archive in archives
-        for one in archive.timelines.all
+        for timeline in archive.timelines.all
     ]  # fmt: skip
 
 
 @backups_app.command("retention")
 def retention(
-    store: Only = None,
+    store: StoreOption = None,
     apply: Annotated[bool, typer.Option("--apply", help="Delete what has expired.")] = False,
     expire_unreadable: Annotated[
         bool, typer.Option("--expire-unreadable", help="Also expire the backups whose key is lost.")
@@ -128,9 +128,9 @@ def retention(
     from tiering.backup import api
 
     now = datetime.now(UTC)
-    settings, catalogue = api.opened()
+    settings, catalogue = api.open_configured_catalogue()
     with output.progress("retention") as advance:
-        outcomes = api.retain(
+        outcomes = api.apply_retention(
             settings, catalogue, now, actor(), apply=apply, store=store, progress=advance,
             expire_unreadable=expire_unreadable,
         )  # fmt: skip
@@ -159,8 +159,8 @@ def retention(
         for problem in filter(None, (plan.refused, outcome.skipped)):
             output.note(f"{plan.store}/{plan.source}: nothing expires: {problem}")
     title = "retention applied" if apply else "retention (add --apply to delete what has expired)"
-    heads = ["store", "source", "backup", "action", "reason"]
-    output.emit({"now": now, "retention": document}, as_json, output.Table(title, heads, rows, ["source", "store"]))
+    headers = ["store", "source", "backup", "action", "reason"]
+    output.emit({"now": now, "retention": document}, as_json, output.Table(title, headers, rows, ["source", "store"]))
 
 
 def backup(
@@ -189,15 +189,15 @@ def backup(
     from tiering.stores.owner.guard import standalone_guard
     from tiering.stores.owner.plan import VAULT
 
-    settings, catalogue = api.opened()
-    taken = []
+    settings, catalogue = api.open_configured_catalogue()
+    entries = []
     for source_name in [source] if source else list(sources_to_back_up(settings, store)) or [MAIN]:
         backups = api.backups_of(catalogue, store, source_name, settings.scratch_dir)
         if is_primary and (url := sources_to_back_up(settings, store).get(source_name)):
             standalone_guard(settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
             backups.make_primary(url)
         with output.progress(f"backing up {store}/{source_name}") as advance:
-            new_backup = api.take(settings, catalogue, store, kind, source_name, datetime.now(UTC), advance)
+            new_backup = api.take_backup(settings, catalogue, store, kind, source_name, datetime.now(UTC), advance)
         with output.progress(f"verifying {new_backup.backup_id}") as advance:
             backups.verify(new_backup, datetime.now(UTC), advance)
         if proof:
@@ -208,16 +208,16 @@ def backup(
         if is_of_another_cluster(catalogue, new_backup):
             remedy = f"If it has replaced the primary, run `tiering backup {store} --primary`."
             output.note(f"{backups.subject}: the earlier backups are of another cluster than this server. {remedy}")
-        taken.append(catalogue.entry(new_backup.backup_id))
+        entries.append(catalogue.entry(new_backup.backup_id))
     _update_catalogue_table(settings, catalogue)
     output.emit(
-        {"backups": [_document_of(entry) for entry in taken]}, as_json, _entries_table(taken, datetime.now(UTC))
+        {"backups": [_entry_document(entry) for entry in entries]}, as_json, _entries_table(entries, datetime.now(UTC))
     )
 
 
 def verify(
     backup_id: Annotated[str | None, typer.Argument(help="Default: the newest backup of each server.")] = None,
-    store: Only = None,
+    store: StoreOption = None,
     proof: Annotated[bool, typer.Option("--prove", help="Also run a test restore.")] = False,
     as_json: Json = False,
 ) -> None:
@@ -232,14 +232,14 @@ def verify(
     """
     from tiering.backup import api
 
-    settings, catalogue = api.opened()
-    newest = {(entry.backup.store, entry.backup.source): entry for entry in catalogue.readable(store)}
-    chosen = [catalogue.entry(backup_id)] if backup_id else list(newest.values())
-    if not chosen:
+    settings, catalogue = api.open_configured_catalogue()
+    newest = {(entry.backup.store, entry.backup.source): entry for entry in catalogue.readable_entries(store)}
+    entries = [catalogue.entry(backup_id)] if backup_id else list(newest.values())
+    if not entries:
         catalogue.entries(store)  # raises if the key is the reason
         raise errors.NotFound("verify", str(store or "backups"), "no backup exists", "Run `tiering backup STORE`.")
     problems: list[errors.TieringError] = []
-    for entry in chosen:
+    for entry in entries:
         backups = api.backups_of(catalogue, entry.backup.store, entry.backup.source, settings.scratch_dir)
         with output.progress(f"verifying {entry.backup.backup_id}") as advance:
             try:
@@ -249,9 +249,12 @@ def verify(
             except (errors.VerificationError, errors.NotFound) as exc:
                 problems.append(exc)
     _update_catalogue_table(settings, catalogue)
-    after = [catalogue.entry(entry.backup.backup_id) for entry in chosen]
-    document = {"backups": [_document_of(entry) for entry in after], "problems": [str(problem) for problem in problems]}
-    output.emit(document, as_json, _entries_table(after, datetime.now(UTC)))
+    checked_entries = [catalogue.entry(entry.backup.backup_id) for entry in entries]
+    document = {
+        "backups": [_entry_document(entry) for entry in checked_entries],
+        "problems": [str(problem) for problem in problems],
+    }
+    output.emit(document, as_json, _entries_table(checked_entries, datetime.now(UTC)))
     output.exit_on_problems(problems, output.DIFFERENCES)
 
 
@@ -288,20 +291,20 @@ def restore(
     from tiering.settings import load_recovery_settings, load_url
 
     _check_target(to)
-    if timeline and store not in api.LOGGED:
+    if timeline and store not in api.PITR_STORES:
         raise typer.BadParameter(f"{store} has no timelines", param_hint="--timeline")
     if cluster and store is not StoreName.POSTGRESQL:
         raise typer.BadParameter("it applies only to postgresql", param_hint="--cluster")
     settings = load_recovery_settings()
     catalogue = open_catalogue(settings)
-    place = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
+    destination = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
     with output.progress(f"restoring {store}/{source}") as advance:
-        is_side_copy = not api.is_configured_server(store, place)
-        request = RestoreRequest(to, place, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy)
+        is_side_copy = not api.is_configured_server(store, destination)
+        request = RestoreRequest(to, destination, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy)
         backups = api.backups_of(catalogue, store, source, settings.scratch_dir)
-        done = str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
-    table = output.record("restored", {"store": store, "result": done})
-    output.emit({"restored": store, "source": source, "to": to, "what": done}, as_json, table)
+        summary = str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
+    table = output.record_table("restored", {"store": store, "result": summary})
+    output.emit({"restored": store, "source": source, "to": to, "what": summary}, as_json, table)
 
 
 def _check_target(to: str) -> None:
@@ -319,27 +322,27 @@ def _update_catalogue_table(settings: Settings, catalogue: Catalogue) -> None:
     from tiering.backup import api
 
     try:
-        api.mirror(settings, catalogue)
+        api.mirror_catalogue(settings, catalogue)
     except (errors.TransientError, errors.PermanentError) as exc:
         output.note(f"could not update the table tiering.backup in PostgreSQL: {exc}")
 
 
-def _due(
+def _due_backups(
     strategy: BackupStrategy, entries: list[CatalogueEntry], now: datetime, store: StoreName | None
 ) -> list[BackupDue]:
-    from tiering.policy.backups import due_next
+    from tiering.policy.backups import list_due_backups
 
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
     usable = [backup for backup in usable if not backup.is_dated_after(now)]
     due: list[BackupDue] = []
     for rules in strategy.stores:
         if store in (None, rules.store):
-            begun = [(backup.kind, backup.began_at) for backup in usable if backup.store is rules.store]
-            due += due_next(rules, begun, now, GRACE)
+            starts = [(backup.kind, backup.began_at) for backup in usable if backup.store is rules.store]
+            due += list_due_backups(rules, starts, now, GRACE)
     return due
 
 
-def _document_of(entry: CatalogueEntry) -> dict[str, object]:
+def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
     backup = entry.backup
     return {
         "backup_id": backup.backup_id, "store": backup.store, "source": backup.source, "kind": backup.kind,
@@ -351,16 +354,16 @@ def _document_of(entry: CatalogueEntry) -> dict[str, object]:
 
 
 def _entries_table(entries: list[CatalogueEntry], now: datetime) -> output.Table:
-    heads = ["store", "source", "backup", "state", "size", "stored", "age", "parent", "problem"]
+    headers = ["store", "source", "backup", "state", "size", "stored", "age", "parent", "problem"]
     rows = [
         (
             entry.backup.store, entry.backup.source, entry.backup.backup_id, entry.state,
             format_bytes(entry.backup.size_bytes), format_bytes(entry.backup.stored_bytes),
-            _age(now - entry.backup.ended_at), entry.backup.parent_id or "", entry.problem,
+            _format_age(now - entry.backup.ended_at), entry.backup.parent_id or "", entry.problem,
         )
         for entry in entries
     ]  # fmt: skip
-    return output.Table("backups", heads, rows, ["parent", "stored", "source", "size", "age"])
+    return output.Table("backups", headers, rows, ["parent", "stored", "source", "size", "age"])
 
 
 def _due_table(due: list[BackupDue]) -> output.Table:
@@ -368,7 +371,7 @@ def _due_table(due: list[BackupDue]) -> output.Table:
     return output.Table("schedule", ["store", "kind", "next", "previous"], rows)
 
 
-def _age(age: timedelta) -> str:
+def _format_age(age: timedelta) -> str:
     if -age > CLOCK_AHEAD_MAX:
         return "future"
     hours = max(0.0, age.total_seconds()) / 3600
@@ -399,7 +402,7 @@ def stream_postgresql(
     service = WalArchiveService(output.note, source, slot, name, full)
     _note_unarchived(StoreName.POSTGRESQL)
     document = run_in_foreground(service)
-    output.emit(document, as_json, output.record("streamed", document))
+    output.emit(document, as_json, output.record_table("streamed", document))
 
 
 @stream_app.command("mongodb")
@@ -419,7 +422,7 @@ def stream_mongodb(source: Source = None, full: FullOnGap = True, as_json: Json 
     service = OplogArchiveService(output.note, source, full)
     _note_unarchived(StoreName.MONGODB)
     document = run_in_foreground(service)
-    output.emit(document, as_json, output.record("archived", document))
+    output.emit(document, as_json, output.record_table("archived", document))
 
 
 def _note_unarchived(store: StoreName) -> None:
@@ -427,7 +430,7 @@ def _note_unarchived(store: StoreName) -> None:
     from tiering.settings import load_settings
 
     with suppress(errors.PolicyError):  # archiving needs no policy file
-        if store not in api.strategy_of(load_settings()).archived:
+        if store not in api.read_strategy(load_settings()).archived:
             output.note(f"backup_strategy.{store} has no `log: continuous`, so this archive is not checked for gaps")
 
 
@@ -444,10 +447,12 @@ def wal_push(
         tiering wal-push pg_wal/000000010000000000000002
     """
     from tiering.backup.catalogue import open_catalogue
-    from tiering.backup.postgres.wal.stream import push
+    from tiering.backup.postgres.wal.stream import push_wal_file
 
-    done = push(open_catalogue(), source, path)
-    output.emit({"file": path.name, "done": done}, as_json, output.record("", {"file": path.name, "result": done}))
+    summary = push_wal_file(open_catalogue(), source, path)
+    output.emit(
+        {"file": path.name, "done": summary}, as_json, output.record_table("", {"file": path.name, "result": summary})
+    )
 
 
 def wal_fetch(
@@ -465,10 +470,10 @@ def wal_fetch(
         tiering wal-fetch 000000010000000000000002 pg_wal/RECOVERYXLOG
     """
     from tiering.backup.catalogue import open_catalogue
-    from tiering.backup.postgres.wal.fetch import ABORT_RECOVERY, fetch
+    from tiering.backup.postgres.wal.fetch import ABORT_RECOVERY, fetch_wal_file
 
     try:
-        is_delivered = fetch(open_catalogue(), source, name, path)
+        is_delivered = fetch_wal_file(open_catalogue(), source, name, path)
     except (errors.TieringError, OSError) as exc:
         output.print_error(exc, False)
         sys.exit(ABORT_RECOVERY)

@@ -22,14 +22,14 @@ def init(as_json: Json = False) -> None:
     Examples:
         tiering backups init
     """
-    from tiering.backup.location import initialize
+    from tiering.backup.location import initialize_location
     from tiering.settings import load_recovery_settings
-    from tiering.stores.objects.backups import backup_objects
+    from tiering.stores.objects.backups import open_backup_location
 
-    objects = backup_objects(load_recovery_settings())
-    initialize(objects)
+    objects = open_backup_location(load_recovery_settings())
+    initialize_location(objects)
     document = {"location": objects.location("")}
-    output.emit(document, as_json, output.record("ready for backups", document))
+    output.emit(document, as_json, output.record_table("ready for backups", document))
 
 
 def copy(
@@ -47,23 +47,23 @@ def copy(
     """
     from tiering.backup import location
     from tiering.settings import load_backup_location, load_recovery_settings
-    from tiering.stores.objects.backups import backup_objects
+    from tiering.stores.objects.backups import open_backup_location
 
     settings = load_recovery_settings()
-    source, target = backup_objects(settings), backup_objects(load_backup_location(to, settings))
+    source, target = open_backup_location(settings), open_backup_location(load_backup_location(to, settings))
     with output.progress("copying objects") as advance:
-        copied = location.copy(source, target, settings.scratch_dir, advance)
-    places = {"from": source.location(""), "to": target.location("")}
-    shown = {"objects": copied.objects, "size": format_bytes(copied.size_bytes), "already there": copied.present}
-    output.emit(places | output.plain(copied), as_json, output.record("copied", places | shown))
+        result = location.copy_backups(source, target, settings.scratch_dir, advance)
+    locations = {"from": source.location(""), "to": target.location("")}
+    counts = {"objects": result.objects, "size": format_bytes(result.size_bytes), "already there": result.present}
+    output.emit(locations | output.plain(result), as_json, output.record_table("copied", locations | counts))
 
 
 def warn_about_location(env: Path, stack_dir: Path) -> None:
     """Print a warning if the backups share the data's disk, or if their directory is not available."""
-    from tiering.backup.location import MOVE_THEM, shared_disk
+    from tiering.backup.location import SHARED_DISK_HINT, shared_disk_warning
     from tiering.policy.backups import parse_strategy
     from tiering.settings import configured_policies, load_recovery_settings, read_policies
-    from tiering.stores.objects.backups import backup_objects
+    from tiering.stores.objects.backups import open_backup_location
 
     try:
         if not parse_strategy(read_policies(file := configured_policies(env)), str(file)).stores:
@@ -71,8 +71,8 @@ def warn_about_location(env: Path, stack_dir: Path) -> None:
             return
         settings = load_recovery_settings(env)
         if settings.backup_dir:
-            backup_objects(settings).require_bucket()
-        if warning := shared_disk(settings, stack_dir):
-            output.note(f"Warning: {warning}. {MOVE_THEM}")
+            open_backup_location(settings).require_bucket()
+        if warning := shared_disk_warning(settings, stack_dir):
+            output.note(f"Warning: {warning}. {SHARED_DISK_HINT}")
     except errors.TieringError as exc:
         output.note(f"Warning: no backup can be stored: {exc}")

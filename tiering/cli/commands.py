@@ -127,9 +127,9 @@ class LazyCommands(Mapping[str, Any]):
             group.add_typer(command, name=name)
         else:
             group.command(name)(command)
-        built: Any = get_command(group)
-        _format_help(built.commands[name])
-        return built.commands[name]
+        click_group: Any = get_command(group)
+        _format_help(click_group.commands[name])
+        return click_group.commands[name]
 
     def __iter__(self) -> Iterator[str]:
         return iter(COMMANDS)

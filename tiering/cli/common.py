@@ -18,7 +18,7 @@ from tiering.cli import output
 from tiering.model import Unit
 from tiering.model.text import one_line
 from tiering.policy.instants import parse_instant
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 
 if TYPE_CHECKING:
     from tiering.service import Service
@@ -28,7 +28,9 @@ Json = Annotated[bool, typer.Option("--json", help="Print the result as one JSON
 Cluster = Annotated[
     str, typer.Option(metavar="<id>", help="A PostgreSQL cluster from `tiering backups`, if there are several.")
 ]
-Class = Annotated[str | None, typer.Option("--class", metavar="<class>", help="Only datasets of this data class.")]
+DataClassOption = Annotated[
+    str | None, typer.Option("--class", metavar="<class>", help="Only datasets of this data class.")
+]
 OneDataset = Annotated[str | None, typer.Option("--dataset", metavar="<dataset>", help="Only this dataset.")]
 At = Annotated[
     str | None,
@@ -61,7 +63,7 @@ def parse_unit(stores: Stores, text: str) -> Unit:
         begin = datetime.strptime(parts[1], "%Y-%m-%dT%H" if "T" in parts[1] else "%Y-%m-%d").replace(tzinfo=UTC)
     except ValueError:
         raise errors.BadArgument("read unit name", text, f"{parts[1]!r} is not a date", hint) from None
-    bounds = unit_of(begin, dataset.unit)
+    bounds = unit_bounds(begin, dataset.unit)
     if bounds[0] != begin:
         from tiering.lifecycle.planning.survey import read_grid
 
@@ -74,7 +76,7 @@ def parse_unit(stores: Stores, text: str) -> Unit:
     return Unit(dataset.name, *bounds)
 
 
-def instant(text: str | None, option: str = "--at") -> datetime:
+def parse_time_option(text: str | None, option: str = "--at") -> datetime:
     """Parse the value of a time option; None means now.
 
     Raises:

@@ -12,7 +12,7 @@ from tiering.context import load_policies
 from tiering.model import Tier
 from tiering.model.text import format_bytes
 from tiering.monitor.data_map import collect_maps
-from tiering.monitor.plan.attention import in_data
+from tiering.monitor.plan.attention import data_issues
 from tiering.monitor.plan.data_map import SYMBOLS, TIERS, DatasetMap
 from tiering.settings import load_settings
 from tiering.stores.opening import open_stores
@@ -32,39 +32,39 @@ def read_maps() -> list[DatasetMap] | None:
         return None
 
 
-def to_document(one: DatasetMap) -> dict[str, Any]:
+def to_document(data_map: DatasetMap) -> dict[str, Any]:
     """Convert a dataset's map for --json."""
-    begin, end = one.span or (None, None)
-    counts = {"held": int(one.is_held.sum()), "quarantined": len(one.quarantined), "gaps": len(one.gaps)}
+    begin, end = data_map.span or (None, None)
+    counts = {"held": int(data_map.is_held.sum()), "quarantined": len(data_map.quarantined), "gaps": len(data_map.gaps)}
     return {
-        "dataset": one.dataset.name,
+        "dataset": data_map.dataset.name,
         "begin": begin,
         "end": end,
-        "tiers": one.totals,
+        "tiers": data_map.totals,
         **counts,
-        "problem": one.problem,
+        "problem": data_map.problem,
     }
 
 
 def print_maps(maps: list[DatasetMap]) -> None:
     """Print a strip for each dataset that has data, and the legend."""
     length, tiers, rows = max(20, min(40, shutil.get_terminal_size().columns - 100)), TIERS[::-1], []
-    for one in maps:
-        if one.span:
-            first, last = one.span[0].date(), (one.span[1] - timedelta(seconds=1)).date()
-            count, held = sum(total.rows for total in one.totals.values()), "all" if None in one.holds else ""
-            sizes = [_size(one, tier) for tier in tiers]
-            rows.append([one.dataset.name, first, one.text_strip(length), last, *sizes, count, held])
-    heads = ["dataset", "from", "oldest to newest", "to", *tiers, "rows", "held"]
+    for data_map in maps:
+        if data_map.span:
+            first, last = data_map.span[0].date(), (data_map.span[1] - timedelta(seconds=1)).date()
+            count, held = sum(total.rows for total in data_map.totals.values()), "all" if None in data_map.holds else ""
+            sizes = [_format_tier_size(data_map, tier) for tier in tiers]
+            rows.append([data_map.dataset.name, first, data_map.text_strip(length), last, *sizes, count, held])
+    headers = ["dataset", "from", "oldest to newest", "to", *tiers, "rows", "held"]
     output.print_text("")
-    output.emit(None, False, output.Table("data map", heads, rows, optional=["rows", "to", "from"]))
+    output.emit(None, False, output.Table("data map", headers, rows, optional=["rows", "to", "from"]))
     if rows:
         output.print_text("  ".join(f"{symbol} {kind}" for kind, symbol in SYMBOLS.items()))
-    for issue in in_data(maps):
+    for issue in data_issues(maps):
         output.note(f"{issue.title}: {issue.detail}. {issue.remedy}")
 
 
-def _size(one: DatasetMap, tier: Tier) -> str:
-    if one.problem and tier is Tier.HOT:
+def _format_tier_size(data_map: DatasetMap, tier: Tier) -> str:
+    if data_map.problem and tier is Tier.HOT:
         return "unknown"
-    return format_bytes(one.totals[tier].size_bytes) if one.totals[tier].units else ""
+    return format_bytes(data_map.totals[tier].size_bytes) if data_map.totals[tier].units else ""

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import At, Json, actor, instant
-from tiering.context import opened
+from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.context import open_current_stores
 from tiering.deletion.plan import Deleted, span_of
 from tiering.model.text import plural
 
@@ -51,64 +51,64 @@ def delete(
     from tiering.deletion import api
     from tiering.deletion.condition import DeleteCondition
     from tiering.lifecycle.integrity import marks
-    from tiering.lifecycle.planning.survey import dataset_named
+    from tiering.lifecycle.planning.survey import require_dataset
 
     if not where.strip():
         raise typer.BadParameter("the condition is empty; to delete every row, write `true`", param_hint="--where")
-    now = instant(at)
-    with opened() as stores:
-        condition = DeleteCondition(stores, dataset_named(stores, dataset), where, now)
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
+        condition = DeleteCondition(stores, require_dataset(stores, dataset), where, now)
         with output.progress(f"search {dataset}"):
-            selection = api.select(stores, condition.dataset, condition.find)
+            selection = api.select_rows(stores, condition.dataset, condition.find_keys)
         result = selection.summary()
         if rows_max is not None and result.row_count > rows_max and not dry_run:
-            output.emit(_document(result, dry_run=True), as_json, _units("would be deleted", result))
+            output.emit(_result_document(result, dry_run=True), as_json, _units_table("would be deleted", result))
             output.exit_on_problems(
                 [f"{plural(result.row_count, 'row')} is more than --max-rows; nothing was deleted."]
             )
         api.require_unprotected(stores, selection, now)
         if dry_run:
             marks.warn_if_diverged(stores)
-            _preview(condition, selection, as_json)
+            _show_preview(condition, selection, as_json)
             return
         if result.row_count and not yes and sys.stdin and sys.stdin.isatty() and sys.stderr.isatty():
-            _confirm(condition, selection)
+            _confirm_delete(condition, selection)
         with output.progress(f"delete from {dataset}", len(result.units)) as advance:
             result = api.delete(stores, selection, now, actor(), reason, lambda unit: advance(1, unit))
-    output.emit(_document(result, dry_run=False), as_json, _units("deleted", result))
+    output.emit(_result_document(result, dry_run=False), as_json, _units_table("deleted", result))
     if result.undo_until:
         output.note(
             f"Until {result.undo_until:%Y-%m-%d %H:%M}Z, `tiering undo --delete {result.number}` brings them back."
         )
 
 
-def _document(result: Deleted, *, dry_run: bool) -> dict[str, object]:
+def _result_document(result: Deleted, *, dry_run: bool) -> dict[str, object]:
     return {"dry_run": dry_run, **output.plain(result)}
 
 
-def _units(verb: str, result: Deleted) -> output.Table:
+def _units_table(verb: str, result: Deleted) -> output.Table:
     """Tabulate the counts. Of very many units, the first and the last are shown."""
-    rows: list[tuple[object, ...]] = [(one.unit, one.tier, one.row_count) for one in result.units]
+    rows: list[tuple[object, ...]] = [(unit.unit, unit.tier, unit.row_count) for unit in result.units]
     if len(rows) > UNITS_SHOWN_MAX:
         half = UNITS_SHOWN_MAX // 2
         others = result.units[half:-half]
-        rows[half:-half] = [(plural(len(others), "more unit"), "", sum(one.row_count for one in others))]
+        rows[half:-half] = [(plural(len(others), "more unit"), "", sum(unit.row_count for unit in others))]
     title = f"{verb} from {result.dataset}: {plural(result.row_count, 'row')} in {plural(len(result.units), 'unit')}"
     return output.Table(title, ["unit", "tier", "rows"], rows)
 
 
-def _preview(condition: DeleteCondition, selection: SelectedRows, as_json: bool) -> None:
-    result, first = selection.summary(), sorted(selection.keys)[:EXAMPLES]
-    examples = condition.examples(EXAMPLES, span_of(first)).to_pylist() if first else []
+def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: bool) -> None:
+    result, first_keys = selection.summary(), sorted(selection.keys)[:EXAMPLES]
+    examples = condition.sample_rows(EXAMPLES, span_of(first_keys)).to_pylist() if first_keys else []
     tables = [output.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
-    document = _document(result, dry_run=True) | {"examples": examples}
-    output.emit(document, as_json, _units("would be deleted", result), *tables)
+    document = _result_document(result, dry_run=True) | {"examples": examples}
+    output.emit(document, as_json, _units_table("would be deleted", result), *tables)
 
 
-def _confirm(condition: DeleteCondition, selection: SelectedRows) -> None:
+def _confirm_delete(condition: DeleteCondition, selection: SelectedRows) -> None:
     result = selection.summary()
     with redirect_stdout(sys.stderr):  # stdout is for the result
-        _preview(condition, selection, False)
+        _show_preview(condition, selection, False)
     output.note(f"Delete {plural(result.row_count, 'row')} from {result.dataset}? [y/N]")
     if sys.stdin.readline().strip().lower() not in ("y", "yes"):
         output.exit_on_problems(["Cancelled; nothing was deleted."])

@@ -36,8 +36,8 @@ DEFAULT_DIRECTORY = Path(".stack")
 STORE_SERVERS = {"postgresql": "postgres", "mongodb": "mongo"}
 """The backup commands' names for two of the servers, which `stop` and `start` accept too."""
 PLATFORMS = ("linux-64", "linux-aarch64", "osx-64", "osx-arm64")
-UNDER_WAY = re.compile("starting|stopping|applying")
-IN_TABLE = re.compile(f"{UNDER_WAY.pattern}|up in .*|already up|stopped")
+PROGRESS_REPORTS = re.compile("starting|stopping|applying")
+REDUNDANT_REPORTS = re.compile(f"{PROGRESS_REPORTS.pattern}|up in .*|already up|stopped")
 """Reports that the table of servers makes redundant."""
 
 
@@ -69,7 +69,7 @@ def up(
     require_restored(directory)
     unused = find_unused_services(directory, env=env)
     external = find_given_services(directory, env) - unused
-    with show_progress(IN_TABLE) as report:
+    with show_progress(REDUNDANT_REPORTS) as report:
         stack = Stack(directory, [name for name in SERVICES if name not in external], report, unused=unused)
         if regions > 1:
             _start_regions(stack, env, external, report)
@@ -81,7 +81,7 @@ def up(
             stack.up()
             stack.write_env(env)
         back_up_migrated(stack, env, report)
-    _show(stack, as_json)
+    _show_servers(stack, as_json)
     warn_about_location(env, directory)
 
 
@@ -94,10 +94,10 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
     """
     from tiering.embedded import Stack
 
-    with show_progress(IN_TABLE) as report:
+    with show_progress(REDUNDANT_REPORTS) as report:
         stack = Stack(directory, report=report)
         stack.down()
-    _show(stack, as_json)
+    _show_servers(stack, as_json)
 
 
 @stack_app.command()
@@ -111,10 +111,10 @@ def stop(server: Server, directory: Directory = DEFAULT_DIRECTORY, as_json: Json
         tiering stack stop postgres
         tiering stack stop redis-2
     """
-    with show_progress(IN_TABLE) as report:
+    with show_progress(REDUNDANT_REPORTS) as report:
         stack, servers = _find_servers("stop", server, directory, report)
         stack.pause(servers)
-    _show(stack, as_json)
+    _show_servers(stack, as_json)
 
 
 @stack_app.command()
@@ -130,7 +130,7 @@ def start(
     """
     from tiering.embedded import find_given_services
 
-    with show_progress(IN_TABLE) as report:
+    with show_progress(REDUNDANT_REPORTS) as report:
         stack, servers = _find_servers("start", server, directory, report)
         if stack.regions():
             from tiering.regions.embedded import require_primary
@@ -141,7 +141,7 @@ def start(
         if ports != [stack.port(name) for name in servers]:
             stack.write_env(env, given=find_given_services(directory, env))
             report(server, f"another program has its port; the new URL is in {env}")
-    _show(stack, as_json)
+    _show_servers(stack, as_json)
 
 
 def _find_servers(operation: str, name: str, directory: Path, report: Report) -> tuple[Stack, list[str]]:
@@ -157,8 +157,8 @@ def _find_servers(operation: str, name: str, directory: Path, report: Report) ->
     if not (services := [service for service in SERVICES if state.program(service)]):
         hint = "Run `tiering up`, or name the stack's directory with --dir."
         raise errors.BadArgument(operation, name, f"there is no embedded stack in {state.directory}", hint)
-    stack, wanted = Stack(directory, services, report), STORE_SERVERS.get(name, name)
-    if not (servers := [one for one in stack.servers() if wanted in (one, one.split("-")[0])]):
+    stack, server = Stack(directory, services, report), STORE_SERVERS.get(name, name)
+    if not (servers := [node for node in stack.servers() if server in (node, node.split("-")[0])]):
         hint = f"Its servers are {', '.join(stack.servers())}."
         raise errors.BadArgument(operation, name, "the embedded stack has no such server", hint)
     return stack, servers
@@ -175,7 +175,7 @@ def status(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
     """
     from tiering.embedded import Stack
 
-    if not _show(Stack(directory), as_json):
+    if not _show_servers(Stack(directory), as_json):
         raise typer.Exit(output.FAILED)
 
 
@@ -192,7 +192,7 @@ def _start_regions(stack: Stack, env: Path, external: Collection[str], report: R
 
 
 @contextmanager
-def show_progress(hidden: re.Pattern[str] = UNDER_WAY) -> Iterator[Report]:
+def show_progress(hidden: re.Pattern[str] = PROGRESS_REPORTS) -> Iterator[Report]:
     """Yield a callback that prints one line on stderr for each report of a service.
 
     Reports that match `hidden` get no line. On a terminal they appear beside a spinner until the next one arrives.
@@ -219,7 +219,7 @@ def show_progress(hidden: re.Pattern[str] = UNDER_WAY) -> Iterator[Report]:
         yield report
 
 
-def _show(stack: Stack, as_json: bool) -> bool:
+def _show_servers(stack: Stack, as_json: bool) -> bool:
     """Print the servers; return whether all are up."""
     document, table = describe_servers(stack)
     output.emit(document, as_json, table)
@@ -230,19 +230,19 @@ def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[
     """Return the state of the servers as a JSON document and as a table; `with_prefect` lists all that `up` runs."""
     from tiering.embedded.expected_processes import read_status
 
-    every = [("", stack), *((f"{region.directory.name}/", region) for region in stack.regions())]
+    stacks = [("", stack), *((f"{region.directory.name}/", region) for region in stack.regions())]
     rows = [
-        {"server": place + name, "up": process is not None, "pid": process and process.pid, "port": one.port(name)}
-        | {"is_stopped": process is None and name in one.state.paused()}
-        for place, one in every
-        for name, process in (read_status(one) if with_prefect else one.status()).items()
+        {"server": prefix + name, "up": process is not None, "pid": process and process.pid, "port": site.port(name)}
+        | {"is_stopped": process is None and name in site.state.paused_servers()}
+        for prefix, site in stacks
+        for name, process in (read_status(site) if with_prefect else site.status()).items()
     ]
     states = ["up" if row["up"] else "stopped" if row["is_stopped"] else "down" for row in rows]
-    shown = [
+    cells = [
         (row["server"], state, str(row["pid"] or ""), str(row["port"] or ""))
         for row, state in zip(rows, states, strict=True)
     ]
-    table = output.Table("", ["server", "state", "pid", "port"], shown)
+    table = output.Table("", ["server", "state", "pid", "port"], cells)
     return {"directory": stack.directory, "servers": rows}, table
 
 
@@ -291,11 +291,11 @@ def verify(
     from tiering.embedded import install as installer
 
     with show_progress() as report:
-        found = installer.verify(report, repair)
-    verdict = f"{len(found.damaged):,} {'repaired' if found.repaired else 'damaged'}"
-    summary = f"{found.directory}: {plural(found.files, 'file')}, {verdict}"
-    output.emit_text(found, as_json, "\n".join([*found.damaged, summary]))
-    if found.damaged and not found.repaired:
+        result = installer.verify(report, repair)
+    verdict = f"{len(result.damaged):,} {'repaired' if result.repaired else 'damaged'}"
+    summary = f"{result.directory}: {plural(result.files, 'file')}, {verdict}"
+    output.emit_text(result, as_json, "\n".join([*result.damaged, summary]))
+    if result.damaged and not result.repaired:
         output.note("HINT: Run `tiering servers verify --repair`.")
         raise typer.Exit(output.DIFFERENCES)
 
@@ -321,16 +321,16 @@ def lock(
         raise errors.BadArgument("lock", platform, "not a supported platform", f"Use one of {', '.join(PLATFORMS)}.")
     with show_progress() as report:
         report("servers", f"solving for {platform}")
-        solved = solve(load_server_settings(), platform)
+        new_lock = solve(load_server_settings(), platform)
     try:
-        file.write_text(solved.text())
+        file.write_text(new_lock.text())
     except OSError as exc:
         raise errors.BadArgument("write", str(file), exc.strerror or str(exc), "Choose a writable path.") from exc
-    _show_lock(solved, "file", file.absolute(), as_json)
+    _show_lock(new_lock, "file", file.absolute(), as_json)
 
 
 def _show_lock(lock: PackageLock, key: str, path: Path, as_json: bool) -> None:
-    rows = [{"name": one.name, "version": one.version, "license": one.license} for one in lock.servers]
+    rows = [{"name": server.name, "version": server.version, "license": server.license} for server in lock.servers]
     document = {key: path, "platform": lock.platform, "download_bytes": lock.size, "servers": rows}
     output.emit(
         document, as_json, output.Table("", ["package", "version", "licence"], [[*row.values()] for row in rows])

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import At, Json, actor, instant
-from tiering.context import backup_days, opened
+from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.context import backup_retention_days, open_current_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -55,15 +55,15 @@ def erase(
         raise typer.BadParameter("the ID is empty", param_hint="--user")
     if not (dry_run or verify or reason.strip()):
         raise typer.BadParameter("an erasure requires a reason", param_hint="--reason")
-    if person.is_in(reason):
+    if person.is_mentioned_in(reason):
         raise typer.BadParameter("it is stored permanently and must not name the person", param_hint="--reason")
-    with opened() as stores:
+    with open_current_stores() as stores:
         if verify:
-            _show_proof(api.verify(stores, person), as_json)
+            _show_proof(api.verify_erasure(stores, person), as_json)
         elif dry_run:
             _show_plan(api.plan_erasure(stores, person), as_json)
         else:
-            _erase(stores, person, reason, instant(at), except_locked, as_json)
+            _erase(stores, person, reason, parse_time_option(at), except_locked, as_json)
 
 
 def _erase(stores: Stores, person: DataSubject, reason: str, now: datetime, except_locked: bool, as_json: bool) -> None:
@@ -71,17 +71,19 @@ def _erase(stores: Stores, person: DataSubject, reason: str, now: datetime, exce
     from tiering.erasure.plan import ErasureRefused
 
     try:
-        certificate = api.erase(
+        certificate = api.erase_person(
             stores,
             person,
             reason,
             actor(),
             now,
             except_locked=except_locked,
-            backup_days=backup_days(Path(stores.policies.file)),
+            backup_days=backup_retention_days(Path(stores.policies.file)),
         )
     except ErasureRefused as exc:
-        output.emit({"refused": True, "obstacles": exc.obstacles, "hint": exc.hint}, as_json, _obstacles(exc.obstacles))
+        output.emit(
+            {"refused": True, "obstacles": exc.obstacles, "hint": exc.hint}, as_json, _obstacles_table(exc.obstacles)
+        )
         output.note(exc.hint)
         raise typer.Exit(output.FAILED) from exc
     output.emit_text(certificate, as_json, f"{certificate['text']}\nCertificate: {certificate['object']}", wrap=True)
@@ -94,24 +96,24 @@ def _show_plan(plan: ErasurePlan, as_json: bool) -> None:
     table = output.Table("data of this person", ["store", "place", "dataset", "rows"], rows)
     places = [{"store": f.store, "place": f.place, "dataset": f.dataset, "rows": f.row_count} for f in plan.found]
     document = {"dry_run": True, "places": places, "obstacles": plan.obstacles}
-    output.emit(document, as_json, table, _obstacles(plan.obstacles))
+    output.emit(document, as_json, table, _obstacles_table(plan.obstacles))
     if plan.obstacles:
         raise typer.Exit(output.FAILED)
 
 
-def _obstacles(obstacles: tuple[ErasureObstacle, ...]) -> output.Table:
+def _obstacles_table(obstacles: tuple[ErasureObstacle, ...]) -> output.Table:
     rows = [(o.dataset, o.begin, o.place, o.row_count, o.reason, o.until or "when it is lifted") for o in obstacles]
     return output.Table("holds and locks", ["dataset", "unit", "place", "rows", "reason", "erasable from"], rows)
 
 
 def _show_proof(proof: ErasureProof, as_json: bool) -> None:
-    scanned = {
+    counts = {
         "object version": proof.objects,
         "table": proof.tables,
         "collection": proof.collections,
         "key": proof.keys,
     }
-    title = f"scanned {', '.join(plural(count, noun) for noun, count in scanned.items())}; traces"
+    title = f"scanned {', '.join(plural(count, noun) for noun, count in counts.items())}; traces"
     output.emit(proof, as_json, output.Table(title, ["place", "found"], [(hit.place, hit.text) for hit in proof.hits]))
     if proof.hits:
         raise typer.Exit(output.DIFFERENCES)

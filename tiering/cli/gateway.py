@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import At, Json, instant, run_in_foreground
+from tiering.cli.common import At, Json, parse_time_option, run_in_foreground
 from tiering.model.text import plural
 
 app = typer.Typer()
@@ -34,7 +34,7 @@ def serve(
         from tiering.gateway.service import Gateway
 
         document = run_in_foreground(Gateway(output.note, listen))
-        output.emit(document, as_json, output.record("", document))
+        output.emit(document, as_json, output.record_table("", document))
 
 
 @app.command()
@@ -47,16 +47,16 @@ def trim(collections: Collections = None, at: At = None, as_json: Json = False) 
         tiering gateway trim
         tiering gateway trim tradingagents.stock_daily_quotes
     """
-    from tiering.context import opened
+    from tiering.context import open_current_stores
     from tiering.gateway import api
     from tiering.settings import load_settings
 
-    now = instant(at)
-    with opened() as stores, output.progress("trimming") as advance:
+    now = parse_time_option(at)
+    with open_current_stores() as stores, output.progress("trimming") as advance:
         results = api.trim(stores, load_settings(), collections or (), now, advance)
-    table = output.Table("", ["collection", "trimmed", "postponed"], [astuple(one)[:3] for one in results])
+    table = output.Table("", ["collection", "trimmed", "postponed"], [astuple(row)[:3] for row in results])
     output.emit({"collections": results}, as_json, table)
-    output.exit_on_problems([f"{one.collection} cannot be trimmed: {one.problem}." for one in results if one.problem])
+    output.exit_on_problems([f"{row.collection} cannot be trimmed: {row.problem}." for row in results if row.problem])
 
 
 @app.command()
@@ -74,13 +74,13 @@ def recall(
     Examples:
         tiering gateway recall
     """
-    from tiering.context import opened
+    from tiering.context import open_current_stores
     from tiering.gateway import api
     from tiering.settings import load_settings
 
-    with opened() as stores, output.progress("recalling") as advance:
+    with open_current_stores() as stores, output.progress("recalling") as advance:
         results = api.recall_all(stores, load_settings(), collections or (), advance, may_lose=accept_loss)
-    table = output.Table("", ["collection", "recalled", "given up"], [astuple(one) for one in results])
+    table = output.Table("", ["collection", "recalled", "given up"], [astuple(row) for row in results])
     output.emit({"collections": results}, as_json, table)
 
 
@@ -98,16 +98,20 @@ def status(as_json: Json = False) -> None:
     from tiering.settings import load_settings
 
     with closing(UpstreamServer(load_settings().platform_url, "tiering status")) as server:
-        found = read_status(server)
-    gateway = output.record("gateway", {"running": found.running, "connections": found.connections, **found.counts})
-    heads = ["collection", "in MongoDB", "trimmed", "recalled", "trimmed daily"]
-    output.emit(found, as_json, gateway, output.Table("documents", heads, [astuple(one) for one in found.collections]))
-    if found.direct_clients:
+        state = read_status(server)
+    gateway = output.record_table(
+        "gateway", {"running": state.running, "connections": state.connections, **state.counts}
+    )
+    headers = ["collection", "in MongoDB", "trimmed", "recalled", "trimmed daily"]
+    output.emit(
+        state, as_json, gateway, output.Table("documents", headers, [astuple(row) for row in state.collections])
+    )
+    if state.direct_clients:
         output.note(
-            f"Clients at {', '.join(found.direct_clients)} bypass the gateway, and do not see trimmed documents."
+            f"Clients at {', '.join(state.direct_clients)} bypass the gateway, and do not see trimmed documents."
         )
-    if found.unreachable:
+    if state.unreachable:
         output.note(
-            f"No gateway is running to recall {plural(found.unreachable, 'document')}. Start `tiering gateway`."
+            f"No gateway is running to recall {plural(state.unreachable, 'document')}. Start `tiering gateway`."
         )
         raise typer.Exit(output.DIFFERENCES)

@@ -10,7 +10,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Json, instant
+from tiering.cli.common import At, Json, parse_time_option
 from tiering.context import load_policies
 from tiering.launch import PROJECT
 from tiering.model.text import format_bytes, plural
@@ -48,32 +48,34 @@ def init(
         tiering init
         tiering init public.orders --after 6mo --out orders.yaml
     """
-    from tiering.onboarding.init import inspect
-    from tiering.onboarding.plan.candidates import estimate
-    from tiering.onboarding.plan.draft import draft
+    from tiering.onboarding.init import inspect_databases
+    from tiering.onboarding.plan.candidates import estimate_saving
+    from tiering.onboarding.plan.draft import draft_policy
 
-    now, age = instant(at), parse_span(after)
+    now, age = parse_time_option(at), parse_span(after)
     if zone not in available_timezones() - {"localtime"}:
         raise typer.BadParameter("write an IANA name, such as UTC or Asia/Shanghai", param_hint="--zone")
     if file.exists() and not force:
         raise errors.BadArgument("write", str(file), "it exists", "Name another file with --out, or add --force.")
-    postgres, mongo = _urls()
+    postgres, mongo = _database_urls()
     with output.progress("inspect") as advance:
-        found = inspect(postgres, mongo, names or (), int(megabytes_min * 1e6), zone, lambda *one: advance(1, *one))
+        candidates = inspect_databases(
+            postgres, mongo, names or (), int(megabytes_min * 1e6), zone, lambda *args: advance(1, *args)
+        )
     prices = load_policies(Path(PROJECT, "deployments/policies.yaml")).prices
-    sources = [_document(one, estimate(one, age, now, prices)) for one in found]
-    if found:
-        _write(file, draft(found, age, now, prices))
-    document = {"file": str(file) if found else None, "currency": prices.currency, "sources": sources}
-    output.emit(document, as_json, *(_tables(sources, after, prices.currency) if found else ()))
-    if not found:
+    sources = [_candidate_document(candidate, estimate_saving(candidate, age, now, prices)) for candidate in candidates]
+    if candidates:
+        _write_policy(file, draft_policy(candidates, age, now, prices))
+    document = {"file": str(file) if candidates else None, "currency": prices.currency, "sources": sources}
+    output.emit(document, as_json, *(_report_tables(sources, after, prices.currency) if candidates else ()))
+    if not candidates:
         output.note(f"No table or collection has {megabytes_min:g} MB. Name one, or lower --min-mb.")
         return
-    ready = plural(sum(len(one.family) for one in found if one.is_ready), "dataset")
-    output.note(f"Wrote {file} with {ready}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
+    count_text = plural(sum(len(candidate.family) for candidate in candidates if candidate.is_ready), "dataset")
+    output.note(f"Wrote {file} with {count_text}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
 
 
-def _urls() -> list[SecretStr | None]:
+def _database_urls() -> list[SecretStr | None]:
     from tiering.settings import load_url, read_variables
 
     lines, exported = read_variables()
@@ -84,7 +86,7 @@ def _urls() -> list[SecretStr | None]:
     return urls
 
 
-def _write(file: Path, text: str) -> None:
+def _write_policy(file: Path, text: str) -> None:
     try:
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text(text, encoding="utf-8")
@@ -92,38 +94,38 @@ def _write(file: Path, text: str) -> None:
         raise errors.BadArgument("write", str(file), exc.strerror or "failed", "Name another file with --out.") from exc
 
 
-def _document(one: TieringCandidate, saving: SavingEstimate) -> dict[str, Any]:
+def _candidate_document(candidate: TieringCandidate, saving: SavingEstimate) -> dict[str, Any]:
     findings = [
-        {"source": member.name, **output.plain(finding)} for member in one.family for finding in member.findings
+        {"source": member.name, **output.plain(finding)} for member in candidate.family for finding in member.findings
     ]
     return {
-        "kind": one.kind,
-        "name": one.name,
-        "dataset": one.dataset or None,
-        "children": [member.name for member in one.family[1:]],
-        "time_column": one.entry.get("time_column"),
-        "rows": one.row_count,
-        "size_bytes": sum(member.size_bytes for member in one.family),
+        "kind": candidate.kind,
+        "name": candidate.name,
+        "dataset": candidate.dataset or None,
+        "children": [member.name for member in candidate.family[1:]],
+        "time_column": candidate.entry.get("time_column"),
+        "rows": candidate.row_count,
+        "size_bytes": sum(member.size_bytes for member in candidate.family),
         **output.plain(saving),
-        "is_ready": one.is_ready,
+        "is_ready": candidate.is_ready,
         "findings": sorted(findings, key=lambda finding: not finding["is_blocking"]),
     }
 
 
-def _tables(sources: list[dict[str, Any]], after: str, currency: str) -> list[output.Table]:
+def _report_tables(sources: list[dict[str, Any]], after: str, currency: str) -> list[output.Table]:
     sizes, savings, findings = [], [], []
-    for one in sources:
-        name = " + ".join([one["name"], *one["children"]])
-        older = [format_bytes(size) if one["time_column"] else "" for size in one["older_bytes"].values()]
-        sizes.append((name, one["time_column"], one["rows"], format_bytes(one["size_bytes"]), *older))
-        if one["time_column"]:
-            moved = format_bytes(one["freed_bytes"]), format_bytes(one["lake_bytes"])
-            savings.append((name, one["is_ready"], *moved, f"{one['per_month']:,.2f}"))
-        findings += [(f["source"], f["is_blocking"], f"{f['text']}. {f['remedy']}".strip()) for f in one["findings"]]
+    for source in sources:
+        name = " + ".join([source["name"], *source["children"]])
+        age_sizes = [format_bytes(size) if source["time_column"] else "" for size in source["older_bytes"].values()]
+        sizes.append((name, source["time_column"], source["rows"], format_bytes(source["size_bytes"]), *age_sizes))
+        if source["time_column"]:
+            moved_sizes = format_bytes(source["freed_bytes"]), format_bytes(source["lake_bytes"])
+            savings.append((name, source["is_ready"], *moved_sizes, f"{source['per_month']:,.2f}"))
+        findings += [(f["source"], f["is_blocking"], f"{f['text']}. {f['remedy']}".strip()) for f in source["findings"]]
     ages = [f"over {age}" for age in sources[0]["older_bytes"]]
-    saved = ["source", "ready", "leaves", "in the lake", f"{currency} a month"]
+    headers = ["source", "ready", "leaves", "in the lake", f"{currency} a month"]
     return [
         output.Table("size by age", ["source", "time", "rows", "size", *ages], sizes, optional=ages[:2]),
-        output.Table(f"estimated saving if rows go to the lake after {after}", saved, savings),
+        output.Table(f"estimated saving if rows go to the lake after {after}", headers, savings),
         output.Table("what stands in the way or will change", ["source", "blocks", "finding"], findings),
     ]

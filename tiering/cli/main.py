@@ -61,21 +61,21 @@ def _interruptible() -> Iterator[None]:
     )
     if is_default:
         signal.signal(signal.SIGINT, _interrupt)
-    before, sys.unraisablehook = sys.unraisablehook, _interrupt_again
+    old_hook, sys.unraisablehook = sys.unraisablehook, _interrupt_again
     try:
         yield
     finally:
-        sys.unraisablehook = before
+        sys.unraisablehook = old_hook
         if is_default:
             signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _interrupt_again(lost: Any) -> None:
+def _interrupt_again(unraisable: Any) -> None:
     """Resend a Ctrl-C that was raised in a callback, where Python would print it and continue."""
-    if issubclass(lost.exc_type, KeyboardInterrupt):
+    if issubclass(unraisable.exc_type, KeyboardInterrupt):
         threading.Timer(RETRY_SECONDS, _thread.interrupt_main).start()
     else:
-        sys.__unraisablehook__(lost)
+        sys.__unraisablehook__(unraisable)
 
 
 class _WithoutPandas:

@@ -26,12 +26,12 @@ def docs(
     pages = manual.list_pages()
     if not page:
         titles = {name: _title_of(file.read_text(encoding="utf-8")) for name, file in pages.items()}
-        listed = [{"page": name, "title": title} for name, title in titles.items()]
-        output.emit({"pages": listed}, as_json, output.Table("", ["page", "title"], titles.items()))
+        entries = [{"page": name, "title": title} for name, title in titles.items()]
+        output.emit({"pages": entries}, as_json, output.Table("", ["page", "title"], titles.items()))
         return
     path, _, anchor = page.partition("#")
-    wanted = path.lstrip("./").removeprefix("docs/").removesuffix(".md")
-    names = [wanted] if wanted in pages else [name for name in pages if name.endswith(f"/{wanted}")]
+    page_name = path.lstrip("./").removeprefix("docs/").removesuffix(".md")
+    names = [page_name] if page_name in pages else [name for name in pages if name.endswith(f"/{page_name}")]
     if len(names) != 1:
         hint = f"Choose one of: {', '.join(names)}." if names else "`tiering docs` lists the pages."
         raise errors.BadArgument("show", page, "several pages have this name" if names else "no such page", hint)

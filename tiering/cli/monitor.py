@@ -29,22 +29,22 @@ def doctor(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> N
         tiering doctor
     """
     from tiering.context import load_policies
-    from tiering.monitor.doctor import examine
+    from tiering.monitor.doctor import run_checks
     from tiering.monitor.orchestration import SECRETS, examine_prefect
     from tiering.monitor.plan.doctor import DoctorVerdict
     from tiering.settings import load_settings
 
     with output.progress("checking") as advance:
         remarks = list(examine_prefect(directory))
-        if not any(one.topic == SECRETS and one.verdict is DoctorVerdict.PROBLEM for one in remarks):
+        if not any(row.topic == SECRETS and row.verdict is DoctorVerdict.PROBLEM for row in remarks):
             settings = load_settings()
-            for remark in examine(settings, load_policies(settings.policies), directory):
+            for remark in run_checks(settings, load_policies(settings.policies), directory):
                 remarks.append(remark)
                 advance(1, remark.server)
     problems = [remark for remark in remarks if remark.verdict is DoctorVerdict.PROBLEM]
-    rows = [(one.server, one.topic, one.verdict, one.text, one.remedy) for one in remarks]
-    heads = ["server", "check", "verdict", "finding", "remedy"]
-    output.emit({"remarks": remarks, "problems": len(problems)}, as_json, output.Table("", heads, rows, ["check"]))
+    rows = [(row.server, row.topic, row.verdict, row.text, row.remedy) for row in remarks]
+    headers = ["server", "check", "verdict", "finding", "remedy"]
+    output.emit({"remarks": remarks, "problems": len(problems)}, as_json, output.Table("", headers, rows, ["check"]))
     if problems:
         output.note(f"Found {plural(len(problems), 'problem')}.")
         raise typer.Exit(output.DIFFERENCES)
@@ -83,7 +83,7 @@ def health(as_json: Json = False) -> None:
     """
     from tiering.monitor.api import open_targets
     from tiering.monitor.plan.alerts import BY_NAME
-    from tiering.monitor.plan.metrics import METRICS, shown
+    from tiering.monitor.plan.metrics import METRICS, format_metric
     from tiering.monitor.polling import Poller
     from tiering.settings import load_settings
 
@@ -92,16 +92,16 @@ def health(as_json: Json = False) -> None:
         poller.poll()
         time.sleep(BETWEEN_SECONDS)  # rates need two samples
         poller.poll()
-        silent = [one for one in targets if one.problem or not one.newest()]
-        problems = {one.name: one.problem or "it did not answer in time" for one in silent}
+        silent = [store for store in targets if store.problem or not store.latest_sample()]
+        problems = {store.name: store.problem or "it did not answer in time" for store in silent}
     state = poller.state
-    beyond = {(BY_NAME[name].metric, of): name for name, of in state.alerts}
+    breaches = {(BY_NAME[name].metric, label): name for name, label in state.alerts}
     rows, cells = [], []
     for metric in METRICS:
         for series in sorted(series for series in state.values if series.name == metric.name):
-            value, alert = state.values[series], beyond.get((metric.name, series.of), "")
+            value, alert = state.values[series], breaches.get((metric.name, series.of), "")
             rows.append({"number": metric.name, "of": series.of, "value": value, "unit": metric.unit, "alert": alert})
-            cells.append((metric.name, series.of, shown(metric, value), alert))
+            cells.append((metric.name, series.of, format_metric(metric, value), alert))
     tables = [output.Table("", ["metric", "subject", "value", "alert"], cells)]
     if problems:
         tables.append(output.Table("no data", ["store", "reason"], problems.items()))
@@ -111,13 +111,13 @@ def health(as_json: Json = False) -> None:
     }
     document = {"numbers": rows, "metrics": metrics, "silent": problems, "missing_rights": state.missing_rights}
     output.emit(document, as_json, *tables)
-    if not as_json and (unknown := [name for name, found in metrics.items() if not found and name != "silence"]):
+    if not as_json and (unknown := [name for name, values in metrics.items() if not values and name != "silence"]):
         output.note(f"No data for: {', '.join(unknown)}.")
     for right in state.missing_rights:
         output.note(f"{right}. {right.remedy}")
-    for name in sorted(set(beyond.values())):
+    for name in sorted(set(breaches.values())):
         output.note(f"{name}: {BY_NAME[name].text} {BY_NAME[name].remedy}")
-    if beyond or problems:
+    if breaches or problems:
         raise typer.Exit(output.DIFFERENCES)
 
 
@@ -129,7 +129,7 @@ def list_alerts(as_json: Json = False) -> None:
         tiering alerts list
     """
     from tiering.monitor.plan.alerts import ALERTS
-    from tiering.monitor.plan.metrics import BY_NAME, shown, shown_seconds
+    from tiering.monitor.plan.metrics import BY_NAME, format_metric, format_seconds
     from tiering.monitor.stores.silences import list_silences
     from tiering.settings import load_settings
     from tiering.stores.postgres.connection import Postgres
@@ -138,9 +138,11 @@ def list_alerts(as_json: Json = False) -> None:
     rows = []
     for alert in ALERTS:
         until, reason = silences.get(alert.name, (None, ""))
-        when = f"{alert.metric} {'<' if alert.is_below else '>'} {shown(BY_NAME[alert.metric], alert.limit)}"
-        lasts = f" for {shown_seconds(alert.for_seconds)}" if alert.for_seconds else ""
-        rows.append((alert.name, str(alert.severity), when + lasts, until, reason))
+        condition = (
+            f"{alert.metric} {'<' if alert.is_below else '>'} {format_metric(BY_NAME[alert.metric], alert.limit)}"
+        )
+        duration = f" for {format_seconds(alert.for_seconds)}" if alert.for_seconds else ""
+        rows.append((alert.name, str(alert.severity), condition + duration, until, reason))
     names = ["alert", "severity", "rings_when", "silent_until", "reason"]
     document = {"alerts": [dict(zip(names, row, strict=True)) for row in rows]}
     output.emit(
@@ -165,17 +167,19 @@ def silence_alert(
         tiering alerts silence StorageFills --for 2d --reason "new disk on Monday"
     """
     from tiering.monitor.plan.alerts import BY_NAME
-    from tiering.monitor.stores.silences import silence
-    from tiering.policy.spans import add, parse_span
+    from tiering.monitor.stores.silences import put_silence
+    from tiering.policy.spans import add_span, parse_span
     from tiering.settings import load_settings
     from tiering.stores.postgres.connection import Postgres
 
     if name not in BY_NAME:
         raise errors.BadArgument("silence", name, "no such alert", f"Known alerts: {', '.join(BY_NAME)}.")
-    until = add(datetime.now(UTC), parse_span(lasts))
-    silence(Postgres(load_settings().warm_pg_url, "silences"), name, until, reason, actor())
+    until = add_span(datetime.now(UTC), parse_span(lasts))
+    put_silence(Postgres(load_settings().warm_pg_url, "silences"), name, until, reason, actor())
     output.emit(
-        {"alert": name, "silent_until": until}, as_json, output.record("", {"alert": name, "silenced_until": until})
+        {"alert": name, "silent_until": until},
+        as_json,
+        output.record_table("", {"alert": name, "silenced_until": until}),
     )
 
 
@@ -188,7 +192,7 @@ def send_test(as_json: Json = False) -> None:
     Examples:
         tiering alerts test
     """
-    from tiering.recovery.notify import Notice, send
+    from tiering.recovery.notify import Notice, send_notification
     from tiering.settings import load_settings
 
     urls = load_settings().notify_urls
@@ -196,10 +200,10 @@ def send_test(as_json: Json = False) -> None:
         hint = "Set it to Apprise URLs (https://appriseit.com/services/), such as mailto://user:password@host."
         raise errors.SettingsError("send", "a test notification", "TIERING_NOTIFY_URLS is not set", hint)
     text = "This is a test. Storage tiering alerts will be sent to this channel."
-    deliveries = send(urls, Notice("tiering: a test", text, is_good=True))
-    rows = [(one.channel, one.problem or "sent") for one in deliveries]
+    deliveries = send_notification(urls, Notice("tiering: a test", text, is_good=True))
+    rows = [(delivery.channel, delivery.problem or "sent") for delivery in deliveries]
     output.emit({"deliveries": deliveries}, as_json, output.Table("", ["channel", "result"], rows))
-    if any(one.problem for one in deliveries):
+    if any(delivery.problem for delivery in deliveries):
         raise typer.Exit(output.FAILED)
 
 

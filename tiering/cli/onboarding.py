@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from tiering.cli import gateway, output
-from tiering.cli.common import At, Json, actor, instant
-from tiering.context import opened
+from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.context import open_current_stores
 from tiering.model import Dataset
 from tiering.model.table_time import on_clock
 from tiering.model.text import plural
@@ -43,7 +43,7 @@ def untier(
         tiering untier market_bars --resume-tiering
     """
     from tiering.gateway.api import windows_of
-    from tiering.lifecycle.planning.survey import dataset_named
+    from tiering.lifecycle.planning.survey import require_dataset
     from tiering.onboarding import untier
     from tiering.settings import load_settings
 
@@ -55,35 +55,37 @@ def untier(
             raise typer.BadParameter(hint, param_hint="--from, --to, --dry-run or --resume-tiering")
         gateway.recall([dataset], as_json=as_json)
         return
-    now = instant(at)
-    with opened() as stores:
-        chosen = dataset_named(stores, dataset)
-        bounds = _bound(chosen, begin, "--from"), _bound(chosen, end, "--to")
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
+        target = require_dataset(stores, dataset)
+        bounds = _parse_bound(target, begin, "--from"), _parse_bound(target, end, "--to")
         if resume:
-            ranges = untier.resume_tiering(stores, chosen, *bounds, actor())
-            kept = [[None if one.year in (1, 9999) else one for one in pair] for pair in ranges]
+            ranges = untier.resume_tiering(stores, target, *bounds, actor())
+            kept = [[None if bound.year in (1, 9999) else bound for bound in pair] for pair in ranges]
             output.emit({"kept": kept}, as_json, output.Table("still kept hot", ["from", "to"], kept))
             return
         if dry_run:
-            units = untier.list_away(stores, chosen, *bounds)
+            units = untier.list_tiered_units(stores, target, *bounds)
         else:
             with output.progress(f"untier {dataset}") as advance:
                 units = untier.untier(
-                    stores, chosen, *bounds, now, actor(), lambda unit, total: advance(1, unit, total)
+                    stores, target, *bounds, now, actor(), lambda unit, total: advance(1, unit, total)
                 )
-    rows = [{"unit": one.unit.name, "from": one.tier, "rows": one.row_count, "problem": one.problem} for one in units]
-    back = [one for one in units if not one.problem]
-    total = f"{plural(sum(one.row_count for one in back), 'row')} in {plural(len(back), 'unit')}"
-    title = f"{'would come back' if dry_run else 'brought back'}{f': {total}' if back else ''}"
-    table = output.Table(title, ["unit", "from", "rows"], [(one.unit.name, one.tier, one.row_count) for one in back])
+    rows = [{"unit": row.unit.name, "from": row.tier, "rows": row.row_count, "problem": row.problem} for row in units]
+    hot_units = [row for row in units if not row.problem]
+    total = f"{plural(sum(row.row_count for row in hot_units), 'row')} in {plural(len(hot_units), 'unit')}"
+    title = f"{'would come back' if dry_run else 'brought back'}{f': {total}' if hot_units else ''}"
+    table = output.Table(
+        title, ["unit", "from", "rows"], [(row.unit.name, row.tier, row.row_count) for row in hot_units]
+    )
     output.emit({"dry_run": dry_run, "units": rows}, as_json, table)
     if not dry_run:
         output.note(f"The range stays hot until `tiering untier {dataset} --resume-tiering`.")
-    output.exit_on_problems([f"{one.unit.name} is not back: {one.problem}" for one in units if one.problem])
+    output.exit_on_problems([f"{row.unit.name} is not back: {row.problem}" for row in units if row.problem])
 
 
-def _bound(dataset: Dataset, text: str | None, option: str) -> datetime | None:
+def _parse_bound(dataset: Dataset, text: str | None, option: str) -> datetime | None:
     """Read a time, or a date as it is in the names of units."""
     if text is not None and re.fullmatch(r"\d{4}-\d\d-\d\d", text):
-        return instant(f"{text}T00:00Z", option)
-    return None if text is None else on_clock(dataset, instant(text, option))
+        return parse_time_option(f"{text}T00:00Z", option)
+    return None if text is None else on_clock(dataset, parse_time_option(text, option))

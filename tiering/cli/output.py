@@ -47,7 +47,7 @@ def emit(document: Any, as_json: bool, *tables: Table) -> None:
     if as_json:
         sys.stdout.write(_as_json(plain(document)))
     elif tables:
-        print_tables(tables, _width())
+        print_tables(tables, _terminal_width())
     sys.stdout.flush()
 
 
@@ -59,7 +59,7 @@ def emit_text(document: Any, as_json: bool, text: str, *, wrap: bool = False) ->
         print_text(text, wrap=wrap)
 
 
-def record(title: str, fields: Mapping[str, Any]) -> Table:
+def record_table(title: str, fields: Mapping[str, Any]) -> Table:
     """Make a table of one row."""
     return Table(title, [name.replace("_", " ") for name in fields], [fields.values()])
 
@@ -110,12 +110,14 @@ def notes(messages: Iterable[object]) -> None:
 
 def _wrap(text: str) -> str:
     """Wrap each line at spaces, but not inside backticks: a command must stay whole to be copied."""
-    wrapper = textwrap.TextWrapper(_width(), subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
+    wrapper = textwrap.TextWrapper(
+        _terminal_width(), subsequent_indent="  ", break_long_words=False, break_on_hyphens=False
+    )
     joined = re.sub("`[^`\n]*`", lambda code: code[0].replace(" ", "\0"), text)
     return "\n".join(map(wrapper.fill, joined.split("\n"))).replace("\0", " ")
 
 
-def _width() -> int:
+def _terminal_width() -> int:
     return shutil.get_terminal_size((PIPE_COLUMNS, 0)).columns
 
 

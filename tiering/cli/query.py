@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import Json, instant
-from tiering.context import opened
+from tiering.cli.common import Json, parse_time_option
+from tiering.context import open_current_stores
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -52,14 +52,14 @@ def query(
     """
     from tiering.query import api
 
-    form = _format(out_file, raw, bom, as_json)
+    form = _choose_export_format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
     warnings: list[str] = []
-    with opened() as stores, output.progress("reading") as advance:
+    with open_current_stores() as stores, output.progress("reading") as advance:
         result = api.query(
             stores,
             text,
-            now=instant(None),
+            now=parse_time_option(None),
             memory_limit=memory,
             progress=lambda place, count: advance(count, place),
             may_use_replica=True,
@@ -68,14 +68,14 @@ def query(
     warnings = list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings
     extra = {"warnings": warnings} if warnings else {}
     if out_file and form:
-        _export(result, out_file, form, as_json, extra)
+        _export_result(result, out_file, form, as_json, extra)
     else:
-        _print(result, limit, as_json, extra)
+        _print_result(result, limit, as_json, extra)
     for warning in warnings:
         output.note(f"Warning: {warning}")
 
 
-def _format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:
+def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:
     """Check the options of --out before the query runs."""
     from tiering.query.export.files import ExportFormat, format_of
 
@@ -87,25 +87,25 @@ def _format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFor
     return replace(form, is_raw=raw, has_bom=bom) if form else None
 
 
-def _export(result: pa.Table, path: Path, form: ExportFormat, as_json: bool, extra: dict[str, Any]) -> None:
+def _export_result(result: pa.Table, path: Path, form: ExportFormat, as_json: bool, extra: dict[str, Any]) -> None:
     from tiering.query.export import files
 
     if path == STDOUT:
-        guarded = files.write_to(result, sys.stdout.buffer, form, "stdout")
+        guarded_cells = files.write_stream(result, sys.stdout.buffer, form, "stdout")
         sys.stdout.flush()
     else:
-        guarded = files.write(result, path, form)
-        written = {"file": str(path), "row_count": result.num_rows}
-        document = written | {"format": form.name, "guarded_cells": guarded} | extra
-        output.emit(document, as_json, output.record("written", written))
-    if guarded:
+        guarded_cells = files.write_file(result, path, form)
+        summary = {"file": str(path), "row_count": result.num_rows}
+        document = summary | {"format": form.name, "guarded_cells": guarded_cells} | extra
+        output.emit(document, as_json, output.record_table("written", summary))
+    if guarded_cells:
         output.note(
-            f"Guarded {plural(guarded, 'cell')} with a leading apostrophe, because a spreadsheet would run such text "
+            f"Guarded {plural(guarded_cells, 'cell')} with a leading apostrophe, because a spreadsheet would run such text "
             "as a formula. Use --raw for a file that a program or `tiering load` will read."
         )
 
 
-def _print(result: pa.Table, limit: int, as_json: bool, extra: dict[str, Any]) -> None:
+def _print_result(result: pa.Table, limit: int, as_json: bool, extra: dict[str, Any]) -> None:
     from tiering.query.export.values import exact_text, python_values, readable_values
 
     names = result.column_names
@@ -113,13 +113,13 @@ def _print(result: pa.Table, limit: int, as_json: bool, extra: dict[str, Any]) -
         rows = list(zip(*map(python_values, result.columns), strict=True))
         output.emit({"columns": names, "rows": rows, "row_count": result.num_rows} | extra, as_json)
         return
-    first = result.slice(0, limit)
+    head = result.slice(0, limit)
     # A table rounds floats and times, which suits reports but not the user's data.
     cells = [
         [value if value is None or isinstance(value, int) else exact_text(value) for value in row]
-        for row in zip(*map(readable_values, first.columns), strict=True)
+        for row in zip(*map(readable_values, head.columns), strict=True)
     ]
     output.emit(None, False, output.Table("", names, cells, keep_empty=True))
-    if first.num_rows < result.num_rows:
+    if head.num_rows < result.num_rows:
         total = plural(result.num_rows, "row")
-        output.note(f"Showing {first.num_rows:,} of {total}. Use --limit, --json or --out for more.")
+        output.note(f"Showing {head.num_rows:,} of {total}. Use --limit, --json or --out for more.")

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, actor, instant
-from tiering.cli.embedded import DEFAULT_DIRECTORY, IN_TABLE, Directory, show_progress
+from tiering.cli.common import Cluster, Json, actor, parse_time_option
+from tiering.cli.embedded import DEFAULT_DIRECTORY, REDUNDANT_REPORTS, Directory, show_progress
 from tiering.cli.reconcile import reconciled_tables
-from tiering.cli.startup import addresses, start_platform
+from tiering.cli.startup import describe_addresses, start_platform
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -44,35 +44,37 @@ def rebuild(
         tiering rebuild
         tiering rebuild --to 2026-11-22T09:41Z --no-start
     """
-    target = None if to == "latest" else instant(to, "--to")
-    from tiering.erasure.api import reapply
+    target = None if to == "latest" else parse_time_option(to, "--to")
+    from tiering.erasure.api import reapply_erasures
     from tiering.recovery.rebuild import run
 
-    with show_progress(IN_TABLE) as report:
+    with show_progress(REDUNDANT_REPORTS) as report:
         machine = run.open_machine(directory, report, timeline, cluster)
         plan = run.plan_rebuild(machine, target)
         if not dry_run:
             begin = partial(start_platform, directory, report) if start else None
-            done = run.rebuild(machine, plan, actor(), reapply, begin)
-    notes = plan.notes if dry_run else plan.notes + done.warnings
+            result = run.rebuild(machine, plan, actor(), reapply_erasures, begin)
+    notes = plan.notes if dry_run else plan.notes + result.warnings
     document: dict[str, object] = {"to": plan.target or "latest", "dry_run": dry_run, "notes": notes}
     for note in notes:
         output.note(f"NOTE: {note}")
     if dry_run:
-        output.emit(document | {"stores": _rows(plan, {})}, as_json, _table("would restore", plan))
+        output.emit(document | {"stores": _step_rows(plan, {})}, as_json, _steps_table("would restore", plan))
         return
-    document |= {"stores": _rows(plan, done.details), "reconciled": done.reconciled, "backups": done.backups}
-    document |= {"lost_rows": done.reconciled.lost_rows, "problems": done.problems, "is_started": start}
-    output.emit(document, as_json, _table("restored", plan), *reconciled_tables(done.reconciled))
-    output.note(f"Reconciled: {done.reconciled.summary}.")
-    output.note(f"Took {plural(len(done.backups), 'new backup')}. The URLs and passwords are in .env.")
-    output.note(addresses(directory) if start else "Nothing is archived or scheduled until you run `tiering up`.")
-    output.exit_on_problems([f"{problem} Then run `tiering rebuild` again." for problem in done.problems])
-    if done.reconciled.lost_rows:
+    document |= {"stores": _step_rows(plan, result.details), "reconciled": result.reconciled, "backups": result.backups}
+    document |= {"lost_rows": result.reconciled.lost_rows, "problems": result.problems, "is_started": start}
+    output.emit(document, as_json, _steps_table("restored", plan), *reconciled_tables(result.reconciled))
+    output.note(f"Reconciled: {result.reconciled.summary}.")
+    output.note(f"Took {plural(len(result.backups), 'new backup')}. The URLs and passwords are in .env.")
+    output.note(
+        describe_addresses(directory) if start else "Nothing is archived or scheduled until you run `tiering up`."
+    )
+    output.exit_on_problems([f"{problem} Then run `tiering rebuild` again." for problem in result.problems])
+    if result.reconciled.lost_rows:
         raise typer.Exit(output.DIFFERENCES)
 
 
-def _rows(plan: RebuildPlan, details: Mapping[str, str]) -> list[dict[str, object]]:
+def _step_rows(plan: RebuildPlan, details: Mapping[str, str]) -> list[dict[str, object]]:
     return [
         {"store": step.store, "source": step.source, "at": step.at, "destination": step.destination}
         | {"detail": details.get(step.name, "")}
@@ -80,8 +82,8 @@ def _rows(plan: RebuildPlan, details: Mapping[str, str]) -> list[dict[str, objec
     ]
 
 
-def _table(title: str, plan: RebuildPlan) -> output.Table:
-    from tiering.recovery.rebuild.plan import as_text
+def _steps_table(title: str, plan: RebuildPlan) -> output.Table:
+    from tiering.recovery.rebuild.plan import format_point
 
-    rows = [(step.name, as_text(step.at), step.destination) for step in plan.steps]
+    rows = [(step.name, format_point(step.at), step.destination) for step in plan.steps]
     return output.Table(title, ["store", "as of", "destination"], rows)

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import At, Json, actor, instant
-from tiering.context import opened
+from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.context import open_current_stores
 
 if TYPE_CHECKING:
     from tiering.model.reconcile import Reconciled
@@ -33,32 +33,32 @@ def reconcile(
         tiering reconcile --dry-run
         tiering reconcile
     """
-    from tiering.erasure.api import reapply
+    from tiering.erasure.api import reapply_erasures
     from tiering.recovery import reconcile
 
-    now = instant(at)
-    with opened() as stores, output.progress("reconciling") as advance:
-        done = reconcile.reconcile(
+    now = parse_time_option(at)
+    with open_current_stores() as stores, output.progress("reconciling") as advance:
+        result = reconcile.reconcile(
             stores,
             now,
             actor(),
-            reapply,
+            reapply_erasures,
             dry_run=dry_run,
             accept_loss=accept_loss,
             progress=lambda subject, _, total: advance(1, subject, total),
         )
-    for text in done.divergences:
+    for text in result.divergences:
         output.note(text)
-    output.emit({"dry_run": dry_run, **asdict(done)}, as_json, *reconciled_tables(done, dry_run=dry_run))
-    output.note(f"{'dry run' if dry_run else 'reconciled'}: {done.summary}")
-    if done.losses:
+    output.emit({"dry_run": dry_run, **asdict(result)}, as_json, *reconciled_tables(result, dry_run=dry_run))
+    output.note(f"{'dry run' if dry_run else 'reconciled'}: {result.summary}")
+    if result.losses:
         raise typer.Exit(output.DIFFERENCES)
 
 
-def reconciled_tables(done: Reconciled, *, dry_run: bool = False) -> list[output.Table]:
+def reconciled_tables(result: Reconciled, *, dry_run: bool = False) -> list[output.Table]:
     """Build the tables of a reconciliation's repairs and losses; none if it has neither."""
-    repairs = [(one.unit or one.dataset, one.text) for one in done.repairs]
-    losses = [(loss.unit or loss.dataset, loss.row_count, loss.text) for loss in done.losses]
+    repairs = [(repair.unit or repair.dataset, repair.text) for repair in result.repairs]
+    losses = [(loss.unit or loss.dataset, loss.row_count, loss.text) for loss in result.losses]
     return [
         *(
             [output.Table("repairs to make" if dry_run else "repairs", ["subject", "repair"], repairs)]

@@ -11,7 +11,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import Cluster, Json, actor, instant, run_in_foreground
+from tiering.cli.common import Cluster, Json, actor, parse_time_option, run_in_foreground
 from tiering.cli.reconcile import reconciled_tables
 from tiering.model.incident import Incident
 
@@ -56,20 +56,20 @@ def drill(
     from tiering.recovery.notify import Notice
     from tiering.recovery.plan import report as drill_report
 
-    now = instant(at or None)
+    now = parse_time_option(at or None)
     with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
         seed = now.toordinal() if seed is None else seed
-        report = _drill_regions(now) if regions else api.drill(tier, incident, seed, now, check)
+        report = _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, now, check)
         advance(1, "done", 1)
-    kept = api.keep_evidence(report, evidence)
+    evidence_key = api.store_evidence(report, evidence)
     title, body = drill_report.title_of(report), drill_report.summary_of(report)
     notices = api.send_notice(Notice(title, body, report.passed))
-    document = drill_report.document_of(report) | {"evidence": kept, "told": notices}
-    output.emit(document, as_json, *_tables(report, title))
+    document = drill_report.document_of(report) | {"evidence": evidence_key, "told": notices}
+    output.emit(document, as_json, *_drill_tables(report, title))
     for notice in notices:
         if notice.problem:
             output.note(f"could not notify {notice.channel}: {notice.problem}")
-    output.note(f"{title}. Evidence: {kept}")
+    output.note(f"{title}. Evidence: {evidence_key}")
     if not report.passed:
         for action in drill_report.actions_of(report):
             output.note(f"next: {action}")
@@ -86,14 +86,14 @@ def _drill_regions(now: datetime) -> DrillReport:
     raise errors.SettingsError("drill", "a failover", "there is only one region", hint)
 
 
-def _tables(report: DrillReport, title: str) -> list[output.Table]:
+def _drill_tables(report: DrillReport, title: str) -> list[output.Table]:
     measured = []
     for result in report.measured:
         times = (result.rto, result.rto_objective, result.rpo, result.rpo_objective)
         seconds = (None if time is None else time.total_seconds() for time in times)
         measured.append((str(result.component), "met" if result.is_met else "MISSED", *seconds))
-    heads = ["component", "result", "RTO (s)", "RTO objective", "RPO (s)", "RPO objective"]
-    tables = [output.Table(title, heads, measured, keep_empty=True)]
+    headers = ["component", "result", "RTO (s)", "RTO objective", "RPO (s)", "RPO objective"]
+    tables = [output.Table(title, headers, measured, keep_empty=True)]
     phases = [(phase.name, phase.subject, phase.seconds) for phase in report.phases]
     tables.append(output.Table("phases", ["phase", "subject", "seconds"], phases))
     points = [(point.pick, f"{point.at:%Y-%m-%dT%H:%M:%SZ}") for point in report.points]
@@ -130,23 +130,23 @@ def recover(
         tiering recover --to 2026-11-22T09:41Z \
             --into postgresql=.stack/postgres --into lake=in-place
     """
-    from tiering.erasure.api import reapply
+    from tiering.erasure.api import reapply_erasures
     from tiering.recovery import api
 
-    places = dict(item.partition("=")[::2] for item in into)
-    plan = api.plan_recovery(to, places, timeline, cluster)
+    destinations = dict(item.partition("=")[::2] for item in into)
+    plan = api.plan_recovery(to, destinations, timeline, cluster)
     output.note(plan.markdown)
     if plan.needs_approval and (not approve or not plan.is_confirmed_by(confirm)):
         cause = "a destination has data and overwriting it was not approved"
         raise errors.HeldError("recover", plan.moment, cause, f"Add --approve NAME --confirm {plan.phrase!r}.")
-    outcome = api.run_recovery(places, plan, approve, actor(), reapply)
-    done = outcome.recovered
-    rows = [(str(result.store), result.place, result.is_good, result.text) for result in done]
+    outcome = api.run_recovery(destinations, plan, approve, actor(), reapply_erasures)
+    results = outcome.recovered
+    rows = [(str(result.store), result.place, result.is_good, result.text) for result in results]
     table = output.Table("recovered", ["store", "destination", "ok", "detail"], rows)
     output.emit(outcome, as_json, table, *(reconciled_tables(outcome.reconciled) if outcome.reconciled else ()))
     for remark in outcome.remarks:
         output.note(remark)
-    if not all(result.is_good for result in done):
+    if not all(result.is_good for result in results):
         raise typer.Exit(output.FAILED)
     if outcome.reconciled and outcome.reconciled.losses:
         raise typer.Exit(output.DIFFERENCES)
@@ -171,7 +171,7 @@ def verify_evidence(
 
     trusted = [public_key] if public_key else api.trusted_keys()
     try:
-        document = evidence.verify(file.read_bytes(), trusted)
+        document = evidence.verify_record(file.read_bytes(), trusted)
     except OSError as exc:
         raise typer.BadParameter(f"{file}: {exc.strerror}") from exc
     except errors.CorruptCopy as exc:
@@ -193,7 +193,9 @@ def list_evidence(as_json: Json = False) -> None:
     """
     from tiering.recovery import api
 
-    rows = [(key, document["passed"], ", ".join(document["failed_by"])) for key, document in api.history()]
+    rows = [
+        (key, document["passed"], ", ".join(document["failed_by"])) for key, document in api.read_evidence_history()
+    ]
     document = [dict(zip(("record", "passed", "failed_by"), row, strict=True)) for row in rows]
     output.emit({"evidence": document}, as_json, output.Table("evidence", ["report", "passed", "failures"], rows))
 

@@ -25,7 +25,9 @@ SHOWN_MAX = 1_000
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show the plan and its confirmation phrase.")]
 Approve = Annotated[str, typer.Option(help="Your name, as the approver; requires --confirm.")]
 Confirm = Annotated[str, typer.Option(help="The confirmation phrase from --dry-run.")]
-AbortIt = Annotated[bool, typer.Option("--abort", help="Give it up if nothing was promoted; the old primary resumes.")]
+AbortOption = Annotated[
+    bool, typer.Option("--abort", help="Give it up if nothing was promoted; the old primary resumes.")
+]
 
 
 def regions(
@@ -49,21 +51,21 @@ def regions(
 
     settings = load_settings()
     if lost:
-        _show_lost(lost, {settings.hot_pg_url, settings.warm_pg_url}, as_json)
+        _show_lost_rows(lost, {settings.hot_pg_url, settings.warm_pg_url}, as_json)
         return
     _show_regions(collect_status(settings, read_region_policy(settings.policies)), as_json)
 
 
-def _show_lost(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
+def _show_lost_rows(directory: Path, servers: Iterable[SecretStr], as_json: bool) -> None:
     from tiering.backup.stores.postgres.programs import PgTools
     from tiering.embedded.binaries import find_postgres_bin
-    from tiering.regions.loss import count_lost
+    from tiering.regions.loss import count_lost_rows
 
-    found = count_lost(PgTools(find_postgres_bin()), directory, servers)
-    heads = ["database", "table", "inserted", "updated", "deleted"]
-    rows = [(one.database, one.table or "(not found)", one.inserted, one.updated, one.deleted) for one in found]
-    output.emit({"lost": found}, as_json, output.Table("rows that were not replicated", heads, rows))
-    if found:
+    losses = count_lost_rows(PgTools(find_postgres_bin()), directory, servers)
+    headers = ["database", "table", "inserted", "updated", "deleted"]
+    rows = [(loss.database, loss.table or "(not found)", loss.inserted, loss.updated, loss.deleted) for loss in losses]
+    output.emit({"lost": losses}, as_json, output.Table("rows that were not replicated", headers, rows))
+    if losses:
         raise typer.Exit(output.DIFFERENCES)
 
 
@@ -72,7 +74,7 @@ def failover(
     dry_run: DryRun = False,
     approve: Approve = "",
     confirm: Confirm = "",
-    abort: AbortIt = False,
+    abort: AbortOption = False,
     as_json: Json = False,
 ) -> None:
     """Promote another region after the primary is lost or stopped.
@@ -85,11 +87,15 @@ def failover(
         tiering failover --to us-west-2 --dry-run
         tiering failover --to us-west-2 --abort --dry-run
     """
-    (_abort if abort else _switch)(to, dry_run, approve, confirm, as_json)
+    (_abort_failover if abort else _switch_region)(to, dry_run, approve, confirm, as_json)
 
 
 def failback(
-    dry_run: DryRun = False, approve: Approve = "", confirm: Confirm = "", abort: AbortIt = False, as_json: Json = False
+    dry_run: DryRun = False,
+    approve: Approve = "",
+    confirm: Confirm = "",
+    abort: AbortOption = False,
+    as_json: Json = False,
 ) -> None:
     """Return writes to the policy's primary region.
 
@@ -99,37 +105,37 @@ def failback(
     Examples:
         tiering failback --dry-run
     """
-    (_abort if abort else _switch)("", dry_run, approve, confirm, as_json)
+    (_abort_failover if abort else _switch_region)("", dry_run, approve, confirm, as_json)
 
 
-def _switch(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
+def _switch_region(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
     from tiering.regions.config import read_region_policy
-    from tiering.regions.failover import open_failover, switch
-    from tiering.regions.plan.failover import without_loss
+    from tiering.regions.failover import open_failover, run_switch
+    from tiering.regions.plan.failover import refuse_if_lossy
     from tiering.settings import load_settings
 
     settings = load_settings()
     policy = read_region_policy(settings.policies)
-    one = open_failover(settings, policy, to or policy.primary, output.note)
-    plan = one.plan() if to else without_loss(one.plan())
-    table = output.Table(f"data in {plan.to}", ["store", "complete up to"], _until(plan.reached))
+    operation = open_failover(settings, policy, to or policy.primary, output.note)
+    plan = operation.plan() if to else refuse_if_lossy(operation.plan())
+    table = output.Table(f"data in {plan.to}", ["store", "complete up to"], _complete_until_rows(plan.reached))
     if dry_run:
         output.emit(plan, as_json, table)
         for text in (*plan.refusals, plan.outlook, *plan.notes):
             output.note(text)
         output.note(f"To approve: --approve NAME --confirm {plan.phrase!r}")
         raise typer.Exit(output.DIFFERENCES if plan.refusals else 0)
-    done = switch(settings, one, plan, approve, confirm)
-    steps = output.Table(f"{done.to} has replaced {done.old}", ["step", "seconds"], done.seconds)
-    reached = output.Table("", ["store", "complete up to"], _until(done.reached))
-    output.emit(done, as_json, steps, reached, *(reconciled_tables(done.reconciled) if done.reconciled else ()))
+    result = run_switch(settings, operation, plan, approve, confirm)
+    steps = output.Table(f"{result.to} has replaced {result.old}", ["step", "seconds"], result.seconds)
+    reached = output.Table("", ["store", "complete up to"], _complete_until_rows(result.reached))
+    output.emit(result, as_json, steps, reached, *(reconciled_tables(result.reconciled) if result.reconciled else ()))
 
 
-def _abort(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
+def _abort_failover(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) -> None:
     from tiering.regions.abort import FailoverAbort
-    from tiering.regions.config import load_places, read_region_policy
+    from tiering.regions.config import load_all_region_settings, read_region_policy
     from tiering.regions.failover import open_failover
-    from tiering.regions.servers import fences_of
+    from tiering.regions.servers import open_fences
     from tiering.settings import load_settings
 
     settings = load_settings()
@@ -140,7 +146,9 @@ def _abort(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) ->
         for text in plan.refusals or (plan.outlook, f"To approve: --approve NAME --confirm {plan.phrase!r}"):
             output.note(text)
     else:
-        abort.run(plan, fences_of(load_places(settings, policy), plan.old), approve, confirm, datetime.now(UTC))
+        abort.run(
+            plan, open_fences(load_all_region_settings(settings, policy), plan.old), approve, confirm, datetime.now(UTC)
+        )
     output.emit(plan, as_json)
     raise typer.Exit(output.DIFFERENCES if dry_run and plan.refusals else 0)
 
@@ -148,7 +156,7 @@ def _abort(to: str, dry_run: bool, approve: str, confirm: str, as_json: bool) ->
 def _show_regions(picture: Picture, as_json: bool) -> None:
     """Print the status of the regions, and exit with 3 if there are problems."""
     rows = [
-        (region.name, copy.store, str(copy.role), _lag(copy), copy.why_not or "yes")
+        (region.name, copy.store, str(copy.role), _format_lag(copy), copy.why_not or "yes")
         for region in picture.regions
         for copy in region.copies
     ]
@@ -181,12 +189,12 @@ def _show_regions(picture: Picture, as_json: bool) -> None:
     output.exit_on_problems(picture.problems, output.DIFFERENCES)
 
 
-def _until(reached: Sequence[tuple[str, datetime | None]]) -> list[tuple[str, str]]:
+def _complete_until_rows(reached: Sequence[tuple[str, datetime | None]]) -> list[tuple[str, str]]:
     """Format times to the second, because everything written after them is lost."""
     return [(store, f"{at:%Y-%m-%d %H:%M:%S}Z" if at else "no data yet") for store, at in reached]
 
 
-def _lag(copy: Copy) -> str:
+def _format_lag(copy: Copy) -> str:
     return "" if copy.lag is None else f"{copy.lag.total_seconds():.1f} s"
 
 
@@ -212,38 +220,38 @@ def mirror(
         raise typer.BadParameter("--once cannot be combined with --compare, and --read requires --compare")
     service = MirrorService(output.note)
     if compare:
-        _compare(service, read, as_json)
+        _compare_mirrors(service, read, as_json)
         return
     if once:
-        service.once()
+        service.run_once()
         document = service.result()
     else:
         document = run_in_foreground(service)
-    rows = service.rows()
+    rows = service.counter_rows()
     output.emit(document, as_json, output.Table("mirrored", list(rows[0]), map(dict.values, rows)))
     if once and (service.unmirrored or any(row["failed"] or row["archived"] for row in rows)):
         raise typer.Exit(output.FAILED)
 
 
-def _compare(service: MirrorService, read: bool, as_json: bool) -> None:
-    objects, different, shown = 0, 0, []
+def _compare_mirrors(service: MirrorService, read: bool, as_json: bool) -> None:
+    objects, diff_count, rows = 0, 0, []
     with output.progress("comparing") as advance:
-        for pair, found in service.compare(read=read):
+        for pair, diff in service.compare(read=read):
             objects += 1
             advance(1)
-            if found:
-                different += 1
-                shown.append((pair.region, pair.target.bucket, found.key, str(found.kind), found.size_bytes))
-                del shown[SHOWN_MAX:]
+            if diff:
+                diff_count += 1
+                rows.append((pair.region, pair.target.bucket, diff.key, str(diff.kind), diff.size_bytes))
+                del rows[SHOWN_MAX:]
     columns = ["region", "bucket", "key", "difference", "size_bytes"]
     document = {
         "objects": objects,
-        "differences": different,
-        "first": [dict(zip(columns, row, strict=True)) for row in shown],
+        "differences": diff_count,
+        "first": [dict(zip(columns, row, strict=True)) for row in rows],
     }
-    title = f"differences ({different:,} in {plural(objects, 'object')})"
-    output.emit(document, as_json, output.Table(title, columns, shown))
-    if different or service.unmirrored:
+    title = f"differences ({diff_count:,} in {plural(objects, 'object')})"
+    output.emit(document, as_json, output.Table(title, columns, rows))
+    if diff_count or service.unmirrored:
         raise typer.Exit(output.DIFFERENCES)
 
 
@@ -261,4 +269,4 @@ def guard(as_json: Json = False) -> None:
     from tiering.regions.guard import RegionGuard
 
     document = run_in_foreground(RegionGuard(output.note))
-    output.emit(document, as_json, output.record("", document))
+    output.emit(document, as_json, output.record_table("", document))

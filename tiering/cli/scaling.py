@@ -26,7 +26,7 @@ def show(as_json: Json = False) -> None:
     Examples:
         tiering scale show
     """
-    _inspect(as_json, with_nodes=True)
+    _show_status(as_json, with_nodes=True)
 
 
 @app.command()
@@ -36,7 +36,7 @@ def plan(as_json: Json = False) -> None:
     Examples:
         tiering scale plan --json
     """
-    _inspect(as_json)
+    _show_status(as_json)
 
 
 @app.command()
@@ -61,10 +61,10 @@ def apply(
 
     settings, now = load_settings(), datetime.now(UTC)
     if to is None and replicas is None:
-        of_redis, of_postgres = scaling.on_both(
-            settings, lambda store: scaling.step(store, now, output.note), output.note
+        redis, postgres = scaling.run_on_both_stores(
+            settings, lambda store: scaling.autoscale_once(store, now, output.note), output.note
         )
-        _emit(of_redis, of_postgres, as_json)
+        _emit_statuses(redis, postgres, as_json)
         return
     document: dict[str, Any] = {}
     rows = []
@@ -78,47 +78,47 @@ def apply(
     output.emit(document, as_json, output.Table("", ["store", "nodes before", "nodes now"], rows))
 
 
-def _inspect(as_json: bool, with_nodes: bool = False) -> None:
+def _show_status(as_json: bool, with_nodes: bool = False) -> None:
     from tiering.scaling import api as scaling
     from tiering.settings import load_settings
 
     settings, now = load_settings(), datetime.now(UTC)
-    found = scaling.on_both(settings, lambda store: scaling.inspect(store, now), output.note)
-    _emit(*found, as_json, with_nodes)
+    statuses = scaling.run_on_both_stores(settings, lambda store: scaling.inspect_store(store, now), output.note)
+    _emit_statuses(*statuses, as_json, with_nodes)
 
 
-def _emit(of_redis: Any, of_postgres: Any, as_json: bool, with_nodes: bool = False) -> None:
+def _emit_statuses(redis: Any, postgres: Any, as_json: bool, with_nodes: bool = False) -> None:
     """Print both results. Redis's fields are at the top level of the JSON document, for compatibility."""
-    tables = [*_redis_tables(of_redis, with_nodes), *_postgres_tables(of_postgres, with_nodes)]
-    output.emit((output.plain(of_redis) or {}) | {"postgresql": output.plain(of_postgres)}, as_json, *tables)
+    tables = [*_redis_tables(redis, with_nodes), *_postgres_tables(postgres, with_nodes)]
+    output.emit((output.plain(redis) or {}) | {"postgresql": output.plain(postgres)}, as_json, *tables)
 
 
-def _redis_tables(found: Any, with_nodes: bool) -> list[output.Table]:
-    if found is None:
+def _redis_tables(status: Any, with_nodes: bool) -> list[output.Table]:
+    if status is None:
         return []
-    heads = ["nodes", "in use", "in memory", "decision", "reason", "not before"]
-    row = (found.nodes, f"{found.used:.0%}", f"{found.taken:.0%}", *_decision(found))
-    tables = [output.Table("Redis Cluster", heads, [row])]
+    headers = ["nodes", "in use", "in memory", "decision", "reason", "not before"]
+    row = (status.nodes, f"{status.used:.0%}", f"{status.taken:.0%}", *_decision_cells(status))
+    tables = [output.Table("Redis Cluster", headers, [row])]
     if with_nodes:
         rows = [
-            (one.master, one.slots, *map(format_bytes, (one.used_bytes, one.taken_bytes, one.bytes_max)))
-            for one in found.use
+            (node.master, node.slots, *map(format_bytes, (node.used_bytes, node.taken_bytes, node.bytes_max)))
+            for node in status.use
         ]
         tables.append(output.Table("masters", ["master", "slots", "in use", "in memory", "limit"], rows))
     return tables
 
 
-def _postgres_tables(found: Any, with_nodes: bool) -> list[output.Table]:
-    if found is None:
+def _postgres_tables(status: Any, with_nodes: bool) -> list[output.Table]:
+    if status is None:
         return []
-    heads = ["replicas", "CPU usage", "decision", "reason", "not before"]
-    used = "no data" if found.used is None else f"{found.used:.0%}"
-    tables = [output.Table("PostgreSQL", heads, [(found.nodes, used, *_decision(found))])]
+    headers = ["replicas", "CPU usage", "decision", "reason", "not before"]
+    used = "no data" if status.used is None else f"{status.used:.0%}"
+    tables = [output.Table("PostgreSQL", headers, [(status.nodes, used, *_decision_cells(status))])]
     if with_nodes:
-        rows = [(one.reader, f"{one.used:.0%}") for one in found.use]
+        rows = [(node.reader, f"{node.used:.0%}") for node in status.use]
         tables.append(output.Table("readers", ["reader", "CPU usage"], rows))
     return tables
 
 
-def _decision(found: Any) -> tuple[str, str, datetime | None]:
-    return str(found.decision.action), found.decision.reason, found.decision.not_before
+def _decision_cells(status: Any) -> tuple[str, str, datetime | None]:
+    return str(status.decision.action), status.decision.reason, status.decision.not_before

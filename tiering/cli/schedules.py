@@ -42,18 +42,18 @@ def list_schedules(context: typer.Context, as_json: Json = False) -> None:
         for entry in derived.document["deployments"]
         for key in [key_of(entry)]
     ]
-    shown = [
+    cells = [
         (row["deployment"], when, ", ".join(row["edited"]) or None)
         for row in rows
-        for when in [*map(_describe, row["schedules"])] or ["on demand"]
+        for when in [*map(_format_schedule, row["schedules"])] or ["on demand"]
     ]
-    table = output.Table("", ["deployment", "schedule", "edited in prefect.yaml"], shown)
+    table = output.Table("", ["deployment", "schedule", "edited in prefect.yaml"], cells)
     output.emit({"deployments": rows, "notes": derived.notes}, as_json, table)
     for note in () if as_json else derived.notes:
         output.note(note)
 
 
-def _describe(schedule: Any) -> str:
+def _format_schedule(schedule: Any) -> str:
     """Write a schedule in the format of prefect.yaml as `30 2 * * * UTC`."""
     if not isinstance(schedule, dict):
         return str(schedule)

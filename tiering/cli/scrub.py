@@ -9,7 +9,7 @@ import typer
 
 from tiering.cli import output
 from tiering.cli.common import Json, OneDataset, actor
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.model.scrub import BUDGET_GIB
 
 
@@ -31,14 +31,14 @@ def scrub(
         tiering scrub
         tiering scrub --dataset market_bars --budget-gib inf
     """
-    from tiering.lifecycle.api import dataset_named
+    from tiering.lifecycle.api import require_dataset
     from tiering.recovery import scrub
 
-    with opened() as stores, output.progress("scrubbing") as advance:
+    with open_current_stores() as stores, output.progress("scrubbing") as advance:
         report = scrub.scrub(
             stores,
             actor(),
-            dataset=dataset and dataset_named(stores, dataset).name,
+            dataset=dataset and require_dataset(stores, dataset).name,
             location=location,
             budget_gib=budget_gib,
             dry_run=dry_run,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import re
 import shutil
@@ -24,6 +23,9 @@ from tiering.launch import PROJECT, command_of, prefer_our_packages
 
 if TYPE_CHECKING:
     from tiering.embedded.stack import Report
+    from tiering.embedded.state import StackState
+
+prefer_our_packages()  # the working directory may have a package named `deployments`
 
 secrets_app = typer.Typer()
 
@@ -31,12 +33,6 @@ SPACE_BYTES, FULL_BYTES = 3_000_000_000, 50_000_000
 
 LAST_KERNEL = "backup/vault/__pycache__/*.nbi"
 """This exists in the package once `tiering.kernels` has run."""
-
-
-def _deployments(name: str) -> Any:
-    """Import a module of `deployments`, even if the working directory has packages with the same names."""
-    prefer_our_packages()
-    return importlib.import_module(f"deployments.{name}")
 
 
 def _start_compiling(log: Path, report: Report) -> Any:
@@ -50,19 +46,21 @@ def _start_compiling(log: Path, report: Report) -> Any:
 
 
 @contextmanager
-def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
-    """Yield the bringup module. If the body fails or is interrupted, stop the processes that it started."""
-    interrupts = _deployments("runtime.interrupts")
+def _stop_on_failure(directory: Path, report: Report) -> Iterator[None]:
+    """If the body fails or is interrupted, stop the processes that it started."""
+    from deployments.runtime import interrupts
+
     interrupts.install_handlers()
-    bringup = _deployments("runtime.bringup")
+    from deployments.runtime import bringup
+
     try:
-        yield bringup
+        yield
     except BaseException as exc:
         interrupts.ignore_interrupts()
         is_full = directory.exists() and shutil.disk_usage(directory).free < FULL_BYTES
         if directory.exists():
             with suppress(errors.TieringError, OSError, ValueError):  # e.g. no disk space to record the stop
-                bringup.undo(directory, report)
+                bringup.undo_startup(directory, report)
         interrupts.stop_children()
         if is_full and isinstance(exc, Exception):  # whichever server failed first could not log the cause
             hint = f"Free {SPACE_BYTES / 1e9:.0f} GB, or use another disk."
@@ -72,18 +70,24 @@ def _all_or_nothing(directory: Path, report: Report) -> Iterator[Any]:
 
 def start_platform(directory: Path, report: Report) -> Any:
     """Start whatever is not running, with the working directory as the project; return the duration of each phase."""
-    with _all_or_nothing(directory, report) as bringup:
-        log = bringup.Stack(directory).directory / "logs" / "kernels.log"
-        compiling = _start_compiling(log, report)
+    with _stop_on_failure(directory, report):
+        from deployments.runtime import bringup
+        from tiering.embedded import Stack
+        from tiering.embedded.processes import is_running, wait_ready
+
+        log = Stack(directory).directory / "logs" / "kernels.log"
+        compiler = _start_compiling(log, report)
         timings = bringup.up(directory, Path.cwd(), report)
-        if compiling:
-            bringup.wait_ready("kernels", compiling, log, lambda: not bringup.is_running(compiling))
+        if compiler:
+            wait_ready("kernels", compiler, log, lambda: not is_running(compiler))
     return timings
 
 
-def addresses(directory: Path) -> str:
+def describe_addresses(directory: Path) -> str:
     """Return the lines that name a running platform's web pages and their login."""
-    return str(_deployments("runtime.summary").addresses(directory))
+    from deployments.runtime import summary
+
+    return str(summary.addresses(directory))
 
 
 def up(
@@ -106,19 +110,26 @@ def up(
         tiering up --foreground
     """
     if foreground:
-        _deployments("runtime.supervisor").claim(directory)
+        from deployments.runtime import supervisor
+
+        supervisor.claim_stack(directory)
     with show_progress() as report:
         timings = start_platform(directory, report)
-    bringup = _deployments("runtime.bringup")
+    from deployments.runtime import bringup
+
     stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
-    output.note(_deployments("runtime.summary").next_steps(directory, stop))
+    from deployments.runtime import summary
+
+    output.note(summary.next_steps(directory, stop))
     warn_about_location(Path(".env"), directory)
     if as_json:
         pages = {"ui": bringup.ui_url(directory), "monitor": bringup.monitor_url(directory)}
         output.emit({**pages, "directory": directory.resolve(), "seconds": timings}, as_json)
     if foreground:
         sys.stdout.flush()
-        _deployments("runtime.supervisor").Supervisor(directory).run()
+        from deployments.runtime import supervisor
+
+        supervisor.Supervisor(directory).run()
 
 
 def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
@@ -132,10 +143,11 @@ def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False
     """
     import pwd
 
+    from deployments.runtime import systemd
     from tiering.embedded.processes import inherited_environment
     from tiering.settings import read_variables
 
-    systemd, (lines, exported) = _deployments("runtime.systemd"), read_variables()
+    lines, exported = read_variables()
     names = [name for name in sorted(exported) if name.startswith(("TIERING_", "PREFECT_"))]
     names = [name for name in names if exported[name] != lines.get(name) and name != "TIERING_STACK_DIR"]
     user, path = pwd.getpwuid(os.geteuid()).pw_name, inherited_environment().get("PATH", os.defpath)
@@ -154,7 +166,9 @@ def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> Non
         tiering down
     """
     with show_progress() as report:
-        _deployments("runtime.bringup").down(directory, report)
+        from deployments.runtime import bringup
+
+        bringup.down(directory, report)
     output.emit({"stopped": directory.resolve()}, as_json)
 
 
@@ -172,13 +186,13 @@ def status(
         tiering status --check
     """
     from tiering.cli.data_map import print_maps, read_maps, to_document
-    from tiering.embedded.expected_processes import open_expected
+    from tiering.embedded.expected_processes import open_expected_stack
 
-    document, servers = describe_servers(open_expected(directory), with_prefect=True)
+    document, servers = describe_servers(open_expected_stack(directory), with_prefect=True)
     down = [row["server"] for row in document["servers"] if not row["up"]]
     if as_json and not check:
         maps = read_maps()
-        document |= {"datasets": None if maps is None else [to_document(one) for one in maps]}
+        document |= {"datasets": None if maps is None else [to_document(data_map) for data_map in maps]}
     output.emit(document, as_json, servers)  # before the map, which a store that is down delays
     if down:
         regions = " and `tiering stack up --regions 2`" if any("/" in name for name in down) else ""
@@ -225,21 +239,23 @@ def deploy(
         version = server.check()
         sys.path.append(os.getcwd())  # prefect.yaml may name flows of the user's
         with output.progress("deploying"):
-            done = _deployments("apply").deploy(
-                server, pool, dry_run=dry_run, take_over=take_over, forward=True, reset=reset or ()
-            )
+            from deployments import apply
+
+            result = apply.deploy(server, pool, dry_run=dry_run, take_over=take_over, forward=True, reset=reset or ())
             if not dry_run:
-                _deployments("runtime.first_backups").schedule_first_backups(server, done.changes)
-        pools = [one.name for one in done.changes if one.kind == "work pool"]
+                from deployments.runtime import first_backups
+
+                first_backups.schedule_first_backups(server, result.changes)
+        pools = [change.name for change in result.changes if change.kind == "work pool"]
         remarks = [*check_version(version), *check_setup(server), *check_workers(server, pools)]
-    notes = [*done.notes, *(f"Note: {one.text}. {one.remedy}" for one in remarks if one.remedy)]
-    heads = ["kind", "name", "action", "detail"]
-    changes = [{key: getattr(one, key) for key in heads} for one in done.changes]
-    rows = [list(one.values()) for one in changes if one["action"] != "unchanged"]
-    document = {"server": server.address, "pool": done.pool, "dry_run": dry_run, "changes": changes, "notes": notes}
-    output.emit(document, as_json, *([output.Table("", heads, rows)] if rows else []))
-    counts = Counter(one["action"] for one in changes)
-    summary = ", ".join(f"{counts[one]} {one}" for one in ("created", "changed", "removed", "left", "unchanged"))
+    notes = [*result.notes, *(f"Note: {remark.text}. {remark.remedy}" for remark in remarks if remark.remedy)]
+    headers = ["kind", "name", "action", "detail"]
+    changes = [{key: getattr(change, key) for key in headers} for change in result.changes]
+    rows = [list(change.values()) for change in changes if change["action"] != "unchanged"]
+    document = {"server": server.address, "pool": result.pool, "dry_run": dry_run, "changes": changes, "notes": notes}
+    output.emit(document, as_json, *([output.Table("", headers, rows)] if rows else []))
+    counts = Counter(change["action"] for change in changes)
+    summary = ", ".join(f"{counts[kind]} {kind}" for kind in ("created", "changed", "removed", "left", "unchanged"))
     summary += f", {counts['conflict']} in conflict" if counts["conflict"] else ""
     output.note("\n".join([f"{'Would deploy' if dry_run else 'Deployed'} to {server.address}: {summary}.", *notes]))
 
@@ -254,16 +270,18 @@ def list_secrets(context: typer.Context, directory: Directory = DEFAULT_DIRECTOR
         tiering secrets
     """
     if context.invoked_subcommand is None:
-        bringup, state = _deployments("runtime.bringup"), _running_state(directory)
-        rows = [
+        from deployments.runtime import bringup
+
+        state = _running_state(directory)
+        rows: list[dict[str, Any]] = [
             {"name": name, "variables": variables, "owner": "you" if _is_external(name, directory) else "the stack"}
             | {"changed_at": state.changed_at(name), "is_unfinished": state.former_secret(name) is not None}
             for name, variables in bringup.SECRETS.items()
-            if name not in state.unused()
+            if name not in state.unused_services()
         ]
-        shown = [(row["name"], ", ".join(row["variables"]), row["owner"], row["changed_at"] or "never") for row in rows]
+        cells = [(row["name"], ", ".join(row["variables"]), row["owner"], row["changed_at"] or "never") for row in rows]
         output.emit(
-            {"secrets": rows}, as_json, output.Table("", ["secret", "variables in .env", "set by", "changed"], shown)
+            {"secrets": rows}, as_json, output.Table("", ["secret", "variables in .env", "set by", "changed"], cells)
         )
 
 
@@ -282,25 +300,30 @@ def change_secrets(
         tiering secrets change --all
         tiering secrets change postgres redis
     """
-    bringup = _deployments("runtime.bringup")
+    from deployments.runtime import bringup
+
     if bool(names) == every:
         raise errors.BadArgument("change", "secrets", "give either names or --all", "`tiering secrets` lists them.")
-    chosen = names or [name for name in bringup.SECRETS if not _is_external(name, directory)]
-    for name in chosen:
+    to_rotate = names or [name for name in bringup.SECRETS if not _is_external(name, directory)]
+    for name in to_rotate:
         if name not in bringup.SECRETS:
             raise errors.BadArgument("change", name, "no such secret", f"Known: {', '.join(bringup.SECRETS)}.")
         if _is_external(name, directory):
             hint = "Change it on your own server (docs/concepts/security.md), or unset the variable."
             raise errors.BadArgument("change", name, "it is set in the environment, not by the stack", hint)
-    unused = _running_state(directory).unused()
-    if lacking := sorted(unused & set(names or ())):
-        raise errors.BadArgument("change", lacking[0], "the stack has no such server", "`tiering secrets` lists them.")
-    chosen = [name for name in chosen if name not in unused]
+    unused = _running_state(directory).unused_services()
+    if unused_names := sorted(unused & set(names or ())):
+        raise errors.BadArgument(
+            "change", unused_names[0], "the stack has no such server", "`tiering secrets` lists them."
+        )
+    to_rotate = [name for name in to_rotate if name not in unused]
     with show_progress() as report:
-        _deployments("runtime.rotation").change_secrets(list(dict.fromkeys(chosen)), directory, Path.cwd(), report)
-    if "backup" in chosen:
+        from deployments.runtime import rotation
+
+        rotation.change_secrets(list(dict.fromkeys(to_rotate)), directory, Path.cwd(), report)
+    if "backup" in to_rotate:
         output.note("TIERING_BACKUP_KEY in .env now starts with a new key. Update your off-site copy of that line.")
-    output.emit({"changed": chosen}, as_json)
+    output.emit({"changed": to_rotate}, as_json)
 
 
 def _is_external(name: str, directory: Path) -> bool:
@@ -310,14 +333,16 @@ def _is_external(name: str, directory: Path) -> bool:
     from tiering.settings import ENV_FILE, read_variables
 
     if name == "prefect":
-        return _deployments("external").find_external(directory, ENV_FILE) is not None
+        from deployments import external
+
+        return external.find_external(directory, ENV_FILE) is not None
     if name == "backup":
         lines, exported = read_variables()
         return "TIERING_BACKUP_KEY" in exported or is_reference(lines.get("TIERING_BACKUP_KEY", ""))
     return name in find_given_services(env_file=ENV_FILE)
 
 
-def _running_state(directory: Path) -> Any:
+def _running_state(directory: Path) -> StackState:
     """Open the state of a running stack.
 
     Raises:

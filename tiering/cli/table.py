@@ -76,15 +76,15 @@ def _render(table: Table, width: int) -> Iterator[Any]:
     columns = [column for column in columns if table.keep_empty or any(column[1:])]
     for count in range(len(table.optional) + 1):
         visible = [column for column in columns if column[0] not in table.optional[:count]]
-        if widths := _fit(visible, width):
-            yield _grid(visible, widths)
+        if widths := _fit_widths(visible, width):
+            yield _render_grid(visible, widths)
             if hidden := [column[0] for column in columns if column not in visible]:
                 yield Text(f"Not shown at this width: {', '.join(hidden)}.", style="dim")
             return
-    yield _blocks(columns)
+    yield _render_blocks(columns)
 
 
-def _fit(columns: Sequence[Sequence[str]], width: int) -> list[int]:
+def _fit_widths(columns: Sequence[Sequence[str]], width: int) -> list[int]:
     """Choose the column widths, narrowing the widest first. Return none if the columns cannot fit."""
     from rich.cells import cell_len
 
@@ -98,11 +98,11 @@ def _fit(columns: Sequence[Sequence[str]], width: int) -> list[int]:
     if sum(minimums) > available:
         return []
     while sum(widths) > available:
-        widths[max((i for i, least in enumerate(minimums) if widths[i] > least), key=widths.__getitem__)] -= 1
+        widths[max((i for i, minimum in enumerate(minimums) if widths[i] > minimum), key=widths.__getitem__)] -= 1
     return widths
 
 
-def _grid(columns: Sequence[Sequence[str]], widths: Sequence[int]) -> Any:
+def _render_grid(columns: Sequence[Sequence[str]], widths: Sequence[int]) -> Any:
     import rich.box
     import rich.table
 
@@ -115,7 +115,7 @@ def _grid(columns: Sequence[Sequence[str]], widths: Sequence[int]) -> Any:
     return grid
 
 
-def _blocks(columns: Sequence[Sequence[str]]) -> Any:
+def _render_blocks(columns: Sequence[Sequence[str]]) -> Any:
     import rich.table
 
     blocks = rich.table.Table.grid(padding=(0, GAP))

@@ -10,7 +10,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import Json, actor
-from tiering.context import opened
+from tiering.context import open_current_stores
 
 
 def take_over(
@@ -28,7 +28,7 @@ def take_over(
     """
     from tiering.stores.owner import take_over
 
-    with opened() as stores:
+    with open_current_stores() as stores:
         plan = take_over.plan_take_over(stores.ownership)
         mirrors = {region: bucket.location("") for region, bucket in stores.open_regions().items()}
         is_confirmed = bool(plan.reason and confirm)

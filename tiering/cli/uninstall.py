@@ -10,7 +10,7 @@ import typer
 
 from tiering.cli import output
 from tiering.cli.common import Json, actor
-from tiering.context import opened
+from tiering.context import open_current_stores
 
 if TYPE_CHECKING:
     from tiering.stores.opening import Stores
@@ -31,7 +31,7 @@ def uninstall(
     """
     from tiering.onboarding import uninstall
 
-    with opened() as stores:
+    with open_current_stores() as stores:
         if not uninstall.is_installed(stores):
             output.emit_text({"removed": False, "obstacles": [], "left": []}, as_json, "Nothing is installed.")
             return
@@ -48,9 +48,12 @@ def uninstall(
             if sys.stdin.readline().strip().lower() not in ("y", "yes"):
                 output.exit_on_problems(["Cancelled; nothing was deleted."])
         with output.progress("uninstall"):
-            left = uninstall.uninstall(stores, actor())
+            leftovers = uninstall.uninstall(stores, actor())
     output.emit_text(
-        {"removed": True, "obstacles": [], "left": left}, as_json, "\n".join(["Uninstalled.", *left]), wrap=True
+        {"removed": True, "obstacles": [], "left": leftovers},
+        as_json,
+        "\n".join(["Uninstalled.", *leftovers]),
+        wrap=True,
     )
 
 
@@ -63,4 +66,4 @@ def _has_trimmed(stores: Stores) -> bool:
     if (url := load_settings().platform_url) is None:
         return has_trimmed(stores)
     with closing(UpstreamServer(url, "tiering")) as server:
-        return any(one.trimmed or one.scheduled for one in read_status(server).collections)
+        return any(collection.trimmed or collection.scheduled for collection in read_status(server).collections)

@@ -15,9 +15,9 @@ from functools import cache, partial
 
 from tiering import errors
 from tiering.deletion import plan
-from tiering.deletion.plan import Deleted, Find
+from tiering.deletion.plan import Deleted, KeyFinder
 from tiering.deletion.request import DeleteRequest, DeleteSelection, is_same_copy
-from tiering.deletion.unit import EFFECTS, delete_from
+from tiering.deletion.unit import EFFECTS, delete_from_unit
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
@@ -27,16 +27,16 @@ from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.text import plural
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 ROUNDS = 8
 """How often a unit is tried whose rows keep changing or moving."""
 
-Keys = Mapping[Unit, set[bytes]]
+KeysByUnit = Mapping[Unit, set[bytes]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +49,17 @@ class SelectedRows:
     """
 
     dataset: Dataset
-    find: Find
-    keys: Keys
+    find: KeyFinder
+    keys: KeysByUnit
     known: Sequence[Unit]
     homes: Mapping[datetime, UnitRecord]
 
     def summary(self, counts: Mapping[Unit, int] | None = None) -> Deleted:
         """Summarise the selected rows, or these counts of deleted ones."""
         counts = {unit: len(keys) for unit, keys in self.keys.items()} if counts is None else counts
-        return plan.summary(self.dataset.name, counts, {begin: home.tier for begin, home in self.homes.items()})
+        return plan.summarize_counts(
+            self.dataset.name, counts, {begin: record.tier for begin, record in self.homes.items()}
+        )
 
 
 def require_deletable(dataset: Dataset) -> None:
@@ -74,18 +76,18 @@ def require_deletable(dataset: Dataset) -> None:
         raise errors.BadArgument("delete from", dataset.name, cause, f"Delete from {where}, which reaches every row.")
 
 
-def select(stores: Stores, dataset: Dataset, find: Find) -> SelectedRows:
+def select_rows(stores: Stores, dataset: Dataset, find: KeyFinder) -> SelectedRows:
     """Find the rows to delete. Read-only."""
     require_deletable(dataset)
     require_definition(stores, dataset)
-    homes = _homes(stores, dataset)
+    records = _read_unit_records(stores, dataset)
     bounds = EFFECTS[dataset.form].hot_bounds(stores, dataset)
-    bounds |= {begin: home.unit.end for begin, home in homes.items()}
-    known = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
-    return SelectedRows(dataset, find, plan.by_unit(dataset, known, find(None)), known, homes)
+    bounds |= {begin: record.unit.end for begin, record in records.items()}
+    known_units = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
+    return SelectedRows(dataset, find, plan.group_by_unit(dataset, known_units, find(None)), known_units, records)
 
 
-def _homes(stores: Stores, dataset: Dataset) -> dict[datetime, UnitRecord]:
+def _read_unit_records(stores: Stores, dataset: Dataset) -> dict[datetime, UnitRecord]:
     return {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
 
 
@@ -98,27 +100,27 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) 
     """
     name = selection.dataset.name
     holds = {hold.begin: hold.reason for hold in stores.ledger.holds(name)}
-    if held := sorted(unit for unit in selection.keys if holds.keys() & {None, unit.begin}):
-        cause = f"{_listed(held)} under legal hold: {holds.get(held[0].begin) or holds[None]}"
+    if held_units := sorted(unit for unit in selection.keys if holds.keys() & {None, unit.begin}):
+        cause = f"{_describe_units(held_units)} under legal hold: {holds.get(held_units[0].begin) or holds[None]}"
         hint = "Nothing was deleted. Leave those rows out of the condition, or lift the hold: `tiering hold lift`."
         raise errors.HeldError("delete from", name, cause, hint)
-    cold = _cold(selection.keys, selection.homes)
+    cold = _cold_records(selection.keys, selection.homes)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):
-        locks = {home.unit: stores.objects.locked_until(stores.key(home.location)) for home in cold}
-        if locked := {unit: until for unit, until in locks.items() if until and until > now}:
-            until = max(locked.values())
-            cause = f"{_listed(sorted(locked))} under object lock until {until:%Y-%m-%d %H:%M}Z"
+        locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}
+        if locked_units := {unit: until for unit, until in locks.items() if until and until > now}:
+            until = max(locked_units.values())
+            cause = f"{_describe_units(sorted(locked_units))} under object lock until {until:%Y-%m-%d %H:%M}Z"
             hint = "Nothing was deleted. Leave those rows out of the condition, or delete them when the lock has ended."
             raise errors.ObjectLocked("delete from", name, cause, hint, until=until)
 
 
-def _cold(units: Collection[Unit], homes: Mapping[datetime, UnitRecord]) -> list[UnitRecord]:
-    return [home for unit in units if (home := homes.get(unit.begin)) and home.tier is Tier.COLD]
+def _cold_records(units: Collection[Unit], records: Mapping[datetime, UnitRecord]) -> list[UnitRecord]:
+    return [record for unit in units if (record := records.get(unit.begin)) and record.tier is Tier.COLD]
 
 
-def _listed(units: Sequence[Unit]) -> str:
-    first = plan.name_of(units[0])
-    return f"{first} and {plural(len(units) - 1, 'more unit')} are" if len(units) > 1 else f"{first} is"
+def _describe_units(units: Sequence[Unit]) -> str:
+    first_name = plan.unit_name(units[0])
+    return f"{first_name} and {plural(len(units) - 1, 'more unit')} are" if len(units) > 1 else f"{first_name} is"
 
 
 def delete(
@@ -140,8 +142,8 @@ def delete(
     dataset, needs = selection.dataset, marks.stores_of(stores, selection.dataset)
     marks.require_reconciled(stores, "delete", needs)
     require_unprotected(stores, selection, now)
-    readable.require_all_readable(stores, _cold(selection.keys, selection.homes), now)
-    lifecycle.finish_open(stores, dataset, now, actor)
+    readable.require_all_readable(stores, _cold_records(selection.keys, selection.homes), now)
+    lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     if not selection.keys:
         if any(has_deleted_rows(item.location) for item in stores.ledger.trash(dataset.name)):
             invalidate_cache(stores)  # an earlier delete may have been killed just before it did
@@ -155,35 +157,35 @@ def delete(
         counts = _delete_in_rounds(request, selection, progress)
         with stores.warm.transaction("delete from", dataset.name) as connection:
             details = {"delete": request.number, "rows": counts.total(), "reason": reason}
-            audit(connection, actor, "delete-done", dataset.name, None, details)
-        marks.advance(stores, needs)
+            append_audit(connection, actor, "delete-done", dataset.name, None, details)
+        marks.advance_marks(stores, needs)
     finally:
         invalidate_cache(stores)
-    done = selection.summary(counts)
-    until = add(now, stores.policies.undo_window)
-    return replace(done, number=request.number, undo_until=until) if done.row_count else done
+    result = selection.summary(counts)
+    until = add_span(now, stores.policies.undo_window)
+    return replace(result, number=request.number, undo_until=until) if result.row_count else result
 
 
 def _delete_in_rounds(
     request: DeleteRequest, selection: SelectedRows, progress: Callable[[str], None]
 ) -> Counter[Unit]:
-    counts, wanted = Counter[Unit](), selection.keys
+    counts, pending_keys = Counter[Unit](), selection.keys
     for number in range(ROUNDS + 1):
-        targets = _targets(request, selection, wanted, is_first=not number)
+        targets = _snapshot_targets(request, selection, pending_keys, is_first=not number)
         if not targets or number == ROUNDS:
             break
-        EFFECTS[request.dataset.form].hide_elsewhere(request.stores, request.dataset, targets)
-        unfinished = {}
+        EFFECTS[request.dataset.form].hide_older_versions(request.stores, request.dataset, targets)
+        unfinished_keys = {}
         for target in targets:
-            count = delete_from(request, target)
+            count = delete_from_unit(request, target)
             counts[target.unit] += count
             if count < len(target.keys):
-                unfinished[target.unit] = set(target.keys)
+                unfinished_keys[target.unit] = set(target.keys)
             if not number:
-                progress(plan.name_of(target.unit))
-        wanted = unfinished
+                progress(plan.unit_name(target.unit))
+        pending_keys = unfinished_keys
     if targets:
-        cause = f"{_listed([target.unit for target in targets])} changing faster than its rows can be deleted"
+        cause = f"{_describe_units([target.unit for target in targets])} changing faster than its rows can be deleted"
         hint = (
             f"{plural(counts.total(), 'other row')} went as delete {request.number}. Stop the writer and run it again."
         )
@@ -191,23 +193,28 @@ def _delete_in_rounds(
     return counts
 
 
-def _targets(request: DeleteRequest, selection: SelectedRows, wanted: Keys, *, is_first: bool) -> list[DeleteSelection]:
+def _snapshot_targets(
+    request: DeleteRequest, selection: SelectedRows, pending_keys: KeysByUnit, *, is_first: bool
+) -> list[DeleteSelection]:
     """Note the present state of the wanted rows, and keep those that satisfy the condition in that state.
 
     The newest unit comes first, because its rows are the most likely to change.
     """
     stores, dataset = request.stores, request.dataset
-    homes, versions = _homes(stores, dataset), EFFECTS[dataset.form].versions
+    records, versions = _read_unit_records(stores, dataset), EFFECTS[dataset.form].hash_row_versions
     targets = [
-        DeleteSelection(unit, keys, homes.get(unit.begin), versions(request, unit, keys))
-        for unit, keys in sorted(wanted.items(), reverse=True)
+        DeleteSelection(unit, keys, records.get(unit.begin), versions(request, unit, keys))
+        for unit, keys in sorted(pending_keys.items(), reverse=True)
     ]
-    doubtful = {
+    changed_units = {
         target.unit
         for target in targets
         if not is_first or target.versions or not is_same_copy(target.home, selection.homes.get(target.unit.begin))
     }
-    if doubtful:
-        found = plan.by_unit(dataset, selection.known, selection.find(plan.span_of(doubtful)))
-        targets = [replace(t, keys=t.keys & found.get(t.unit, set())) if t.unit in doubtful else t for t in targets]
+    if changed_units:
+        matching_keys = plan.group_by_unit(dataset, selection.known, selection.find(plan.span_of(changed_units)))
+        targets = [
+            replace(t, keys=t.keys & matching_keys.get(t.unit, set())) if t.unit in changed_units else t
+            for t in targets
+        ]
     return [target for target in targets if target.keys]

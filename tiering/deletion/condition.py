@@ -10,21 +10,21 @@ from datetime import datetime, timedelta
 
 import pyarrow as pa
 
-from tiering.deletion.plan import Selected, Span, table_time
+from tiering.deletion.plan import SelectedKeys, Span, table_time
 from tiering.deletion.unit import EFFECTS
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.query.api import query
-from tiering.query.engine import quoted
+from tiering.query.engine import quote_identifier
 from tiering.query.plan.syntax import BadQuery
-from tiering.stores.bson.text import id_element
+from tiering.stores.bson.text import parse_id
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy.text import encode_rows
 
 _MICROSECOND = timedelta(microseconds=1)
-_DATED = range((EARLIEST - EPOCH) // _MICROSECOND, (LATEST - EPOCH) // _MICROSECOND)
+_DATED_MICROS = range((EARLIEST - EPOCH) // _MICROSECOND, (LATEST - EPOCH) // _MICROSECOND)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,23 +36,23 @@ class DeleteCondition:
     text: str
     now: datetime
 
-    def find(self, span: Span | None) -> Selected:
+    def find_keys(self, span: Span | None) -> SelectedKeys:
         """Select the keys and times of the rows that satisfy the condition.
 
         Raises:
             BadQuery: the text is not one boolean expression, or would take a value for NULL.
         """
         key = EFFECTS[self.dataset.form].key_columns(self.stores, self.dataset)
-        selected = [*map(_as_text, key), EXACT_COLUMN] if key else ["_id", EXACT_COLUMN]
+        key_columns = [*map(_key_as_text, key), EXACT_COLUMN] if key else ["_id", EXACT_COLUMN]
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
-        listed = [f"typeof(CASE WHEN true THEN\n{self.text}\nEND)", self._micros, *selected]
-        named = ", ".join(f'{expression} AS "delete {number}"' for number, expression in enumerate(listed))
-        table = self._query(f"SELECT {named} FROM {self._rows(span)}")
+        expressions = [f"typeof(CASE WHEN true THEN\n{self.text}\nEND)", self._micros_expression, *key_columns]
+        select_list = ", ".join(f'{expression} AS "delete {number}"' for number, expression in enumerate(expressions))
+        table = self._query(f"SELECT {select_list} FROM {self._from_clause(span)}")
         if table.num_rows and (kind := table.column(0)[0].as_py()) != "BOOLEAN":
             hint = "Write a comparison, such as symbol = 'AAPL'."
             raise BadQuery("delete from", self.dataset.name, f"the condition is of type {kind}, not BOOLEAN", hint)
         self._require_exact(table.column(table.num_columns - 1))
-        return _selected(table, key)
+        return _iter_selected_keys(table, key)
 
     def _require_exact(self, exact: pa.ChunkedArray) -> None:
         """Refuse to select a row by a value that a query shows as NULL, such as NaN. `exact` is the rows' `_exact`."""
@@ -64,27 +64,27 @@ class DeleteCondition:
                 hint = f"Add `AND {EXACT_COLUMN} IS NULL` to keep those rows, or name {EXACT_COLUMN} to select them."
                 raise BadQuery("delete from", self.dataset.name, cause, hint)
 
-    def examples(self, count: int, span: Span | None) -> pa.Table:
+    def sample_rows(self, count: int, span: Span | None) -> pa.Table:
         """Return the first rows in a time range that satisfy the condition, with every value as text."""
-        rows = f"SELECT * FROM {self._rows(span)} ORDER BY {self._time} LIMIT {count:d}"
-        return self._query(f"SELECT CAST(COLUMNS(*) AS VARCHAR) FROM ({rows}) ORDER BY {self._time}")
+        rows = f"SELECT * FROM {self._from_clause(span)} ORDER BY {self._time_column} LIMIT {count:d}"
+        return self._query(f"SELECT CAST(COLUMNS(*) AS VARCHAR) FROM ({rows}) ORDER BY {self._time_column}")
 
     @property
-    def _time(self) -> str:
-        return quoted(self.dataset.time_column)
+    def _time_column(self) -> str:
+        return quote_identifier(self.dataset.time_column)
 
     @property
-    def _micros(self) -> str:
+    def _micros_expression(self) -> str:
         if not is_epoch(self.dataset):
-            return f"epoch_us({self._time})"
-        return f"TRY_CAST(floor({self._time}::DOUBLE * {MICROS_PER[self.dataset.time_format]}) AS BIGINT)"
+            return f"epoch_us({self._time_column})"
+        return f"TRY_CAST(floor({self._time_column}::DOUBLE * {MICROS_PER[self.dataset.time_format]}) AS BIGINT)"
 
-    def _rows(self, span: Span | None) -> str:
+    def _from_clause(self, span: Span | None) -> str:
         bounds = [
-            f" AND {self._time} {sign} {time_literal(self.dataset, at)}"
+            f" AND {self._time_column} {sign} {time_literal(self.dataset, at)}"
             for sign, at in zip((">=", "<"), span or (), strict=False)
         ]
-        return f"{quoted(self.dataset.name)} WHERE (\n{self.text}\n){''.join(bounds)}"
+        return f"{quote_identifier(self.dataset.name)} WHERE (\n{self.text}\n){''.join(bounds)}"
 
     def _query(self, statement: str) -> pa.Table:
         try:
@@ -95,9 +95,9 @@ class DeleteCondition:
             raise BadQuery("delete from", self.dataset.name, cause, hint) from exc
 
 
-def _as_text(column: Column) -> str:
+def _key_as_text(column: Column) -> str:
     """Return the expression for a key column as text that PostgreSQL reads."""
-    name = quoted(column.name)
+    name = quote_identifier(column.name)
     if column.kind is Kind.BYTES:
         return rf"'\x' || hex({name})"
     if column.kind in (Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ):
@@ -105,20 +105,20 @@ def _as_text(column: Column) -> str:
     return f"CAST({name} AS VARCHAR)"
 
 
-def _selected(table: pa.Table, key: Sequence[Column]) -> Iterator[tuple[bytes, datetime | None]]:
+def _iter_selected_keys(table: pa.Table, key: Sequence[Column]) -> Iterator[tuple[bytes, datetime | None]]:
     for batch in table.to_batches(10_000):
         if not batch.num_rows:
             continue
         instants, *values = (column.to_pylist() for column in batch.columns[1:])
-        times = (EPOCH + at * _MICROSECOND if at is not None and at in _DATED else None for at in instants)
+        times = (EPOCH + at * _MICROSECOND if at is not None and at in _DATED_MICROS else None for at in instants)
         if not key:
-            yield from zip(map(id_element, values[0]), times, strict=True)
+            yield from zip(map(parse_id, values[0]), times, strict=True)
             continue
-        rows = [_exactly(key, row, exact) if exact else row for *row, exact in zip(*values, strict=True)]
+        rows = [_with_exact_values(key, row, exact) if exact else row for *row, exact in zip(*values, strict=True)]
         yield from zip(encode_rows(rows, ["text"] * len(key)).split(b"\n"), map(table_time, times), strict=False)
 
 
-def _exactly(key: Sequence[Column], row: Sequence[str | None], exact: str) -> list[str | None]:
+def _with_exact_values(key: Sequence[Column], row: Sequence[str | None], exact: str) -> list[str | None]:
     """Fill in the values that only `_exact` can hold."""
     texts = json.loads(exact)
     return [texts.get(column.name, value) for column, value in zip(key, row, strict=True)]

@@ -31,32 +31,36 @@ class DeletionEffects(Protocol):
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do what the locks of the later transactions would block."""
 
-    def trash_of(self, work: MoveContext) -> tuple[str, str]:
+    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
         """Return the store and the location that keep the unit's deleted rows."""
 
-    def versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+    def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the rows with these keys that can still change, so that a later write is not deleted."""
 
-    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
+    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
         """Keep older versions of the selected rows in other units from reappearing."""
 
     def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
         """Return whether a committed move has yet to remove its source."""
 
-    def rewrite(self, work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[MoveRecord, int] | None:
+    def rewrite_unit(
+        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
+    ) -> tuple[MoveRecord, int] | None:
         """Make and verify the unit's next generation. Return the move and the rows removed; None if it has no key."""
 
-    def commit(self, work: MoveContext, connection: Connection, old: UnitRecord) -> MoveRecord:
+    def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Make the next generation authoritative. A unit without rows leaves the ledger."""
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
         """Tell the hot store that a unit without rows has left the ledger."""
 
-    def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
+    def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot rows that have not changed to the trash, and return how many."""
 
-    def retire_if_empty(self, work: MoveContext, connection: Connection) -> bool:
+    def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no rows left. If so, trash what it has made."""
 
-    def give_back(self, work: MoveContext, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
+    def restore_deleted_rows(
+        self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
+    ) -> int:
         """Return the deleted rows whose key is in no tier to the hot store, and return how many."""

@@ -11,12 +11,12 @@ from tiering.lifecycle.plan.grid import UnitGrid
 from tiering.model import Dataset, Tier, Unit
 from tiering.policy.spans import EARLIEST, LATEST
 
-Selected = Iterable[tuple[bytes, datetime | None]]
+SelectedKeys = Iterable[tuple[bytes, datetime | None]]
 """Keys, each with its row's time if that is in a unit. A key is a line in COPY's text format, or a raw `_id`."""
 
 Span = tuple[datetime, datetime]
 
-Find = Callable[[Span | None], Selected]
+KeyFinder = Callable[[Span | None], SelectedKeys]
 """Selects the rows to delete as they are now: all of them, or at least those within a time range."""
 
 
@@ -46,7 +46,7 @@ class Deleted:
     undo_until: datetime | None = None
 
 
-def undated(dataset: str) -> Unit:
+def undated_unit(dataset: str) -> Unit:
     """Return the stand-in unit for rows without a usable time, which never leave the hot tier. Its range is empty."""
     return Unit(dataset, LATEST, LATEST)
 
@@ -56,12 +56,12 @@ def is_undated(unit: Unit) -> bool:
     return unit.begin == unit.end
 
 
-def name_of(unit: Unit) -> str:
+def unit_name(unit: Unit) -> str:
     """Return a unit's name for people."""
     return f"{unit.dataset}/undated" if is_undated(unit) else unit.name
 
 
-def is_within(unit: Unit, at: datetime | None) -> bool:
+def is_within_unit(unit: Unit, at: datetime | None) -> bool:
     """Return whether a row with this time belongs to a unit."""
     return is_undated(unit) if at is None else unit.begin <= at < unit.end
 
@@ -71,17 +71,19 @@ def table_time(at: datetime | None) -> datetime | None:
     return at if at and at.tzinfo and at >= EARLIEST.replace(day=2) and at.year < LATEST.year else None
 
 
-def by_unit(dataset: Dataset, known: Sequence[Unit], selected: Selected) -> dict[Unit, set[bytes]]:
-    """Group keys by unit. `known` are the existing units, sorted; they may differ in length from the policy's."""
+def group_by_unit(dataset: Dataset, known_units: Sequence[Unit], selected_keys: SelectedKeys) -> dict[Unit, set[bytes]]:
+    """Group keys by unit. `known_units` are the existing units, sorted; they may differ in length from the policy's."""
     groups: dict[Unit, set[bytes]] = {}
-    grid = UnitGrid(dataset.unit, tuple((one.begin, one.end) for one in known), fills_gaps=bool(dataset.table))
-    unit = nowhere = undated(dataset.name)
-    for key, at in selected:
+    grid = UnitGrid(dataset.unit, tuple((unit.begin, unit.end) for unit in known_units), fills_gaps=bool(dataset.table))
+    unit = no_unit = undated_unit(dataset.name)
+    for key, at in selected_keys:
         if at is None:
-            unit = nowhere
-        elif (before := bisect_right(known, at, key=lambda one: one.begin)) and at < known[before - 1].end:
-            unit = known[before - 1]
-        elif not is_within(unit, at):
+            unit = no_unit
+        elif (position := bisect_right(known_units, at, key=lambda unit: unit.begin)) and at < known_units[
+            position - 1
+        ].end:
+            unit = known_units[position - 1]
+        elif not is_within_unit(unit, at):
             unit = Unit(dataset.name, *grid.unit_at(at))
         groups.setdefault(unit, set()).add(key)
     return groups
@@ -94,7 +96,9 @@ def span_of(units: Collection[Unit]) -> Span | None:
     return min(unit.begin for unit in units), max(unit.end for unit in units)
 
 
-def summary(dataset: str, counts: Mapping[Unit, int], tiers: Mapping[datetime, Tier]) -> Deleted:
+def summarize_counts(dataset: str, counts: Mapping[Unit, int], tiers: Mapping[datetime, Tier]) -> Deleted:
     """Summarise the row counts of units. A unit that is not in `tiers` is hot."""
-    units = [UnitCount(name_of(u), tiers.get(u.begin, Tier.HOT), count) for u, count in sorted(counts.items()) if count]
+    units = [
+        UnitCount(unit_name(u), tiers.get(u.begin, Tier.HOT), count) for u, count in sorted(counts.items()) if count
+    ]
     return Deleted(dataset, sum(counts.values()), tuple(units))

@@ -25,7 +25,7 @@ class DeleteRequest:
     reason: str
     read_layout: Callable[[Dataset], ColumnLayout]
 
-    def work(self, record: MoveRecord) -> MoveContext:
+    def move_context(self, record: MoveRecord) -> MoveContext:
         """Return the context for a move of the dataset."""
         return MoveContext(self.stores, self.dataset, record, self.now, self.actor, self.read_layout)
 
@@ -45,8 +45,8 @@ class DeleteSelection:
     versions: Set[bytes]
 
 
-def is_same_copy(one: UnitRecord | None, other: UnitRecord | None) -> bool:
+def is_same_copy(record: UnitRecord | None, other: UnitRecord | None) -> bool:
     """Return whether two records of a unit name the same copy. None is a hot unit."""
-    if one is None or other is None:
-        return one is other
-    return (one.unit, one.tier, one.location) == (other.unit, other.tier, other.location)
+    if record is None or other is None:
+        return record is other
+    return (record.unit, record.tier, record.location) == (other.unit, other.tier, other.location)

@@ -12,12 +12,12 @@ from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.lake import lake_file
-from tiering.lifecycle.move_context import MoveContext, fingerprint_of, verify_copy
+from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, verify_copy
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, read_layout
-from tiering.lifecycle.schema.late_writes import unguard_emptied
+from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
-from tiering.lifecycle.tables.undo import in_hot, trashed_names
+from tiering.lifecycle.tables.undo import map_trashed_columns, open_hot_transaction
 from tiering.model import Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.move_details import MoveDetails
@@ -26,7 +26,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import identifier
-from tiering.stores.warm.rehydrate import forget_copy
+from tiering.stores.warm.rehydrate import drop_read_copy
 
 
 class TableDeletion(DeletionEffects):
@@ -44,7 +44,7 @@ class TableDeletion(DeletionEffects):
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
         """Return the bounds of the hot and sealed partitions."""
         with stores.hot.transaction("list partitions of", dataset.name, read_only=True) as connection:
-            parts = partitions.hot_and_sealed(connection, dataset)
+            parts = partitions.list_hot_and_sealed(connection, dataset)
         return {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end}
 
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
@@ -52,11 +52,11 @@ class TableDeletion(DeletionEffects):
         install_dataset(stores, dataset)
         read_layout(dataset)
 
-    def trash_of(self, work: MoveContext) -> tuple[str, str]:
+    def locate_trash(self, context: MoveContext) -> tuple[str, str]:
         """Return the store and the name of the table that keeps the unit's deleted rows."""
-        return "hot", _trash_table(work)
+        return "hot", _trash_table(context)
 
-    def versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
+    def hash_row_versions(self, request: DeleteRequest, unit: Unit, keys: Set[bytes]) -> set[bytes]:
         """Hash the hot, late and sealed rows that have these keys."""
         with request.stores.hot.transaction("delete from", unit.name) as connection:
             rows = UnitRows(
@@ -66,9 +66,9 @@ class TableDeletion(DeletionEffects):
                 [c.name for c in request.read_layout(request.dataset).require_compatible()],
             )
             rows.load_keys(partitions.hot_parent(request.dataset), keys)
-            return rows.digests()
+            return rows.hash_rows()
 
-    def hide_elsewhere(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
+    def hide_older_versions(self, stores: Stores, dataset: Dataset, targets: Sequence[DeleteSelection]) -> None:
         """Do nothing: the time is part of a row's key, so all its versions are in one unit."""
 
     def has_unretired_source(self, request: DeleteRequest, connection: Connection, unit: Unit) -> bool:
@@ -76,110 +76,123 @@ class TableDeletion(DeletionEffects):
         if request.stores.is_one_database:
             return False
         with request.stores.hot.transaction("delete from", unit.name, read_only=True) as hot:
-            return partitions.find(hot, request.dataset, partitions.sealed_parent(unit.dataset), unit) is not None
+            return (
+                partitions.find_partition(hot, request.dataset, partitions.sealed_parent(unit.dataset), unit)
+                is not None
+            )
 
-    def rewrite(self, work: MoveContext, target: DeleteSelection, old: UnitRecord) -> tuple[MoveRecord, int] | None:
+    def rewrite_unit(
+        self, context: MoveContext, target: DeleteSelection, old_copy: UnitRecord
+    ) -> tuple[MoveRecord, int] | None:
         """Copy the unit without the keys, verify the copy, and keep the rows that it lacks in the trash.
 
         Returns:
             The VERIFIED move, and how many of those rows no hot row hides. None if the copy has none of the keys.
         """
-        stores, subject, stored = work.stores, str(work.unit), work.stored_columns()
-        stage, gone = merge.stage_unit(work, old), partitions.stage_table(work.unit, "late")
-        hot_to_warm.create_stage(work, gone)
+        stores, subject, columns = context.stores, str(context.unit), context.stored_columns()
+        stage, deleted_table = merge.stage_unit(context, old_copy), partitions.stage_table(context.unit, "late")
+        hot_to_warm.create_stage(context, deleted_table)
         with stores.warm.transaction("delete from", subject) as connection:
-            rows = _rows(work, connection, stored)
+            rows = _unit_rows(context, connection, columns)
             rows.load_keys(stage, target.keys)
-            if not rows.copy_chosen(stage, gone):
-                rows.drop_stage(stage, gone)
+            if not rows.copy_selected_rows(stage, deleted_table):
+                rows.drop_stage(stage, deleted_table)
                 return None
         # A cold unit was compared with its recorded fingerprint when it was loaded.
-        source = identifier(stage) if old.tier is Tier.COLD else lake_file.warm_relation(work, stored)
-        others = merge.fingerprint_by_keys(work, source, gone, stored, is_late=False)
+        source = identifier(stage) if old_copy.tier is Tier.COLD else lake_file.warm_relation(context, columns)
+        expected = merge.fingerprint_by_keys(context, source, deleted_table, columns, is_late=False)
         with stores.warm.transaction("delete from", subject) as connection:
-            _rows(work, connection).leave_out(stage, gone)
-        work = work.at(work.advance_and_commit(State.SEALED, row_count=others.row_count, bytes_before=old.size_bytes))
-        is_written = old.tier is Tier.COLD and others.row_count > 0
+            _unit_rows(context, connection).remove_from_stage(stage, deleted_table)
+        context = context.with_record(
+            context.advance_and_commit(State.SEALED, row_count=expected.row_count, bytes_before=old_copy.size_bytes)
+        )
+        is_written = old_copy.tier is Tier.COLD and expected.row_count > 0
         if is_written:
-            work = work.at(lake_file.write_object(work, identifier(stage), stored))
+            context = context.with_record(lake_file.write_object(context, identifier(stage), columns))
         else:
-            work = work.at(work.advance_and_commit(State.COPIED, target=stage))
-        left = fingerprint_of(stores.warm, identifier(stage), work.dataset, stored, subject)
-        if others.row_count or left.row_count:
-            verify_copy(f"{subject} (remaining rows)", others, left, old.size_bytes)
-        written = lake_file.verify_object(work, identifier(stage), stored) if is_written else None
-        count = _keep(work, gone)
-        return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(written) if written else None)), count
+            context = context.with_record(context.advance_and_commit(State.COPIED, target=stage))
+        actual = fingerprint_relation(stores.warm, identifier(stage), context.dataset, columns, subject)
+        if expected.row_count or actual.row_count:
+            verify_copy(f"{subject} (remaining rows)", expected, actual, old_copy.size_bytes)
+        fingerprint = lake_file.verify_object(context, identifier(stage), columns) if is_written else None
+        count = _copy_to_trash(context, deleted_table)
+        return context.mark_verified(
+            details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint) if fingerprint else None)
+        ), count
 
-    def commit(self, work: MoveContext, connection: Connection, old: UnitRecord) -> MoveRecord:
+    def commit(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> MoveRecord:
         """Swap the copies. A unit that has no rows left leaves the ledger, like one that never had any."""
-        stage = partitions.stage_table(work.unit, "rows")
-        _rows(work, connection).drop_stage(partitions.stage_table(work.unit, "late"))
-        if work.record.row_count:
-            return merge.swap(work, connection, old, stage)
-        _rows(work, connection).drop_stage(stage)
-        if old.tier is Tier.COLD:
-            forget_copy(connection, work.stores.warm_tables, work.dataset, work.unit.begin)
-            lake_file.withdraw(work, connection, old)
+        stage = partitions.stage_table(context.unit, "rows")
+        _unit_rows(context, connection).drop_stage(partitions.stage_table(context.unit, "late"))
+        if context.record.row_count:
+            return merge.swap_unit_copy(context, connection, old_copy, stage)
+        _unit_rows(context, connection).drop_stage(stage)
+        if old_copy.tier is Tier.COLD:
+            drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
+            lake_file.withdraw_object(context, connection, old_copy)
         else:
-            work.trash_partition(connection, old, "old")
-        takeover.forget_unit(connection, work.unit)
-        return work.record
+            context.trash_partition(connection, old_copy, "old")
+        takeover.forget_unit(connection, context.unit)
+        return context.record
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
         """Stop guarding writes to the unit's range."""
-        unguard_emptied(stores, dataset, unit)
+        unguard_emptied_unit(stores, dataset, unit)
 
-    def delete_hot(self, work: MoveContext, connection: Connection, target: DeleteSelection) -> int:
+    def delete_hot_rows(self, context: MoveContext, connection: Connection, target: DeleteSelection) -> int:
         """Move the hot, late and sealed rows that have not changed to the trash atomically; return how many."""
-        with in_hot(work, connection) as hot:
-            rows = _rows(work, hot)
-            rows.load_keys(partitions.hot_parent(work.dataset), target.keys)
-            return rows.delete_unchanged(target.versions, _trash_table(work))
+        with open_hot_transaction(context, connection) as hot:
+            rows = _unit_rows(context, hot)
+            rows.load_keys(partitions.hot_parent(context.dataset), target.keys)
+            return rows.delete_unchanged(target.versions, _trash_table(context))
 
-    def retire_if_empty(self, work: MoveContext, connection: Connection) -> bool:
+    def retire_if_empty(self, context: MoveContext, connection: Connection) -> bool:
         """Return whether an open move to the warm tier has no rows left. If so, its sealed table becomes trash."""
-        with in_hot(work, connection) as hot:
-            sealed = _rows(work, hot).sealed_table()
+        with open_hot_transaction(context, connection) as hot:
+            sealed = _unit_rows(context, hot).sealed_table()
             if sealed is None:
-                return not _rows(work, hot).has_hot_rows()
+                return not _unit_rows(context, hot).has_hot_rows()
             if partitions.has_rows(hot, sealed):
                 return False
-            trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
-            hot_to_warm.retire_hot(hot, work.dataset.name, sealed, trash)
-            late_guard.remove_unit(hot, work.unit)
-            work.trash(connection, "hot", trash)
+            trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
+            hot_to_warm.trash_sealed_table(hot, context.dataset.name, sealed, trash)
+            late_guard.remove_unit(hot, context.unit)
+            context.record_trash(connection, "hot", trash)
             return True
 
-    def give_back(self, work: MoveContext, connection: Connection, item: TrashRecord, home: UnitRecord | None) -> int:
+    def restore_deleted_rows(
+        self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
+    ) -> int:
         """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
-        key = tuple(column for column in work.columns() if column.name in work.dataset.key)
-        with in_hot(work, connection) as hot:
-            if not partitions.exists(hot, item.location):  # the delete was killed, or an erasure has emptied it
+        key = tuple(column for column in context.columns() if column.name in context.dataset.key)
+        with open_hot_transaction(context, connection) as hot:
+            if not partitions.relation_exists(
+                hot, item.location
+            ):  # the delete was killed, or an erasure has emptied it
                 return 0
-            rows = _rows(work, hot)
-            rows.create_keys(partitions.hot_parent(work.dataset))
-            if home and home.tier is not Tier.EXPIRED:
-                with open_stored_unit(work.stores, work.dataset, home, key) as copy:
+            rows = _unit_rows(context, hot)
+            rows.create_keys_table(partitions.hot_parent(context.dataset))
+            if record and record.tier is not Tier.EXPIRED:
+                with open_stored_unit(context.stores, context.dataset, record, key) as copy:
                     copy.load_part(hot, KEYS)
-            sources = trashed_names(work, hot, item.location, trash.field_ids(connection, item))
-            return rows.insert_absent(item.location, sources, initial_defaults(work.columns()))
+            sources = map_trashed_columns(context, hot, item.location, trash.field_ids(connection, item))
+            return rows.insert_absent(item.location, sources, initial_defaults(context.columns()))
 
 
-def _rows(work: MoveContext, connection: Connection, columns: Sequence[Column] = ()) -> UnitRows:
-    return UnitRows(connection, work.dataset, work.unit, [column.name for column in columns or work.columns()])
+def _unit_rows(context: MoveContext, connection: Connection, columns: Sequence[Column] = ()) -> UnitRows:
+    return UnitRows(connection, context.dataset, context.unit, [column.name for column in columns or context.columns()])
 
 
-def _keep(work: MoveContext, gone: str) -> int:
+def _copy_to_trash(context: MoveContext, deleted_table: str) -> int:
     with (
-        work.stores.warm.transaction("read", gone, read_only=True) as reading,
-        work.stores.hot.transaction("delete from", str(work.unit)) as writing,
+        context.stores.warm.transaction("read", deleted_table, read_only=True) as reader,
+        context.stores.hot.transaction("delete from", str(context.unit)) as writer,
     ):
-        rows = _rows(work, writing)
-        rows.create_rows()
-        pgcopy.stream_table(reading, identifier(gone), writing, identifier(ROWS), work.columns())
-        return rows.keep_unhidden(_trash_table(work))
+        rows = _unit_rows(context, writer)
+        rows.create_rows_table()
+        pgcopy.stream_table(reader, identifier(deleted_table), writer, identifier(ROWS), context.columns())
+        return rows.trash_visible_rows(_trash_table(context))
 
 
-def _trash_table(work: MoveContext) -> str:
-    return partitions.trash_table(work.unit, work.record.details.delete_number, "deleted")
+def _trash_table(context: MoveContext) -> str:
+    return partitions.trash_table(context.unit, context.record.details.delete_number, "deleted")

@@ -19,18 +19,18 @@ from tiering.lifecycle import install
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.move_context import MoveContext, retrying
+from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
-from tiering.lifecycle.undo.undo_requests import UndoableMove, without_erasure
+from tiering.lifecycle.undo.undo_requests import UndoableMove, block_erasures
 from tiering.model import Dataset, Tier, Transition
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.units import read_unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
-_retry_conflicts = retrying(errors.CommitConflict, errors.LeaseHeld, attempts=20, pause=0.1)
+_retry_conflicts = retry_policy(errors.CommitConflict, errors.LeaseHeld, attempts=20, pause=0.1)
 
 
 def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None) -> list[UndoableMove]:
@@ -40,27 +40,27 @@ def list_deletes(stores: Stores, dataset: Dataset, begin: datetime | None = None
     if not items:
         return []
     tiers = {record.unit.begin: record.tier for record in stores.ledger.units(dataset.name, fingerprints=False)}
-    held = {hold.begin for hold in stores.ledger.holds(dataset.name)}
-    listed = []
-    for item, move in zip(items, stores.ledger.moves_of([item.move_id for item in items]), strict=True):
+    held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)}
+    entries = []
+    for item, move in zip(items, stores.ledger.read_moves([item.move_id for item in items]), strict=True):
         if move.details.is_given_back:
             continue
-        tier, name, refusal = tiers.get(item.begin, Tier.HOT), plan.name_of(move.unit), ""
+        tier, name, refusal = tiers.get(item.begin, Tier.HOT), plan.unit_name(move.unit), ""
         if tier is Tier.EXPIRED and move.details.tier != Tier.EXPIRED:
             refusal = "it has expired since; undo the expiry first"
-        until = None if held & {None, item.begin} else add(item.trashed_at, stores.policies.undo_window)
-        one = UndoableMove(
+        until = None if held_begins & {None, item.begin} else add_span(item.trashed_at, stores.policies.undo_window)
+        entry = UndoableMove(
             name, item.begin, move.move_id, Transition.DELETE, item.trashed_at, tier, tier, move.details.selected_count,
             until, refusal=refusal, delete=move.details.delete_number,
         )  # fmt: skip
-        listed.append(one)
-    return sorted(listed, key=lambda one: (one.begin, one.move_id))
+        entries.append(entry)
+    return sorted(entries, key=lambda entry: (entry.begin, entry.move_id))
 
 
 def undo_deletes(
     stores: Stores,
     dataset: Dataset,
-    wanted: Sequence[UndoableMove],
+    entries: Sequence[UndoableMove],
     now: datetime,
     actor: str,
     reason: str,
@@ -74,43 +74,43 @@ def undo_deletes(
     """
     needs = marks.stores_of(stores, dataset)
     marks.require_reconciled(stores, "undo", needs)
-    lifecycle.finish_open(stores, dataset, now, actor)
+    lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     read_layout = cache(partial(record_layout, stores, actor=actor))
     EFFECTS[dataset.form].prepare(stores, dataset, read_layout)
 
-    def undo_one(one: UndoableMove) -> UndoableMove:
-        work = MoveContext(stores, dataset, stores.ledger.move(one.move_id), now, actor, read_layout)
+    def undo_delete(entry: UndoableMove) -> UndoableMove:
+        context = MoveContext(stores, dataset, stores.ledger.read_move(entry.move_id), now, actor, read_layout)
         try:
-            count: int = _retry_conflicts(_give_back, work, reason)
+            count: int = _retry_conflicts(_restore_deleted_rows, context, reason)
         except errors.TieringError as exc:
-            return replace(one, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "))
-        return replace(one, row_count=count, late_count=0 if one.tier is Tier.HOT else count)
+            return replace(entry, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "))
+        return replace(entry, row_count=count, late_count=0 if entry.tier is Tier.HOT else count)
 
     results = []
-    with without_erasure(stores, dataset):
+    with block_erasures(stores, dataset):
         try:
-            for one in wanted:
-                results.append(one if one.refusal else undo_one(one))
-                progress(one.unit)
+            for entry in entries:
+                results.append(entry if entry.refusal else undo_delete(entry))
+                progress(entry.unit)
         finally:
             invalidate_cache(stores)
     install.prepare_units(stores, dataset, now)
     return results
 
 
-def _give_back(work: MoveContext, reason: str) -> int:
+def _restore_deleted_rows(context: MoveContext, reason: str) -> int:
     """Give a unit's rows back, while neither the sweep can take its trash nor a move change its copy."""
-    stores, unit = work.stores, work.unit
+    stores, unit = context.stores, context.unit
     with stores.warm.transaction("undo", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        items = [item for item in trash.lock_unit(connection, unit) if item.move_id == work.record.move_id]
+        items = [item for item in trash.lock_unit_trash(connection, unit) if item.move_id == context.record.move_id]
         item = next((item for item in items if has_deleted_rows(item.location)), None)
         if item is None:
             raise errors.NotFound("undo", unit.name, "the sweep has destroyed its deleted rows")
         takeover.take_unit(connection, unit, "undo")
-        home = read_unit(connection, unit)
-        if home:
-            readable.require_readable(stores, home, work.now)
-        count = EFFECTS[work.dataset.form].give_back(work, connection, item, home)
-        takeover.mark_given_back(connection, work.record)
-        work.audit(connection, "undo", delete=work.record.details.delete_number, rows=count, reason=reason)
+        record = read_unit(connection, unit)
+        if record:
+            readable.require_readable(stores, record, context.now)
+        count = EFFECTS[context.dataset.form].restore_deleted_rows(context, connection, item, record)
+        takeover.mark_rows_restored(connection, context.record)
+        context.audit(connection, "undo", delete=context.record.details.delete_number, rows=count, reason=reason)
     return count

@@ -12,7 +12,7 @@ from tiering.settings import read_text
 BACKUP_KEY = "TIERING_BACKUP_KEY"
 
 
-def is_local(url: str, port: int | None) -> bool:
+def is_embedded_url(url: str, port: int | None) -> bool:
     """Return whether a URL names this port of the address that embedded servers listen on."""
     return bool(re.search(rf"[@/]127\.0\.0\.1:{port}\b", url))
 
@@ -28,13 +28,17 @@ def update_env(
         stale: the URL variables of servers that the stack no longer has, and their former ports.
         is_key_changing: the stack is rotating the backup key, so its key replaces the one in the file.
     """
-    ours = dict(variables)
+    updates = dict(variables)
     lines = [(line.partition("=")[0].strip(), line) for line in (read_text(file) if file.exists() else "").splitlines()]
-    are_set = {name for name, line in lines if line.partition("=")[2].strip()}
-    if "TIERING_BACKUP_S3_URL" in are_set:
-        ours.pop("TIERING_BACKUP_BUCKET", None)  # it names a bucket at that endpoint
-    if BACKUP_KEY in are_set and not is_key_changing:
+    set_names = {name for name, line in lines if line.partition("=")[2].strip()}
+    if "TIERING_BACKUP_S3_URL" in set_names:
+        updates.pop("TIERING_BACKUP_BUCKET", None)  # it names a bucket at that endpoint
+    if BACKUP_KEY in set_names and not is_key_changing:
         # The user may have rotated the key in the file; overwriting that list would make backups undecryptable.
-        ours.pop(BACKUP_KEY, None)
-    kept = [line for name, line in lines if name not in ours and not (name in stale and is_local(line, stale[name]))]
-    write_private(file, "\n".join([*kept, *(env_line(name, value) for name, value in ours.items())]) + "\n")
+        updates.pop(BACKUP_KEY, None)
+    kept_lines = [
+        line
+        for name, line in lines
+        if name not in updates and not (name in stale and is_embedded_url(line, stale[name]))
+    ]
+    write_private(file, "\n".join([*kept_lines, *(env_line(name, value) for name, value in updates.items())]) + "\n")

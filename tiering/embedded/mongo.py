@@ -94,7 +94,7 @@ class EmbeddedMongo:
         """Run the next setup step, if any, and return whether the server accepts requests."""
         if self.is_listening():
             with contextlib.suppress(PyMongoError), self.connect_as_member() as client:
-                return self._advance(client, client.admin.command("hello"))
+                return self._advance_setup(client, client.admin.command("hello"))
         return False
 
     def apply_password(self, notify_clients: Callable[[], None]) -> None:
@@ -106,8 +106,8 @@ class EmbeddedMongo:
 
     def _working_url(self) -> str | None:
         """Return a URL whose password the server accepts; during a rotation, that may be the former one."""
-        former = self._state.former_secret("mongo")
-        urls = [self.url("admin"), *([] if former is None else [self._url(former, "admin")])]
+        old_password = self._state.former_secret("mongo")
+        urls = [self.url("admin"), *([] if old_password is None else [self._url(old_password, "admin")])]
         return next((url for url in urls if _can_log_in(url)), None)
 
     def provision(self) -> None:
@@ -118,7 +118,7 @@ class EmbeddedMongo:
         key = self.key_file.read_text()
         return _connect(f"mongodb://__system:{key}@{self.host}/?authSource=local&authMechanism=SCRAM-SHA-256")
 
-    def _advance(self, client: Client, hello: dict[str, Any]) -> bool:
+    def _advance_setup(self, client: Client, hello: dict[str, Any]) -> bool:
         """Run the next step: configure the set, call an election, or create the user. Return whether all are done."""
         if hello["isWritablePrimary"]:
             self._create_user(client)
@@ -126,19 +126,21 @@ class EmbeddedMongo:
         if hello.get("secondary") and hello.get("passives"):
             return not _step_up(client)  # a fenced server is up, like a read-only PostgreSQL
         if is_outside_set(client):
-            self._configure_alone(client)
+            self._configure_single_member(client)
         return False
 
-    def _configure_alone(self, client: Client) -> None:
+    def _configure_single_member(self, client: Client) -> None:
         """Make the server the only member: it is new, or its port has changed, or the link to another region is down.
 
         The other region's member is added again when that region starts.
         """
-        known = read_config(client)
-        if known is None:
+        config = read_config(client)
+        if config is None:
             client.admin.command("replSetInitiate", {"_id": REPLICA_SET, "members": [{"_id": 0, "host": self.host}]})
         else:
-            client.admin.command("replSetReconfig", known | {"members": [voter_at(known, self.host)]}, force=True)
+            client.admin.command(
+                "replSetReconfig", config | {"members": [voter_with_host(config, self.host)]}, force=True
+            )
 
     def _create_user(self, client: Client) -> None:
         marker = self._directory / "has-user"
@@ -154,7 +156,7 @@ def read_config(client: Client) -> dict[str, Any] | None:
     return client.local["system.replset"].find_one()
 
 
-def voter_at(config: dict[str, Any], host: str) -> dict[str, Any]:
+def voter_with_host(config: dict[str, Any], host: str) -> dict[str, Any]:
     """Return the only voting member of a configuration, with another address."""
     return {**next(member for member in config["members"] if member["votes"]), "host": host}
 

@@ -20,17 +20,17 @@ _claims: dict[int, socket.socket] = {}
 
 def choose_port(taken: set[int], preferred: int | None = None) -> int:
     """Choose and claim a free port: the preferred one if possible, otherwise a random one that is not in `taken`."""
-    if preferred is not None and is_port_free(preferred) and _claim(preferred):
+    if preferred is not None and is_port_free(preferred) and _claim_port(preferred):
         return preferred
     while True:
         port = random.choice(PORTS)  # noqa: S311 - not a secret
-        if port not in taken and is_port_free(port) and _claim(port):
+        if port not in taken and is_port_free(port) and _claim_port(port):
             return port
 
 
-def keep_port(port: int) -> bool:
+def reclaim_port(port: int) -> bool:
     """Claim a port that was chosen earlier; return False if another process uses it or has claimed it."""
-    return is_port_free(port) and (port in _claims or _claim(port))
+    return is_port_free(port) and (port in _claims or _claim_port(port))
 
 
 def is_port_free(port: int) -> bool:
@@ -51,7 +51,7 @@ def is_port_open(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def _claim(port: int) -> bool:
+def _claim_port(port: int) -> bool:
     """Claim a port; return False if it is claimed already."""
     claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     try:

@@ -13,7 +13,7 @@ from psycopg2 import sql
 from psycopg2.extensions import encrypt_password
 
 from tiering.embedded.errors import read_log_tail
-from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, may_serve, run_tool
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, may_serve_directory, run_tool
 from tiering.embedded.programs import program_path
 from tiering.embedded.state import ProgramOrigin, StackState, write_private
 from tiering.stores.postgres.restore_settings import STACK_FOLDER, remove_restore_settings
@@ -103,7 +103,7 @@ class EmbeddedPostgres:
     def prepare(self) -> None:
         """Create the database cluster if it is missing, rewrite its configuration, and clean up after a crash."""
         if not self._data.exists():
-            self._create()
+            self._create_data_directory()
         if self._data.stat().st_uid == 0:  # root has restored or copied it
             chown_to_nobody([*self._data.rglob("*"), self._data])
         (self._data / "stack.conf").write_text(self._configuration())
@@ -111,8 +111,8 @@ class EmbeddedPostgres:
         self.clear_stale_lock()
 
     def _configuration(self) -> str:
-        long = len(str(self._data)) > SOCKET_DIRECTORY_LENGTH_MAX
-        sockets = "" if long else str(self._data).replace("'", "''")
+        is_too_long = len(str(self._data)) > SOCKET_DIRECTORY_LENGTH_MAX
+        sockets = "" if is_too_long else str(self._data).replace("'", "''")
         program = self._state.program("postgres")
         # With lz4, deleting old rows takes a quarter of the CPU time. Other builds may lack it.
         method = "lz4" if program and program.origin is ProgramOrigin.CONDA else "pglz"
@@ -136,14 +136,14 @@ class EmbeddedPostgres:
 
     def provision(self) -> None:
         """Create the extensions (in template1, so that every new database has them), the databases and the roles."""
-        with self.administer("template1") as connection, connection.cursor() as cursor:
+        with self.admin_connection("template1") as connection, connection.cursor() as cursor:
             for name in EXTENSIONS:
                 cursor.execute(sql.SQL("CREATE EXTENSION IF NOT EXISTS {}").format(sql.Identifier(name)))
-        with self.administer("postgres") as connection, connection.cursor() as cursor:
+        with self.admin_connection("postgres") as connection, connection.cursor() as cursor:
             cursor.execute("SELECT datname FROM pg_database")
-            present = {name for (name,) in cursor.fetchall()}
+            databases = {name for (name,) in cursor.fetchall()}
             for name in DATABASES:
-                if name not in present:
+                if name not in databases:
                     cursor.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
             cursor.execute("SELECT FROM pg_roles WHERE rolname = %s", (PREFECT,))
             role = sql.Identifier(PREFECT)
@@ -151,11 +151,11 @@ class EmbeddedPostgres:
                 cursor.execute(sql.SQL("CREATE ROLE {} LOGIN").format(role))
             set_password(connection, PREFECT, self._state.secret("postgres.prefect"))
             cursor.execute(sql.SQL("ALTER DATABASE {} OWNER TO {}").format(role, role))
-        with self.administer(PREFECT) as connection, connection.cursor() as cursor:
+        with self.admin_connection(PREFECT) as connection, connection.cursor() as cursor:
             cursor.execute(REASSIGN_TO_PREFECT)
 
     @contextlib.contextmanager
-    def administer(self, database: str) -> Iterator[psycopg2.extensions.connection]:
+    def admin_connection(self, database: str) -> Iterator[psycopg2.extensions.connection]:
         """Connect without waiting for a synchronous standby, which cannot be there before the server has started."""
         with self.connect(database) as connection:
             with connection.cursor() as cursor:
@@ -183,41 +183,41 @@ class EmbeddedPostgres:
         try:
             connection = psycopg2.connect(self.url(database), connect_timeout=seconds)
         except psycopg2.OperationalError as exc:
-            former = self._state.former_secret("postgres")
-            if former is None or "authentication failed" not in str(exc):
+            old_password = self._state.former_secret("postgres")
+            if old_password is None or "authentication failed" not in str(exc):
                 raise
-            connection = psycopg2.connect(self._url(USER, former, database), connect_timeout=seconds)
+            connection = psycopg2.connect(self._url(USER, old_password, database), connect_timeout=seconds)
         try:
             connection.autocommit = True
             yield connection
         finally:
             connection.close()
 
-    def _create(self) -> None:
+    def _create_data_directory(self) -> None:
         """Run initdb in a temporary directory and rename it, so that a crash leaves no partial cluster."""
-        new = self._data.with_name("postgres.new")
-        shutil.rmtree(new, ignore_errors=True)
-        new.mkdir(mode=0o700)
+        new_dir = self._data.with_name("postgres.new")
+        shutil.rmtree(new_dir, ignore_errors=True)
+        new_dir.mkdir(mode=0o700)
         password = self._data.with_name("postgres.pw")
         write_private(password, self._state.secret("postgres"))
-        chown_to_nobody([new, password])
+        chown_to_nobody([new_dir, password])
         options: list[str | Path] = ["--username", USER, "--pwfile", password, "--auth", "scram-sha-256"]
         options += ["--encoding", "UTF8"]
         options += ["--locale-provider", "builtin", "--builtin-locale", "C.UTF-8", "--locale", "C", "--data-checksums"]
         try:
-            run_tool(self._command("initdb", [self.bin / "initdb", "-D", new, *options]))
+            run_tool(self._command("initdb", [self.bin / "initdb", "-D", new_dir, *options]))
         finally:
             password.unlink()
-        with (new / "postgresql.conf").open("a") as file:
+        with (new_dir / "postgresql.conf").open("a") as file:
             file.write(INCLUDE)
-        new.rename(self._data)
+        new_dir.rename(self._data)
 
     def publish_replicas(self, ports: Mapping[str, int]) -> None:
         """List the replicas in a server setting, where readers discover them."""
         file = self._data / "stack.conf"
-        kept = [line for line in file.read_text().splitlines() if not line.startswith(REPLICAS)]
-        listed = " ".join(f"{name}:{port}" for name, port in ports.items())
-        text = "\n".join([*kept, *([f"{REPLICAS} = '{listed}'"] if listed else [])]) + "\n"
+        kept_lines = [line for line in file.read_text().splitlines() if not line.startswith(REPLICAS)]
+        replicas = " ".join(f"{name}:{port}" for name, port in ports.items())
+        text = "\n".join([*kept_lines, *([f"{REPLICAS} = '{replicas}'"] if replicas else [])]) + "\n"
         if text != file.read_text():
             file.write_text(text)
             self.query("SELECT pg_reload_conf()")
@@ -227,7 +227,7 @@ class EmbeddedPostgres:
         for lock in (self._data / "postmaster.pid", *self._data.glob(".s.PGSQL.*.lock")):
             with contextlib.suppress(FileNotFoundError, ValueError):
                 # A server in single-user mode writes its pid negated.
-                if not may_serve(abs(int(lock.read_text().partition("\n")[0])), self._data):
+                if not may_serve_directory(abs(int(lock.read_text().partition("\n")[0])), self._data):
                     lock.unlink()
 
     def _command(self, name: str, arguments: Sequence[str | Path], **variables: str) -> ServerCommand:
@@ -236,10 +236,13 @@ class EmbeddedPostgres:
 
 
 def set_password(
-    connection: psycopg2.extensions.connection, role: str, password: str, before: Callable[[], None] = lambda: None
+    connection: psycopg2.extensions.connection,
+    role: str,
+    password: str,
+    before_change: Callable[[], None] = lambda: None,
 ) -> None:
     """Set a role's password. The server gets the SCRAM verifier instead, because statements may be logged."""
     verifier = encrypt_password(password, role, connection, "scram-sha-256")
-    before()
+    before_change()
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("ALTER ROLE {} PASSWORD %s").format(sql.Identifier(role)), (verifier,))

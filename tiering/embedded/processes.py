@@ -27,13 +27,13 @@ _GATE = ("/bin/sh", "-c", 'read -r line && exec "$@" </dev/null', "sh")
 # Our own children remain zombies, and would appear to be alive, until they are polled.
 _children: dict[int, subprocess.Popen[bytes]] = {}
 
-_limiting = threading.Lock()
+_rlimit_lock = threading.Lock()
 """Resource limits apply to the whole process, and servers are started from several threads."""
 
 
 @dataclass(frozen=True)
 class ProcessIdentity:
-    """The identity of a process: `started` (see `read_start`) distinguishes it from a later one with the same pid."""
+    """The identity of a process: `started` (see `read_start_token`) distinguishes it from a later one with the same pid."""
 
     pid: int
     started: str
@@ -83,7 +83,7 @@ def spawn(command: ServerCommand, record: Callable[[ProcessIdentity], None] | No
             **options,
         )
     _children[child.pid] = child
-    process = ProcessIdentity(child.pid, read_start(child.pid) or "ended at once")
+    process = ProcessIdentity(child.pid, read_start_token(child.pid) or "ended at once")
     if record and child.stdin:
         with child.stdin as gate:
             record(process)
@@ -97,7 +97,7 @@ def _no_core_dumps() -> Iterator[None]:
 
     On Linux, a limit of one byte also disables dumps that are piped to a program; a limit of zero does not.
     """
-    with _limiting:
+    with _rlimit_lock:
         soft, hard = resource.getrlimit(resource.RLIMIT_CORE)
         resource.setrlimit(resource.RLIMIT_CORE, (0 if hard == 0 else 1, hard))
         try:
@@ -113,13 +113,15 @@ def run_tool(command: ServerCommand) -> str:
         StackError: it failed; the message includes its output.
     """
     arguments, options = _popen_arguments(command)
-    done = subprocess.run(arguments, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, **options)
-    if done.returncode != 0:
-        raise StackError("run", command.name, (done.stderr or done.stdout).strip() or f"exit code {done.returncode}")
-    return str(done.stdout)
+    result = subprocess.run(arguments, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False, **options)
+    if result.returncode != 0:
+        raise StackError(
+            "run", command.name, (result.stderr or result.stdout).strip() or f"exit code {result.returncode}"
+        )
+    return str(result.stdout)
 
 
-def read_start(pid: int) -> str | None:
+def read_start_token(pid: int) -> str | None:
     """Return a token for the start of a pid, or None if there is no such live process (a zombie is not alive).
 
     The token is stored in stack.json. It does not change when the system clock is set.
@@ -128,9 +130,9 @@ def read_start(pid: int) -> str | None:
     if child is not None and child.poll() is not None:
         del _children[pid]
         return None
-    started, is_zombie = _inspect_linux(pid) if sys.platform == "linux" else inspect_portably(pid)
+    start_token, is_zombie = _inspect_linux(pid) if sys.platform == "linux" else inspect_portably(pid)
     # A killed process is a zombie while its other threads still close its sockets; for a child, poll() is exact.
-    return None if is_zombie and child is None else started
+    return None if is_zombie and child is None else start_token
 
 
 def _inspect_linux(pid: int) -> tuple[str | None, bool]:
@@ -158,21 +160,21 @@ def inspect_portably(pid: int) -> tuple[str | None, bool]:
 
 def is_running(process: ProcessIdentity | None) -> bool:
     """Return whether the process is alive: its pid exists and has the recorded start time."""
-    return process is not None and read_start(process.pid) == process.started
+    return process is not None and read_start_token(process.pid) == process.started
 
 
 def identify_self() -> str:
     """Return a token for this process, with which `has_exited` can check on it."""
-    return f"{_pid_space()} {os.getpid()} {read_start(os.getpid())}"
+    return f"{_pid_space()} {os.getpid()} {read_start_token(os.getpid())}"
 
 
 def has_exited(token: str) -> bool:
     """Return whether the process of an `identify_self` is certain to be gone. Only its own machine can know."""
     space, _, rest = token.partition(" ")
-    pid, _, started = rest.partition(" ")
+    pid, _, start_token = rest.partition(" ")
     if not space or space != _pid_space() or not pid.isdecimal():
         return False
-    return not is_running(ProcessIdentity(int(pid), started))
+    return not is_running(ProcessIdentity(int(pid), start_token))
 
 
 def _pid_space() -> str:
@@ -191,23 +193,23 @@ def wait_ready(name: str, process: ProcessIdentity, log: Path, is_ready: Callabl
     """
     progress = WaitProgress(lambda: [process.pid])
     while not is_ready():
-        if cause := progress.stalled() if is_running(process) else "the process exited":
+        if cause := progress.stall_reason() if is_running(process) else "the process exited":
             raise start_failure(name, cause, log)
         progress.pause()
 
 
-def wait_ended(process: ProcessIdentity, grace_seconds: float) -> bool:
+def wait_for_exit(process: ProcessIdentity, grace_seconds: float) -> bool:
     """Wait for a process to exit; return False if it is idle for `grace_seconds` or uses twice that in CPU time."""
     progress = WaitProgress(lambda: [process.pid], idle_seconds_max=grace_seconds, work_seconds_max=2 * grace_seconds)
     return not progress.wait(lambda: not is_running(process))
 
 
-def stop(process: ProcessIdentity, how: signal.Signals, grace_seconds: float) -> None:
+def stop_process(process: ProcessIdentity, stop_signal: signal.Signals, grace_seconds: float) -> None:
     """Send a process a signal, and kill it if it does not exit within the grace period."""
-    for number, seconds in ((how, grace_seconds), (signal.SIGKILL, 10.0)):
+    for number, seconds in ((stop_signal, grace_seconds), (signal.SIGKILL, 10.0)):
         if is_running(process):
             send_signal(process, number)
-        if wait_ended(process, seconds):
+        if wait_for_exit(process, seconds):
             return
     hint = "Check with ps whether it is in uninterruptible sleep (state D)."
     raise StackError("stop", f"pid {process.pid}", "it is still running after SIGKILL", hint)
@@ -224,7 +226,7 @@ def is_listening(process: ProcessIdentity, port: int) -> bool:
     for member in list_process_tree(process.pid):
         with contextlib.suppress(psutil.Error):
             sockets = member.net_connections("tcp4")
-            if any(one.status == psutil.CONN_LISTEN and one.laddr.port == port for one in sockets):
+            if any(sock.status == psutil.CONN_LISTEN and sock.laddr.port == port for sock in sockets):
                 return True
     return False
 
@@ -233,12 +235,15 @@ def find_server(data: Path) -> ProcessIdentity | None:
     """Find the PostgreSQL server of a directory by its arguments."""
     for pid in psutil.pids():
         with contextlib.suppress(psutil.Error):
-            if psutil.Process(pid).cmdline()[-2:] == ["-D", str(data)] and (started := read_start(pid)) is not None:
-                return ProcessIdentity(pid, started)
+            if (
+                psutil.Process(pid).cmdline()[-2:] == ["-D", str(data)]
+                and (start_token := read_start_token(pid)) is not None
+            ):
+                return ProcessIdentity(pid, start_token)
     return None
 
 
-def may_serve(pid: int, data: Path) -> bool:
+def may_serve_directory(pid: int, data: Path) -> bool:
     """Return whether a pid may be the PostgreSQL server of a data directory; True if it cannot be inspected."""
     try:
         process = psutil.Process(pid)
@@ -257,7 +262,11 @@ def may_serve(pid: int, data: Path) -> bool:
 def find_descendants(pid: int) -> list[ProcessIdentity]:
     """List the descendants of a process, which would survive a SIGKILL of that process alone."""
     descendants = [child.pid for child in list_process_tree(pid)[1:]]
-    return [ProcessIdentity(child, started) for child in descendants if (started := read_start(child)) is not None]
+    return [
+        ProcessIdentity(child, start_token)
+        for child in descendants
+        if (start_token := read_start_token(child)) is not None
+    ]
 
 
 def _popen_arguments(command: ServerCommand) -> tuple[list[str], dict[str, Any]]:
@@ -270,12 +279,12 @@ def _popen_arguments(command: ServerCommand) -> tuple[list[str], dict[str, Any]]
     options: dict[str, Any] = {"env": dict(command.environment), "cwd": command.directory}
     if not command.unprivileged or os.geteuid() != 0:
         return arguments, options
-    needed = [Path(arguments[0]), *([command.directory] if command.directory else [])]
-    if all(is_open_to_all(path) for path in needed):
+    paths = [Path(arguments[0]), *([command.directory] if command.directory else [])]
+    if all(is_open_to_all(path) for path in paths):
         return arguments, options | {"user": NOBODY, "group": NOBODY, "extra_groups": []}
     setpriv = shutil.which("setpriv", path=os.defpath)
     if setpriv is None:
-        cause = f"root must run it as the user nobody, who cannot access {needed[0].parent}"
+        cause = f"root must run it as the user nobody, who cannot access {paths[0].parent}"
         hint = "Install setpriv (util-linux), run as a normal user, or move the project to a world-readable directory."
         raise StackError("start", command.name, cause, hint)
     flags = [f"--reuid={NOBODY}", f"--regid={NOBODY}", "--clear-groups"]

@@ -25,8 +25,8 @@ EXECUTABLES = {"postgres": "postgres", "redis": "redis-server", "mongo": "mongod
 
 def program_path(state: StackState, service: str) -> Path:
     """Return the executable recorded for a service. Every start records one first."""
-    if recorded := state.program(service):
-        return Path(recorded.path)
+    if program := state.program(service):
+        return Path(program.path)
     name = EXECUTABLES[service]
     return (find_installed(name) or Path()) / name  # `status` and `down` need only a name
 
@@ -37,7 +37,7 @@ def choose_program(
     report: Callable[[str, str], None],
     *,
     may_download: bool,
-    home: StackState | None = None,
+    primary_state: StackState | None = None,
     unused: Collection[str] = (),
 ) -> ServerProgram:
     """Choose the program that runs a service from now on. Changes nothing in the stack.
@@ -47,42 +47,42 @@ def choose_program(
         service: one of EXECUTABLES.
         report: receives the progress of a download.
         may_download: install the locked servers if they are needed and missing.
-        home: the state of the primary region, whose programs a new replica region uses.
+        primary_state: the state of the primary region, whose programs a new replica region uses.
         unused: the services whose programs are not downloaded along with this one.
 
     Raises:
         StackError: no available program can open the data.
     """
     writer = state.program(service) or detect_writer(state.directory, service)
-    if writer is None and home is not None:
-        writer = home.program(service)
+    if writer is None and primary_state is not None:
+        writer = primary_state.program(service)
     if writer and writer.origin is ProgramOrigin.PATH and os.access(writer.path, os.X_OK):
-        return _require_compatible(state, service, writer, _describe(Path(writer.path), ProgramOrigin.PATH))
+        return _require_compatible(state, service, writer, _describe_program(Path(writer.path), ProgramOrigin.PATH))
     is_path_preferred = writer is None and service != "s3" and load_server_settings().servers_prefer_path
-    if is_path_preferred and (preferred := binaries.find_on_system(EXECUTABLES[service])):
-        return _describe(preferred, ProgramOrigin.PATH)
+    if is_path_preferred and (system_path := binaries.find_on_system(EXECUTABLES[service])):
+        return _describe_program(system_path, ProgramOrigin.PATH)
     try:
-        ours = _find_ours(service, report, may_download, unused)
+        pinned_path = _find_pinned_program(service, report, may_download, unused)
     except Unavailable as exc:
         if writer is None:
             return _fall_back_to_path(service, exc, report, may_download)
         if writer.origin is not ProgramOrigin.PATH and os.access(writer.path, os.X_OK) and state.program(service):
             return writer  # the servers of an earlier lock are still in the cache
         raise
-    if writer and writer.path == str(ours) and writer.origin is ProgramOrigin.CONDA:
+    if writer and writer.path == str(pinned_path) and writer.origin is ProgramOrigin.CONDA:
         return writer  # the path contains the hash of the lock, so the version is the same
-    chosen = _describe(ours, ProgramOrigin.WHEEL if service == "s3" else ProgramOrigin.CONDA)
-    if writer is None or can_open(chosen, writer):
-        return chosen
+    program = _describe_program(pinned_path, ProgramOrigin.WHEEL if service == "s3" else ProgramOrigin.CONDA)
+    if writer is None or can_open_data(program, writer):
+        return program
     # Released versions preferred PATH, and left no record of where the program was.
-    found = None if state.program(service) else shutil.which(EXECUTABLES[service])
-    earlier = found or (writer.path if os.access(writer.path, os.X_OK) else None)
-    if earlier:
-        chosen = _describe(Path(earlier), ProgramOrigin.PATH if found else writer.origin)
-    return _require_compatible(state, service, writer, chosen)
+    path_program = None if state.program(service) else shutil.which(EXECUTABLES[service])
+    earlier_path = path_program or (writer.path if os.access(writer.path, os.X_OK) else None)
+    if earlier_path:
+        program = _describe_program(Path(earlier_path), ProgramOrigin.PATH if path_program else writer.origin)
+    return _require_compatible(state, service, writer, program)
 
 
-def can_open(program: ServerProgram, writer: ServerProgram) -> bool:
+def can_open_data(program: ServerProgram, writer: ServerProgram) -> bool:
     """Return whether a program can open the files that another one wrote, without a manual upgrade."""
     if program.product != writer.product:
         return False
@@ -97,7 +97,9 @@ def can_open(program: ServerProgram, writer: ServerProgram) -> bool:
             return program.version[:2] >= writer.version[:2]
 
 
-def _find_ours(service: str, report: Callable[[str, str], None], may_download: bool, unused: Collection[str]) -> Path:
+def _find_pinned_program(
+    service: str, report: Callable[[str, str], None], may_download: bool, unused: Collection[str]
+) -> Path:
     """Find the locked server, or SeaweedFS in its pinned wheel.
 
     Raises:
@@ -108,7 +110,7 @@ def _find_ours(service: str, report: Callable[[str, str], None], may_download: b
         if script := binaries.find_script(name):
             return script
         raise Unavailable("find", name, "its wheel is not installed", f"Run `{pip_command('embedded')}`.")
-    without = [EXECUTABLES[one] for one in unused]
+    without = [EXECUTABLES[other] for other in unused]
     if directory := install(report, without) if may_download else find_installed(name):
         return directory / name
     raise Unavailable("find", name, "the servers are not installed", "Run `tiering servers install`.")
@@ -119,20 +121,22 @@ def _fall_back_to_path(
 ) -> ServerProgram:
     if (path := binaries.find_on_system(EXECUTABLES[service])) is None:
         raise reason
-    program = _describe(path, ProgramOrigin.PATH)
+    program = _describe_program(path, ProgramOrigin.PATH)
     if is_reported:
         report(service, f"using {program} at {program.path}, because {reason.cause}")
     return program
 
 
-def _describe(path: Path, origin: ProgramOrigin) -> ServerProgram:
+def _describe_program(path: Path, origin: ProgramOrigin) -> ServerProgram:
     return ServerProgram(*binaries.read_version(path), str(path.absolute()), origin)
 
 
-def _require_compatible(state: StackState, service: str, writer: ServerProgram, chosen: ServerProgram) -> ServerProgram:
-    if can_open(chosen, writer):
-        return chosen
-    cause = f"its data was written by {writer}, and {chosen} at {chosen.path} cannot open it"
-    where = f"at {writer.path}" if writer.path else "on PATH"
+def _require_compatible(
+    state: StackState, service: str, writer: ServerProgram, program: ServerProgram
+) -> ServerProgram:
+    if can_open_data(program, writer):
+        return program
+    cause = f"its data was written by {writer}, and {program} at {program.path} cannot open it"
+    location = f"at {writer.path}" if writer.path else "on PATH"
     record = f", or correct programs.{service}.path in {state.directory / 'stack.json'}" * bool(state.program(service))
-    raise StackError("start", service, cause, f"Put {writer} back {where}{record}.")
+    raise StackError("start", service, cause, f"Put {writer} back {location}{record}.")

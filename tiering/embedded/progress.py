@@ -28,7 +28,7 @@ WORK_WEIGHT = 2.0
 
 
 class WaitProgress:
-    """Monitors the progress of one wait. Call `wait`, or `stalled` and `pause` in a loop.
+    """Monitors the progress of one wait. Call `wait`, or `stall_reason` and `pause` in a loop.
 
     Args:
         pids: returns the processes that do the work; their descendants are included.
@@ -55,7 +55,7 @@ class WaitProgress:
     def wait(self, is_done: Callable[[], object]) -> str:
         """Wait for a condition; return an empty string once it holds, or the reason why the wait has stalled."""
         while not is_done():
-            if cause := self.stalled():
+            if cause := self.stall_reason():
                 return cause
             self.pause()
         return ""
@@ -65,7 +65,7 @@ class WaitProgress:
         time.sleep(self._pause_seconds)
         self._pause_seconds = min(self._pause_seconds * PAUSE_GROWTH, PAUSE_SECONDS_MAX)
 
-    def stalled(self) -> str:
+    def stall_reason(self) -> str:
         """Return the reason why the wait has stalled, or an empty string while there is progress."""
         now = time.monotonic()
         if now - self._polled_at < POLL_SECONDS:
@@ -73,14 +73,14 @@ class WaitProgress:
         elapsed = min(now - self._polled_at, 2 * POLL_SECONDS)
         used_seconds, is_busy = measure_work(self._pids())
         # The total drops when an orphaned child exits, because no parent inherits its CPU time.
-        worked = 0.0 if self._used_seconds is None else max(0.0, used_seconds - self._used_seconds)
+        work_seconds = 0.0 if self._used_seconds is None else max(0.0, used_seconds - self._used_seconds)
         markers = self._read_markers()
         if markers != self._markers:
             self._idle_seconds = 0.0
         else:
-            weight = WORK_WEIGHT * (elapsed if is_busy else min(worked, elapsed))
+            weight = WORK_WEIGHT * (elapsed if is_busy else min(work_seconds, elapsed))
             self._idle_seconds = max(0.0, self._idle_seconds + elapsed - weight)
-        self._work_seconds += worked
+        self._work_seconds += work_seconds
         self._polled_at, self._used_seconds, self._markers = now, used_seconds, markers
         if self._idle_seconds > self._idle_seconds_max:
             return f"no progress for {self._idle_seconds_max:.0f} s"
@@ -103,8 +103,8 @@ def measure_work(pids: Iterable[int]) -> tuple[float, bool]:
     seconds = -time.thread_time() if os.getpid() in tree else 0.0
     for process in tree.values():
         with suppress(psutil.Error):
-            used = process.cpu_times()
-            seconds += used.user + used.system + used.children_user + used.children_system
+            times = process.cpu_times()
+            seconds += times.user + times.system + times.children_user + times.children_system
     return max(0.0, seconds), any(map(_is_busy, tree))
 
 
@@ -117,10 +117,10 @@ def list_process_tree(pid: int) -> list[psutil.Process]:
         return []
     except psutil.AccessDenied:
         # children() gives up at the first process that it may not inspect, as with /proc mounted hidepid=1.
-        visible = list(psutil.process_iter(["ppid"]))
-        tree = [process for process in visible if process.pid == pid]
+        processes = list(psutil.process_iter(["ppid"]))
+        tree = [process for process in processes if process.pid == pid]
         for parent in tree:
-            tree += [child for child in visible if child.info["ppid"] == parent.pid and child not in tree]
+            tree += [child for child in processes if child.info["ppid"] == parent.pid and child not in tree]
         return tree
 
 

@@ -84,7 +84,7 @@ class RedisCluster:
         """Configure the number of pairs. The next `provision` adds the new nodes and forgets the removed ones."""
         write_private(self._state.directory / "redis" / "pairs", f"{count}\n")
 
-    def newest(self, pairs: int) -> list[str]:
+    def newest_nodes(self, pairs: int) -> list[str]:
         """Return the nodes of the most recently added pairs."""
         return self._nodes[-2 * pairs :]
 
@@ -94,23 +94,23 @@ class RedisCluster:
         Once they have no slots, these nodes would otherwise become replicas of other masters and run a full sync.
         """
         name = "cluster-allow-replica-migration"
-        for node in self.newest(pairs):
+        for node in self.newest_nodes(pairs):
             with self.connect(node) as connection:
                 if connection.config_get(name):  # Redis 7 or later
                     connection.config_set(name, "no")
-        return tuple(self._state.port(node) for node in self.newest(pairs))
+        return tuple(self._state.port(node) for node in self.newest_nodes(pairs))
 
     def wait_drained(self, pairs: int) -> None:
         """Wait until clients no longer send requests to the most recently added pairs, which have no slots.
 
         Clients update their slot maps on MOVED replies. A request that is in flight when a node stops would fail.
         """
-        began = quiet_since = time.monotonic()
-        before: list[object] = []
-        while (now := time.monotonic()) - quiet_since < QUIET_SECONDS and now - began < QUIET_SECONDS_MAX:
-            counts = [self._info(node, "errorstats").get("errorstat_MOVED") for node in self.newest(pairs)]
-            if counts != before:
-                before, quiet_since = counts, now
+        started_at = quiet_since = time.monotonic()
+        last_counts: list[object] = []
+        while (now := time.monotonic()) - quiet_since < QUIET_SECONDS and now - started_at < QUIET_SECONDS_MAX:
+            counts = [self._info(node, "errorstats").get("errorstat_MOVED") for node in self.newest_nodes(pairs)]
+            if counts != last_counts:
+                last_counts, quiet_since = counts, now
             time.sleep(QUIET_SECONDS / 10)
 
     @property
@@ -130,12 +130,12 @@ class RedisCluster:
     def connect(self, node: str) -> Redis:
         """Connect to one node, such as "redis-2". During a rotation, the former password is tried too."""
         port = self._state.port(node)
-        client, former = connect_node(port, self._state.secret("redis")), self._state.former_secret("redis")
-        if former is not None:
+        client, old_password = connect_node(port, self._state.secret("redis")), self._state.former_secret("redis")
+        if old_password is not None:
             try:
                 client.ping()
             except AuthenticationError:
-                return connect_node(port, former)
+                return connect_node(port, old_password)
         return client
 
     def prepare(self) -> None:
@@ -186,42 +186,42 @@ class RedisCluster:
         Raises:
             StackError: the nodes did not converge.
         """
-        formed = self._state.directory / "redis" / "formed"
-        if not formed.exists():
-            self._form()
-            formed.touch()
+        marker = self._state.directory / "redis" / "formed"
+        if not marker.exists():
+            self._form_cluster()
+            marker.touch()
         if len(self._nodes) > NODES:
-            self._join()
+            self._join_new_pairs()
         self._forget_removed()
-        self._wait("join", self._is_healthy)
+        self._wait_for_nodes("join", self._is_healthy)
 
-    def _form(self) -> None:
+    def _form_cluster(self) -> None:
         """Create a cluster of six nodes. They are reset first, in case an earlier attempt crashed; it is a cache."""
-        first = self._nodes[:NODES]
-        for number, node in enumerate(first, start=1):
+        initial_nodes = self._nodes[:NODES]
+        for number, node in enumerate(initial_nodes, start=1):
             if self._info(node, "replication")["role"] == "master":  # the reset empties a replica
                 self._call(node, "FLUSHALL")
             self._call(node, "CLUSTER", "RESET", "HARD")
             # Distinct epochs save the seconds that masters need to resolve an epoch collision.
             self._call(node, "CLUSTER", "SET-CONFIG-EPOCH", number)
-        self._introduce(first[1:])
-        self._wait_all_know(first)
+        self._meet_nodes(initial_nodes[1:])
+        self._wait_until_met(initial_nodes)
         bounds = [SLOTS * index // MASTERS for index in range(MASTERS + 1)]
         for index, node in enumerate(self._nodes[:MASTERS]):
             self._call(node, "CLUSTER", "ADDSLOTSRANGE", bounds[index], bounds[index + 1] - 1)
             replica = self._nodes[MASTERS + index]
             self._call(replica, "CLUSTER", "REPLICATE", str(self._call(node, "CLUSTER", "MYID")))
 
-    def _join(self) -> None:
+    def _join_new_pairs(self) -> None:
         """Add the new pairs to the cluster."""
-        self._introduce([node for node in self._nodes[NODES:] if self._known_count(node) == 1])
-        self._wait_all_know(self._nodes)
+        self._meet_nodes([node for node in self._nodes[NODES:] if self._known_count(node) == 1])
+        self._wait_until_met(self._nodes)
         for master, replica in zip(self._nodes[NODES::2], self._nodes[NODES + 1 :: 2], strict=True):
             # After a failover the roles in a pair are swapped; only two masters need setting up.
             if all(self._info(node, "replication")["role"] == "master" for node in (master, replica)):
                 self._call(replica, "CLUSTER", "REPLICATE", str(self._call(master, "CLUSTER", "MYID")))
         # A replica that a node still sees as an empty master could be assigned slots.
-        self._wait("replicate", lambda node: self._masters_seen(node) <= self.pairs)
+        self._wait_for_nodes("replicate", lambda node: self._masters_seen(node) <= self.pairs)
 
     def _known_nodes(self, node: str) -> list[ClusterNode]:
         with self.connect(node) as connection:
@@ -233,22 +233,24 @@ class RedisCluster:
     def _forget_removed(self) -> None:
         """Send CLUSTER FORGET for the removed nodes to every node; one that still knew them would gossip them back."""
         numbers = itertools.count(2 * self.pairs + 1)
-        removed = list(itertools.takewhile(lambda node: self._state.known_port(node), (f"redis-{n}" for n in numbers)))
-        ports = {self._state.known_port(node) for node in removed}
-        for node in self._nodes if removed else ():
+        old_nodes = list(
+            itertools.takewhile(lambda node: self._state.known_port(node), (f"redis-{n}" for n in numbers))
+        )
+        ports = {self._state.known_port(node) for node in old_nodes}
+        for node in self._nodes if old_nodes else ():
             for peer in self._known_nodes(node):
                 if peer.port in ports:
                     self._call(node, "CLUSTER", "FORGET", peer.node_id)
-        for node in removed:
+        for node in old_nodes:
             shutil.rmtree(self._directory(node), ignore_errors=True)
-        self._state.drop_ports(*(f"{node}{kind}" for node in removed for kind in ("", ".bus")))
+        self._state.drop_ports(*(f"{node}{kind}" for node in old_nodes for kind in ("", ".bus")))
 
-    def _wait_all_know(self, nodes: Sequence[str]) -> None:
+    def _wait_until_met(self, nodes: Sequence[str]) -> None:
         """Wait until each of the nodes knows all the others."""
-        meet_again = partial(self._introduce, nodes[1:])
-        self._wait("meet", lambda node: self._known_count(node) >= len(nodes), meet_again, nodes)
+        meet_again = partial(self._meet_nodes, nodes[1:])
+        self._wait_for_nodes("meet", lambda node: self._known_count(node) >= len(nodes), meet_again, nodes)
 
-    def _introduce(self, nodes: Sequence[str]) -> None:
+    def _meet_nodes(self, nodes: Sequence[str]) -> None:
         """Send the first node a CLUSTER MEET for each of these nodes. Idempotent."""
         for node in nodes:
             port, bus = self._state.port(node), self._state.port(f"{node}.bus")
@@ -257,36 +259,36 @@ class RedisCluster:
     def _is_healthy(self, node: str) -> bool:
         with self.connect(node) as connection:
             info = cluster_info(connection)
-        whole = info["cluster_state"] == "ok" and int(info["cluster_slots_ok"]) == SLOTS
-        masters = int(info["cluster_size"]) >= MASTERS and int(info["cluster_known_nodes"]) >= len(self._nodes)
-        return whole and masters and self._is_master_or_linked(node)
+        has_all_slots = info["cluster_state"] == "ok" and int(info["cluster_slots_ok"]) == SLOTS
+        has_masters = int(info["cluster_size"]) >= MASTERS and int(info["cluster_known_nodes"]) >= len(self._nodes)
+        return has_all_slots and has_masters and self._is_master_or_linked(node)
 
     def _is_master_or_linked(self, node: str) -> bool:
         replication = self._info(node, "replication")
         return bool(replication["role"] == "master" or replication["master_link_status"] == "up")
 
-    def _wait(
+    def _wait_for_nodes(
         self,
-        what: str,
+        operation: str,
         test: Callable[[str], bool],
-        again: Callable[[], None] = lambda: None,
+        repeat: Callable[[], None] = lambda: None,
         nodes: Sequence[str] | None = None,
     ) -> None:
-        """Wait until `test` holds for every node. `again` periodically repeats commands that Redis may abandon."""
+        """Wait until `test` holds for every node. `repeat` periodically repeats commands that Redis may abandon."""
         progress = WaitProgress(partial(self._state.pids, self._nodes))
-        done_at = time.monotonic()
+        repeated_at = time.monotonic()
         while True:
             try:
-                if time.monotonic() - done_at > MEET_AGAIN_SECONDS:
-                    again()
-                    done_at = time.monotonic()
-                waiting = [node for node in nodes or self._nodes if not test(node)]
+                if time.monotonic() - repeated_at > MEET_AGAIN_SECONDS:
+                    repeat()
+                    repeated_at = time.monotonic()
+                pending_nodes = [node for node in nodes or self._nodes if not test(node)]
             except RedisError as exc:
-                waiting = [str(exc)]
-            if not waiting:
+                pending_nodes = [str(exc)]
+            if not pending_nodes:
                 return
-            if cause := progress.stalled():
-                raise StackError(what, "redis", f"{cause}, still waiting for {', '.join(waiting)}")
+            if cause := progress.stall_reason():
+                raise StackError(operation, "redis", f"{cause}, still waiting for {', '.join(pending_nodes)}")
             progress.pause()
 
     def _known_count(self, node: str) -> int:
@@ -304,15 +306,15 @@ class RedisCluster:
     def _update_known_ports(self) -> None:
         """Replace the nodes' earlier ports with the current ones in every nodes.conf."""
         files = {node: self._directory(node) / "nodes.conf" for node in self._nodes}
-        memory = {node: file.read_text() for node, file in files.items() if file.exists()}
-        changed = {}
-        for node, text in memory.items():
-            if found := re.search(r":(\d+@\d+)\S* \S*myself", text):
-                changed[found[1]] = f"{self._state.port(node)}@{self._state.port(f'{node}.bus')}"
-        for node, text in memory.items():
-            new = re.sub(r"(?<=:)\d+@\d+", lambda match: changed.get(match[0], match[0]), text)
-            if new != text:
-                files[node].write_text(new)
+        configs = {node: file.read_text() for node, file in files.items() if file.exists()}
+        new_ports = {}
+        for node, text in configs.items():
+            if own_line := re.search(r":(\d+@\d+)\S* \S*myself", text):
+                new_ports[own_line[1]] = f"{self._state.port(node)}@{self._state.port(f'{node}.bus')}"
+        for node, text in configs.items():
+            new_text = re.sub(r"(?<=:)\d+@\d+", lambda match: new_ports.get(match[0], match[0]), text)
+            if new_text != text:
+                files[node].write_text(new_text)
 
     def _directory(self, node: str) -> Path:
         return self._state.directory / "redis" / node

@@ -94,21 +94,23 @@ class ReadReplicas:
         """Configure the number of replicas. The next `Stack.up` starts the missing ones and removes the others."""
         write_private(self._file, f"{count}\n")
 
-    def wanted(self) -> list[ReadReplica]:
+    def list_configured(self) -> list[ReadReplica]:
         """Return the configured replicas."""
         return [ReadReplica(self._state, self._primary, number) for number in range(1, self.count + 1)]
 
-    def unwanted(self) -> list[ReadReplica]:
+    def list_surplus(self) -> list[ReadReplica]:
         """Find other replicas that still have a process, files or a slot. The primary must be running."""
-        names = [*self._state.processes(), *(place.name for place in self._state.directory.glob(f"{NAME}*"))]
+        names = [*self._state.processes(), *(path.name for path in self._state.directory.glob(f"{NAME}*"))]
         names += [name for (name,) in self._primary.query("SELECT slot_name FROM pg_replication_slots")]
-        found = {int(match[1]) for name in names if (match := re.match(rf"(?:{NAME}|{SLOT})(\d+)(?:\..*)?$", name))}
-        return [ReadReplica(self._state, self._primary, number) for number in sorted(found) if number > self.count]
+        numbers = {int(match[1]) for name in names if (match := re.match(rf"(?:{NAME}|{SLOT})(\d+)(?:\..*)?$", name))}
+        return [ReadReplica(self._state, self._primary, number) for number in sorted(numbers) if number > self.count]
 
     def ports(self) -> dict[str, int]:
         """Return the ports of the replicas that can serve reads, by name."""
-        return {one.name: self._state.port(one.name) for one in self.wanted() if one.is_streaming()}
+        return {
+            replica.name: self._state.port(replica.name) for replica in self.list_configured() if replica.is_streaming()
+        }
 
     def are_settled(self) -> bool:
         """Return whether all configured replicas are streaming and nothing is left of others."""
-        return not self.unwanted() and all(replica.is_streaming() for replica in self.wanted())
+        return not self.list_surplus() and all(replica.is_streaming() for replica in self.list_configured())

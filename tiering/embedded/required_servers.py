@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from tiering.embedded.processes import inherited_environment
-from tiering.embedded.stack import GIVEN_BY, find_given_services
+from tiering.embedded.stack import URL_VARIABLES, find_given_services
 from tiering.errors import PolicyError
 from tiering.policy import usage
 from tiering.settings import ENV_FILE, configured_policies, read_policies
@@ -25,17 +25,17 @@ def find_unused_services(directory: Path, project: Path = Path(), env: Path | No
     """
     file = configured_policies(env or project / ENV_FILE, project)
     try:
-        named = usage.stores_named(read_policies(file), str(file))
+        policy_stores = usage.used_stores(read_policies(file), str(file))
     except PolicyError:
-        if not any(_has_data(directory / service) for service in GIVEN_BY):
+        if not any(_has_data(directory / service) for service in URL_VARIABLES):
             raise
-        named = usage.ALWAYS
-    environment, given = inherited_environment(), find_given_services(directory, env or project / ENV_FILE)
+        policy_stores = usage.REQUIRED_STORES
+    environment, external = inherited_environment(), find_given_services(directory, env or project / ENV_FILE)
     return {
         service
         for service, store in OPTIONAL_SERVICES.items()
-        if environment.get(GIVEN_BY[service][0]) == ""
-        or not (store in named or service in given or _has_data(directory / service))
+        if environment.get(URL_VARIABLES[service][0]) == ""
+        or not (store in policy_stores or service in external or _has_data(directory / service))
     }
 
 

@@ -15,7 +15,7 @@ import psycopg2
 
 from tiering.embedded.errors import StackError
 from tiering.embedded.postgres import INCLUDE, USER, set_password
-from tiering.embedded.processes import ProcessIdentity, may_serve, read_start, stop
+from tiering.embedded.processes import ProcessIdentity, may_serve_directory, read_start_token, stop_process
 from tiering.embedded.scratch.postgres import STOP_SECONDS_MAX, LocalScratchPostgres
 from tiering.embedded.stack import Stack
 from tiering.embedded.state import write_private
@@ -51,7 +51,7 @@ def adopt_postgres(stack: Stack, data: Path) -> None:
 
 
 @contextlib.contextmanager
-def new_postgres(stack: Stack) -> Iterator[Path]:
+def stage_postgres_restore(stack: Stack) -> Iterator[Path]:
     """Yield an empty path to restore to, and then make it the data directory of a stack that has none.
 
     The directory is renamed last, so an interruption leaves no partial cluster. The next call removes its leftovers.
@@ -71,17 +71,17 @@ def _stop_leftover(data: Path) -> None:
     """Stop the server that a killed `adopt_postgres` has left running."""
     with contextlib.suppress(FileNotFoundError, ValueError):
         pid = int((data / "postmaster.pid").read_text().partition("\n")[0])
-        if may_serve(pid, data) and (started := read_start(pid)):
-            stop(ProcessIdentity(pid, started), signal.SIGQUIT, STOP_SECONDS_MAX)
+        if may_serve_directory(pid, data) and (start_token := read_start_token(pid)):
+            stop_process(ProcessIdentity(pid, start_token), signal.SIGQUIT, STOP_SECONDS_MAX)
 
 
 @contextlib.contextmanager
-def replacing(directory: Path) -> Iterator[Path]:
+def stage_directory(directory: Path) -> Iterator[Path]:
     """Yield a new path beside a missing or empty directory, and rename it to that directory after the block."""
-    new = directory.with_name(f"{directory.name}.restoring")
-    shutil.rmtree(new, ignore_errors=True)
-    yield new
-    new.replace(directory)
+    new_dir = directory.with_name(f"{directory.name}.restoring")
+    shutil.rmtree(new_dir, ignore_errors=True)
+    yield new_dir
+    new_dir.replace(directory)
 
 
 def read_journal(directory: Path) -> dict[str, Any] | None:

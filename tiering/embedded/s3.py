@@ -63,7 +63,7 @@ class EmbeddedS3:
         is_changing = self._state.former_secret(self.name) is not None
         if is_changing:
             self._state.change_secret(self.parts)
-            self._state.forget_former(self.parts)
+            self._state.forget_former_secrets(self.parts)
         if is_changing or not (self._data / KEY).exists():
             certificate, key = make_certificate("parts of the stack's S3 server")
             write_private(self._data / CERTIFICATE, certificate)
@@ -74,26 +74,36 @@ class EmbeddedS3:
         access_key, secret_key = self.credentials
         ports = [f"-{part}.port={self._state.port(f's3.{part}')}" for part in PARTS]
         ports += [f"-{part}.port.grpc={self._state.port(f's3.{part}.grpc')}" for part in PARTS]
-        off = ["-webdav=false", "-admin.ui=false", "-master.telemetry=false", "-s3.port.iceberg=0", "-s3.port.lance=0"]
+        disabled_flags = [
+            "-webdav=false",
+            "-admin.ui=false",
+            "-master.telemetry=false",
+            "-s3.port.iceberg=0",
+            "-s3.port.lance=0",
+        ]
         environment = bare_environment(self._state.directory)
-        environment |= {"AWS_ACCESS_KEY_ID": access_key, "AWS_SECRET_ACCESS_KEY": secret_key, **self._security()}
+        environment |= {
+            "AWS_ACCESS_KEY_ID": access_key,
+            "AWS_SECRET_ACCESS_KEY": secret_key,
+            **self._security_variables(),
+        }
         # By default the sockets are left in /tmp, where one that root owns keeps other users' servers from starting.
         sockets = [f"-{part}.localSocket=sockets/{part}.sock" for part in ("filer", "s3")]
         arguments: list[str | Path] = [program_path(self._state, "s3"), "-logtostderr", "mini", f"-dir={self._data}"]
-        arguments += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", *ports, *off, *sockets]
+        arguments += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", *ports, *disabled_flags, *sockets]
         # Every bucket allocates several volumes, which take no space until they are written.
         arguments += ["-volume.max=5000"]
         return [ServerCommand("s3", arguments, self._state.directory / "logs" / "s3.log", environment, self._data)]
 
-    def _security(self) -> dict[str, str]:
+    def _security_variables(self) -> dict[str, str]:
         """Require JWTs and mutual TLS between the components; their ports otherwise give full access without a key.
 
         Each variable is a key of the file that `weed scaffold -config=security` prints.
         """
         tokens = ("JWT_SIGNING_KEY", "JWT_SIGNING_READ_KEY", "JWT_FILER_SIGNING_KEY", "JWT_FILER_SIGNING_READ_KEY")
-        certified = [*(f"GRPC_{part}" for part in (*PARTS, "worker", "client")), "HTTPS_master"]
+        tls_names = [*(f"GRPC_{part}" for part in (*PARTS, "worker", "client")), "HTTPS_master"]
         values = dict.fromkeys(tokens, self._state.secret(self.parts))
-        for name in certified:
+        for name in tls_names:
             values |= {f"{name}_CERT": CERTIFICATE, f"{name}_KEY": KEY}
         values |= {"GRPC_CA": CERTIFICATE, "HTTPS_master_CA": CERTIFICATE}
         return {f"WEED_{name.upper()}": value for name, value in values.items()}
@@ -108,8 +118,8 @@ class EmbeddedS3:
         """
         client = self.client(attempts=1)
         try:
-            present = {bucket["Name"] for bucket in client.list_buckets()["Buckets"]}
-            if PROBE not in present:
+            bucket_names = {bucket["Name"] for bucket in client.list_buckets()["Buckets"]}
+            if PROBE not in bucket_names:
                 client.create_bucket(Bucket=PROBE)
             if not client.list_objects_v2(Bucket=PROBE).get("KeyCount"):
                 client.put_object(Bucket=PROBE, Key="probe", Body=b"ready")
@@ -120,9 +130,9 @@ class EmbeddedS3:
     def provision(self) -> None:
         """Create the missing buckets; the lake's with object lock, which can be enabled only at creation."""
         client = self.client()
-        present = {bucket["Name"] for bucket in client.list_buckets()["Buckets"]}
+        bucket_names = {bucket["Name"] for bucket in client.list_buckets()["Buckets"]}
         for name in BUCKETS:
-            if name not in present:
+            if name not in bucket_names:
                 client.create_bucket(Bucket=name, ObjectLockEnabledForBucket=name == LAKE)
         # Applications overwrite files, and a change of storage class must not hide a concurrent write. Backups are
         # never overwritten, and versioning keeps them if a client that bypasses the vault does so.

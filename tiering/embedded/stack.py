@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tiering.embedded.binaries import find_secantus
-from tiering.embedded.env_file import is_local, update_env
+from tiering.embedded.env_file import is_embedded_url, update_env
 from tiering.embedded.errors import StackError, start_failure
 from tiering.embedded.install import check_cpu
 from tiering.embedded.migration.secantus import is_unfinished, migrate, needs_migration
@@ -28,8 +28,8 @@ from tiering.embedded.processes import (
     is_running,
     send_signal,
     spawn,
-    stop,
-    wait_ended,
+    stop_process,
+    wait_for_exit,
     wait_ready,
 )
 from tiering.embedded.programs import EXECUTABLES, choose_program
@@ -45,7 +45,7 @@ from tiering.settings import Settings, read_variables
 STOP_SECONDS_MAX, SUPERVISOR_SECONDS_MAX = 20.0, 150.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
 # A service is external, and is not started here, if the environment has its URL.
-GIVEN_BY = {
+URL_VARIABLES = {
     "postgres": ("TIERING_HOT_PG_URL", "TIERING_WARM_PG_URL"),
     "redis": ("TIERING_REDIS_URL",),
     "mongo": ("TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL"),
@@ -55,7 +55,7 @@ PORT_NAMES = {"redis": "redis-1", "s3": "s3.s3"}
 REGIONS = "regions"
 """The directory of the other regions, each of which has its own stack there (see `regions/`)."""
 # Their files can be read without any password. PostgreSQL restricts its own directory.
-PRIVATE = ("logs", "redis", "mongo", "s3", "prefect")
+PRIVATE_DIRECTORIES = ("logs", "redis", "mongo", "s3", "prefect")
 Report = Callable[[str, str], None]
 
 
@@ -65,16 +65,16 @@ def find_given_services(directory: Path | None = None, env_file: Path | None = N
     A URL of the stack in `directory` does not count. A shell has those after `set -a; . ./.env`.
     """
     environment, lines = inherited_environment(), read_variables(env_file)[0] if env_file else {}
-    given = {
+    external = {
         service
-        for service, variables in (GIVEN_BY | {"s3": ("TIERING_S3_SECRET_KEY",)}).items()
+        for service, variables in (URL_VARIABLES | {"s3": ("TIERING_S3_SECRET_KEY",)}).items()
         if any(is_reference(lines.get(name, "")) for name in variables)
     }
-    for service, variables in GIVEN_BY.items():
+    for service, variables in URL_VARIABLES.items():
         port = StackState(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
-        if any(not is_local(environment[v], port) for v in variables if v in environment):
-            given.add(service)
-    return given
+        if any(not is_embedded_url(environment[v], port) for v in variables if v in environment):
+            external.add(service)
+    return external
 
 
 def ignore_report(service: str, message: str) -> None:
@@ -112,9 +112,11 @@ class Stack:
         self.s3 = EmbeddedS3(self.state)
         self.redis = RedisCluster(self.state)
         self.mongo = EmbeddedMongo(self.state)
-        every: tuple[EmbeddedService, ...] = (self.postgres, self.redis, self.mongo, self.s3)
-        self.unused = self.state.unused() if unused is None else frozenset(unused)
-        self._services = {one.name: one for one in every if one.name in set(services) - self.unused}
+        all_services: tuple[EmbeddedService, ...] = (self.postgres, self.redis, self.mongo, self.s3)
+        self.unused = self.state.unused_services() if unused is None else frozenset(unused)
+        self._services = {
+            service.name: service for service in all_services if service.name in set(services) - self.unused
+        }
 
     def __enter__(self) -> Stack:
         try:
@@ -139,10 +141,12 @@ class Stack:
         Raises:
             StackError: a server did not start; the message includes the end of its log.
         """
-        with self._undone_on_error(), self.state.locked(), ThreadPoolExecutor(len(SERVICES) + 1) as pool:
+        with self._undone_on_error(), self.state.hold_lock(), ThreadPoolExecutor(len(SERVICES) + 1) as pool:
             self.prepare_programs()
-            for started in [pool.submit(self._start, service, tell_clients) for service in self._services.values()]:
-                started.result()
+            for future in [
+                pool.submit(self._start_service, service, tell_clients) for service in self._services.values()
+            ]:
+                future.result()
             self._start_replicas()
 
     def prepare_programs(self) -> None:
@@ -158,14 +162,16 @@ class Stack:
         Raises:
             StackError: a program is unavailable, or cannot open its data. Nothing in the stack has been changed.
         """
-        chosen = {name: self._choose(name, self._may_download) for name in self._services if name in EXECUTABLES}
-        if "mongo" in chosen and chosen["mongo"].origin is ProgramOrigin.CONDA:
+        programs = {
+            name: self._choose_program(name, self._may_download) for name in self._services if name in EXECUTABLES
+        }
+        if "mongo" in programs and programs["mongo"].origin is ProgramOrigin.CONDA:
             check_cpu()
-        if "mongo" in chosen and needs_migration(self.state):
+        if "mongo" in programs and needs_migration(self.state):
             find_secantus()
         return {
             name: program
-            for name, program in chosen.items()
+            for name, program in programs.items()
             if program != self.state.program(name) or not self._is_recorded(name)
         }
 
@@ -174,36 +180,36 @@ class Stack:
         self.stop_supervisor()
         for region in self.regions():
             region.down()
-        with self.state.locked():
-            self._stop(self.state.processes())
+        with self.state.hold_lock():
+            self._stop_processes(self.state.processes())
 
     def stop_supervisor(self) -> None:
         """End `tiering up --foreground`, which would restart what is stopped. It stops the stack before it exits."""
         if (supervisor := self.state.supervisor()) and supervisor.pid != os.getpid():
             self._report("supervisor", "stopping")
-            stop(supervisor, signal.SIGTERM, SUPERVISOR_SECONDS_MAX)
+            stop_process(supervisor, signal.SIGTERM, SUPERVISOR_SECONDS_MAX)
 
     def regions(self) -> list[Stack]:
         """Return the other regions that have ever been started, for inspecting and stopping them."""
-        places = sorted((self.directory / REGIONS).glob("*/stack.json"))
-        return [Stack(place.parent, (), self._report) for place in places]
+        state_files = sorted((self.directory / REGIONS).glob("*/stack.json"))
+        return [Stack(file.parent, (), self._report) for file in state_files]
 
     def undo(self) -> None:
         """Stop only the servers that the current process has started."""
         if self.started_here():
-            with self.state.locked():
-                self._stop(self.started_here())
+            with self.state.hold_lock():
+                self._stop_processes(self.started_here())
 
     def started_here(self) -> dict[str, ProcessIdentity]:
         """Return the recorded processes that are live descendants of the current process."""
-        mine = set(find_descendants(os.getpid()))
-        return {name: process for name, process in self.state.processes().items() if process in mine}
+        descendants = set(find_descendants(os.getpid()))
+        return {name: process for name, process in self.state.processes().items() if process in descendants}
 
     def status(self) -> dict[str, ProcessIdentity | None]:
         """Return the process of each server, or None for a server that should be running and is not."""
-        recorded = self.state.processes()
-        alive = {name: process if is_running(process) else None for name, process in recorded.items()}
-        return dict.fromkeys(self.servers()) | dict(sorted(alive.items()))
+        processes = self.state.processes()
+        statuses = {name: process if is_running(process) else None for name, process in processes.items()}
+        return dict.fromkeys(self.servers()) | dict(sorted(statuses.items()))
 
     def port(self, server: str) -> int | None:
         """Return the port of a server, by its name in `status`; None if it has none, like the worker."""
@@ -211,34 +217,36 @@ class Stack:
 
     def pids(self, service: str) -> list[int]:
         """Return the pids of the live processes of a service, or of one of its servers."""
-        return [process.pid for process in self._find(service).values() if is_running(process)]
+        return [process.pid for process in self._find_processes(service).values() if is_running(process)]
 
     def kill(self, service: str) -> None:
         """Simulate a crash: SIGKILL a service, or one of its servers ("redis-2"), and all its descendants."""
-        for name, process in self._find(service).items():
+        for name, process in self._find_processes(service).items():
             send_signal(process, signal.SIGSTOP)  # otherwise a child that it forks meanwhile would survive
             victims = [process, *find_descendants(process.pid)]
             for victim in victims:
                 send_signal(victim, signal.SIGKILL)
             for victim in victims:
-                wait_ended(victim, STOP_SECONDS_MAX)
+                wait_for_exit(victim, STOP_SECONDS_MAX)
             self.state.record_process(name, None)
 
     def stop(self, service: str) -> None:
         """Shut down a service, or one of its servers, cleanly."""
-        self._stop(self._find(service))
+        self._stop_processes(self._find_processes(service))
 
     def servers(self) -> list[str]:
         """Return the names of the servers of this object's services, whether or not they are running."""
-        replicas = self.replicas.wanted() if "postgres" in self._services else []
-        return sorted(command.name for one in (*self._services.values(), *replicas) for command in one.commands())
+        replicas = self.replicas.list_configured() if "postgres" in self._services else []
+        return sorted(
+            command.name for service in (*self._services.values(), *replicas) for command in service.commands()
+        )
 
     def pause(self, servers: Collection[str]) -> None:
         """Shut down servers cleanly. The autoscaler leaves them down; `resume` and `up` start them again."""
-        with self.state.locked():
+        with self.state.hold_lock():
             for name in servers:
                 self.state.record_paused(name, True)
-            self._stop({name: process for name, process in self.state.processes().items() if name in servers})
+            self._stop_processes({name: process for name, process in self.state.processes().items() if name in servers})
             if "postgres" in servers:  # after a crash, the file would make `recover` refuse the directory
                 self.postgres.clear_stale_lock()
 
@@ -248,43 +256,49 @@ class Stack:
         Raises:
             StackError: a server did not start; the message includes the end of its log.
         """
-        with self.state.locked():
-            replicas = {one.name: one for one in self.replicas.wanted()} if "postgres" in self._services else {}
-            down = {name for name in self.servers() if name not in servers and not is_running(self.state.process(name))}
+        with self.state.hold_lock():
+            replicas = (
+                {standby.name: standby for standby in self.replicas.list_configured()}
+                if "postgres" in self._services
+                else {}
+            )
+            stopped_names = {
+                name for name in self.servers() if name not in servers and not is_running(self.state.process(name))
+            }
             for service in (*self._services.values(), *replicas.values()):
-                wanted = [command for command in service.commands() if command.name in servers]
-                if wanted and not any(command.name in down for command in service.commands()):
-                    self._start(service)
-                elif wanted:  # the cluster cannot become healthy while another of its nodes is down
+                commands = [command for command in service.commands() if command.name in servers]
+                if commands and not any(command.name in stopped_names for command in service.commands()):
+                    self._start_service(service)
+                elif commands:  # the cluster cannot become healthy while another of its nodes is down
                     service.prepare()
-                    for command in wanted:
+                    for command in commands:
                         self._start_node(command)
             if replicas and is_running(self.state.process("postgres")):
                 for replica in replicas.values():
-                    if replica.name not in down:
+                    if replica.name not in stopped_names:
                         replica.provision()
                 self.postgres.publish_replicas(self.replicas.ports())
 
     def restart(self, service: str) -> None:
         """Start a stopped or killed service; a running one is shut down cleanly first."""
-        with self.state.locked():
-            self._stop(self._find(service))
+        with self.state.hold_lock():
+            self._stop_processes(self._find_processes(service))
             if (name := service.split("-")[0]) in self._services:
-                self._start(self._services[name])
+                self._start_service(self._services[name])
             if name in ("postgres", "replica"):
                 self._start_replicas()
 
     def add_redis(self, pairs: int = 1) -> None:
         """Add master-replica pairs without slots to the Redis Cluster. If this is interrupted, `up` completes it."""
-        with self.state.locked():
+        with self.state.hold_lock():
             self.redis.set_pairs(self.redis.pairs + pairs)
-            self._start(self.redis)
+            self._start_service(self.redis)
 
     def remove_redis(self, pairs: int = 1) -> None:
         """Remove the most recently added master-replica pairs, which must no longer own slots."""
-        with self.state.locked():
+        with self.state.hold_lock():
             self.redis.wait_drained(pairs)
-            for node in reversed(self.redis.newest(pairs)):
+            for node in reversed(self.redis.newest_nodes(pairs)):
                 self.kill(node)
             self.redis.set_pairs(self.redis.pairs - pairs)
             self.redis.provision()
@@ -295,13 +309,13 @@ class Stack:
         Raises:
             StackError: a replica did not start. The previous number is restored.
         """
-        with self.state.locked():
-            before = self.replicas.count
+        with self.state.hold_lock():
+            old_count = self.replicas.count
             self.replicas.set_count(count)
             try:
                 self._start_replicas()
             except (StackError, OSError):
-                self.replicas.set_count(min(before, count))
+                self.replicas.set_count(min(old_count, count))
                 with contextlib.suppress(StackError, OSError):  # report the first error
                     self._start_replicas()
                 raise
@@ -314,8 +328,8 @@ class Stack:
             tell_clients: writes the new password to where clients read it; called just before the old one is refused.
         """
         self.state.change_secret(service)
-        with self.state.locked():
-            self._start(self._services[service], tell_clients)
+        with self.state.hold_lock():
+            self._start_service(self._services[service], tell_clients)
             if service == "postgres":
                 self._start_replicas()
 
@@ -325,13 +339,13 @@ class Stack:
         Args:
             two_databases: keep the warm tables, the ledger and the catalog in a separate database.
         """
-        values: dict[str, Any] = {name.lower(): value for name, value in self._values(two_databases).items()}
+        values: dict[str, Any] = {name.lower(): value for name, value in self._setting_values(two_databases).items()}
         values |= {"backup_dir": None, "backup_s3_url": None}  # the environment may name another system's backups
         return Settings(_env_file=None, **values)  # type: ignore[call-arg]
 
     def variables(self) -> dict[str, str]:
         """Return the settings of this object's services as TIERING_* variables."""
-        return {f"TIERING_{name}": value for name, value in self._values(two_databases=False).items()}
+        return {f"TIERING_{name}": value for name, value in self._setting_values(two_databases=False).items()}
 
     def write_env(self, file: Path, more: Mapping[str, str] | None = None, given: Collection[str] = ()) -> None:
         """Write the settings of this object's services as TIERING_* lines to a file that only its owner can read.
@@ -341,12 +355,18 @@ class Stack:
             more: additional variables.
             given: external services, whose URLs the user sets in the file or elsewhere.
         """
-        ours = self.variables() | dict(more or {})
-        ours = {name: value for name, value in ours.items() if not any(name in GIVEN_BY[g] for g in given)}
-        stale = {name: self.state.known_port(PORT_NAMES.get(one, one)) for one in self.unused for name in GIVEN_BY[one]}
-        update_env(file, ours, stale, is_key_changing=self.state.former_secret("backup") is not None)
+        variables = self.variables() | dict(more or {})
+        variables = {
+            name: value for name, value in variables.items() if not any(name in URL_VARIABLES[g] for g in given)
+        }
+        stale_ports = {
+            name: self.state.known_port(PORT_NAMES.get(service, service))
+            for service in self.unused
+            for name in URL_VARIABLES[service]
+        }
+        update_env(file, variables, stale_ports, is_key_changing=self.state.former_secret("backup") is not None)
 
-    def _values(self, two_databases: bool) -> dict[str, str]:
+    def _setting_values(self, two_databases: bool) -> dict[str, str]:
         values: dict[str, str] = {}
         name, warm = self.state.name, "trading_warm" if two_databases else "trading"
         if "postgres" in self._services:
@@ -378,15 +398,17 @@ class Stack:
         self.directory.mkdir(parents=True, exist_ok=True)
         if self.directory.stat().st_uid == os.geteuid():
             self.directory.chmod(0o711 if os.geteuid() == 0 else 0o700)
-            for name in PRIVATE:
+            for name in PRIVATE_DIRECTORIES:
                 (self.directory / name).mkdir(exist_ok=True)
                 (self.directory / name).chmod(0o700)
 
-    def _choose(self, service: str, may_download: bool) -> ServerProgram:
+    def _choose_program(self, service: str, may_download: bool) -> ServerProgram:
         is_region = self.directory.parent.name == REGIONS
-        home = StackState(self.directory.parents[1]) if is_region else None
+        primary_state = StackState(self.directory.parents[1]) if is_region else None
         unused = self.unused
-        return choose_program(self.state, service, self._report, may_download=may_download, home=home, unused=unused)
+        return choose_program(
+            self.state, service, self._report, may_download=may_download, primary_state=primary_state, unused=unused
+        )
 
     def _is_recorded(self, service: str) -> bool:
         """Return whether the service's directory belongs to the recorded program."""
@@ -394,34 +416,34 @@ class Stack:
 
     def _switch_program(self, service: str, program: ServerProgram) -> None:
         """Stop all servers of a service before recording its program: nodes of two versions must not mix."""
-        processes = self._find(service) | (self._find("replica") if service == "postgres" else {})
-        self._stop({name: process for name, process in processes.items() if is_running(process)})
+        processes = self._find_processes(service) | (self._find_processes("replica") if service == "postgres" else {})
+        self._stop_processes({name: process for name, process in processes.items() if is_running(process)})
         self.state.record_program(service, program)
         if service == "mongo":
             migrate(self.state, partial(self._report, service))
 
-    def _start(self, service: EmbeddedService, notify_clients: Callable[[], None] = lambda: None) -> None:
-        began = time.monotonic()
+    def _start_service(self, service: EmbeddedService, notify_clients: Callable[[], None] = lambda: None) -> None:
+        started_at = time.monotonic()
         if service.name in EXECUTABLES and not self._is_recorded(service.name):  # started without `up`
-            self._switch_program(service.name, self._choose(service.name, may_download=False))
+            self._switch_program(service.name, self._choose_program(service.name, may_download=False))
         is_changing = self.state.former_secret(service.name) is not None
         if is_changing and service is self.s3:  # it reads its keys only at startup
-            self._stop(self._find(service.name))
+            self._stop_processes(self._find_processes(service.name))
             notify_clients()
-        missing = [cmd for cmd in service.commands() if not is_running(self.state.process(cmd.name))]
-        if missing:
+        to_start = [cmd for cmd in service.commands() if not is_running(self.state.process(cmd.name))]
+        if to_start:
             self._report(service.name, "starting")
-            if len(missing) == len(service.commands()):
+            if len(to_start) == len(service.commands()):
                 self.state.drop_ports(*(name for name in service.port_names if not is_port_free(self.state.port(name))))
             service.prepare()
-            names = {command.name for command in missing}
+            names = {command.name for command in to_start}
             self._spawn(command for command in service.commands() if command.name in names)
         self._wait_ready(service)
         if is_changing:
             service.apply_password(notify_clients)
-            self.state.forget_former(service.name)
+            self.state.forget_former_secrets(service.name)
         service.provision()
-        self._report(service.name, f"up in {time.monotonic() - began:.1f} s" if missing else "already up")
+        self._report(service.name, f"up in {time.monotonic() - started_at:.1f} s" if to_start else "already up")
 
     def _start_node(self, command: ServerCommand) -> None:
         if not is_running(self.state.process(command.name)):
@@ -433,23 +455,23 @@ class Stack:
         """Start the configured PostgreSQL replicas, and remove any others."""
         if "postgres" not in self._services:
             return
-        unwanted = self.replicas.unwanted()
-        if unwanted:
+        surplus = self.replicas.list_surplus()
+        if surplus:
             self.postgres.publish_replicas(self.replicas.ports())  # so that no new reads go to the unwanted ones
-        for replica in unwanted:
+        for replica in surplus:
             self._remove_replica(replica)
-        for replica in self.replicas.wanted():
+        for replica in self.replicas.list_configured():
             if replica.is_lost():
                 self._remove_replica(replica)
-            if found := replica.find_process():
-                self.state.record_process(replica.name, found)
-            self._start(replica)
+            if process := replica.find_process():
+                self.state.record_process(replica.name, process)
+            self._start_service(replica)
         self.postgres.publish_replicas(self.replicas.ports())
 
     def _remove_replica(self, replica: ReadReplica) -> None:
-        if found := replica.find_process():
-            self.state.record_process(replica.name, found)
-        self._stop(self._find(replica.name))
+        if process := replica.find_process():
+            self.state.record_process(replica.name, process)
+        self._stop_processes(self._find_processes(replica.name))
         replica.clear()
 
     def _spawn(self, commands: Iterable[ServerCommand]) -> None:
@@ -464,7 +486,7 @@ class Stack:
         names = [command.name for command in service.commands()]
         progress = WaitProgress(partial(self.state.pids, names))
         while not service.is_ready():
-            cause = progress.stalled()
+            cause = progress.stall_reason()
             for command in service.commands():
                 if not is_running(self.state.process(command.name)):
                     if isinstance(service, EmbeddedPostgres) and service.found_old_shared_memory() and not cause:
@@ -475,21 +497,23 @@ class Stack:
                 raise start_failure(service.name, cause, service.commands()[0].log)
             progress.pause()
 
-    def _find(self, service: str) -> dict[str, ProcessIdentity]:
-        recorded = self.state.processes()
-        return {name: process for name, process in recorded.items() if name == service or name.split("-")[0] == service}
+    def _find_processes(self, service: str) -> dict[str, ProcessIdentity]:
+        processes = self.state.processes()
+        return {
+            name: process for name, process in processes.items() if name == service or name.split("-")[0] == service
+        }
 
-    def _stop(self, processes: dict[str, ProcessIdentity]) -> None:
+    def _stop_processes(self, processes: dict[str, ProcessIdentity]) -> None:
         """Stop processes in parallel, each with its program's signal for a fast, clean shutdown."""
 
-        def end(name: str, process: ProcessIdentity) -> None:
+        def stop_server(name: str, process: ProcessIdentity) -> None:
             # To PostgreSQL, SIGINT means a fast shutdown; on SIGTERM it waits for all clients to disconnect.
-            how = signal.SIGINT if name.split("-")[0] in ("postgres", "replica") else signal.SIGTERM
+            stop_signal = signal.SIGINT if name.split("-")[0] in ("postgres", "replica") else signal.SIGTERM
             self._report(name, "stopping")
-            stop(process, how, STOP_SECONDS_MAX)
+            stop_process(process, stop_signal, STOP_SECONDS_MAX)
             self.state.record_process(name, None)
             self._report(name, "stopped")
 
         with ThreadPoolExecutor(max(1, len(processes))) as pool:
-            for ended in [pool.submit(end, name, process) for name, process in processes.items()]:
-                ended.result()
+            for future in [pool.submit(stop_server, name, process) for name, process in processes.items()]:
+                future.result()

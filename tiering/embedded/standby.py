@@ -104,7 +104,7 @@ class StandbyPostgres(EmbeddedPostgres):
         self._primary.query(drop, self.slot)
 
     @override
-    def _create(self) -> None:
+    def _create_data_directory(self) -> None:
         """Take a base backup into a temporary directory and rename it. The slot retains WAL from the backup's start.
 
         pg_basebackup survives if its caller is killed, so an earlier one is disconnected first. Each attempt has its
@@ -113,18 +113,18 @@ class StandbyPostgres(EmbeddedPostgres):
         self.drop_slot()
         self._primary.query("SELECT pg_create_physical_replication_slot(%s, true)", self.slot)
         self._remove_partial_backups()
-        new = self._data.with_name(f"{self.name}.{secrets.token_hex(4)}.new")
-        new.mkdir(mode=0o700)
-        chown_to_nobody([new])
+        new_dir = self._data.with_name(f"{self.name}.{secrets.token_hex(4)}.new")
+        new_dir.mkdir(mode=0o700)
+        chown_to_nobody([new_dir])
         arguments: list[str | Path] = [self.bin / "pg_basebackup", "-h", "127.0.0.1", "-p", str(self._primary_port())]
-        arguments += ["-U", USER, "-w", "-D", new, "-X", "stream", "-c", "fast", "-S", self.slot]
+        arguments += ["-U", USER, "-w", "-D", new_dir, "-X", "stream", "-c", "fast", "-S", self.slot]
         run_tool(
             self._command("pg_basebackup", arguments, PGPASSFILE=str(self._passfile), PGAPPNAME=self._backup_label)
         )
-        (new / "standby.signal").touch()
-        chown_to_nobody([new / "standby.signal"])
-        new.rename(self._data)
+        (new_dir / "standby.signal").touch()
+        chown_to_nobody([new_dir / "standby.signal"])
+        new_dir.rename(self._data)
 
     def _remove_partial_backups(self) -> None:
-        for partial in self._data.parent.glob(f"{self.name}.*new"):
-            shutil.rmtree(partial, ignore_errors=True)
+        for leftover in self._data.parent.glob(f"{self.name}.*new"):
+            shutil.rmtree(leftover, ignore_errors=True)

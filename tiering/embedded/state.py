@@ -58,20 +58,20 @@ class StackState:
         self._mutex = threading.RLock()
 
     @contextlib.contextmanager
-    def locked(self, name: str = "lock") -> Iterator[None]:
+    def hold_lock(self, name: str = "lock") -> Iterator[None]:
         """Exclude a concurrent `up` or `down` with a file lock, which is released if the process dies.
 
         Raises:
             StackError: another process has held the lock for LOCK_SECONDS_MAX.
         """
-        path, began, is_reported = self.directory / name, time.monotonic(), False
+        path, started_at, is_reported = self.directory / name, time.monotonic(), False
         with path.open("w") as file:
             while not _try_lock(file):
-                waited = time.monotonic() - began
-                if waited > LOCK_SECONDS_MAX:
-                    cause = f"another command has been starting or stopping servers for {waited / 60:.0f} minutes"
+                seconds = time.monotonic() - started_at
+                if seconds > LOCK_SECONDS_MAX:
+                    cause = f"another command has been starting or stopping servers for {seconds / 60:.0f} minutes"
                     raise StackError("lock", str(path), cause, "Wait for that command, or end it.")
-                if waited > LOCK_QUIET_SECONDS and not is_reported:
+                if seconds > LOCK_QUIET_SECONDS and not is_reported:
                     log.warning("waiting for another command that is starting or stopping servers in %s", path.parent)
                     is_reported = True
                 time.sleep(LOCK_POLL_SECONDS)
@@ -87,7 +87,7 @@ class StackState:
 
     def port(self, name: str, preferred: int | None = None) -> int:
         """Return a server's port. The first call chooses a free one, the preferred one if possible."""
-        with self._editing("ports") as ports:
+        with self._edit_section("ports") as ports:
             if name not in ports:
                 ports[name] = choose_port(set(ports.values()), preferred)
             return int(ports[name])
@@ -102,26 +102,26 @@ class StackState:
 
     def secret(self, name: str) -> str:
         """Return a password; the first call generates it."""
-        with self._editing("secrets") as known:
-            return str(known.setdefault(name, secrets.token_urlsafe(18)))
+        with self._edit_section("secrets") as passwords:
+            return str(passwords.setdefault(name, secrets.token_urlsafe(18)))
 
     def key(self, name: str) -> str:
         """Return a 32-byte key in base64; the first call generates it."""
-        with self._editing("secrets") as known:
-            return str(known.setdefault(name, generate_key()))
+        with self._edit_section("secrets") as passwords:
+            return str(passwords.setdefault(name, generate_key()))
 
     def copy_secrets(self, other: StackState) -> None:
         """Use the passwords of the stack that this one replicates. One that differs starts a rotation."""
         for name, value in other._read("secrets").items():
-            with self._editing("secrets") as known:
-                is_same = known.setdefault(name, value) == value
+            with self._edit_section("secrets") as passwords:
+                is_same = passwords.setdefault(name, value) == value
             if not is_same:
                 self.change_secret(name, value)
 
     def adopt(self, passwords: Mapping[str, str], names: Mapping[str, str]) -> None:
         """Give a new stack the passwords of a lost one, and the names of its databases and buckets."""
         for section, values in (("secrets", passwords), ("names", names)):
-            with self._editing(section) as entries:
+            with self._edit_section(section) as entries:
                 entries.update(values)
 
     def name(self, key: str, default: str) -> str:
@@ -129,15 +129,15 @@ class StackState:
         return str(self._read("names").get(key, default))
 
     def change_secret(self, name: str, value: str = "") -> None:
-        """Start a rotation to the given or a generated password. The former one is kept until `forget_former`.
+        """Start a rotation to the given or a generated password. The former one is kept until `forget_former_secrets`.
 
         Until then, further calls change nothing, so an interrupted rotation resumes with the same password.
         """
         with self._mutex:
             record = self._load()
-            former = record.setdefault("former", {})
-            if name not in former:
-                former[name] = record["secrets"].get(name, "")
+            old_secrets = record.setdefault("former", {})
+            if name not in old_secrets:
+                old_secrets[name] = record["secrets"].get(name, "")
                 record["secrets"][name] = value or secrets.token_urlsafe(18)
                 record.setdefault("changed", {})[name] = datetime.now(UTC).isoformat(timespec="seconds")
                 self._save(record)
@@ -146,7 +146,7 @@ class StackState:
         """Return the password that a server may still require during a rotation; None outside of one."""
         return self._read("former").get(name)
 
-    def forget_former(self, *names: str) -> None:
+    def forget_former_secrets(self, *names: str) -> None:
         """Record that servers and clients have the new passwords."""
         self._drop("former", *names)
 
@@ -156,13 +156,13 @@ class StackState:
 
     def program(self, service: str) -> ServerProgram | None:
         """Return the program that writes a service's directory; None if it has not been recorded yet."""
-        if (found := self._read("programs").get(service)) is None:
+        if (entry := self._read("programs").get(service)) is None:
             return None
-        return ServerProgram(found["product"], tuple(found["version"]), found["path"], ProgramOrigin(found["origin"]))
+        return ServerProgram(entry["product"], tuple(entry["version"]), entry["path"], ProgramOrigin(entry["origin"]))
 
     def record_program(self, service: str, program: ServerProgram) -> None:
         """Record the program that writes a service's directory from now on."""
-        with self._editing("programs") as programs:
+        with self._edit_section("programs") as programs:
             programs[service] = asdict(program)
 
     def process(self, name: str) -> ProcessIdentity | None:
@@ -171,7 +171,7 @@ class StackState:
 
     def processes(self) -> dict[str, ProcessIdentity]:
         """Return every recorded process by name."""
-        return {name: ProcessIdentity(**found) for name, found in self._read("processes").items()}
+        return {name: ProcessIdentity(**entry) for name, entry in self._read("processes").items()}
 
     def pids(self, names: Collection[str]) -> list[int]:
         """Return the pids that are recorded under these names."""
@@ -179,64 +179,64 @@ class StackState:
 
     def record_process(self, name: str, process: ProcessIdentity | None) -> None:
         """Record a process under a name; None removes the record."""
-        with self._editing("processes") as processes:
+        with self._edit_section("processes") as processes:
             if process is None:
                 processes.pop(name, None)
             else:
                 processes[name] = asdict(process)
 
-    def paused(self) -> list[str]:
+    def paused_servers(self) -> list[str]:
         """Return the servers that an operator has stopped, and that nothing may restart automatically."""
         return sorted(self._read("paused"))
 
     def record_paused(self, name: str, is_paused: bool) -> None:
         """Record that an operator has stopped a server, or that it has been started again."""
-        with self._editing("paused") as paused:
+        with self._edit_section("paused") as entries:
             if is_paused:
-                paused[name] = True
+                entries[name] = True
             else:
-                paused.pop(name, None)
+                entries.pop(name, None)
 
-    def unused(self) -> frozenset[str]:
+    def unused_services(self) -> frozenset[str]:
         """Return the services that the last `up` left out, because nothing uses them."""
         return frozenset(self._read("unused"))
 
     def record_unused(self, services: Collection[str]) -> None:
         """Record the services that the stack leaves out from now on."""
-        with self._editing("unused") as unused:
-            unused.clear()
-            unused.update(dict.fromkeys(sorted(services), True))
+        with self._edit_section("unused") as entries:
+            entries.clear()
+            entries.update(dict.fromkeys(sorted(services), True))
 
-    def expected(self) -> frozenset[str]:
+    def expected_processes(self) -> frozenset[str]:
         """Return the services and Prefect's processes that `tiering up` runs; empty if it has never finished."""
         return frozenset(self._read("expected"))
 
     def record_expected(self, names: Collection[str]) -> None:
         """Record what `tiering up` runs. It stays recorded after `down`."""
-        with self._editing("expected") as expected:
-            expected.clear()
-            expected.update(dict.fromkeys(sorted(names), True))
+        with self._edit_section("expected") as entries:
+            entries.clear()
+            entries.update(dict.fromkeys(sorted(names), True))
 
     def supervisor(self) -> ProcessIdentity | None:
         """Return the process of `tiering up --foreground`, if it is running."""
-        recorded = self._read("supervisor")
-        return ProcessIdentity(**recorded) if recorded and is_running(ProcessIdentity(**recorded)) else None
+        entry = self._read("supervisor")
+        return ProcessIdentity(**entry) if entry and is_running(ProcessIdentity(**entry)) else None
 
     def record_supervisor(self, process: ProcessIdentity) -> None:
         """Record the process of `tiering up --foreground`."""
-        with self._editing("supervisor") as recorded:
-            recorded.update(asdict(process))
+        with self._edit_section("supervisor") as entry:
+            entry.update(asdict(process))
 
     def _read(self, section: str) -> dict[str, Any]:
         return dict(self._load().get(section, {}))
 
     def _drop(self, section: str, *names: str) -> None:
-        with self._editing(section) as entries:
+        with self._edit_section(section) as entries:
             for name in names:
                 entries.pop(name, None)
 
     @contextlib.contextmanager
-    def _editing(self, section: str) -> Iterator[dict[str, Any]]:
+    def _edit_section(self, section: str) -> Iterator[dict[str, Any]]:
         """Yield a copy of one section, and save it if the block has changed it."""
         with self._mutex:
             record = self._load()
@@ -271,13 +271,13 @@ def generate_key() -> str:
 
 def write_private(path: Path, text: str) -> None:
     """Replace a file atomically. The new file is never readable by other users."""
-    new = path.with_name(f"{path.name}.new")
-    new.unlink(missing_ok=True)
-    with open(new, "w", opener=lambda name, flags: os.open(name, flags | os.O_EXCL, 0o600)) as file:
+    new_file = path.with_name(f"{path.name}.new")
+    new_file.unlink(missing_ok=True)
+    with open(new_file, "w", opener=lambda name, flags: os.open(name, flags | os.O_EXCL, 0o600)) as file:
         file.write(text)
         file.flush()
         os.fsync(file.fileno())
-    new.replace(path)
+    new_file.replace(path)
 
 
 def env_line(name: str, value: str) -> str:

@@ -15,11 +15,11 @@ LARGE_DISK_OFFSET_BYTES = 5
 
 def detect_writer(stack: Path, service: str) -> ServerProgram | None:
     """Identify the program that wrote a service's directory; None if there is no data that requires one."""
-    detect = {"postgres": _postgres, "redis": _redis, "mongo": _mongo, "s3": _s3}[service]
+    detect = {"postgres": _detect_postgres, "redis": _detect_redis, "mongo": _detect_mongo, "s3": _detect_s3}[service]
     return detect(stack / service)
 
 
-def _postgres(directory: Path) -> ServerProgram | None:
+def _detect_postgres(directory: Path) -> ServerProgram | None:
     if not (directory / "PG_VERSION").exists():
         return None
     version = (int((directory / "PG_VERSION").read_text()),)
@@ -34,22 +34,22 @@ def _postgres(directory: Path) -> ServerProgram | None:
     )
 
 
-def _redis(directory: Path) -> ServerProgram | None:
+def _detect_redis(directory: Path) -> ServerProgram | None:
     writers = []
     for snapshot in directory.glob("*/appendonlydir/*.base.rdb"):
         with snapshot.open("rb") as file:
-            if found := re.search(rb"(redis|valkey)-ver.(\d+)\.(\d+)", file.read(64), re.DOTALL):
-                writers.append((found[1].decode().title(), (int(found[2]), int(found[3]))))
+            if match := re.search(rb"(redis|valkey)-ver.(\d+)\.(\d+)", file.read(64), re.DOTALL):
+                writers.append((match[1].decode().title(), (int(match[2]), int(match[3]))))
     return ServerProgram(*max(writers), "", ProgramOrigin.WHEEL) if writers else None
 
 
-def _mongo(directory: Path) -> ServerProgram | None:
+def _detect_mongo(directory: Path) -> ServerProgram | None:
     """Follow the link to a `mongod` from PATH. A SecantusDB directory has none, and is migrated instead."""
     link = directory / "mongod"
     return ServerProgram("MongoDB", (), str(link.readlink()), ProgramOrigin.PATH) if link.is_symlink() else None
 
 
-def _s3(directory: Path) -> ServerProgram | None:
+def _detect_s3(directory: Path) -> ServerProgram | None:
     volume = next((file for file in directory.glob("*.vif") if file.stat().st_size), None)
     if volume is None:
         return None

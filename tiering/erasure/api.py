@@ -1,7 +1,7 @@
 """Erase a person from every tier and region, and apply erasures again after a restore or a failover.
 
 The person's name exists only in this process. The ledger, the audit trail, the certificate and the compliance records
-contain a keyed hash, by which `reapply` recognizes the person's rows when a restore has brought them back.
+contain a keyed hash, by which `reapply_erasures` recognizes the person's rows when a restore has brought them back.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from tenacity import Retrying, retry_if_exception_type, stop_after_delay
 
 from tiering import errors
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
-from tiering.erasure.plan import DataSubject, OutstandingPlace, refused
+from tiering.erasure.plan import DataSubject, OutstandingPlace, refusal_error
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
 from tiering.erasure.rounds import plan_erasure as plan_erasure
-from tiering.erasure.search import datasets as datasets
+from tiering.erasure.search import subject_datasets as subject_datasets
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.erasure.verification import ErasureProof
-from tiering.erasure.verification import verify as verify
+from tiering.erasure.verification import verify_erasure as verify_erasure
 from tiering.ingest.platform.stores import ledger as migration
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.integrity import marks
@@ -38,7 +38,7 @@ from tiering.stores.opening import Stores
 WAIT_SECONDS = 600.0
 
 
-def erase(
+def erase_person(
     stores: Stores,
     person: DataSubject,
     reason: str,
@@ -64,39 +64,46 @@ def erase(
             was changed, and the error says when to retry.
         LeaseHeld: a move or a round of `tiering adopt` did not finish in time, or another erasure is running. Retry.
     """
-    with _exclusive(stores):
+    with _lock_erasures(stores):
         marks.require_reconciled(stores, "erase")
-        readable.require_datasets_readable(stores, [dataset.name for dataset in datasets(stores)], now)
+        readable.require_datasets_readable(stores, [dataset.name for dataset in subject_datasets(stores)], now)
         plan = plan_erasure(stores, person)
         if plan.obstacles and not except_locked:
-            raise refused(plan.obstacles)
-        erased.synchronize(stores)
-        before = erased.registry(stores, is_synchronized=True)
-        certificate.restore_rows(stores, before, actor)
-        salt, until = certificate.salt_for(before, person.name), min(now, server_time(stores.warm))
-        later = rounds.times_after(stores, plan, person, until)
+            raise refusal_error(plan.obstacles)
+        erased.synchronize_records(stores)
+        old_registry = erased.read_registry(stores, is_synchronized=True)
+        certificate.restore_erasure_rows(stores, old_registry, actor)
+        salt, until = certificate.salt_for(old_registry, person.name), min(now, server_time(stores.warm))
+        later_times = rounds.times_after(stores, plan, person, until)
         request = ErasureRequest(
-            0, salt.hex(), keyed_hash(salt, person.name), reason, actor, until, until, later, backup_days
+            0, salt.hex(), keyed_hash(salt, person.name), reason, actor, until, until, later_times, backup_days
         )
         erasure = certificate.open_erasure(stores, request)
         _wait_for_migration(stores, wait_seconds)
-        plan = rounds.run(stores, plan, person, erasure, now, actor, wait_seconds)
-        registry = ErasureRegistry([*before.requests, erasure.request])
-        purged = _purge_regions(stores, registry, erasure)
-        missing = lake.missing(stores, datasets(stores))
-        _keep_checked(stores, before, registry, {one.place for one in plan.found} | {one.place for one in missing})
-        proof = verify(stores, person, skipped_regions={one.place for one, _ in purged.left})
-        if not plan.found and (stale := _named_in_manifests(stores, proof)):
-            for dataset in stale:
-                lake.purge(stores, dataset, [], erasure, actor)
-            purged = _purge_regions(stores, registry, erasure)
-            proof = verify(stores, person, skipped_regions={one.place for one, _ in purged.left})
-        outstanding = [*missing, *purged.outstanding(request.subject_hash)]
+        plan = rounds.run_rounds(stores, plan, person, erasure, now, actor, wait_seconds)
+        registry = ErasureRegistry([*old_registry.requests, erasure.request])
+        purge_result = _purge_regions(stores, registry, erasure)
+        missing_places = lake.list_missing_objects(stores, subject_datasets(stores))
+        _record_clean_objects(
+            stores,
+            old_registry,
+            registry,
+            {item.place for item in plan.found} | {item.place for item in missing_places},
+        )
+        proof = verify_erasure(stores, person, skipped_regions={item.place for item, _ in purge_result.left})
+        if not plan.found and (stale_datasets := _datasets_with_manifest_hits(stores, proof)):
+            for dataset in stale_datasets:
+                lake.purge_old_objects(stores, dataset, [], erasure, actor)
+            purge_result = _purge_regions(stores, registry, erasure)
+            proof = verify_erasure(stores, person, skipped_regions={item.place for item, _ in purge_result.left})
+        outstanding = [*missing_places, *purge_result.outstanding(request.subject_hash)]
         stays_open = bool(plan.erasable)
-        return certificate.issue(stores, erasure, asdict(proof), outstanding, now, actor, stays_open=stays_open)
+        return certificate.issue_certificate(
+            stores, erasure, asdict(proof), outstanding, now, actor, stays_open=stays_open
+        )
 
 
-def reapply(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
+def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
     """Erase again whoever a restore, a failover or an import has brought back, and finish incomplete erasures.
 
     Rows that are dated after a person's erasure are kept. Holds and locks are respected. Each person who is erased
@@ -106,30 +113,37 @@ def reapply(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False)
         A sentence for each thing that was applied again, or that cannot be yet.
     """
     if not dry_run:
-        erased.synchronize(stores)
-    registry = erased.registry(stores, is_synchronized=not dry_run)
+        erased.synchronize_records(stores)
+    registry = erased.read_registry(stores, is_synchronized=not dry_run)
     if not registry.requests:
         return []
-    with _exclusive(stores):
-        done = certificate.restore_rows(stores, registry, actor, dry_run=dry_run)
-        erased_keys = erased.erased_objects(stores, is_synchronized=not dry_run)
-        found = search.search(stores, registry, erased_keys)
+    with _lock_erasures(stores):
+        messages = certificate.restore_erasure_rows(stores, registry, actor, dry_run=dry_run)
+        erased_keys = erased.read_erased_objects(stores, is_synchronized=not dry_run)
+        search_result = search.search_stores(stores, registry, erased_keys)
         # In a dry run, the ledger still names the objects that erasures have replaced.
-        missing = [*lake.missing(stores, datasets(stores), erased_keys if dry_run else ()), *found.unreadable]
-        went_back = bool(done or found.names)
-        for dataset in datasets(stores):
-            done += lake.purge_manifests(stores, dataset, erased_keys, actor, went_back=went_back, dry_run=dry_run)
-        people = [(one, name) for name in found.names if (one := registry.find(name))]
-        for one, name in sorted(people, key=lambda pair: pair[0].first.erasure_id):
-            done += _erase_again(stores, one, name, found.skipped, missing, now, actor, dry_run)
-        done += samples.erase_restored(stores, registry, dry_run=dry_run)
-        done += [f"Erasures cannot be applied to {one.place}: {one.text}." for one in missing]
-        has_redis = not any(one.store == "redis" for one in missing)
-        if has_redis and (count := person_redis.catch_up(stores.heat, registry.digest, dry_run=dry_run)):
-            done.append(f"Redis has not seen every erasure, so it loses {plural(count, 'cached result')}.")
+        missing_places = [
+            *lake.list_missing_objects(stores, subject_datasets(stores), erased_keys if dry_run else ()),
+            *search_result.unreadable,
+        ]
+        was_restored = bool(messages or search_result.names)
+        for dataset in subject_datasets(stores):
+            messages += lake.purge_manifests(
+                stores, dataset, erased_keys, actor, went_back=was_restored, dry_run=dry_run
+            )
+        people = [(subject, name) for name in search_result.names if (subject := registry.find(name))]
+        for subject, name in sorted(people, key=lambda pair: pair[0].first.erasure_id):
+            messages += _reapply_erasure(
+                stores, subject, name, search_result.skipped, missing_places, now, actor, dry_run
+            )
+        messages += samples.erase_restored_samples(stores, registry, dry_run=dry_run)
+        messages += [f"Erasures cannot be applied to {place.place}: {place.text}." for place in missing_places]
+        has_redis = not any(place.store == "redis" for place in missing_places)
+        if has_redis and (count := person_redis.purge_stale_cache(stores.heat, registry.digest, dry_run=dry_run)):
+            messages.append(f"Redis has not seen every erasure, so it loses {plural(count, 'cached result')}.")
         if not dry_run:
-            erasures.put_checked(stores.warm, found.clean, registry.digest)
-        return done + _finish(stores, now, actor, missing, dry_run=dry_run)
+            erasures.put_checked_keys(stores.warm, search_result.clean, registry.digest)
+        return messages + _finish_erasures(stores, now, actor, missing_places, dry_run=dry_run)
 
 
 def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
@@ -139,111 +153,130 @@ def finish_regions(stores: Stores, now: datetime, actor: str) -> list[str]:
         NotReconciled: after a failover, this region must be erased from first.
         LeaseHeld: an erasure is running.
     """
-    with _exclusive(stores):
+    with _lock_erasures(stores):
         marks.require_reconciled(stores, "finish erasures")
-        erased.synchronize(stores)
-        return _finish(stores, now, actor, None)
+        erased.synchronize_records(stores)
+        return _finish_erasures(stores, now, actor, None)
 
 
-def _exclusive(stores: Stores) -> AbstractContextManager[object]:
-    return stores.warm.exclusive("erase", "a person", "Try again when the other erasure has finished.")
+def _lock_erasures(stores: Stores) -> AbstractContextManager[object]:
+    return stores.warm.lock_operation("erase", "a person", "Try again when the other erasure has finished.")
 
 
 def _wait_for_migration(stores: Stores, wait_seconds: float) -> None:
     """Wait for a round of `tiering adopt` that began before the erasure was recorded, and may still copy the person."""
     is_held = retry_if_exception_type(errors.LeaseHeld)
     for attempt in Retrying(retry=is_held, stop=stop_after_delay(wait_seconds), reraise=True):
-        with attempt, migration.exclusive(stores):
+        with attempt, migration.lock_migration(stores):
             pass
 
 
-def _erase_again(
+def _reapply_erasure(
     stores: Stores,
-    one: ErasedSubject,
+    subject: ErasedSubject,
     name: str,
-    skipped: Collection[str],
-    missing: Sequence[OutstandingPlace],
+    skipped_keys: Collection[str],
+    missing_places: Sequence[OutstandingPlace],
     now: datetime,
     actor: str,
     dry_run: bool,
 ) -> Iterator[str]:
-    person, first = DataSubject(name, one.until, one.later), one.first
-    plan = plan_erasure(stores, person, skipped)
-    certified = erasures.kept_places(stores.warm, first.subject_hash)
-    blocked = [obstacle for obstacle in plan.obstacles if obstacle.place not in certified]
-    if not plan.erasable and not blocked:
+    person, request = DataSubject(name, subject.until, subject.later), subject.first
+    plan = plan_erasure(stores, person, skipped_keys)
+    kept_places = erasures.kept_places(stores.warm, request.subject_hash)
+    obstacles = [obstacle for obstacle in plan.obstacles if obstacle.place not in kept_places]
+    if not plan.erasable and not obstacles:
         return
     rows = sum(item.row_count for item in plan.erasable)
-    text = f"Erasure {first.erasure_id} is applied again to {plural(rows, 'row')}"
+    text = f"Erasure {request.erasure_id} is applied again to {plural(rows, 'row')}"
     if not dry_run:
-        erasure = certificate.open_erasure(stores, replace(first, until=one.until, later=(), asked_by=actor))
-        plan = rounds.run(stores, plan, person, erasure, now, actor, WAIT_SECONDS, skipped)
-        purged = _purge_regions(stores, erased.registry(stores, is_synchronized=True), erasure)
+        erasure = certificate.open_erasure(stores, replace(request, until=subject.until, later=(), asked_by=actor))
+        plan = rounds.run_rounds(stores, plan, person, erasure, now, actor, WAIT_SECONDS, skipped_keys)
+        purge_result = _purge_regions(stores, erased.read_registry(stores, is_synchronized=True), erasure)
         proof, outstanding = (
-            asdict(ErasureProof.of_search(plan.found)),
-            [*missing, *purged.outstanding(first.subject_hash)],
+            asdict(ErasureProof.from_search(plan.found)),
+            [*missing_places, *purge_result.outstanding(request.subject_hash)],
         )
-        issued = certificate.issue(stores, erasure, proof, outstanding, now, actor, stays_open=bool(plan.erasable))
-        text += f"; the certificate is {issued['object']}"
+        document = certificate.issue_certificate(
+            stores, erasure, proof, outstanding, now, actor, stays_open=bool(plan.erasable)
+        )
+        text += f"; the certificate is {document['object']}"
     yield f"{text}."
-    yield from (f"Erasure {first.erasure_id} is outstanding in {obstacle}." for obstacle in blocked)
+    yield from (f"Erasure {request.erasure_id} is outstanding in {obstacle}." for obstacle in obstacles)
 
 
-def _named_in_manifests(stores: Stores, proof: ErasureProof) -> list[Dataset]:
+def _datasets_with_manifest_hits(stores: Stores, proof: ErasureProof) -> list[Dataset]:
     """List the datasets with a trace in their Iceberg metadata: manifests keep the bounds of deleted files."""
     places = [hit.place for hit in proof.hits if ".avro" in hit.place]
-    return [one for one in datasets(stores) if any(stores.lake.metadata_prefix(one.name) in place for place in places)]
+    return [
+        dataset
+        for dataset in subject_datasets(stores)
+        if any(stores.lake.metadata_prefix(dataset.name) in place for place in places)
+    ]
 
 
 def _purge_regions(stores: Stores, registry: ErasureRegistry, erasure: RunningErasure) -> regions.PurgeResult:
-    purged = regions.purge(stores, registry, erased.erased_objects(stores, is_synchronized=True))
-    erasures.record_regions(stores.warm, erasure, purged.deleted)
-    return purged
+    purge_result = regions.purge_regions(stores, registry, erased.read_erased_objects(stores, is_synchronized=True))
+    erasures.record_regions(stores.warm, erasure, purge_result.deleted)
+    return purge_result
 
 
-def _keep_checked(stores: Stores, before: ErasureRegistry, after: ErasureRegistry, left: Collection[str]) -> None:
-    """Note which lake objects and whether Redis are free of erased people, so that `reapply` need not read them."""
-    keys = (key for dataset in datasets(stores) for key in lake.object_keys(stores, dataset))
-    clean = {key for key in keys if stores.location(key) not in left}
-    if before.requests:
-        clean &= erasures.checked_keys(stores.warm, before.digest)
-    erasures.put_checked(stores.warm, clean, after.digest)
-    erasures.put_checked(stores.warm, search.search_lake(stores, after, ()).clean, after.digest)
-    if not before.requests or person_redis.marker(stores.heat) == before.digest:
-        person_redis.set_marker(stores.heat, after.digest)
+def _record_clean_objects(
+    stores: Stores, old_registry: ErasureRegistry, new_registry: ErasureRegistry, unclean_places: Collection[str]
+) -> None:
+    """Note which lake objects and whether Redis are free of erased people, so that `reapply_erasures` need not read them."""
+    keys = (key for dataset in subject_datasets(stores) for key in lake.object_keys(stores, dataset))
+    clean_keys = {key for key in keys if stores.location(key) not in unclean_places}
+    if old_registry.requests:
+        clean_keys &= erasures.checked_keys(stores.warm, old_registry.digest)
+    erasures.put_checked_keys(stores.warm, clean_keys, new_registry.digest)
+    erasures.put_checked_keys(stores.warm, search.search_lake(stores, new_registry, ()).clean, new_registry.digest)
+    if not old_registry.requests or person_redis.read_marker(stores.heat) == old_registry.digest:
+        person_redis.set_marker(stores.heat, new_registry.digest)
 
 
-def _finish(
-    stores: Stores, now: datetime, actor: str, missing: Sequence[OutstandingPlace] | None, *, dry_run: bool = False
+def _finish_erasures(
+    stores: Stores,
+    now: datetime,
+    actor: str,
+    missing_places: Sequence[OutstandingPlace] | None,
+    *,
+    dry_run: bool = False,
 ) -> list[str]:
     """Issue a new certificate for each erasure of which less is outstanding now.
 
-    `missing` lists the lake objects that could not be searched; None if the lake was not searched at all.
+    `missing_places` lists the lake objects that could not be searched; None if the lake was not searched at all.
     """
-    unfinished = erasures.unfinished(stores.warm)
-    if not unfinished:
+    certificates = erasures.list_unfinished_certificates(stores.warm)
+    if not certificates:
         return []
-    registry = erased.registry(stores, is_synchronized=True)
-    purged = regions.purge(stores, registry, erased.erased_objects(stores, is_synchronized=True), dry_run=dry_run)
+    registry = erased.read_registry(stores, is_synchronized=True)
+    purge_result = regions.purge_regions(
+        stores, registry, erased.read_erased_objects(stores, is_synchronized=True), dry_run=dry_run
+    )
     requests = {request.subject_hash: request for request in registry.requests}
-    configured, done = {stores.region, *stores.open_regions()}, []
-    for earlier in unfinished:
-        listed = [OutstandingPlace(**one) for one in earlier["outstanding"]]
+    region_names, messages = {stores.region, *stores.open_regions()}, []
+    for old_certificate in certificates:
+        old_places = [OutstandingPlace(**item) for item in old_certificate["outstanding"]]
         outstanding = [
-            *(missing if missing is not None else (one for one in listed if one.store != "region")),
-            *(one for one in listed if one.store == "region" and one.place not in configured),
-            *purged.outstanding(earlier["subject_hash"]),
+            *(
+                missing_places
+                if missing_places is not None
+                else (item for item in old_places if item.store != "region")
+            ),
+            *(item for item in old_places if item.store == "region" and item.place not in region_names),
+            *purge_result.outstanding(old_certificate["subject_hash"]),
         ]
-        if {(one.store, one.place) for one in listed} <= {(one.store, one.place) for one in outstanding}:
+        if {(item.store, item.place) for item in old_places} <= {(item.store, item.place) for item in outstanding}:
             continue
         if dry_run:
-            done.append(f"Erasure {earlier['follows'] or earlier['erasure_id']} can be continued.")
+            messages.append(f"Erasure {old_certificate['follows'] or old_certificate['erasure_id']} can be continued.")
             continue
-        erasure = certificate.open_erasure(stores, replace(requests[earlier["subject_hash"]], asked_by=actor))
-        kept = [place for place in earlier["places"] if place["state"] == "KEPT"]
-        erasures.restore_places(stores.warm, erasure.erasure_id, kept)
-        erasures.record_regions(stores.warm, erasure, purged.deleted)
-        issued = certificate.issue(stores, erasure, earlier["proof"], outstanding, now, actor)
-        state = "complete" if issued["complete"] else "continued"
-        done.append(f"Erasure {erasure.follows} is {state}; the certificate is {issued['object']}.")
-    return done
+        erasure = certificate.open_erasure(stores, replace(requests[old_certificate["subject_hash"]], asked_by=actor))
+        kept_places = [place for place in old_certificate["places"] if place["state"] == "KEPT"]
+        erasures.restore_places(stores.warm, erasure.erasure_id, kept_places)
+        erasures.record_regions(stores.warm, erasure, purge_result.deleted)
+        document = certificate.issue_certificate(stores, erasure, old_certificate["proof"], outstanding, now, actor)
+        state = "complete" if document["complete"] else "continued"
+        messages.append(f"Erasure {erasure.follows} is {state}; the certificate is {document['object']}.")
+    return messages

@@ -21,18 +21,18 @@ from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.plan.compliance import ErasureCertificate, ErasureRegistry, ErasureRequest
 from tiering.stores.ledger.compliance import erasure_rows, server_time
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
-CERTIFICATES = "erasure/"
+CERTIFICATE_PREFIX = "erasure/"
 
 
 def salt_for(registry: ErasureRegistry, name: str) -> bytes:
     """Return the salt of a person's earlier erasure, or else the one that all new erasures share."""
-    if erased := registry.find(name):
-        return bytes.fromhex(erased.first.salt)
+    if subject := registry.find(name):
+        return bytes.fromhex(subject.first.salt)
     return bytes.fromhex(registry.requests[0].salt) if registry.requests else secrets.token_bytes(32)
 
 
@@ -44,15 +44,15 @@ def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
             request, erasure_id=row.erasure_id, opened_at=row.opened_at, reason=row.reason, asked_by=row.asked_by
         )
     else:
-        request = replace(request, erasure_id=erasures.next_id(stores.warm), opened_at=server_time(stores.warm))
-    compliance_records.add(stores, [request], requires_lake=True)
+        request = replace(request, erasure_id=erasures.next_erasure_id(stores.warm), opened_at=server_time(stores.warm))
+    compliance_records.add_records(stores, [request], requires_lake=True)
     if row is None:
         erasures.put_erasure(stores.warm, request, request.asked_by, "erase-begun")
-    follows = next((row.erasure_id for row in rows if row.closed_at), None)
-    return RunningErasure(request, follows)
+    first_id = next((row.erasure_id for row in rows if row.closed_at), None)
+    return RunningErasure(request, first_id)
 
 
-def issue(
+def issue_certificate(
     stores: Stores,
     erasure: RunningErasure,
     proof: Mapping[str, Any],
@@ -63,7 +63,7 @@ def issue(
     stays_open: bool = False,
 ) -> dict[str, Any]:
     """Store the certificate and add its hash to the audit chain. Return it with its location and hash."""
-    request, places = erasure.request, _plain(erasures.places(stores.warm, erasure))
+    request, places = erasure.request, _to_json_types(erasures.list_places(stores.warm, erasure))
     closed_at = max(server_time(stores.warm), request.opened_at)
     is_kept = any(place["state"] != "ERASED" for place in places)
     certificate = {
@@ -76,37 +76,45 @@ def issue(
         "closed_at": closed_at.isoformat(),
         "complete": not (stays_open or is_kept or proof["hits"] or outstanding),
         "places": places,
-        "proof": _plain(proof),
-        "outstanding": [asdict(one) for one in outstanding],
+        "proof": _to_json_types(proof),
+        "outstanding": [asdict(place) for place in outstanding],
         "out_of_reach": list(OUT_OF_REACH),
         "backups_until": f"{closed_at + timedelta(request.backup_days):%Y-%m-%d}" if request.backup_days else None,
     }
     certificate["text"] = certificate_text(certificate)
     data = json.dumps(certificate, sort_keys=True, ensure_ascii=False).encode()
     sha256 = hashlib.sha256(data).hexdigest()
-    key = f"{CERTIFICATES}{erasure.erasure_id:08d}-{sha256[:16]}.json"
+    key = f"{CERTIFICATE_PREFIX}{erasure.erasure_id:08d}-{sha256[:16]}.json"
     with suppress(errors.AlreadyExists):
         stores.objects.put_new(key, io.BytesIO(data), len(data), sha256)
     if stays_open:
         with stores.warm.transaction("note", "erasure") as connection:
-            audit(connection, actor, "erase-unfinished", "", None, {"erasure": erasure.erasure_id, "sha256": sha256})
+            append_audit(
+                connection, actor, "erase-unfinished", "", None, {"erasure": erasure.erasure_id, "sha256": sha256}
+            )
     else:
-        compliance_records.add(stores, [ErasureCertificate(request.subject_hash, request.opened_at, certificate)])
+        compliance_records.add_records(
+            stores, [ErasureCertificate(request.subject_hash, request.opened_at, certificate)]
+        )
         erasures.close_erasure(stores.warm, erasure.erasure_id, certificate, sha256, actor)
     anchor_head(stores, now)
     log.info("erased erasure=%d places=%d hits=%d", erasure.erasure_id, len(places), len(proof["hits"]))
     return certificate | {"object": stores.location(key), "sha256": sha256}
 
 
-def restore_rows(stores: Stores, registry: ErasureRegistry, actor: str, *, dry_run: bool = False) -> list[str]:
+def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, *, dry_run: bool = False) -> list[str]:
     """Put the erasures and certificates that the ledger has lost back into it. Return a sentence for each erasure."""
     rows = {(row.subject_hash, row.opened_at): row for row in erasure_rows(stores.warm)}
     requests = {(request.subject_hash, request.opened_at): request for request in registry.requests}
-    unclosed = [key for key in requests if key not in rows or rows[key].closed_at is None]
-    records = compliance_records.read(stores, ErasureCertificate, is_synchronized=not dry_run) if unclosed else []
+    unclosed_keys = [key for key in requests if key not in rows or rows[key].closed_at is None]
+    records = (
+        compliance_records.read_records(stores, ErasureCertificate, is_synchronized=not dry_run)
+        if unclosed_keys
+        else []
+    )
     certificates = {(record.subject_hash, record.opened_at): record.certificate for record in records}
-    lost = [key for key in unclosed if key not in rows or key in certificates]
-    for key in [] if dry_run else lost:
+    lost_keys = [key for key in unclosed_keys if key not in rows or key in certificates]
+    for key in [] if dry_run else lost_keys:
         row = rows.get(key)
         erasure_id = (
             row.erasure_id if row else erasures.put_erasure(stores.warm, requests[key], actor, "erase-restored")
@@ -115,8 +123,8 @@ def restore_rows(stores: Stores, registry: ErasureRegistry, actor: str, *, dry_r
             data = json.dumps(certificate, sort_keys=True, ensure_ascii=False).encode()
             erasures.restore_places(stores.warm, erasure_id, certificate["places"])
             erasures.close_erasure(stores.warm, erasure_id, certificate, hashlib.sha256(data).hexdigest(), actor)
-    return [f"Erasure {requests[key].erasure_id} is recorded in the ledger again." for key in lost]
+    return [f"Erasure {requests[key].erasure_id} is recorded in the ledger again." for key in lost_keys]
 
 
-def _plain(value: Any) -> Any:
+def _to_json_types(value: Any) -> Any:
     return json.loads(json.dumps(value, default=str))

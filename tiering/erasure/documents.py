@@ -11,15 +11,15 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
-from tiering.erasure.plan import DataSubject, PersonRows, Spared
+from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import mongo as person_documents
 from tiering.erasure.stores.ledger import RunningErasure
-from tiering.lifecycle.documents.trash import is_trash
+from tiering.lifecycle.documents.trash import is_trash_collection
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.document_time import time_field
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.stores.ledger.takeover import recount_unit, reset_for_erasure
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
@@ -32,26 +32,28 @@ class DocumentErasure:
     def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
         """Find the collections of a dataset that contain the person's documents, and count them per unit."""
         places = []
-        for store, documents in servers(stores):
-            for collection in _collections(documents, dataset):
-                times = filter(person.covers, _times(documents, collection, dataset, person))
-                if counts := Counter(unit_of(instant, dataset.unit)[0] if instant else None for instant in times):
+        for store, documents in list_servers(stores):
+            for collection in _dataset_collections(documents, dataset):
+                times = filter(person.covers, _document_times(documents, collection, dataset, person))
+                if counts := Counter(unit_bounds(instant, dataset.unit)[0] if instant else None for instant in times):
                     places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts)))
         return places
 
     def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
         """Yield the subject values of each collection of a dataset, with the earliest time of their documents."""
-        for _, documents in servers(stores):
-            for collection in _collections(documents, dataset):
-                yield from person_documents.subjects(documents, collection, subject_path(dataset), time_field(dataset))
+        for _, documents in list_servers(stores):
+            for collection in _dataset_collections(documents, dataset):
+                yield from person_documents.iter_subjects(
+                    documents, collection, subject_path(dataset), time_field(dataset)
+                )
 
     def times_after(
         self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
     ) -> Iterator[datetime]:
         """Yield the times of the person's documents in these places that are dated after `until`."""
-        of = dict(servers(stores))
+        by_store = dict(list_servers(stores))
         for store, collection in (item.place.split(":", 1) for item in places if item.store == "documents"):
-            yield from (at for at in _times(of[store], collection, dataset, person) if at and at > until)
+            yield from (at for at in _document_times(by_store[store], collection, dataset, person) if at and at > until)
 
     def erase(
         self,
@@ -60,7 +62,7 @@ class DocumentErasure:
         places: Sequence[PersonRows],
         person: DataSubject,
         erasure: RunningErasure,
-        spared: Spared,
+        spared_ranges: SparedRanges,
         actor: str,
     ) -> None:
         """Delete the documents found, except in the spared time ranges, and update the counts of warm units.
@@ -68,11 +70,11 @@ class DocumentErasure:
         Raises:
             LeaseHeld: a unit is being moved; the caller retries.
         """
-        of = dict(servers(stores))
-        kept = {begin for begin, _ in spared}
+        by_store = dict(list_servers(stores))
+        spared_begins = {begin for begin, _ in spared_ranges}
         for item in places:
             store, collection = item.place.split(":", 1)
-            begins = sorted(begin for begin in item.counts if begin is not None and begin not in kept)
+            begins = sorted(begin for begin in item.counts if begin is not None and begin not in spared_begins)
             if not begins and None not in item.counts:
                 continue
             with stores.warm.transaction("erase", item.place, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger:
@@ -80,41 +82,45 @@ class DocumentErasure:
                     erasures.require_no_hold(ledger, Unit(dataset.name, begin, begin))
                 for begin in begins:
                     reset_for_erasure(ledger, dataset.name, begin)
-                removed = person_documents.remove(
-                    of[store], collection, subject_path(dataset), person, time_field(dataset), spared
+                removed_count = person_documents.remove_documents(
+                    by_store[store], collection, subject_path(dataset), person, time_field(dataset), spared_ranges
                 )
                 if collection == f"warm_{dataset.name}":
-                    _recount(stores, dataset, of[store], collection, begins)
-                erasures.recount_rehydrated(ledger, collection, removed)
-                erasures.record_done(ledger, erasure, item.place, {"removed": removed})
+                    _recount_warm_units(stores, dataset, by_store[store], collection, begins)
+                erasures.recount_rehydrated(ledger, collection, removed_count)
+                erasures.record_outcome(ledger, erasure, item.place, {"removed": removed_count})
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
         """Do nothing: MongoDB keeps no record of units."""
 
 
-def _times(documents: MongoDatabase, collection: str, dataset: Dataset, person: DataSubject) -> list[datetime | None]:
-    return person_documents.times_of(documents, collection, subject_path(dataset), person.name, time_field(dataset))
+def _document_times(
+    documents: MongoDatabase, collection: str, dataset: Dataset, person: DataSubject
+) -> list[datetime | None]:
+    return person_documents.document_times(
+        documents, collection, subject_path(dataset), person.name, time_field(dataset)
+    )
 
 
-def servers(stores: Stores) -> list[tuple[str, MongoDatabase]]:
+def list_servers(stores: Stores) -> list[tuple[str, MongoDatabase]]:
     """List the configured MongoDB databases; one that serves both tiers is listed once."""
-    known = [("hot", stores.hot_documents), ("warm", stores.warm_documents)]
-    if known[0][1].url.get_secret_value() == known[1][1].url.get_secret_value():
-        known = known[:1]
-    return [(store, documents) for store, documents in known if documents.url.get_secret_value()]
+    databases = [("hot", stores.hot_documents), ("warm", stores.warm_documents)]
+    if databases[0][1].url.get_secret_value() == databases[1][1].url.get_secret_value():
+        databases = databases[:1]
+    return [(store, documents) for store, documents in databases if documents.url.get_secret_value()]
 
 
-def _collections(documents: MongoDatabase, dataset: Dataset) -> list[str]:
+def _dataset_collections(documents: MongoDatabase, dataset: Dataset) -> list[str]:
     name = dataset.name
     read_copy = re.compile(rf"(stage_)?rehydrated_{re.escape(name)}_\d{{8}}(t\d\d)?_g\d+")
     return [
         c
         for c in documents.collections()
-        if c in (dataset.hot_collection, f"warm_{name}") or is_trash(c, name) or read_copy.fullmatch(c)
+        if c in (dataset.hot_collection, f"warm_{name}") or is_trash_collection(c, name) or read_copy.fullmatch(c)
     ]
 
 
-def _recount(
+def _recount_warm_units(
     stores: Stores, dataset: Dataset, documents: MongoDatabase, collection: str, begins: Sequence[datetime]
 ) -> None:
     """Update the ledger's counts of warm units, and remove units that are now empty."""

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Protocol
 
 from tiering.erasure.documents import DocumentErasure
-from tiering.erasure.plan import DataSubject, PersonRows, Spared
+from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.erasure.tables import TableErasure
 from tiering.model import Dataset, Form, Unit
@@ -35,7 +35,7 @@ class ErasureEffects(Protocol):
         places: Sequence[PersonRows],
         person: DataSubject,
         erasure: RunningErasure,
-        spared: Spared,
+        spared: SparedRanges,
         actor: str,
     ) -> None:
         """Erase the person from these places, except in the spared time ranges."""

@@ -19,14 +19,14 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.erasure.effects import effects_of
-from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, begin_in_key, minus
+from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, parse_unit_begin, subtract_fingerprint
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.documents.collections import fingerprint_file
-from tiering.lifecycle.lake.lake_file import fetched, lake_key, swap_cold, write_lake_file
-from tiering.lifecycle.move_context import require_equal
+from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, swap_cold, write_lake_file
+from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.lifecycle.plan.compliance import ErasedObjects
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Tier, Unit
@@ -36,7 +36,7 @@ from tiering.stores.ledger.objects import forget_objects
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
-from tiering.stores.ledger.units import audit, units
+from tiering.stores.ledger.units import append_audit, read_units
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
@@ -48,7 +48,7 @@ PARALLEL_REWRITES = 2
 UNITS_PER_SWAP = 50
 """Files swapped per transaction. Other publishers wait for that transaction."""
 
-FAR = datetime(9999, 1, 1, tzinfo=UTC)
+FAR_FUTURE = datetime(9999, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,19 +68,21 @@ def object_keys(stores: Stores, dataset: Dataset) -> list[str]:
 @contextmanager
 def open_object(stores: Stores, objects: S3Objects, key: str) -> Iterator[IO[bytes]]:
     """Open an object or, if a delete marker hides it, its newest version. Raise NotFound if it has none."""
-    with ExitStack() as closing:
+    with ExitStack() as stack:
         try:
-            file: IO[bytes] = closing.enter_context(objects.open(key))
+            file: IO[bytes] = stack.enter_context(objects.open(key))
         except errors.NotFound:
             version = next((v for v in objects.versions_of(key) if not v.is_delete_marker), None)
             if version is None:
                 raise
-            file = closing.enter_context(tempfile.TemporaryFile(dir=stores.scratch_dir))
+            file = stack.enter_context(tempfile.TemporaryFile(dir=stores.scratch_dir))
             objects.fetch(key, file, version.version_id)
         yield file
 
 
-def find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collection[str] = ()) -> list[PersonRows]:
+def find_person_rows(
+    stores: Stores, dataset: Dataset, person: DataSubject, skipped_keys: Collection[str] = ()
+) -> list[PersonRows]:
     """Find the objects of a dataset that contain the person's rows, including superseded and unknown ones.
 
     A damaged superseded object cannot be shown to lack them. It counts as having one such row, and so is deleted.
@@ -88,36 +90,36 @@ def find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collect
     Raises:
         CorruptCopy: another object is damaged.
     """
-    keys = [key for key in object_keys(stores, dataset) if key not in skipped]
-    absent = {stores.key(record.location) for record in _absent(stores, dataset)} if keys else set()
-    trashed = {item.location for item in stores.ledger.trash(dataset.name)} if keys else set()
+    keys = [key for key in object_keys(stores, dataset) if key not in skipped_keys]
+    missing_keys = {stores.key(record.location) for record in _units_without_object(stores, dataset)} if keys else set()
+    trash_locations = {item.location for item in stores.ledger.trash(dataset.name)} if keys else set()
 
-    def count(key: str) -> int:
+    def count_rows(key: str) -> int:
         location = stores.location(key)
         try:
             with open_object(stores, stores.objects, key) as file:
-                found = 0 if key in absent else person_parquet.count_person(file, dataset, person)
-            return found or int(location in trashed and _is_damaged(stores.objects, key))
+                row_count = 0 if key in missing_keys else person_parquet.count_person_rows(file, dataset, person)
+            return row_count or int(location in trash_locations and _is_damaged(stores.objects, key))
         except errors.NotFound:  # swept meanwhile
             return 0
         except errors.CorruptCopy as exc:
-            if location in trashed:
+            if location in trash_locations:
                 return 1
             hint = f"Run `tiering scrub --object {location}`, then erase again."
             raise errors.CorruptCopy("search", location, exc.cause, hint) from exc
 
     with ThreadPoolExecutor(PARALLEL_READS, "erase-find") as pool:
-        counts = dict(zip(keys, pool.map(count, keys), strict=True))
+        counts = dict(zip(keys, pool.map(count_rows, keys), strict=True))
     return [
-        PersonRows("lake", stores.location(key), dataset.name, {begin_in_key(key): count})
+        PersonRows("lake", stores.location(key), dataset.name, {parse_unit_begin(key): count})
         for key, count in counts.items()
         if count
     ]
 
 
 def _is_damaged(objects: S3Objects, key: str) -> bool:
-    recorded = objects.stat(key).sha256
-    return bool(recorded) and objects.digest(key) != recorded
+    sha256 = objects.stat(key).sha256
+    return bool(sha256) and objects.digest(key) != sha256
 
 
 def times_after(
@@ -129,30 +131,32 @@ def times_after(
             yield from person_parquet.times_after(file, dataset, person, until)
 
 
-def missing(stores: Stores, datasets: Iterable[Dataset], ignored: Collection[str] = ()) -> list[OutstandingPlace]:
-    """List the cold units that cannot be searched because their object is missing, except the keys `ignored`."""
+def list_missing_objects(
+    stores: Stores, datasets: Iterable[Dataset], ignored_keys: Collection[str] = ()
+) -> list[OutstandingPlace]:
+    """List the cold units that cannot be searched because their object is missing, except the keys `ignored_keys`."""
     until = "the object is back; `tiering reconcile` then erases in it"
     return [
         OutstandingPlace("lake", record.location, f"the object of {record.unit.name} is missing", until)
         for dataset in datasets
-        for record in _absent(stores, dataset)
-        if stores.key(record.location) not in ignored
+        for record in _units_without_object(stores, dataset)
+        if stores.key(record.location) not in ignored_keys
     ]
 
 
-def _absent(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
+def _units_without_object(stores: Stores, dataset: Dataset) -> list[UnitRecord]:
     cold = [record for record in stores.ledger.units(dataset.name, fingerprints=False) if record.tier is Tier.COLD]
-    listed = {stores.location(stat.key) for stat in stores.objects.list(f"lake/{dataset.name}/")} if cold else set()
-    return [record for record in cold if record.location not in listed]
+    listing = {stores.location(stat.key) for stat in stores.objects.list(f"lake/{dataset.name}/")} if cold else set()
+    return [record for record in cold if record.location not in listing]
 
 
-def lock_in(objects: S3Objects, key: str) -> datetime | None:
+def object_lock_end(objects: S3Objects, key: str) -> datetime | None:
     """Return when the last object lock on any version of an object expires, or None if there is none."""
     versions = [v for v in objects.versions_of(key) if not v.is_delete_marker]
     return max(filter(None, (objects.locked_until(v.key, v.version_id) for v in versions)), default=None)
 
 
-def erase(
+def erase_from_lake(
     stores: Stores,
     dataset: Dataset,
     places: Sequence[PersonRows],
@@ -162,50 +166,56 @@ def erase(
     actor: str,
 ) -> None:
     """Rewrite the objects found without the person's rows, and purge the old objects."""
-    live = {record.location: record for record in stores.ledger.units(dataset.name) if record.tier is Tier.COLD}
-    wanted = [live[item.place] for item in places if item.place in live]
-    for at in range(0, len(wanted), UNITS_PER_SWAP):
-        batch = wanted[at : at + UNITS_PER_SWAP]
+    cold_records = {record.location: record for record in stores.ledger.units(dataset.name) if record.tier is Tier.COLD}
+    records = [cold_records[item.place] for item in places if item.place in cold_records]
+    for start in range(0, len(records), UNITS_PER_SWAP):
+        batch = records[start : start + UNITS_PER_SWAP]
         with ThreadPoolExecutor(PARALLEL_REWRITES, "erase-rewrite") as pool:
-            rewritten = list(pool.map(lambda record: _rewrite(stores, dataset, record, person), batch))
-        _swap(stores, dataset, rewritten, erasure, actor)
-    purge(stores, dataset, places, erasure, actor)
+            rewrites = list(pool.map(lambda record: _rewrite_file(stores, dataset, record, person), batch))
+        _swap_files(stores, dataset, rewrites, erasure, actor)
+    purge_old_objects(stores, dataset, places, erasure, actor)
 
 
-def _rewrite(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject) -> RewrittenFile:
-    with fetched(stores, record) as old:
-        columns = person_parquet.columns_of(old)
+def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject) -> RewrittenFile:
+    with open_lake_file(stores, record) as old_file:
+        columns = person_parquet.columns_of(old_file)
 
-        def rows(*, keep: bool) -> Iterator[pa.RecordBatch]:
-            old.seek(0)
-            batches = parquet.read_parquet_batches(old, columns)
-            return person_parquet.split(batches, dataset, person, keep=keep)
+        def read_rows(*, keep: bool) -> Iterator[pa.RecordBatch]:
+            old_file.seek(0)
+            batches = parquet.read_parquet_batches(old_file, columns)
+            return person_parquet.filter_batches(batches, dataset, person, keep=keep)
 
-        compared = _fingerprint_columns(record, columns)
+        hashed_columns = _fingerprint_columns(record, columns)
 
         def hash_old(version: int) -> Fingerprint:
-            old.seek(0)
-            return fingerprint_file(dataset, parquet.read_parquet_batches(old, columns), compared, version)
+            old_file.seek(0)
+            return fingerprint_file(dataset, parquet.read_parquet_batches(old_file, columns), hashed_columns, version)
 
-        whole = record.fingerprint
-        if whole is not None and whole.version != FINGERPRINT_VERSION:  # the new file gets the current version
-            require_equal(str(record.unit), whole, hash_old(whole.version))
-            whole = None
-        whole = whole or hash_old(FINGERPRINT_VERSION)
-        removed = fingerprint_file(dataset, rows(keep=False), compared)
-        expected = minus(whole, removed)
+        old_fingerprint = record.fingerprint
+        if (
+            old_fingerprint is not None and old_fingerprint.version != FINGERPRINT_VERSION
+        ):  # the new file gets the current version
+            require_equal_fingerprints(str(record.unit), old_fingerprint, hash_old(old_fingerprint.version))
+            old_fingerprint = None
+        old_fingerprint = old_fingerprint or hash_old(FINGERPRINT_VERSION)
+        erased_part = fingerprint_file(dataset, read_rows(keep=False), hashed_columns)
+        expected = subtract_fingerprint(old_fingerprint, erased_part)
         if expected.row_count == 0:
-            return RewrittenFile(record, None, removed.row_count)
-        old.seek(0)
-        about = read_footer(old)[0]
-        with write_lake_file(stores, dataset, rows(keep=True), columns, about.footer if about else None) as new:
-            key = lake_key(record.unit, dataset.unit, new.receipt.sha256)
-            made = replace(new.upload(record.unit, key), fingerprint=expected)
-    with fetched(stores, made) as file:
-        require_equal(
-            str(record.unit), expected, fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), compared)
+            return RewrittenFile(record, None, erased_part.row_count)
+        old_file.seek(0)
+        description = read_footer(old_file)[0]
+        with write_lake_file(
+            stores, dataset, read_rows(keep=True), columns, description.footer if description else None
+        ) as new_file:
+            key = lake_key(record.unit, dataset.unit, new_file.receipt.sha256)
+            new_record = replace(new_file.upload(record.unit, key), fingerprint=expected)
+    with open_lake_file(stores, new_record) as file:
+        require_equal_fingerprints(
+            str(record.unit),
+            expected,
+            fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), hashed_columns),
         )
-    return RewrittenFile(record, made, removed.row_count)
+    return RewrittenFile(record, new_record, erased_part.row_count)
 
 
 def _fingerprint_columns(record: UnitRecord, columns: tuple[Column, ...]) -> tuple[Column, ...]:
@@ -216,39 +226,41 @@ def _fingerprint_columns(record: UnitRecord, columns: tuple[Column, ...]) -> tup
     return tuple(column for column in columns if column.name in names)
 
 
-def _swap(
-    stores: Stores, dataset: Dataset, rewritten: Sequence[RewrittenFile], erasure: RunningErasure, actor: str
+def _swap_files(
+    stores: Stores, dataset: Dataset, rewrites: Sequence[RewrittenFile], erasure: RunningErasure, actor: str
 ) -> None:
     """Publish the new files and retire the old ones in one transaction. Units that changed meanwhile are skipped."""
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
-        current = {record.unit.begin: record for record in units(connection, dataset.name)}
-        swapped = [r for r in rewritten if current.get(r.old.unit.begin) == r.old]
-        for item in swapped:
+        records = {record.unit.begin: record for record in read_units(connection, dataset.name)}
+        swaps = [r for r in rewrites if records.get(r.old.unit.begin) == r.old]
+        for item in swaps:
             erasures.require_no_hold(connection, item.old.unit)
             reset_for_erasure(connection, dataset.name, item.old.unit.begin)
             forget_read_copy(stores, connection, dataset, item.old.unit.begin)
-        if not swapped:
+        if not swaps:
             return
-        new_records = [item.new for item in swapped if item.new]
-        swap_cold(stores, connection, dataset, [item.old for item in swapped], new_records)
-        for item in swapped:
+        new_records = [item.new for item in swaps if item.new]
+        swap_cold(stores, connection, dataset, [item.old for item in swaps], new_records)
+        for item in swaps:
             if not item.new:
                 # Remove an empty unit, so that later rows are ordinary hot rows and move as usual.
                 delete_unit(connection, item.old.unit)
             details = {"before": item.old.sha256, "after": item.new.sha256 if item.new else "",
                        "rows_before": item.old.row_count, "rows_after": item.new.row_count if item.new else 0,
                        "new": item.new.location if item.new else ""}  # fmt: skip
-            erasures.record_done(connection, erasure, item.old.location, details, "FOUND")
-        details = {"erasure": erasure.erasure_id, "files": len(swapped), "rows": sum(r.row_count for r in swapped)}
-        audit(connection, actor, "erase-rewrite", dataset.name, None, details)
-    for item in swapped:
+            erasures.record_outcome(connection, erasure, item.old.location, details, "FOUND")
+        details = {"erasure": erasure.erasure_id, "files": len(swaps), "rows": sum(r.row_count for r in swaps)}
+        append_audit(connection, actor, "erase-rewrite", dataset.name, None, details)
+    for item in swaps:
         if not item.new:
             with suppress(errors.CommitConflict):  # the old files must still be purged; the guard only stays stricter
                 effects_of(dataset).forget_emptied(stores, dataset, item.old.unit)
 
 
-def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: RunningErasure, actor: str) -> None:
+def purge_old_objects(
+    stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasure: RunningErasure, actor: str
+) -> None:
     """Delete what still refers to the person: all versions of the old files, snapshots and unreferenced manifests.
 
     Idempotent, and useful even without `places`, because a killed run may have left manifests behind. It holds the
@@ -262,23 +274,34 @@ def purge(stores: Stores, dataset: Dataset, places: Sequence[PersonRows], erasur
             reset_for_erasure(connection, dataset.name, begin)
         execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
         referenced = _expire_snapshots(stores, dataset)
-        current = {record.unit.begin: record for record in units(connection, dataset.name, fingerprints=False)}
-        referenced |= {record.location for record in current.values()}
-        old = [item.place for item in places if item.place not in referenced]
+        records = {record.unit.begin: record for record in read_units(connection, dataset.name, fingerprints=False)}
+        referenced |= {record.location for record in records.values()}
+        old_locations = [item.place for item in places if item.place not in referenced]
         manifests = _unreferenced_manifests(stores, dataset, referenced)
-        successors = {stores.key(item.place): _successor(stores, item, current) for item in places if item.place in old}
+        successors = {
+            stores.key(item.place): _successor_key(stores, item, records)
+            for item in places
+            if item.place in old_locations
+        }
         successors |= {key: None for key, _ in manifests if stores.location(key) not in referenced}
         if successors:  # before the deletion, so that no mirror copies them back
-            compliance_records.add(
+            compliance_records.add_records(
                 stores, [ErasedObjects(erasure.request.subject_hash, successors)], requires_lake=True
             )
-        stores.objects.delete([stores.key(place) for place in old])
+        stores.objects.delete([stores.key(place) for place in old_locations])
         stores.objects.delete_versions(manifests)
-        for place in old:
+        for place in old_locations:
             set_reclaimed(connection, "lake", place, is_gone=True)
             forget_objects(connection, stores.lake_bucket, [stores.key(place)])
-            erasures.record_done(connection, erasure, place, {})
-        audit(connection, actor, "erase-purge", dataset.name, None, {"erasure": erasure.erasure_id, "files": len(old)})
+            erasures.record_outcome(connection, erasure, place, {})
+        append_audit(
+            connection,
+            actor,
+            "erase-purge",
+            dataset.name,
+            None,
+            {"erasure": erasure.erasure_id, "files": len(old_locations)},
+        )
 
 
 def purge_manifests(
@@ -289,18 +312,18 @@ def purge_manifests(
     Also if the stores `went_back` to before an erasure: their repair withdraws erased objects from the table once more,
     and the manifest that records this repeats their column bounds.
     """
-    listed = stores.objects.versions(stores.lake.metadata_prefix(dataset.name))
-    back = {version.key for version in listed if version.key in erased_keys}
+    listing = stores.objects.versions(stores.lake.metadata_prefix(dataset.name))
+    restored_keys = {version.key for version in listing if version.key in erased_keys}
     if dry_run:
-        return [f"{dataset.name} has {plural(len(back), 'erased manifest')} again."] if back else []
-    if not back and not (went_back and any(key.startswith(f"lake/{dataset.name}/") for key in erased_keys)):
+        return [f"{dataset.name} has {plural(len(restored_keys), 'erased manifest')} again."] if restored_keys else []
+    if not restored_keys and not (went_back and any(key.startswith(f"lake/{dataset.name}/") for key in erased_keys)):
         return []
     with stores.warm.transaction("erase", dataset.name, lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
         manifests = _unreferenced_manifests(stores, dataset, _expire_snapshots(stores, dataset))
         stores.objects.delete_versions(manifests)
-        count = len(back & {key for key, _ in manifests})
-        audit(connection, actor, "erase-purge", dataset.name, None, {"manifests": count})
+        count = len(restored_keys & {key for key, _ in manifests})
+        append_audit(connection, actor, "erase-purge", dataset.name, None, {"manifests": count})
     return [f"Deleted {plural(count, 'erased manifest')} of {dataset.name} again."] if count else []
 
 
@@ -310,20 +333,20 @@ def _expire_snapshots(stores: Stores, dataset: Dataset) -> set[str]:
         return set()
     # Manifests retain the column bounds of removed files. An empty commit leaves them unreferenced.
     stores.lake.publish(stores.lake.stage(dataset.name))
-    stores.lake.expire_snapshots(dataset.name, older_than=FAR)
+    stores.lake.expire_snapshots(dataset.name, older_than=FAR_FUTURE)
     return set(stores.lake.snapshot_files(dataset.name))
 
 
-def _successor(stores: Stores, place: PersonRows, current: Mapping[datetime, UnitRecord]) -> str | None:
+def _successor_key(stores: Stores, place: PersonRows, records: Mapping[datetime, UnitRecord]) -> str | None:
     key = stores.key(place.place)
-    begin = begin_in_key(key)
+    begin = parse_unit_begin(key)
     if begin is None:
         return None
-    if begin not in current:  # emptied, unless it has other rows too: the superseded object of a unit that is hot again
+    if begin not in records:  # emptied, unless it has other rows too: the superseded object of a unit that is hot again
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
             return "" if read_footer(file)[1] == sum(place.counts.values()) else None
         return None
-    return stores.key(current[begin].location) if current[begin].tier is Tier.COLD else None
+    return stores.key(records[begin].location) if records[begin].tier is Tier.COLD else None
 
 
 def _unreferenced_manifests(stores: Stores, dataset: Dataset, referenced: set[str]) -> list[tuple[str, str]]:

@@ -15,7 +15,7 @@ from tiering.errors import PermanentError
 from tiering.model import ColumnPrint, Fingerprint
 from tiering.model.text import one_line, plural
 
-WEAK_LENGTH_MAX = 5
+SHORT_NAME_BYTES_MAX = 5
 """Names up to this length occur by chance: five bytes in a few gigabytes of compressed data, `12` in any JSON."""
 
 OUT_OF_REACH = (
@@ -31,7 +31,7 @@ OUT_OF_REACH = (
 
 _UNIT_KEY = re.compile(r"/(\d{8})(?:t(\d\d))?-g\d+-[0-9a-f]+\.parquet$")
 
-Spared = Sequence[tuple[datetime, datetime]]
+SparedRanges = Sequence[tuple[datetime, datetime]]
 """The `[begin, end)` ranges of the units that an obstacle protects."""
 
 
@@ -51,9 +51,9 @@ class DataSubject:
         return self.until is None or at is None or at <= self.until or at in self.later
 
     @property
-    def is_weak(self) -> bool:
+    def has_short_name(self) -> bool:
         """Whether the name is short enough to occur by chance. It then matches only as a whole value."""
-        return len(self.name.encode()) <= WEAK_LENGTH_MAX
+        return len(self.name.encode()) <= SHORT_NAME_BYTES_MAX
 
     @property
     def pattern(self) -> re.Pattern[bytes]:
@@ -62,11 +62,11 @@ class DataSubject:
         A weak name must be the whole value or in quotes, as in JSON. BSON delimits strings by length and a NUL instead.
         """
         name = re.escape(self.name.encode())
-        if self.is_weak:
+        if self.has_short_name:
             return re.compile(rb"\A" + name + rb'\Z|"' + name + rb'"')
         return re.compile(rb"(?<![A-Za-z0-9_])" + name + rb"(?![A-Za-z0-9_])")
 
-    def is_in(self, value: str | bytes) -> bool:
+    def is_mentioned_in(self, value: str | bytes) -> bool:
         """Return whether a value mentions the person."""
         return self.pattern.search(value.encode() if isinstance(value, str) else value) is not None
 
@@ -124,7 +124,7 @@ class OutstandingPlace:
     until: str
 
 
-def begin_in_key(key: str) -> datetime | None:
+def parse_unit_begin(key: str) -> datetime | None:
     """Return the start of the unit that a lake object's key names; None for a compacted file or any other key."""
     match = _UNIT_KEY.search(key)
     try:
@@ -139,7 +139,7 @@ class ErasureRefused(PermanentError):
     obstacles: tuple[ErasureObstacle, ...] = ()
 
 
-def refused(obstacles: Sequence[ErasureObstacle]) -> ErasureRefused:
+def refusal_error(obstacles: Sequence[ErasureObstacle]) -> ErasureRefused:
     """Create the error that lists every obstacle."""
     hint = "Lift the holds, wait for the locks to expire, or erase everything else now with --except-locked."
     error = ErasureRefused("erase", "the person", "; ".join(map(str, obstacles)), hint)
@@ -147,7 +147,7 @@ def refused(obstacles: Sequence[ErasureObstacle]) -> ErasureRefused:
     return error
 
 
-def minus(whole: Fingerprint, part: Fingerprint) -> Fingerprint:
+def subtract_fingerprint(whole: Fingerprint, part: Fingerprint) -> Fingerprint:
     """Subtract some rows' fingerprint from the whole, column by column, modulo 2**64."""
     assert whole.version == part.version, "the part is hashed in the version of the whole"
     parts = {column.name: column for column in part.columns}
@@ -171,12 +171,12 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
         f"reason: {certificate['reason']}",
         f"from {certificate['opened_at']} to {certificate['closed_at']}",
         "",
-        *_section("Erased:", [place for place in certificate["places"] if place["state"] == "ERASED"]),
+        *_format_section("Erased:", [place for place in certificate["places"] if place["state"] == "ERASED"]),
         "",
-        *_section("Kept:", [place for place in certificate["places"] if place["state"] == "KEPT"]),
+        *_format_section("Kept:", [place for place in certificate["places"] if place["state"] == "KEPT"]),
         "",
         *(["Outstanding:", *map(_outstanding_line, outstanding), ""] if outstanding else []),
-        f"Verification: {_scanned(proof)}; found in {plural(len(proof['hits']), 'place')}"
+        f"Verification: {_describe_scan(proof)}; found in {plural(len(proof['hits']), 'place')}"
         + (", apart from what is outstanding." if outstanding else "."),
         *(f"  {hit['place']}: {hit['text']}" for hit in proof["hits"]),
         "",
@@ -188,7 +188,7 @@ def certificate_text(certificate: Mapping[str, Any]) -> str:
     return "\n".join(map(one_line, lines)) + "\n"
 
 
-def _scanned(proof: Mapping[str, Any]) -> str:
+def _describe_scan(proof: Mapping[str, Any]) -> str:
     if proof.get("is_subjects_only"):
         return "searched the subject columns of every store"
     return (
@@ -197,11 +197,11 @@ def _scanned(proof: Mapping[str, Any]) -> str:
     )
 
 
-def _outstanding_line(one: Mapping[str, str]) -> str:
-    return f"  {one['store']} {one['place']}: {one['text']}; until {one['until']}"
+def _outstanding_line(place: Mapping[str, str]) -> str:
+    return f"  {place['store']} {place['place']}: {place['text']}; until {place['until']}"
 
 
-def _section(title: str, places: Sequence[Mapping[str, Any]]) -> list[str]:
+def _format_section(title: str, places: Sequence[Mapping[str, Any]]) -> list[str]:
     return [title, *map(_place_line, places)] if places else [f"{title} nothing"]
 
 
@@ -214,5 +214,5 @@ def _place_line(place: Mapping[str, Any]) -> str:
     hashes = (
         f", sha256 {details['before'][:16]} -> {(details.get('after') or 'none')[:16]}" if "before" in details else ""
     )
-    kept = f", {details['reason']}, until {details.get('until') or 'lifted'}" if "reason" in details else ""
-    return f"  {place['store']} {place['place']}: {plural(place['row_count'], 'row')}{hashes}{kept}"
+    keep_note = f", {details['reason']}, until {details.get('until') or 'lifted'}" if "reason" in details else ""
+    return f"  {place['store']} {place['place']}: {plural(place['row_count'], 'row')}{hashes}{keep_note}"

@@ -17,8 +17,8 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.erasure import lake
-from tiering.erasure.plan import OutstandingPlace, begin_in_key
-from tiering.erasure.search import datasets, names_in
+from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
+from tiering.erasure.search import erased_names_in, subject_datasets
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model import Dataset, Tier
 from tiering.stores.objects.s3 import S3Objects
@@ -39,7 +39,7 @@ class PurgeResult:
 
     def outstanding(self, subject_hash: str) -> list[OutstandingPlace]:
         """List what is left of one person."""
-        return [one for one, hashes in self.left if hashes is None or subject_hash in hashes]
+        return [place for place, hashes in self.left if hashes is None or subject_hash in hashes]
 
 
 def other_regions(stores: Stores) -> dict[str, S3Objects | errors.TieringError]:
@@ -56,24 +56,24 @@ def other_regions(stores: Stores) -> dict[str, S3Objects | errors.TieringError]:
     return regions
 
 
-def purge(
+def purge_regions(
     stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str], *, dry_run: bool = False
 ) -> PurgeResult:
     """Delete the erased people's objects in every other region. Idempotent; a region that fails is listed as left.
 
     A dry run only finds out which regions are reachable.
     """
-    purged = PurgeResult()
+    result = PurgeResult()
     for region, bucket in other_regions(stores).items():
         try:
             if isinstance(bucket, errors.TieringError):
                 raise bucket
-            for dataset in [] if dry_run else datasets(stores):
-                _MirroredDataset(stores, region, bucket, dataset, purged).purge(registry, erased_keys)
+            for dataset in [] if dry_run else subject_datasets(stores):
+                _MirroredDataset(stores, region, bucket, dataset, result).purge(registry, erased_keys)
         except errors.TieringError as exc:
             until = "the region is reachable; `tiering mirror` or `tiering reconcile` then erases there"
-            purged.left.append((OutstandingPlace("region", region, exc.cause, until), None))
-    return purged
+            result.left.append((OutstandingPlace("region", region, exc.cause, until), None))
+    return result
 
 
 @dataclass(frozen=True)
@@ -90,59 +90,67 @@ class _MirroredDataset:
         prefixes = (f"lake/{self.dataset.name}/", self.stores.lake.metadata_prefix(self.dataset.name))
         # The mirror first: an object that is written and mirrored in between must not count as deleted here.
         versions = [version for prefix in prefixes for version in self.bucket.versions(prefix)]
-        here = {stat.key for prefix in prefixes for stat in self.stores.objects.list(prefix)}
-        surplus = sorted({version.key for version in versions if not version.is_delete_marker} - here)
-        files = [key for key in surplus if key.startswith(prefixes[0])]
+        local_keys = {stat.key for prefix in prefixes for stat in self.stores.objects.list(prefix)}
+        surplus_keys = sorted({version.key for version in versions if not version.is_delete_marker} - local_keys)
+        files = [key for key in surplus_keys if key.startswith(prefixes[0])]
         with ThreadPoolExecutor(lake.PARALLEL_READS, "erase-region") as pool:
             people = dict(zip(files, pool.map(lambda key: self._people_in(key, registry), files), strict=True))
-            doomed = self._deletable({key: hashes for key, hashes in people.items() if hashes != set()}, here)
-            doomed += [key for key in surplus if key.endswith(".avro")]  # their column bounds contain values
-            if not doomed:
+            keys_to_delete = self._deletable_keys(
+                {key: hashes for key, hashes in people.items() if hashes != set()}, local_keys
+            )
+            keys_to_delete += [
+                key for key in surplus_keys if key.endswith(".avro")
+            ]  # their column bounds contain values
+            if not keys_to_delete:
                 return
-            there = {version.key for version in versions if version.is_latest and not version.is_delete_marker}
-            list(pool.map(self._copy, [key for key in here - there if key not in erased_keys]))
+            mirror_keys = {version.key for version in versions if version.is_latest and not version.is_delete_marker}
+            list(pool.map(self._copy_to_mirror, [key for key in local_keys - mirror_keys if key not in erased_keys]))
         with suppress(errors.ObjectLocked):
-            self.bucket.delete(doomed)
-        remaining = {version.key for prefix in prefixes for version in self.bucket.versions(prefix)} & set(doomed)
-        for key in sorted(remaining):
-            lock = lake.lock_in(self.bucket, key)
-            self._leave(
+            self.bucket.delete(keys_to_delete)
+        remaining_keys = {version.key for prefix in prefixes for version in self.bucket.versions(prefix)} & set(
+            keys_to_delete
+        )
+        for key in sorted(remaining_keys):
+            lock = lake.object_lock_end(self.bucket, key)
+            self._record_outstanding(
                 key, "it is under object lock", f"{lock:%Y-%m-%d}" if lock else "it is deleted", people.get(key)
             )
-        deleted = self.purged.deleted
-        deleted[self.region] = deleted.get(self.region, 0) + len(doomed) - len(remaining)
+        counts = self.purged.deleted
+        counts[self.region] = counts.get(self.region, 0) + len(keys_to_delete) - len(remaining_keys)
 
     def _people_in(self, key: str, registry: ErasureRegistry) -> set[str] | None:
         """Return the keyed hashes of the erased people in an object; None if it is unreadable and may contain any."""
         try:
-            names = names_in(self.stores, self.bucket, self.dataset, key, registry)
+            names = erased_names_in(self.stores, self.bucket, self.dataset, key, registry)
         except (errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException):
             return None
-        return {erased.first.subject_hash for erased in map(registry.find, names or ()) if erased}
+        return {subject.first.subject_hash for subject in map(registry.find, names or ()) if subject}
 
-    def _deletable(self, people: Mapping[str, set[str] | None], here: Collection[str]) -> list[str]:
+    def _deletable_keys(self, people: Mapping[str, set[str] | None], local_keys: Collection[str]) -> list[str]:
         """Choose the objects that no hold covers and that are not the last copy of a unit; note the others."""
         name = self.dataset.name
         holds = {hold.begin: hold.reason for hold in self.stores.ledger.holds(name)}
         cold = [r for r in self.stores.ledger.units(name, fingerprints=False) if r.tier is Tier.COLD]
-        missing = {record.unit.begin for record in cold if self.stores.key(record.location) not in here}
-        deletable = []
+        missing_begins = {record.unit.begin for record in cold if self.stores.key(record.location) not in local_keys}
+        keys = []
         for key, hashes in people.items():
-            begin = begin_in_key(key)
+            begin = parse_unit_begin(key)
             if reason := holds.get(begin) or holds.get(None):
-                self._leave(key, f"it is under legal hold: {reason}", "the hold is lifted", hashes)
-            elif begin in missing:
-                self._leave(key, "this region has no copy of its unit", "the unit's object is restored", hashes)
+                self._record_outstanding(key, f"it is under legal hold: {reason}", "the hold is lifted", hashes)
+            elif begin in missing_begins:
+                self._record_outstanding(
+                    key, "this region has no copy of its unit", "the unit's object is restored", hashes
+                )
             else:
-                deletable.append(key)
-        return deletable
+                keys.append(key)
+        return keys
 
-    def _copy(self, key: str) -> None:
+    def _copy_to_mirror(self, key: str) -> None:
         with (
             tempfile.TemporaryFile(dir=self.stores.scratch_dir) as file,
             suppress(errors.AlreadyExists, errors.NotFound),  # the mirror or the sweep was faster
         ):
             self.stores.objects.copy_to(self.bucket, key, file)
 
-    def _leave(self, key: str, text: str, until: str, hashes: set[str] | None) -> None:
+    def _record_outstanding(self, key: str, text: str, until: str, hashes: set[str] | None) -> None:
         self.purged.left.append((OutstandingPlace("region", self.region, f"{key}: {text}", until), hashes))

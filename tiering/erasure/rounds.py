@@ -13,11 +13,11 @@ from datetime import datetime
 from tenacity import Retrying, retry_if_exception_type, stop_after_delay, wait_random_exponential
 
 from tiering import errors
-from tiering.access.plan.sessions import keys_of
+from tiering.access.plan.sessions import all_user_keys
 from tiering.erasure import lake, samples, tables
 from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows
-from tiering.erasure.search import datasets
+from tiering.erasure.search import subject_datasets
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
 from tiering.erasure.stores.ledger import RunningErasure
@@ -28,7 +28,7 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.model import Dataset
 from tiering.model.table_time import on_clock
-from tiering.policy.spans import due, unit_of
+from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.opening import Stores
 
 ROUNDS_MAX = 5
@@ -44,39 +44,46 @@ class ErasurePlan:
     @property
     def erasable(self) -> list[PersonRows]:
         """The rows to erase: everything found, except units that an obstacle blocks."""
-        blocked = {(o.place, o.begin) for o in self.obstacles}
-        left = (
-            replace(f, counts={b: n for b, n in f.counts.items() if (f.place, b) not in blocked}) for f in self.found
+        blocked_units = {(o.place, o.begin) for o in self.obstacles}
+        remaining_places = (
+            replace(f, counts={b: n for b, n in f.counts.items() if (f.place, b) not in blocked_units})
+            for f in self.found
         )
-        return [item for item in left if item.counts]
+        return [item for item in remaining_places if item.counts]
 
 
-def plan_erasure(stores: Stores, person: DataSubject, skipped: Collection[str] = ()) -> ErasurePlan:
-    """Find a person's rows in every store, except in the lake objects `skipped`, and every obstacle. Read-only."""
-    for dataset in datasets(stores):
+def plan_erasure(stores: Stores, person: DataSubject, skipped_keys: Collection[str] = ()) -> ErasurePlan:
+    """Find a person's rows in every store, except in the lake objects `skipped_keys`, and every obstacle. Read-only."""
+    for dataset in subject_datasets(stores):
         require_definition(stores, dataset)
-    places = [item for dataset in datasets(stores) for item in _find(stores, dataset, person, skipped)]
-    keys = person_redis.count_keys(stores.heat, keys_of(person.name), person.is_in)
+    places = [
+        item
+        for dataset in subject_datasets(stores)
+        for item in _find_person_rows(stores, dataset, person, skipped_keys)
+    ]
+    keys = person_redis.count_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
     places += [PersonRows("redis", f"redis {kind}", "", {None: count}) for kind, count in sorted(keys.items())]
-    return ErasurePlan(tuple(places), tuple(o for item in places for o in _obstacles(stores, item)))
+    return ErasurePlan(tuple(places), tuple(o for item in places for o in _find_obstacles(stores, item)))
 
 
-def _find(stores: Stores, dataset: Dataset, person: DataSubject, skipped: Collection[str]) -> list[PersonRows]:
+def _find_person_rows(
+    stores: Stores, dataset: Dataset, person: DataSubject, skipped_keys: Collection[str]
+) -> list[PersonRows]:
     places = effects_of(dataset).find(stores, dataset, person)
-    return [*places, *lake.find(stores, dataset, person, skipped)]
+    return [*places, *lake.find_person_rows(stores, dataset, person, skipped_keys)]
 
 
-def _obstacles(stores: Stores, item: PersonRows) -> list[ErasureObstacle]:
+def _find_obstacles(stores: Stores, item: PersonRows) -> list[ErasureObstacle]:
     """List the legal holds and object locks that cover these rows, per unit."""
     dataset = stores.policies.dataset(item.dataset)
     if dataset is None:
         return []
     holds = {hold.begin: hold.reason for hold in stores.ledger.holds(item.dataset)}
-    lock = lake.lock_in(stores.objects, stores.key(item.place)) if item.store == "lake" else None
+    lock = lake.object_lock_end(stores.objects, stores.key(item.place)) if item.store == "lake" else None
     obstacles = []
     for begin, count in item.counts.items():
         reason = holds.get(begin) or holds.get(None)
-        until = lock or _lock_of(dataset, item, begin)
+        until = lock or _policy_lock_end(dataset, item, begin)
         if reason:
             obstacles.append(
                 ErasureObstacle(dataset.name, begin, item.place, count, f"under legal hold: {reason}", None)
@@ -87,27 +94,29 @@ def _obstacles(stores: Stores, item: PersonRows) -> list[ErasureObstacle]:
     return obstacles
 
 
-def _lock_of(dataset: Dataset, item: PersonRows, begin: datetime | None) -> datetime | None:
+def _policy_lock_end(dataset: Dataset, item: PersonRows, begin: datetime | None) -> datetime | None:
     """Return when a locked dataset's object leaves retention, even if the bucket does not enforce a lock."""
     if not dataset.lock or item.store != "lake" or begin is None or dataset.policy.retention is None:
         return None
-    return due(unit_of(begin, dataset.unit)[1], dataset.policy.retention)
+    return due_time(unit_bounds(begin, dataset.unit)[1], dataset.policy.retention)
 
 
 def times_after(stores: Stores, plan: ErasurePlan, person: DataSubject, until: datetime) -> tuple[datetime, ...]:
     """List the times of the person's rows that are dated after `until`."""
     times: set[datetime] = set()
-    for dataset in datasets(stores):
-        mine = [item for item in plan.found if item.dataset == dataset.name]
-        current = read_grid(stores, dataset).unit_at(on_clock(dataset, until))[0] if mine else until
-        places = [item for item in mine if any(begin is None or begin >= current for begin in item.counts)]
+    for dataset in subject_datasets(stores):
+        dataset_places = [item for item in plan.found if item.dataset == dataset.name]
+        current_begin = read_grid(stores, dataset).unit_at(on_clock(dataset, until))[0] if dataset_places else until
+        places = [
+            item for item in dataset_places if any(begin is None or begin >= current_begin for begin in item.counts)
+        ]
         if places:
             times.update(effects_of(dataset).times_after(stores, dataset, places, person, until))
             times.update(lake.times_after(stores, dataset, places, person, until))
     return tuple(sorted(times))
 
 
-def run(
+def run_rounds(
     stores: Stores,
     plan: ErasurePlan,
     person: DataSubject,
@@ -115,15 +124,15 @@ def run(
     now: datetime,
     actor: str,
     wait_seconds: float,
-    skipped: Collection[str] = (),
+    skipped_keys: Collection[str] = (),
 ) -> ErasurePlan:
     """Erase what the plan found until a new search finds nothing erasable, and return that search.
 
     A high-water mark is written before and after, so that a restore of any store to an earlier point is noticed.
     """
-    marks.advance(stores)
+    marks.advance_marks(stores)
     for _ in range(ROUNDS_MAX):
-        _record_found(stores, erasure, plan)
+        _record_found_places(stores, erasure, plan)
         retrying = Retrying(
             retry=retry_if_exception_type((errors.LeaseHeld, errors.CommitConflict)),
             wait=wait_random_exponential(multiplier=0.1, max=5.0),
@@ -132,59 +141,59 @@ def run(
         )
         for attempt in retrying:
             with attempt:
-                _round(stores, plan, person, erasure, now, actor)
-                plan = plan_erasure(stores, person, skipped)
+                _run_round(stores, plan, person, erasure, now, actor)
+                plan = plan_erasure(stores, person, skipped_keys)
         if not plan.erasable:
             break
-    samples.erase(stores, erasure)
+    samples.erase_samples(stores, erasure)
     invalidate_cache(stores)  # also results that do not name the person, and reads that were in progress
-    marks.advance(stores)
-    _conclude(stores, erasure, plan)
-    touched = [
-        p["place"] for p in erasures.places(stores.warm, erasure) if p["store"] in ("hot", "warm", samples.STORE)
+    marks.advance_marks(stores)
+    _record_outcomes(stores, erasure, plan)
+    changed_tables = [
+        p["place"] for p in erasures.list_places(stores.warm, erasure) if p["store"] in ("hot", "warm", samples.STORE)
     ]
-    tables.refresh_statistics(stores, person, touched)
+    tables.refresh_statistics(stores, person, changed_tables)
     return plan
 
 
-def _record_found(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
+def _record_found_places(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
     with stores.warm.transaction("note", "erasure") as connection:
         for item in plan.erasable:
             begin = next(iter(item.counts)) if len(item.counts) == 1 else None
-            erasures.record_found(connection, erasure, item.place, item.store, item.dataset, begin, item.row_count)
+            erasures.record_place(connection, erasure, item.place, item.store, item.dataset, begin, item.row_count)
 
 
-def _round(
+def _run_round(
     stores: Stores, plan: ErasurePlan, person: DataSubject, erasure: RunningErasure, now: datetime, actor: str
 ) -> None:
     """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
-    wanted = plan.erasable
-    unfinished = {
-        place["dataset"] for place in erasures.places(stores.warm, erasure)
+    places = plan.erasable
+    unpurged_datasets = {
+        place["dataset"] for place in erasures.list_places(stores.warm, erasure)
         if place["store"] == "lake" and place["state"] == "FOUND"
     }  # fmt: skip
-    for dataset in datasets(stores):
-        mine = [item for item in wanted if item.dataset == dataset.name]
-        blocked = [o.begin for o in plan.obstacles if o.dataset == dataset.name and o.begin is not None]
-        spared = list(map(read_grid(stores, dataset).unit_at, blocked)) if blocked else []
-        if mine and dataset.is_tiered:
-            lifecycle.finish_open(stores, dataset, now, actor)
-        if in_databases := [item for item in mine if item.store != "lake"]:
-            effects_of(dataset).erase(stores, dataset, in_databases, person, erasure, spared, actor)
-        if in_lake := [item for item in mine if item.store == "lake"]:
-            lake.erase(stores, dataset, in_lake, person, erasure, now, actor)
-        elif dataset.name in unfinished:
-            lake.purge(stores, dataset, [], erasure, actor)
-    person_redis.remove_keys(stores.heat, keys_of(person.name), person.is_in)
+    for dataset in subject_datasets(stores):
+        dataset_places = [item for item in places if item.dataset == dataset.name]
+        blocked_units = [o.begin for o in plan.obstacles if o.dataset == dataset.name and o.begin is not None]
+        spared_ranges = list(map(read_grid(stores, dataset).unit_at, blocked_units)) if blocked_units else []
+        if dataset_places and dataset.is_tiered:
+            lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
+        if in_databases := [item for item in dataset_places if item.store != "lake"]:
+            effects_of(dataset).erase(stores, dataset, in_databases, person, erasure, spared_ranges, actor)
+        if in_lake := [item for item in dataset_places if item.store == "lake"]:
+            lake.erase_from_lake(stores, dataset, in_lake, person, erasure, now, actor)
+        elif dataset.name in unpurged_datasets:
+            lake.purge_old_objects(stores, dataset, [], erasure, actor)
+    person_redis.remove_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
 
 
-def _conclude(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
+def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
     """Mark each location as erased if nothing is left, or as kept, with the reason, if it was blocked."""
-    left = {item.place for item in plan.found}
+    remaining_places = {item.place for item in plan.found}
     with stores.warm.transaction("conclude", "erasure") as connection:
-        for place in erasures.places(stores.warm, erasure):
-            if place["state"] == "FOUND" and place["place"] not in left:
-                erasures.record_done(connection, erasure, place["place"], {})
+        for place in erasures.list_places(stores.warm, erasure):
+            if place["state"] == "FOUND" and place["place"] not in remaining_places:
+                erasures.record_outcome(connection, erasure, place["place"], {})
         for o in plan.obstacles:
-            erasures.record_found(connection, erasure, o.place, "kept", o.dataset, o.begin, o.row_count)
-            erasures.record_done(connection, erasure, o.place, {"reason": o.reason, "until": o.until}, "KEPT")
+            erasures.record_place(connection, erasure, o.place, "kept", o.dataset, o.begin, o.row_count)
+            erasures.record_outcome(connection, erasure, o.place, {"reason": o.reason, "until": o.until}, "KEPT")

@@ -16,13 +16,13 @@ import pyarrow as pa
 from tiering import errors
 from tiering.erasure import lake
 from tiering.erasure.effects import effects_of
-from tiering.erasure.plan import OutstandingPlace, begin_in_key
+from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
 from tiering.erasure.stores import lake as person_parquet
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import redis as person_redis
-from tiering.lifecycle.lake.readable import UNREADABLE
+from tiering.lifecycle.lake.readable import UNREADABLE_CLASS
 from tiering.lifecycle.plan.compliance import ErasureRegistry
-from tiering.lifecycle.plan.storage_class import known_class
+from tiering.lifecycle.plan.storage_class import nearest_class
 from tiering.model import Dataset
 from tiering.model.table_time import off_clock, on_clock
 from tiering.stores.objects.s3 import S3Objects
@@ -48,20 +48,22 @@ class SubjectSearch:
     unreadable: list[OutstandingPlace] = field(default_factory=list)
 
 
-def datasets(stores: Stores) -> list[Dataset]:
+def subject_datasets(stores: Stores) -> list[Dataset]:
     """List the datasets that have a data subject column."""
     return [dataset for dataset in stores.policies.datasets if dataset.subject]
 
 
-def search(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> SubjectSearch:
+def search_stores(stores: Stores, registry: ErasureRegistry, erased_keys: Collection[str]) -> SubjectSearch:
     """Search every store. Read-only."""
     result = search_lake(stores, registry, erased_keys)
-    for dataset in datasets(stores):
+    for dataset in subject_datasets(stores):
         subjects = effects_of(dataset).subjects(stores, dataset)
-        result.names |= _matches(registry, _earliest(dataset, subjects))
+        result.names |= _match_erased_names(registry, _with_earliest_times(dataset, subjects))
     try:
-        if person_redis.marker(stores.heat) != registry.digest:
-            result.names |= _matches(registry, ((name, None) for name in person_redis.subjects(stores.heat)))
+        if person_redis.read_marker(stores.heat) != registry.digest:
+            result.names |= _match_erased_names(
+                registry, ((name, None) for name in person_redis.iter_subjects(stores.heat))
+            )
     except errors.TransientError as exc:  # an unavailable cache must not keep the stores from being reconciled
         result.unreadable.append(
             OutstandingPlace("redis", "Redis", exc.cause, "the next `tiering reconcile` reaches it")
@@ -75,11 +77,11 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
     An object in deep archive is not read: it was checked when it was erased from, and a restore does not archive.
     """
     result = SubjectSearch(skipped=erasures.checked_keys(stores.warm, registry.digest))
-    last = max(at for request in registry.requests for at in (request.until, *request.later))
+    last_time = max(at for request in registry.requests for at in (request.until, *request.later))
 
-    def read(dataset: Dataset, key: str) -> None:
+    def search_object(dataset: Dataset, key: str) -> None:
         try:
-            names = names_in(stores, stores.objects, dataset, key, registry)
+            names = erased_names_in(stores, stores.objects, dataset, key, registry)
         except (errors.InDeepArchive, errors.CorruptCopy, pa.ArrowException) as exc:
             cause = "it is in deep archive" if isinstance(exc, errors.InDeepArchive) else "it is damaged"
             result.unreadable.append(OutstandingPlace("lake", stores.location(key), cause, "it can be read"))
@@ -89,35 +91,41 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
         if names == set():
             result.clean.add(key)
 
-    for dataset in datasets(stores):
-        listed = stores.objects.list(f"lake/{dataset.name}/")
-        archived = {o.key for o in listed if known_class(o.storage_class) is UNREADABLE and o.key not in erased_keys}
+    for dataset in subject_datasets(stores):
+        listing = stores.objects.list(f"lake/{dataset.name}/")
+        archived_keys = {
+            o.key for o in listing if nearest_class(o.storage_class) is UNREADABLE_CLASS and o.key not in erased_keys
+        }
         keys = set(lake.object_keys(stores, dataset)) - result.skipped
-        result.skipped |= archived | {
-            key for key in keys if (begin := begin_in_key(key)) and begin > max(last, on_clock(dataset, last))
+        result.skipped |= archived_keys | {
+            key
+            for key in keys
+            if (begin := parse_unit_begin(key)) and begin > max(last_time, on_clock(dataset, last_time))
         }
         keys -= result.skipped
         with ThreadPoolExecutor(lake.PARALLEL_READS, "erase-search") as pool:
-            list(pool.map(read, [dataset] * len(keys), keys))
+            list(pool.map(search_object, [dataset] * len(keys), keys))
     result.skipped |= result.clean
     return result
 
 
-def names_in(
+def erased_names_in(
     stores: Stores, objects: S3Objects, dataset: Dataset, key: str, registry: ErasureRegistry
 ) -> set[str] | None:
     """Return the erased people who may have rows in a lake object; None if the object is gone."""
     try:
         with lake.open_object(stores, objects, key) as file:
-            return _matches(registry, _earliest(dataset, person_parquet.subjects(file, dataset)))
+            return _match_erased_names(
+                registry, _with_earliest_times(dataset, person_parquet.iter_subjects(file, dataset))
+            )
     except errors.NotFound:
         return None
 
 
-def _earliest(dataset: Dataset, subjects: Subjects) -> Subjects:
+def _with_earliest_times(dataset: Dataset, subjects: Subjects) -> Subjects:
     """Take the earlier reading of wall clock times: an erasure's `until` is an instant, but its `later` are not."""
     return ((name, at and min(at, off_clock(dataset, at))) for name, at in subjects)
 
 
-def _matches(registry: ErasureRegistry, subjects: Subjects) -> set[str]:
-    return {name for name, at in subjects if (erased := registry.find(name)) and (at is None or at <= erased.last)}
+def _match_erased_names(registry: ErasureRegistry, subjects: Subjects) -> set[str]:
+    return {name for name, at in subjects if (subject := registry.find(name)) and (at is None or at <= subject.last)}

@@ -15,37 +15,37 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.erasure.plan import DataSubject, PersonRows, Spared, minus
+from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, subtract_fingerprint
 from tiering.erasure.stores import ledger as erasures
 from tiering.erasure.stores import postgres as person_rows
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.erasure.stores.postgres import (
     PersonTable,
-    bind,
+    bind_person,
     clear_statistics,
     count_by_day,
-    is_erased,
+    erasure_condition,
     person_tables,
     remove_rows,
     statistics_mentions,
     vacuum_and_analyze,
 )
-from tiering.lifecycle.move_context import require_equal
+from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.schema.columns import warm_columns
-from tiering.lifecycle.schema.late_writes import unguard_emptied
+from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.tables.merge import swap_warm
 from tiering.model import Dataset, Fingerprint, Tier, Unit
-from tiering.policy.spans import EPOCH, unit_of
+from tiering.policy.spans import EPOCH, unit_bounds
 from tiering.stores.ledger.records import UnitRecord, fingerprint_to_json
 from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
-from tiering.stores.ledger.units import audit, units
+from tiering.stores.ledger.units import append_audit, read_units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, identifier, names
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, column_list, execute, identifier
 
 
 class TableErasure:
@@ -54,10 +54,10 @@ class TableErasure:
     def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
         """Find the tables that contain the person's rows, and count them per unit."""
         places, grid = [], read_grid(stores, dataset)
-        for store, database in databases(stores):
+        for store, database in list_databases(stores):
             with database.transaction("find a person in", dataset.name, read_only=True) as connection:
-                bind(connection, person)
-                for table in _tables(stores, connection, dataset):
+                bind_person(connection, person)
+                for table in _list_person_tables(stores, connection, dataset):
                     counts: dict[datetime | None, int] = {}
                     for instant, count in count_by_day(connection, dataset, table, person, grid.odd_edges):
                         begin = grid.unit_at(instant)[0] if instant and not dataset.is_state_table else None
@@ -68,21 +68,21 @@ class TableErasure:
 
     def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
         """Yield the subject values of each table of a dataset, with the earliest time of their rows."""
-        for _, database in databases(stores):
+        for _, database in list_databases(stores):
             with database.transaction("list the subjects of", dataset.name, read_only=True) as connection:
-                for table in _tables(stores, connection, dataset):
-                    yield from person_rows.subjects(connection, dataset, table)
+                for table in _list_person_tables(stores, connection, dataset):
+                    yield from person_rows.list_subjects(connection, dataset, table)
 
     def times_after(
         self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
     ) -> Iterator[datetime]:
         """Yield the times of the person's rows in these places that are dated after `until`."""
-        wanted = {(item.store, item.place) for item in places}
-        for store, database in databases(stores):
+        place_keys = {(item.store, item.place) for item in places}
+        for store, database in list_databases(stores):
             with database.transaction("find a person in", dataset.name, read_only=True) as connection:
-                bind(connection, person)
-                for table in _tables(stores, connection, dataset):
-                    if (store, table.name) in wanted:
+                bind_person(connection, person)
+                for table in _list_person_tables(stores, connection, dataset):
+                    if (store, table.name) in place_keys:
                         yield from person_rows.times_after(connection, dataset, table, until)
 
     def erase(
@@ -92,7 +92,7 @@ class TableErasure:
         places: Sequence[PersonRows],
         person: DataSubject,
         erasure: RunningErasure,
-        spared: Spared,
+        spared_ranges: SparedRanges,
         actor: str,
     ) -> None:
         """Erase the person from the tables found, except in the spared time ranges.
@@ -100,34 +100,36 @@ class TableErasure:
         Raises:
             LeaseHeld, CommitConflict: a unit is being moved or a table is in use; the caller retries.
         """
-        for store, database in databases(stores):
-            mine = {item.place: item for item in places if item.store == store}
+        for store, database in list_databases(stores):
+            by_table = {item.place: item for item in places if item.store == store}
             with database.transaction("find a person in", dataset.name, read_only=True) as connection:
-                affected = [table for table in _tables(stores, connection, dataset) if table.name in mine]
+                tables = [table for table in _list_person_tables(stores, connection, dataset) if table.name in by_table]
             warm = {r.location: r for r in stores.ledger.units(dataset.name) if r.tier is Tier.WARM}
-            for table in affected:
-                if all(begin in {b for b, _ in spared} for begin in mine[table.name].counts):
+            for table in tables:
+                if all(begin in {b for b, _ in spared_ranges} for begin in by_table[table.name].counts):
                     continue
                 if store == "warm" and table.name in warm:
-                    _rebuild(stores, dataset, warm[table.name], person, erasure, actor)
+                    _rebuild_warm_unit(stores, dataset, warm[table.name], person, erasure, actor)
                 elif table.schema == "tiering_stage" or (table.is_compressed and table.subject_type.endswith("[]")):
-                    _drop(stores, database, dataset, table, mine[table.name], erasure)
+                    _drop_table_copy(stores, database, dataset, table, by_table[table.name], erasure)
                 else:
-                    _remove(stores, database, dataset, table, mine[table.name], person, erasure, spared)
+                    _delete_person_rows(
+                        stores, database, dataset, table, by_table[table.name], person, erasure, spared_ranges
+                    )
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
         """Stop guarding writes to the unit's range."""
-        unguard_emptied(stores, dataset, unit)
+        unguard_emptied_unit(stores, dataset, unit)
 
 
-def databases(stores: Stores) -> list[tuple[str, Postgres]]:
+def list_databases(stores: Stores) -> list[tuple[str, Postgres]]:
     """List the PostgreSQL databases; one that serves both tiers is listed once."""
     if stores.is_one_database:
         return [("warm", stores.warm)]
     return [("hot", stores.hot), ("warm", stores.warm)]
 
 
-def _tables(stores: Stores, connection: Connection, dataset: Dataset) -> list[PersonTable]:
+def _list_person_tables(stores: Stores, connection: Connection, dataset: Dataset) -> list[PersonTable]:
     return person_tables(connection, dataset, [d.name for d in stores.policies.datasets])
 
 
@@ -136,30 +138,32 @@ def refresh_statistics(stores: Stores, person: DataSubject, places: Sequence[str
 
     This runs last and relies only on the ledger and the statistics, so it also covers the work of a killed run.
     """
-    for _, database in databases(stores):
+    for _, database in list_databases(stores):
         with database.transaction("search", "statistics", read_only=True) as connection:
-            bind(connection, person)
-            quoting = [column.rsplit(".", 1)[0] for column in statistics_mentions(connection, stores.policies.datasets)]
-        parents = [table for table in quoting if table not in places]
+            bind_person(connection, person)
+            stale_tables = [
+                column.rsplit(".", 1)[0] for column in statistics_mentions(connection, stores.policies.datasets)
+            ]
+        parents = [table for table in stale_tables if table not in places]
         # If a long reader blocks a table, leave it to autovacuum. The verification reports what remains.
         with suppress(errors.CommitConflict):
             vacuum_and_analyze(database, [place for place in places if "." in place], parents)
         with database.transaction("clear", "statistics") as connection:
-            bind(connection, person)
+            bind_person(connection, person)
             clear_statistics(connection, statistics_mentions(connection, stores.policies.datasets))
 
 
 def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[datetime | None]) -> None:
     for begin in begins:
         if begin is not None:
-            unit = Unit(dataset.name, begin, unit_of(begin, dataset.unit)[1])
+            unit = Unit(dataset.name, begin, unit_bounds(begin, dataset.unit)[1])
             erasures.require_no_hold(connection, unit)
             reset_for_erasure(connection, dataset.name, begin)
     if None in begins:
         erasures.require_no_hold(connection, Unit(dataset.name, EPOCH, EPOCH))
 
 
-def _remove(
+def _delete_person_rows(
     stores: Stores,
     database: Postgres,
     dataset: Dataset,
@@ -167,30 +171,30 @@ def _remove(
     place: PersonRows,
     person: DataSubject,
     erasure: RunningErasure,
-    spared: Spared,
+    spared_ranges: SparedRanges,
 ) -> None:
     """Delete the rows. The ledger's transaction encloses the table's, so it commits last and can be repeated."""
-    kept = {begin for begin, _ in spared}
-    begins = [begin for begin in place.counts if begin not in kept]
+    spared_begins = {begin for begin, _ in spared_ranges}
+    begins = [begin for begin in place.counts if begin not in spared_begins]
     with (
         stores.warm.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger,
         database.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
         if table.is_sealed:
             # Lock before resetting the moves, so that any later reader sees the table without the person.
-            partitions.lock(connection, table.name, "ACCESS EXCLUSIVE")
+            partitions.lock_table(connection, table.name, "ACCESS EXCLUSIVE")
         _reset_moves(ledger, dataset, begins)
-        bind(connection, person)
-        removed = remove_rows(connection, dataset, table, person, spared)
+        bind_person(connection, person)
+        removed_count = remove_rows(connection, dataset, table, person, spared_ranges)
         if table.schema == "tier_trash" and not partitions.has_rows(connection, table.name):
             # The unit may be removed and created again, and an empty trash table would then block its names.
             partitions.drop(connection, table.name)
             _mark_reclaimed(ledger, table.name)
-        erasures.recount_rehydrated(ledger, table.name, removed)
-        erasures.record_done(ledger, erasure, table.name, {"removed": removed})
+        erasures.recount_rehydrated(ledger, table.name, removed_count)
+        erasures.record_outcome(ledger, erasure, table.name, {"removed": removed_count})
 
 
-def _drop(
+def _drop_table_copy(
     stores: Stores, database: Postgres, dataset: Dataset, table: PersonTable, place: PersonRows, erasure: RunningErasure
 ) -> None:
     """Drop an unfinished copy, which its move recreates, or a superseded compressed one, which only an undo needs."""
@@ -198,11 +202,11 @@ def _drop(
         stores.warm.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger,
         database.transaction("erase", table.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        partitions.lock(connection, table.name, "ACCESS EXCLUSIVE")
+        partitions.lock_table(connection, table.name, "ACCESS EXCLUSIVE")
         _reset_moves(ledger, dataset, list(place.counts))
         partitions.drop(connection, table.name)
         _mark_reclaimed(ledger, table.name)
-        erasures.record_done(ledger, erasure, table.name, {"dropped": True})
+        erasures.record_outcome(ledger, erasure, table.name, {"dropped": True})
 
 
 def _mark_reclaimed(ledger: Connection, table: str) -> None:
@@ -210,43 +214,43 @@ def _mark_reclaimed(ledger: Connection, table: str) -> None:
         set_reclaimed(ledger, store, table, is_gone=True)
 
 
-def _rebuild(
+def _rebuild_warm_unit(
     stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject, erasure: RunningErasure, actor: str
 ) -> None:
     """Rebuild a warm unit without the person, verify it, swap it in and drop the old table, in one transaction."""
     warm, unit = stores.warm_tables, record.unit
     with stores.warm.transaction("erase", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partitions.lock(connection, record.location, "ACCESS EXCLUSIVE")
+        partitions.lock_table(connection, record.location, "ACCESS EXCLUSIVE")
         _reset_moves(connection, dataset, [unit.begin])
-        if record not in units(connection, dataset.name, unit.begin):
+        if record not in read_units(connection, dataset.name, unit.begin):
             return  # another run has moved it; the next round finds it at its new location
         parent = partitions.warm_parent(dataset.name)
         columns = warm_columns(connection, dataset.name)
         types = {column.name: column.pg_type for column in columns}
         rows = warm.relation(connection, dataset, record, columns)
-        bind(connection, person)
-        mine = is_erased(dataset, types[dataset.subject], types[dataset.time_column], person)
-        before = pghash.fingerprint(connection, _where(rows, sql.SQL("true")), columns, dataset.key)
-        removed = pghash.fingerprint(connection, _where(rows, mine), columns, dataset.key)
+        bind_person(connection, person)
+        condition = erasure_condition(dataset, types[dataset.subject], types[dataset.time_column], person)
+        before = pghash.fingerprint(connection, _filtered_relation(rows, sql.SQL("true")), columns, dataset.key)
+        erased_part = pghash.fingerprint(connection, _filtered_relation(rows, condition), columns, dataset.key)
         stage = partitions.stage_table(unit, "erased")
         partitions.drop(connection, stage)
         partitions.create_like(connection, stage, parent, unit, dataset)
-        listed = names([c.name for c in columns])
+        listed = column_list([c.name for c in columns])
         insert = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2} WHERE ({3}) IS NOT TRUE")
-        execute(connection, insert.format(identifier(stage), listed, rows, mine))
+        execute(connection, insert.format(identifier(stage), listed, rows, condition))
         after = pghash.fingerprint(connection, identifier(stage), columns, dataset.key)
-        require_equal(str(unit), minus(before, removed), after)
-        _swap(stores, connection, dataset, record, stage, after.row_count, erasure)
-        details = {"before": _digest(before), "after": _digest(after), "rows_before": before.row_count,
+        require_equal_fingerprints(str(unit), subtract_fingerprint(before, erased_part), after)
+        _swap_warm_table(stores, connection, dataset, record, stage, after.row_count, erasure)
+        details = {"before": _fingerprint_digest(before), "after": _fingerprint_digest(after), "rows_before": before.row_count,
                    "rows_after": after.row_count}  # fmt: skip
-        erasures.record_done(connection, erasure, record.location, details)
-        audit(connection, actor, "erase-rebuild", dataset.name, unit.begin,
-              {"erasure": erasure.erasure_id, "rows": removed.row_count})  # fmt: skip
+        erasures.record_outcome(connection, erasure, record.location, details)
+        append_audit(connection, actor, "erase-rebuild", dataset.name, unit.begin,
+              {"erasure": erasure.erasure_id, "rows": erased_part.row_count})  # fmt: skip
     if not after.row_count:
-        unguard_emptied(stores, dataset, unit)
+        unguard_emptied_unit(stores, dataset, unit)
 
 
-def _swap(
+def _swap_warm_table(
     stores: Stores,
     connection: Connection,
     dataset: Dataset,
@@ -257,27 +261,31 @@ def _swap(
 ) -> None:
     warm, unit = stores.warm_tables, record.unit
     columns = plan_columns(partitions.described_columns(connection, stage))
-    old = f"tier_trash.{dataset.name}_{unit.slug}_e{erasure.erasure_id}"
+    trash_table = f"tier_trash.{dataset.name}_{unit.slug}_e{erasure.erasure_id}"
     if rows == 0:
-        partitions.drop(connection, warm.take(connection, dataset, record, old))
+        partitions.drop(connection, warm.take(connection, dataset, record, trash_table))
         partitions.drop(connection, stage)
         delete_unit(connection, unit)
         return
-    made = swap_warm(stores, connection, dataset, record, UnitRecord(unit, Tier.WARM, stage, False, rows, 0), old)
-    partitions.drop(connection, old)
+    new_record = swap_warm(
+        stores, connection, dataset, record, UnitRecord(unit, Tier.WARM, stage, False, rows, 0), trash_table
+    )
+    partitions.drop(connection, trash_table)
     if record.is_compressed:
-        compressed = warm.compress(connection, dataset, made, unit, columns)
-        location, left = warm.swap_compressed(connection, dataset, made, compressed, f"{old}_rows")
-        if left:
-            partitions.drop(connection, left)
-        made = UnitRecord(unit, Tier.WARM, location, True, rows, warm.size_bytes(connection, dataset, location))
-        stores.ledger.put_unit(connection, made)
+        compressed_table = warm.compress(connection, dataset, new_record, unit, columns)
+        location, leftover = warm.swap_compressed(
+            connection, dataset, new_record, compressed_table, f"{trash_table}_rows"
+        )
+        if leftover:
+            partitions.drop(connection, leftover)
+        new_record = UnitRecord(unit, Tier.WARM, location, True, rows, warm.size_bytes(connection, dataset, location))
+        stores.ledger.put_unit(connection, new_record)
 
 
-def _where(rows: sql.Composable, condition: sql.Composable) -> sql.Composed:
+def _filtered_relation(rows: sql.Composable, condition: sql.Composable) -> sql.Composed:
     return sql.SQL("(SELECT * FROM {} WHERE {}) AS chosen").format(rows, condition)
 
 
-def _digest(fingerprint: Fingerprint) -> str:
+def _fingerprint_digest(fingerprint: Fingerprint) -> str:
     """Hash a fingerprint for the certificate."""
     return hashlib.sha256(json.dumps(fingerprint_to_json(fingerprint)).encode()).hexdigest()

@@ -13,15 +13,15 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.gateway.keeper import open_keeper
-from tiering.gateway.plan.stubs import obstacle
+from tiering.gateway.plan.stubs import trim_obstacle
 from tiering.gateway.stores.server import NAME, UpstreamServer
-from tiering.gateway.stores.state import NEVER, RECALL, RECALLED, SALVAGE, TRIM, TRIMMED, GatewayState, among
+from tiering.gateway.stores.state import NEVER, RECALL, RECALLED, SALVAGE, TRIM, TRIMMED, GatewayState, id_filter
 from tiering.gateway.traffic import RunningCommands
-from tiering.gateway.trim_proposals import propose
-from tiering.originals.store import Originals, writing
+from tiering.gateway.trim_proposals import propose_stubs
+from tiering.originals.store import Originals, lock_originals
 from tiering.policy.gateway import HotWindow, parse_gateway
-from tiering.policy.reader import suggest
-from tiering.policy.spans import subtract
+from tiering.policy.reader import suggest_name
+from tiering.policy.spans import subtract_span
 from tiering.settings import Settings, read_policies
 from tiering.stores.opening import Stores
 
@@ -57,16 +57,18 @@ class RecallResult:
 
 def windows_of(settings: Settings) -> dict[str, HotWindow]:
     """Read the policy's section `hot_windows`, by namespace."""
-    return {one.namespace: one for one in parse_gateway(read_policies(settings.policies), str(settings.policies))}
+    return {
+        window.namespace: window for window in parse_gateway(read_policies(settings.policies), str(settings.policies))
+    }
 
 
-def scheduled(settings: Settings) -> list[str]:
+def scheduled_collections(settings: Settings) -> list[str]:
     """List the collections that the flow trims: an operator has trimmed them, and has not brought them back since."""
     if settings.platform_url is None:
         return []
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
-        started = GatewayState(server).record().get("scheduled", ())
-    return [namespace for namespace in windows_of(settings) if namespace in started]
+        enabled = GatewayState(server).record().get("scheduled", ())
+    return [namespace for namespace in windows_of(settings) if namespace in enabled]
 
 
 def trim(
@@ -83,17 +85,19 @@ def trim(
     if not windows:
         hint = "See docs/guides/gateway.md."
         raise errors.BadArgument("trim with", str(settings.policies), "it has no section `hot_windows`", hint)
-    names = _chosen("trim", names, list(windows))
+    names = _select_collections("trim", names, list(windows))
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
         _require_gateway(server)
         if starts:
             originals.install()
-        with writing(stores):
+        with lock_originals(stores):
             state = GatewayState(server)
             _await_trims(server)  # those of a run that was killed
-            started = {*state.record().get("scheduled", ()), *(names if starts else ())}
-            state.put_record(scheduled=sorted(started))
-            return [_trim(server, originals, windows[name], now, progress) for name in names if name in started]
+            enabled = {*state.record().get("scheduled", ()), *(names if starts else ())}
+            state.put_record(scheduled=sorted(enabled))
+            return [
+                _trim_collection(server, originals, windows[name], now, progress) for name in names if name in enabled
+            ]
 
 
 def recall_all(
@@ -107,53 +111,55 @@ def recall_all(
         PermanentError: a recall failed. What is back stays back, so the call can be repeated.
     """
     originals = Originals(stores)
-    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, writing(stores):
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
         state, results = GatewayState(server), []
-        _drain(server, originals, settings, lambda: None)
+        _drain_requests(server, originals, settings, lambda: None)
         record = state.record()
-        names = _chosen("recall", names, sorted({*windows_of(settings), *state.namespaces()}))
+        names = _select_collections("recall", names, sorted({*windows_of(settings), *state.namespaces()}))
         if record:
             state.put_record(scheduled=[name for name in record.get("scheduled", ()) if name not in names])
         for name in names:
-            absent, given_up = {"ns": name, "used_at": NEVER}, state.record().get("given_up", 0)
-            total = left = state.documents(absent)
+            absent_filter, given_up = {"ns": name, "used_at": NEVER}, state.record().get("given_up", 0)
+            total = remaining = state.count_documents(absent_filter)
 
             def advance(name: str = name) -> None:
-                nonlocal left
-                before, left = left, state.documents({"ns": name, "used_at": NEVER})
-                progress(before - left, name)
+                nonlocal remaining
+                before, remaining = remaining, state.count_documents({"ns": name, "used_at": NEVER})
+                progress(before - remaining, name)
 
-            state.change(absent | {"state": TRIMMED}, todo=SALVAGE if may_lose else RECALL, problem=None)
-            _drain(server, originals, settings, advance)
-            for stub in list(state.find(absent, "problem", limit=1)):
+            state.update_stubs(absent_filter | {"state": TRIMMED}, todo=SALVAGE if may_lose else RECALL, problem=None)
+            _drain_requests(server, originals, settings, advance)
+            for stub in list(state.find(absent_filter, "problem", limit=1)):
                 raise errors.PermanentError("bring back", name, stub.get("problem", "the request was lost"))
-            state.forget({"ns": name})
+            state.delete_stubs({"ns": name})
             given_up = state.record().get("given_up", 0) - given_up
             results.append(RecallResult(name, total - given_up, given_up))
         return results
 
 
-def _trim(
+def _trim_collection(
     server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime, progress: Progress
 ) -> TrimResult:
     namespace, state = window.namespace, GatewayState(server)
     if (options := server.options([namespace]).get(namespace)) is None:
         return TrimResult(namespace)
-    if problem := obstacle(options, []) or obstacle({}, server.indexes(namespace)):
+    if problem := trim_obstacle(options, []) or trim_obstacle({}, server.indexes(namespace)):
         return TrimResult(namespace, problem=problem)
-    state.forget({"ns": namespace, "state": RECALLED, "used_at": {"$gt": NEVER, "$lte": subtract(now, window.unused)}})
+    state.delete_stubs(
+        {"ns": namespace, "state": RECALLED, "used_at": {"$gt": NEVER, "$lte": subtract_span(now, window.unused)}}
+    )
     proposed = trimmed = 0
-    for stubs in filter(None, propose(server, originals, window, now)):
+    for stubs in filter(None, propose_stubs(server, originals, window, now)):
         state.add(stubs)
         _await_trims(server)
         proposed += sum(stub["count"] for stub in stubs)
-        trimmed += (done := state.documents(among(stubs)))
-        progress(done, namespace)
+        trimmed += (count := state.count_documents(id_filter(stubs)))
+        progress(count, namespace)
     return TrimResult(namespace, trimmed, proposed - trimmed)
 
 
 def _await_trims(server: UpstreamServer) -> None:
-    while GatewayState(server).has({"todo": TRIM}):
+    while GatewayState(server).has_stub({"todo": TRIM}):
         _require_gateway(server)
         time.sleep(WAIT_SECONDS)
 
@@ -164,9 +170,11 @@ def _require_gateway(server: UpstreamServer) -> None:
         raise errors.StoreUnavailable("trim", NAME, "no gateway is running", hint)
 
 
-def _drain(server: UpstreamServer, originals: Originals, settings: Settings, advance: Callable[[], None]) -> None:
+def _drain_requests(
+    server: UpstreamServer, originals: Originals, settings: Settings, advance: Callable[[], None]
+) -> None:
     """Wait until all requests are carried out. If no gateway is running, do that here."""
-    while GatewayState(server).has({"todo": {"$exists": True}}):
+    while GatewayState(server).has_stub({"todo": {"$exists": True}}):
         if not server.gateways():
             with suppress(errors.LeaseHeld), open_keeper(settings.platform_url, originals, RunningCommands()) as keeper:
                 while keeper.serve_requests():
@@ -175,10 +183,10 @@ def _drain(server: UpstreamServer, originals: Originals, settings: Settings, adv
         advance()
 
 
-def _chosen(operation: str, names: Sequence[str], known: Sequence[str]) -> Sequence[str]:
+def _select_collections(operation: str, names: Sequence[str], known_names: Sequence[str]) -> Sequence[str]:
     for name in names:
-        if name not in known:
+        if name not in known_names:
             raise errors.BadArgument(
-                operation, name, "the policy's section `hot_windows` lacks it", suggest(name, known)
+                operation, name, "the policy's section `hot_windows` lacks it", suggest_name(name, known_names)
             )
-    return names or known
+    return names or known_names

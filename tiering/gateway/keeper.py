@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.gateway.plan.commands import STATE_DATABASE, StubCatalog
 from tiering.gateway.plan.filters import Reach, stub_query
-from tiering.gateway.plan.stubs import StubSummary, obstacle
+from tiering.gateway.plan.stubs import StubSummary, trim_obstacle
 from tiering.gateway.stores.server import KEEPER, NAME, UpstreamServer
 from tiering.gateway.stores.state import (
     NEVER,
@@ -27,11 +27,11 @@ from tiering.gateway.stores.state import (
     TRIMMING,
     GatewayState,
     Stub,
-    among,
+    id_filter,
 )
 from tiering.gateway.traffic import RunningCommands
 from tiering.model.text import plural
-from tiering.originals.plan import VersionReference, in_parts, pack_refs, unpack_refs
+from tiering.originals.plan import VersionReference, batch_by_size, pack_refs, unpack_refs
 from tiering.originals.store import Originals
 
 STUBS_AT_ONCE = 500
@@ -57,8 +57,8 @@ def open_keeper(url: SecretStr | None, originals: Originals, traffic: RunningCom
         LeaseHeld: another keeper is connected.
     """
     with closing(UpstreamServer(url, KEEPER + secrets.token_hex(4))) as server:
-        if others := server.gateways():
-            raise errors.LeaseHeld("serve", NAME, f"another gateway is connected from {others[0]}")
+        if other_hosts := server.gateways():
+            raise errors.LeaseHeld("serve", NAME, f"another gateway is connected from {other_hosts[0]}")
         with closing(StubKeeper(server, originals, traffic)) as keeper:
             yield keeper
 
@@ -78,11 +78,11 @@ class StubKeeper:
         self._is_lost = False
         self._catalog: StubCatalog | None = None
         self.state.install()
-        self.state.forget({"todo": TRIM, "state": PROPOSED})
+        self.state.delete_stubs({"todo": TRIM, "state": PROPOSED})
         for stub in self.state.find({"todo": TRIM, "state": TRIMMING}, "ns", "ids", "refs"):
-            self._settle(stub)
+            self._settle_interrupted_trim(stub)
         self._counted = self._summarised = self.state.count()
-        self._publish(_merged({}, self.state.summaries()))
+        self._publish_summaries(_merge_summaries({}, self.state.summaries()))
 
     def close(self) -> None:
         """Refuse further work, and wait for the current step."""
@@ -98,12 +98,12 @@ class StubKeeper:
                 self.address,
             ):
                 self._is_lost = True
-                raise _lost()
+                raise _keeper_lost_error()
 
     def catalog(self) -> StubCatalog:
         """Return what the analysis of a command needs."""
-        if known := self._catalog:
-            return known
+        if catalog := self._catalog:
+            return catalog
         with self._publishing:
             if self._catalog is None:
                 indexes = {namespace: self.server.indexes(namespace) for namespace in self._summaries}
@@ -118,10 +118,10 @@ class StubKeeper:
     def refresh(self) -> None:
         """Notice what was changed past the gateway: indexes, views, and stubs that a restore has added."""
         self.forget_catalog()
-        before, self._counted = self._counted, self.state.count()
-        if before == self._counted != self._summarised:  # once their number has stopped changing
+        last_count, self._counted = self._counted, self.state.count()
+        if last_count == self._counted != self._summarised:  # once their number has stopped changing
             self._summarised = self._counted
-            self._publish(_merged(self._summaries, self.state.summaries()))
+            self._publish_summaries(_merge_summaries(self._summaries, self.state.summaries()))
 
     def warm_up(self) -> None:
         """Load the query engine by looking for nothing, so that the first recall does not wait for that."""
@@ -133,51 +133,51 @@ class StubKeeper:
     def recall(self, namespace: str, reach: Reach) -> None:
         """Put back all trimmed documents within a reach, and record the use of those that are back already."""
         now = datetime.now(UTC)
-        while self.recall_some(namespace, reach, now, STUBS_AT_ONCE):
+        while self.recall_batch(namespace, reach, now, STUBS_AT_ONCE):
             pass
 
-    def recall_some(self, namespace: str, reach: Reach, now: datetime, limit: int, direction: int = 0) -> bool:
+    def recall_batch(self, namespace: str, reach: Reach, now: datetime, limit: int, direction: int = 0) -> bool:
         """Like `recall` for a limited number of stubs. Return whether there were any."""
         query = stub_query(namespace, reach) | {"used_at": {"$lt": now - USE_RESOLUTION}}
-        found = list(self.state.find(query, "state", "size", limit=limit, direction=direction))
-        if used := [stub for stub in found if stub["state"] == RECALLED]:
-            self.state.change(among(used), used_at=now)
-        for part in _parts(stub for stub in found if stub["state"] != RECALLED):
+        stubs = list(self.state.find(query, "state", "size", limit=limit, direction=direction))
+        if recalled_stubs := [stub for stub in stubs if stub["state"] == RECALLED]:
+            self.state.update_stubs(id_filter(recalled_stubs), used_at=now)
+        for part in _batch_stubs(stub for stub in stubs if stub["state"] != RECALLED):
             self._recall(namespace, part, now)
-        return bool(found)
+        return bool(stubs)
 
     def serve_requests(self) -> bool:
         """Do one step of what other processes have asked for, and return whether there was any."""
-        for first in list(self.state.find(_REQUESTED, "ns", "todo", limit=1)):
-            namespace, todo = first["ns"], first["todo"]
-            part = next(_parts(self.state.find({"ns": namespace, "todo": todo}, "size", limit=STUBS_AT_ONCE)), [])
+        for request in list(self.state.find(_REQUESTED, "ns", "todo", limit=1)):
+            namespace, todo = request["ns"], request["todo"]
+            part = next(_batch_stubs(self.state.find({"ns": namespace, "todo": todo}, "size", limit=STUBS_AT_ONCE)), [])
             if todo == TRIM:
-                with self._moving, self._writing():
+                with self._moving, self._guard_write():
                     self._trim(namespace, part)
                 return True
             try:
                 self._recall(namespace, part, datetime.now(UTC), may_lose=todo == SALVAGE)
             except errors.TieringError as exc:
-                self.state.change({"ns": namespace, "todo": todo}, todo=None, problem=str(exc))
+                self.state.update_stubs({"ns": namespace, "todo": todo}, todo=None, problem=str(exc))
             return True
         return False
 
     def _recall(self, namespace: str, part: Sequence[Stub], now: datetime, *, may_lose: bool = False) -> None:
         with self._moving:
             if self._is_lost:
-                raise _lost()
-            stubs = list(self.state.find(among(part), "state", "refs", "origin"))
+                raise _keeper_lost_error()
+            stubs = list(self.state.find(id_filter(part), "state", "refs", "origin"))
             if any(stub["state"] in (PROPOSED, TRIMMING) for stub in stubs):  # not ours: a trim ends under this lock
                 self._is_lost = True
-                raise _lost()
+                raise _keeper_lost_error()
             refs = [ref for stub in stubs if stub["state"] == TRIMMED for ref in unpack_refs(stub["refs"])]
             if not refs:
                 return  # another client was faster
             if not may_lose:
                 self._require_same_origin(namespace, stubs)
             documents = list(self._fetch(namespace, refs, now, may_lose))
-            with self._writing(errors.TransientError):
-                refused = self.server.put_back(namespace, documents) if documents else []
+            with self._guard_write(errors.TransientError):
+                refused = self.server.reinsert(namespace, documents) if documents else []
                 if refused and not may_lose:
                     cause = (
                         f"a unique index refuses {plural(len(refused), 'trimmed document')}, such as _id {refused[0]}"
@@ -185,11 +185,11 @@ class StubKeeper:
                     hint = f"The same key was written past the gateway. {_SEE_GUIDE}"
                     raise errors.AlreadyExists("recall into", namespace, cause, hint)
                 self.recalls = {**self.recalls, namespace: self.recalls.get(namespace, 0) + 1}
-                if lost := may_lose and len(refs) - len(documents) + len(refused):
-                    self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost)
+                if lost_count := may_lose and len(refs) - len(documents) + len(refused):
+                    self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
                 # Other clients go ahead when they see the second change, so the wait for the replicas comes first.
-                self.state.change(among(stubs), is_durable=True, recalled_at=datetime.now(UTC))
-                self.state.change(among(stubs), state=RECALLED, used_at=now, refs=None, todo=None)
+                self.state.update_stubs(id_filter(stubs), is_durable=True, recalled_at=datetime.now(UTC))
+                self.state.update_stubs(id_filter(stubs), state=RECALLED, used_at=now, refs=None, todo=None)
             self.traffic.counts["recalled_documents"] += len(documents) - len(refused)
 
     def _fetch(
@@ -202,59 +202,64 @@ class StubKeeper:
                 raise
 
     def _origin(self, namespace: str) -> dict[str, bytes | None]:
-        return {"documents": self.server.identity(namespace), "stubs": self.server.identity(f"{STATE_DATABASE}.stubs")}
+        return {
+            "documents": self.server.collection_uuid(namespace),
+            "stubs": self.server.collection_uuid(f"{STATE_DATABASE}.stubs"),
+        }
 
     def _require_same_origin(self, namespace: str, stubs: Sequence[Stub]) -> None:
         """Refuse to recall into a collection that was replaced while its stubs were not."""
-        now = self._origin(namespace)
-        if any(stub["origin"] != now and stub["origin"]["stubs"] == now["stubs"] for stub in stubs):
+        origin = self._origin(namespace)
+        if any(stub["origin"] != origin and stub["origin"]["stubs"] == origin["stubs"] for stub in stubs):
             cause = f"it was dropped or restored past the gateway, without the database {STATE_DATABASE}"
             raise errors.PermanentError("recall into", namespace, cause, _SEE_GUIDE)
 
     def _trim(self, namespace: str, part: Sequence[Stub]) -> None:
         """Carry out proposals, except those whose documents are in use or have changed since they were verified."""
-        these, known = among(part), dict(self._summaries)
-        if not self.state.has({"ns": namespace, "used_at": {"$gte": NEVER}}):
-            known.pop(namespace, None)  # from here on, the policy's current fields count
-        self._publish(_merged(known, self.state.find(these, "ns", "summary")))
+        stub_filter, summaries = id_filter(part), dict(self._summaries)
+        if not self.state.has_stub({"ns": namespace, "used_at": {"$gte": NEVER}}):
+            summaries.pop(namespace, None)  # from here on, the policy's current fields count
+        self._publish_summaries(_merge_summaries(summaries, self.state.find(stub_filter, "ns", "summary")))
         # From here on, a command that reaches them waits for our lock.
-        self.state.change(these, used_at=NEVER, origin=self._origin(namespace))
-        if busy := self.traffic.in_use(self.server, self.catalog(), namespace):
-            self.state.forget(these | stub_query(namespace, busy))
+        self.state.update_stubs(stub_filter, used_at=NEVER, origin=self._origin(namespace))
+        if busy_reach := self.traffic.reach_in_use(self.server, self.catalog(), namespace):
+            self.state.delete_stubs(stub_filter | stub_query(namespace, busy_reach))
         catalog = self.catalog()
-        if obstacle(catalog.options.get(namespace, {}), catalog.indexes[namespace]):
-            self.state.forget(these)
-        for stub in self.state.find(these, "ns", "ids", "refs", "digest"):
+        if trim_obstacle(catalog.options.get(namespace, {}), catalog.indexes[namespace]):
+            self.state.delete_stubs(stub_filter)
+        for stub in self.state.find(stub_filter, "ns", "ids", "refs", "digest"):
             documents = self.server.read(namespace, stub["ids"])
             if digest_of(documents) != stub["digest"]:
-                self.state.forget(among([stub]))
-            elif not self.state.change(among([stub]), state=TRIMMING):
+                self.state.delete_stubs(id_filter([stub]))
+            elif not self.state.update_stubs(id_filter([stub]), state=TRIMMING):
                 continue  # the run that proposed it was killed, and the next holder of its lock has withdrawn it
             elif self.server.remove_unchanged(namespace, stub["ids"], documents) == len(documents):
-                self.state.change(among([stub]), state=TRIMMED, todo=None)
+                self.state.update_stubs(id_filter([stub]), state=TRIMMED, todo=None)
             else:
-                self._settle(stub)
+                self._settle_interrupted_trim(stub)
 
-    def _settle(self, stub: Stub) -> None:
+    def _settle_interrupted_trim(self, stub: Stub) -> None:
         """End a trim that was interrupted, or met a direct client's write: the stub keeps what is absent."""
-        present = self.server.present(stub["ns"], stub["ids"])
+        present_ids = self.server.existing_ids(stub["ns"], stub["ids"])
         absent = {
-            key: ref for key, ref in zip(stub["ids"], unpack_refs(stub["refs"]), strict=True) if key not in present
+            key: ref for key, ref in zip(stub["ids"], unpack_refs(stub["refs"]), strict=True) if key not in present_ids
         }
         if absent:
             refs = pack_refs(absent.values())
-            self.state.change(among([stub]), state=TRIMMED, todo=None, ids=list(absent), refs=refs, count=len(absent))
+            self.state.update_stubs(
+                id_filter([stub]), state=TRIMMED, todo=None, ids=list(absent), refs=refs, count=len(absent)
+            )
         else:
-            self.state.change(among([stub]), state=PROPOSED)
-            self.state.forget(among([stub]))
+            self.state.update_stubs(id_filter([stub]), state=PROPOSED)
+            self.state.delete_stubs(id_filter([stub]))
 
-    def _publish(self, summaries: Mapping[str, StubSummary]) -> None:
+    def _publish_summaries(self, summaries: Mapping[str, StubSummary]) -> None:
         with self._publishing:
             self._summaries, self._catalog, self._version = summaries, None, secrets.token_hex(8)
             self.state.put_record(version=self._version)
 
     @contextmanager
-    def _writing(self, fatal: type[Exception] = Exception) -> Iterator[None]:
+    def _guard_write(self, fatal: type[Exception] = Exception) -> Iterator[None]:
         """Give up being the keeper after an error that leaves open whether a write will take effect."""
         try:
             self.check()
@@ -264,19 +269,19 @@ class StubKeeper:
             raise
 
 
-def _merged(known: Mapping[str, StubSummary], stubs: Iterable[Mapping[str, Any]]) -> dict[str, StubSummary]:
-    summaries = dict(known)
+def _merge_summaries(base: Mapping[str, StubSummary], stubs: Iterable[Mapping[str, Any]]) -> dict[str, StubSummary]:
+    summaries = dict(base)
     for stub in stubs:
         summary = StubSummary(**stub["summary"])
         summaries[stub["ns"]] = summaries.get(stub["ns"], summary) | summary
     return summaries
 
 
-def _parts(stubs: Iterable[Stub]) -> Iterator[list[Stub]]:
-    return in_parts(stubs, lambda stub: stub["size"])
+def _batch_stubs(stubs: Iterable[Stub]) -> Iterator[list[Stub]]:
+    return batch_by_size(stubs, lambda stub: stub["size"])
 
 
-def _lost() -> errors.StoreUnavailable:
+def _keeper_lost_error() -> errors.StoreUnavailable:
     return errors.StoreUnavailable(
         "serve", NAME, "it was interrupted, restored or failed over", "The gateway reconnects."
     )

@@ -58,7 +58,7 @@ class GatewayListener:
     def close(self) -> None:
         """Stop listening, and cut every connection."""
         self._closed.set()
-        for connection in (self._socket, *(one for pair in self._open.copy().values() for one in pair)):
+        for connection in (self._socket, *(sock for pair in self._open.copy().values() for sock in pair)):
             with suppress(OSError):
                 socket.socket.shutdown(connection, socket.SHUT_RDWR)  # not SSLSocket's, which would turn TLS off
         self._socket.close()
@@ -81,11 +81,11 @@ class GatewayListener:
     def _serve(self, client: socket.socket, host: str) -> None:
         keeper, thread = self._keeper, threading.current_thread()
         try:
-            with ExitStack() as closing:
-                closing.enter_context(client).settimeout(HANDSHAKE_SECONDS)
+            with ExitStack() as cleanup:
+                cleanup.enter_context(client).settimeout(HANDSHAKE_SECONDS)
                 if self._tls:
-                    client = closing.enter_context(self._tls.wrap_socket(client, server_side=True))
-                server = closing.enter_context(keeper.server.connect(keeper.address))
+                    client = cleanup.enter_context(self._tls.wrap_socket(client, server_side=True))
+                server = cleanup.enter_context(keeper.server.connect(keeper.address))
                 self._open[thread] = client, server
                 keeper.check()  # a server that was restored from its files has cut all earlier connections
                 if not self._closed.is_set():

@@ -48,14 +48,14 @@ class Gateway(Service):
                     ):
                         problem = ""
                         self._report(f"listening on {self._listen} for {keeper.address[0]}:{keeper.address[1]}")
-                        self._keep(keeper, stop)
+                        self._run_keeper(keeper, stop)
                 except errors.TransientError as exc:
                     if exc.cause != problem:
                         self._report(f"waiting for {exc.subject}: {exc.cause}")
                     problem = exc.cause
                     stop.wait(RETRY_SECONDS * random.uniform(0.5, 1.5))  # two that start together see each other
 
-    def _keep(self, keeper: StubKeeper, stop: threading.Event) -> None:
+    def _run_keeper(self, keeper: StubKeeper, stop: threading.Event) -> None:
         report_at, is_warm = 0.0, False
         while not stop.is_set():
             keeper.check()

@@ -12,8 +12,8 @@ from tiering import errors
 from tiering.gateway.keeper import StubKeeper
 from tiering.gateway.plan import wire
 from tiering.gateway.plan.commands import CHANGES_CATALOG, HELLO, READS_NO_DOCUMENTS, reach_of
-from tiering.gateway.plan.filters import Reach, both
-from tiering.gateway.plan.pages import LimitedFind, page_of
+from tiering.gateway.plan.filters import Reach, intersect_reaches
+from tiering.gateway.plan.pages import LimitedFind, parse_limited_find
 from tiering.gateway.plan.stubs import Document
 from tiering.gateway.stores import codec
 from tiering.service import Reporter
@@ -78,9 +78,9 @@ class OpenTransactions:
                 self._began[key] = recalls
                 if len(self._began) > _TRANSACTIONS_MAX:
                     del self._began[next(iter(self._began))]
-            began = self._began.get(key)
+            snapshot = self._began.get(key)
         for namespace in reach:
-            if began is None or began.get(namespace) != recalls.get(namespace):
+            if snapshot is None or snapshot.get(namespace) != recalls.get(namespace):
                 cause = "documents were recalled after the transaction began"
                 raise errors.CommitConflict("read", namespace, cause, "Run the transaction again.")
 
@@ -118,7 +118,7 @@ class ClientSession:
         command = codec.command_of(message)
         name = next(iter(command), "")
         if name in HELLO and message.opcode != wire.OP_REPLY and not wire.has_more_to_come(request):
-            self._greet(message, command)
+            self._relay_hello(message, command)
             return
         if message.opcode != wire.OP_MSG:
             raise wire.Malformed("legacy opcodes are supported only for the handshake; use a driver for MongoDB 3.6+")
@@ -126,12 +126,14 @@ class ClientSession:
             self._may_use.clear()
         self._traffic.begin(self, command)
         try:
-            reply = self._prepare(name, message, command)
+            reply = self._recall_for_command(name, message, command)
         except errors.TieringError as exc:
             reply = self._refuse(message, command, exc)
         if message.flags & wire.MORE_TO_COME:
             self._server.send(request)
-            self._ask(command, ping=1)  # an unacknowledged write is running until the server takes the next command
+            self._run_as_client(
+                command, ping=1
+            )  # an unacknowledged write is running until the server takes the next command
         else:
             reply = reply or self._exchange(request)
         if name in CHANGES_CATALOG or not name:
@@ -143,32 +145,36 @@ class ClientSession:
         if reply:
             self._client.send(reply)
 
-    def _greet(self, message: wire.WireMessage, command: Document) -> None:
+    def _relay_hello(self, message: wire.WireMessage, command: Document) -> None:
         """Relay `hello`, so that neither compression is negotiated nor another address is learned."""
         match command:
             case {"client": {"application": {"name": name}}}:
                 self._knows_stubs = name in KNOWS_STUBS
-        self._server.send(codec.edited(message, without=["compression"]))
+        self._server.send(codec.edit_message(message, without=["compression"]))
         while True:
             reply = self._server.receive()
             answer = wire.parse(reply)
             if number := codec.decode(answer.body).get("connectionId"):
                 self._traffic.connections[self] = number
-            self._client.send(codec.edited(answer, without=_TOPOLOGY))
+            self._client.send(codec.edit_message(answer, without=_TOPOLOGY))
             if not wire.has_more_to_come(reply):
                 return
 
-    def _prepare(self, name: str, message: wire.WireMessage, command: Document) -> bytes | None:
+    def _recall_for_command(self, name: str, message: wire.WireMessage, command: Document) -> bytes | None:
         """Recall what a command needs. Return the server's reply if that took running it."""
         if self._knows_stubs or (name in READS_NO_DOCUMENTS and "startTransaction" not in command):
             return None
         catalog = self._keeper.catalog()
-        page = page_of(command, catalog) if name == "find" and not message.flags & wire.MORE_TO_COME else None
+        page = (
+            parse_limited_find(command, catalog) if name == "find" and not message.flags & wire.MORE_TO_COME else None
+        )
         if page and page.is_single and self._is_allowed(page.namespace, command):
             return self._try_page(wire.build(message), page, lambda: reach_of(command, catalog))
-        reach = {one: part for one, part in reach_of(command, catalog).items() if self._is_allowed(one, command)}
+        reach = {ns: part for ns, part in reach_of(command, catalog).items() if self._is_allowed(ns, command)}
         if page and reach:  # a try must leave no cursor open
-            return self._try_page(codec.edited(message, batchSize=page.limit, singleBatch=True), page, lambda: reach)
+            return self._try_page(
+                codec.edit_message(message, batchSize=page.limit, singleBatch=True), page, lambda: reach
+            )
         if reach and isinstance(concern := command.get("readConcern"), dict) and "atClusterTime" in concern:
             cause = "a read at a past cluster time cannot see recalled documents"
             raise errors.Unsupported("read", min(reach), cause, "Use a transaction, or stay within the hot window.")
@@ -182,7 +188,7 @@ class ClientSession:
         """Run a find, and recall the nearest stubs until no trimmed document could change its result."""
         keeper, reach = self._keeper, None
         for limit in _STUBS_PER_TRY:
-            before = keeper.recalls.get(page.namespace)
+            recall_count = keeper.recalls.get(page.namespace)
             self._server.send(request)
             if reach is None:  # while the server works
                 reach = analyse().get(page.namespace, [])
@@ -193,13 +199,13 @@ class ClientSession:
             if not answer["ok"]:
                 return reply
             contenders = page.contenders(answer["cursor"]["firstBatch"])
-            needed = reach if contenders is None else both(reach, contenders)
+            needed = reach if contenders is None else intersect_reaches(reach, contenders)
             if not needed:
                 return reply
-            if not keeper.recall_some(page.namespace, needed, datetime.now(UTC), limit, page.direction):
+            if not keeper.recall_batch(page.namespace, needed, datetime.now(UTC), limit, page.direction):
                 if contenders is None:
                     return None  # nothing is trimmed, but the single batch may have been cut short
-                if keeper.recalls.get(page.namespace) == before:
+                if keeper.recalls.get(page.namespace) == recall_count:
                     return reply
         if reach:
             keeper.recall(page.namespace, reach)
@@ -209,7 +215,7 @@ class ClientSession:
         """Ask the server whether this client has any privilege in a database. If not, it refuses the command too."""
         database = namespace.partition(".")[0]
         if database not in self._may_use:
-            answer = self._ask(
+            answer = self._run_as_client(
                 command, database, listCollections=1, filter={"name": "-"}, nameOnly=True, authorizedCollections=True
             )
             if answer["ok"]:
@@ -222,7 +228,7 @@ class ClientSession:
         """Build the reply to a command that is not forwarded. As on the server, an error ends a transaction."""
         is_retried = "autocommit" in command and isinstance(error, errors.CommitConflict)
         if "autocommit" in command:
-            self._ask(
+            self._run_as_client(
                 command,
                 "admin",
                 abortTransaction=1,
@@ -236,9 +242,9 @@ class ClientSession:
         body = {"ok": 0.0, "errmsg": f"tiering gateway: {error}", **(_RETRY_TRANSACTION if is_retried else _FAILED)}
         return wire.op_msg(codec.encode(body), message.request_id)
 
-    def _ask(self, like: Document, database: str = "admin", **command: Any) -> Document:
+    def _run_as_client(self, template: Document, database: str = "admin", **command: Any) -> Document:
         """Run a command of our own as the client."""
-        command |= {"$db": database} | {name: like[name] for name in _STABLE_API if name in like}
+        command |= {"$db": database} | {name: template[name] for name in _STABLE_API if name in template}
         return codec.decode(wire.parse(self._exchange(wire.op_msg(codec.encode(command)))).body)
 
     def _exchange(self, request: bytes) -> bytes:

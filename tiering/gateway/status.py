@@ -34,7 +34,7 @@ class GatewayStatus:
     @property
     def unreachable(self) -> int:
         """The trimmed documents that no gateway is there to recall."""
-        return 0 if self.running else sum(one.trimmed for one in self.collections)
+        return 0 if self.running else sum(item.trimmed for item in self.collections)
 
 
 def read_status(server: UpstreamServer) -> GatewayStatus:
@@ -43,7 +43,7 @@ def read_status(server: UpstreamServer) -> GatewayStatus:
     record, collections = state.record(), []
     scheduled = record.get("scheduled", ())
     for name in sorted({*scheduled, *state.namespaces()}):
-        trimmed, recalled = (state.documents({"ns": name, "used_at": {test: NEVER}}) for test in ("$eq", "$gt"))
+        trimmed, recalled = (state.count_documents({"ns": name, "used_at": {test: NEVER}}) for test in ("$eq", "$gt"))
         collections.append(CollectionCounts(name, server.count(name), trimmed, recalled, name in scheduled))
     is_running = bool(record and server.gateways())
     live = record if is_running else {}
@@ -57,7 +57,7 @@ def collect_gateway(server: UpstreamServer) -> Sample:
     status = read_status(server)
     if not (status.running or status.collections):
         return Sample({})
-    values = {Series("gateway_trimmed_documents", one.collection): float(one.trimmed) for one in status.collections}
+    values = {Series("gateway_trimmed_documents", item.collection): float(item.trimmed) for item in status.collections}
     values[Series("gateway_unreachable_documents")] = status.unreachable
     values[Series("gateway_connections")] = status.connections
     values[Series("gateway_direct_clients")] = len(status.direct_clients)

@@ -7,7 +7,7 @@ from collections import Counter, deque
 from collections.abc import Sequence
 
 from tiering.gateway.plan.commands import StubCatalog, reach_of
-from tiering.gateway.plan.filters import EVERYTHING, Reach, either
+from tiering.gateway.plan.filters import EVERYTHING, Reach, unite_reaches
 from tiering.gateway.plan.stubs import Document
 from tiering.gateway.stores.server import OWN_SCAN, UpstreamServer
 
@@ -19,7 +19,7 @@ _SERVERS = ("NetworkInterface", "MongoDB Internal Client")
 class RunningCommands:
     """The sessions' running commands. Each change is one operation on a dict or list, and needs no lock.
 
-    A session registers a command before it looks for stubs, and a trim claims its stubs before it calls `in_use`. So
+    A session registers a command before it looks for stubs, and a trim claims its stubs before it calls `reach_in_use`. So
     at least one of the two sees the other.
 
     Attributes:
@@ -55,7 +55,7 @@ class RunningCommands:
         since = time.monotonic() - RECENT_SECONDS
         return sum(at > since for at in self._failed_at.copy())
 
-    def in_use(self, server: UpstreamServer, catalog: StubCatalog, namespace: str) -> Reach:
+    def reach_in_use(self, server: UpstreamServer, catalog: StubCatalog, namespace: str) -> Reach:
         """Return what running commands, open cursors and transactions can reach in a collection.
 
         The server is asked for the cursors, because they outlive their connection and the gateway.
@@ -67,27 +67,27 @@ class RunningCommands:
                 operations = server.operations()
             finally:
                 self._begun = None
-            cursors = [one["cursor"] for one in operations if "cursor" in one]
-            listed = [cursor.get("cursorId") for cursor in cursors]
+            cursors = [op["cursor"] for op in operations if "cursor" in op]
+            cursor_ids = [cursor.get("cursorId") for cursor in cursors]
             # The listing is not atomic: it can miss a cursor that a getMore takes up meanwhile.
-            if any("getMore" in command and command["getMore"] not in listed for command in (*running, *begun)):
+            if any("getMore" in command and command["getMore"] not in cursor_ids for command in (*running, *begun)):
                 continue
-            if any(self._is_opaque(one, namespace) for one in operations):
+            if any(self._is_opaque(op, namespace) for op in operations):
                 continue
             commands = [*running, *(cursor.get("originatingCommand", {}) for cursor in cursors)]
-            others = [command for command in commands if command.get("comment") != OWN_SCAN]
-            return either(reach_of(command, catalog).get(namespace, []) for command in others)
+            client_commands = [command for command in commands if command.get("comment") != OWN_SCAN]
+            return unite_reaches(reach_of(command, catalog).get(namespace, []) for command in client_commands)
         return EVERYTHING
 
     def direct_clients(self, operations: Sequence[Document]) -> list[str]:
         """List the hosts of the drivers that are connected to the server itself, other than ours and its replicas'."""
-        ours = set(self.connections.copy().values())
+        our_ids = set(self.connections.copy().values())
         return sorted({
-            one["client"].rpartition(":")[0]
-            for one in operations
-            if one["type"] == "op" and "clientMetadata" in one and "client" in one
-            if one.get("connectionId") not in ours and not one.get("appName", "").startswith("tiering")
-            if not one["clientMetadata"]["driver"]["name"].startswith(_SERVERS)
+            op["client"].rpartition(":")[0]
+            for op in operations
+            if op["type"] == "op" and "clientMetadata" in op and "client" in op
+            if op.get("connectionId") not in our_ids and not op.get("appName", "").startswith("tiering")
+            if not op["clientMetadata"]["driver"]["name"].startswith(_SERVERS)
         })  # fmt: skip
 
     def _is_opaque(self, operation: Document, namespace: str) -> bool:

@@ -14,40 +14,42 @@ from tiering.gateway.plan import stubs
 from tiering.gateway.stores import codec
 from tiering.gateway.stores.server import UpstreamServer
 from tiering.gateway.stores.state import PROPOSED, TRIM, GatewayState, Stub
-from tiering.originals.plan import CollectionLayout, Original, in_parts, pack_refs
+from tiering.originals.plan import CollectionLayout, Original, batch_by_size, pack_refs
 from tiering.originals.store import Originals
 from tiering.policy.gateway import HotWindow
 
 STUB_DOCUMENTS, STUB_BYTES = 500, 1 << 20
 
 
-def propose(server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime) -> Iterator[list[Stub]]:
+def propose_stubs(
+    server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime
+) -> Iterator[list[Stub]]:
     """Yield stubs in batches. Every document in them has just been read back from the originals, byte for byte."""
     namespace, layout = window.namespace, CollectionLayout(window.series[:1], window.time, window.subject)
     fields = stubs.token_fields([*window.series, *window.lookups], server.indexes(namespace), window.time)
-    for part in in_parts(_groups(server, window, now), lambda group: sum(map(len, group))):
+    for part in batch_by_size(_document_groups(server, window, now), lambda group: sum(map(len, group))):
         documents = [document for group in part for document in group]
-        kept = {one.document: one for one in originals.keep(namespace, layout, documents, now)}
-        made = [stub_of(window, fields, [kept[one] for one in group if one in kept]) for group in part]
-        yield [stub for stub in made if stub]
+        stored = {original.document: original for original in originals.keep(namespace, layout, documents, now)}
+        proposals = [stub_of(window, fields, [stored[raw] for raw in group if raw in stored]) for group in part]
+        yield [stub for stub in proposals if stub]
 
 
-def _groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:
+def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:
     """Yield the documents of each future stub. Those that a stub lists already were recalled, and are still in use."""
     state = GatewayState(server)
-    for _, series in groupby(server.older(window, stubs.cutoff(now, window.length)), itemgetter("series")):
-        for ids in _runs(islice(series, window.keep, None)):
+    for _, series in groupby(server.find_older(window, stubs.trim_cutoff(now, window.length)), itemgetter("series")):
+        for ids in _batch_ids(islice(series, window.keep, None)):
             listing = state.find({"ns": window.namespace, "ids": {"$in": ids}}, "ids")
-            if free := set(ids).difference(*(stub["ids"] for stub in listing)):
-                yield server.read(window.namespace, list(free))
+            if unlisted_ids := set(ids).difference(*(stub["ids"] for stub in listing)):
+                yield server.read(window.namespace, list(unlisted_ids))
 
 
-def _runs(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
+def _batch_ids(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
     ids, size = list[Any](), 0
-    for one in series:
-        if stubs.is_listable(one["_id"]) and one["size"] <= stubs.DOCUMENT_BYTES_MAX:
-            ids.append(one["_id"])
-            size += one["size"]
+    for entry in series:
+        if stubs.is_listable(entry["_id"]) and entry["size"] <= stubs.DOCUMENT_BYTES_MAX:
+            ids.append(entry["_id"])
+            size += entry["size"]
         if len(ids) == STUB_DOCUMENTS or size >= STUB_BYTES:
             yield ids
             ids, size = [], 0
@@ -57,29 +59,31 @@ def _runs(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
 
 def stub_of(window: HotWindow, fields: Sequence[str], originals: Sequence[Original]) -> Stub | None:
     """Describe documents, given in the order of `_id`, leaving out those that a stub cannot stand for."""
-    chosen, ids, times, values = list[Original](), list[Any](), list[Any](), set[tuple[str, Any]]()
-    for one in originals:
-        document = codec.decode_exactly(one.document) if len(one.document) <= stubs.DOCUMENT_BYTES_MAX else None
-        if document is None or (found := stubs.hashable_values(document, window.time, fields)) is None:
+    members, ids, times, values = list[Original](), list[Any](), list[Any](), set[tuple[str, Any]]()
+    for original in originals:
+        document = (
+            codec.decode_exactly(original.document) if len(original.document) <= stubs.DOCUMENT_BYTES_MAX else None
+        )
+        if document is None or (pairs := stubs.hashable_values(document, window.time, fields)) is None:
             continue
         if not times or type(document[window.time]) is type(times[0]):  # it may have changed since the scan
-            chosen.append(one)
+            members.append(original)
             ids.append(document["_id"])
             times.append(document[window.time])
-            values.update(found)
-    if not chosen:
+            values.update(pairs)
+    if not members:
         return None
     return {
         "ns": window.namespace,
         "state": PROPOSED,
         "todo": TRIM,
-        "count": len(chosen),
-        "size": sum(len(one.document) for one in chosen),
+        "count": len(members),
+        "size": sum(len(original.document) for original in members),
         "first": min(times),
         "last": max(times),
         "summary": asdict(stubs.summarise(ids, times, window.time, fields)),
-        "digest": digest_of(one.document for one in chosen),
-        "tokens": [stubs.token(window.namespace, field, value) for field, value in values],
+        "digest": digest_of(original.document for original in members),
+        "tokens": [stubs.hash_token(window.namespace, field, value) for field, value in values],
         "ids": ids,
-        "refs": pack_refs(one.ref for one in chosen),
+        "refs": pack_refs(original.ref for original in members),
     }

@@ -42,8 +42,8 @@ class ChangedKeys:
             if self.keys is None or self._rows > self.rows_max:
                 self.add_unknown()
                 return
-            changed = (row_key(self.dataset.name, key, row), *affected_keys(self.dataset, row))
-            self.keys.update(one.text for one in changed)
+            cache_keys = (row_key(self.dataset.name, key, row), *affected_keys(self.dataset, row))
+            self.keys.update(cache_key.text for cache_key in cache_keys)
 
     def add_unknown(self) -> None:
         """Note that there are rows whose keys are not listed."""
@@ -51,13 +51,13 @@ class ChangedKeys:
 
 
 @contextmanager
-def invalidating(stores: Stores, dataset: Dataset) -> Iterator[ChangedKeys]:
+def invalidate_on_exit(stores: Stores, dataset: Dataset) -> Iterator[ChangedKeys]:
     """Invalidate the rows that the block has noted, also if it fails: its commit may have succeeded."""
     changed = ChangedKeys(dataset, ROWS_MAX if stores.heat.url else 0)  # applications may have a Redis all the same
     try:
         yield changed
     finally:
-        if changed.keys is None or (changed.keys and not _forget(stores, list(changed.keys))):
+        if changed.keys is None or (changed.keys and not _delete_keys(stores, list(changed.keys))):
             invalidate_cache(stores)
 
 
@@ -69,7 +69,7 @@ def primary_key(connection: Connection, table: str) -> list[str]:
     return [name for (name,) in fetch(connection, statement, (partitions.regclass(table),))]
 
 
-def _forget(stores: Stores, keys: Sequence[str]) -> bool:
+def _delete_keys(stores: Stores, keys: Sequence[str]) -> bool:
     """Delete keys from Redis, and return whether that succeeded."""
 
     async def forget() -> None:

@@ -13,17 +13,17 @@ from itertools import islice
 from multiprocessing.pool import ThreadPool
 
 from tiering import errors
-from tiering.lifecycle.cancel import cancel_if_abandoned, emptied_moves
+from tiering.lifecycle.cancel import cancel_if_abandoned, find_emptied_moves
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.movers import mover_of
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.steps import MoveStep, group_moves
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, verdict_of
-from tiering.lifecycle.planning.survey import dataset_named as dataset_named
-from tiering.lifecycle.planning.survey import pins_of
 from tiering.lifecycle.planning.survey import plan_dataset as plan_dataset
-from tiering.lifecycle.planning.survey import survey as survey
+from tiering.lifecycle.planning.survey import read_active_pins
+from tiering.lifecycle.planning.survey import require_dataset as require_dataset
+from tiering.lifecycle.planning.survey import survey_dataset as survey_dataset
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.rows.return_rows import resume_return
 from tiering.lifecycle.steps import GroupOutcome, StepResult, run_group
@@ -35,7 +35,7 @@ from tiering.stores.opening import Stores
 def begin_moves(stores: Stores, plan: Plan) -> list[int]:
     """Record a plan's moves in the ledger and return their ids. A repeated call returns the same ids."""
     move_ids = stores.ledger.open_moves(plan, stores.policies.version)
-    unusual_expiry.review(stores, plan)
+    unusual_expiry.review_plan(stores, plan)
     return move_ids
 
 
@@ -55,7 +55,7 @@ def run_moves(
 def run_move(stores: Stores, move_id: int, now: datetime, owner: str) -> Receipt:
     """Run all remaining steps of one move in this process."""
     run_moves(stores, [move_id], now, owner)
-    return receipt(stores, move_id)
+    return read_receipt(stores, move_id)
 
 
 def run_in_groups(
@@ -69,14 +69,14 @@ def run_in_groups(
     Raises:
         NotReconciled: the stores diverge after a restore or failover.
     """
-    waiting = iter(move_ids)
-    groups = [list(islice(waiting, len(group))) for group in group_moves(moves, 1)]
+    remaining_ids = iter(move_ids)
+    groups = [list(islice(remaining_ids, len(group))) for group in group_moves(moves, 1)]
     for ids, outcome in zip(groups, _run_groups(stores, groups, now, owner, min(lanes, len(groups))), strict=True):
-        for move_id, done in zip(ids, receipts(stores, ids), strict=True):
+        for move_id, receipt in zip(ids, read_receipts(stores, ids), strict=True):
             error = outcome.failed.get(move_id) or outcome.leased.get(move_id)
             if error and not isinstance(error, errors.TieringError):
                 raise error
-            yield error if isinstance(error, errors.TieringError) else done
+            yield error if isinstance(error, errors.TieringError) else receipt
 
 
 def _run_groups(
@@ -90,7 +90,7 @@ def _run_groups(
         yield from pool.imap(run, groups)
 
 
-def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> int:
+def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> int:
     """Retire the sources that a crash after the commit left in another store, and return their number.
 
     Also cancels the moves of deletes that were killed, and the moves that such a delete left without rows; and
@@ -102,7 +102,7 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
     marks.guard_move(stores, f"moves of {dataset.name}", (), advances=False)
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     deletes = [record for record in moves if record.transition is Transition.DELETE]
-    for record in (*deletes, *emptied_moves(stores, dataset, moves)):
+    for record in (*deletes, *find_emptied_moves(stores, dataset, moves)):
         cancel_if_abandoned(MoveContext(stores, dataset, record, now, owner))
     for record in moves:
         resume_return(MoveContext(stores, dataset, record, now, owner))
@@ -111,17 +111,17 @@ def finish_open(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> 
     )
 
 
-def receipt(stores: Stores, move_id: int) -> Receipt:
+def read_receipt(stores: Stores, move_id: int) -> Receipt:
     """Return the result or the progress of a move."""
-    return _receipt(stores.ledger.move(move_id))
+    return _build_receipt(stores.ledger.read_move(move_id))
 
 
-def receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
+def read_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
     """Return the receipts of several moves, in the given order."""
-    return [_receipt(record) for record in stores.ledger.moves_of(move_ids)]
+    return [_build_receipt(record) for record in stores.ledger.read_moves(move_ids)]
 
 
-def _receipt(record: MoveRecord) -> Receipt:
+def _build_receipt(record: MoveRecord) -> Receipt:
     return Receipt(
         unit=record.unit,
         transition=record.transition,
@@ -139,27 +139,27 @@ def _receipt(record: MoveRecord) -> Receipt:
 
 def read_verdict(stores: Stores, dataset: Dataset, span: TimeRange, now: datetime) -> Verdict:
     """Return the results of the checkpoints that the rows of a range take on leaving the hot tier. Read-only."""
-    leaving = (Transition.HOT_TO_WARM, Transition.MERGE)
+    transitions = (Transition.HOT_TO_WARM, Transition.MERGE)
     # Moves first: one that commits in between is then found in its new tier.
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
-    checked = {move.unit.begin for move in moves if move.transition in leaving and move.details.is_checked}
-    residences, newest = survey(stores, dataset)
-    plan = plan_moves(dataset, residences, newest, now, leaving, pins_of(stores, dataset, now))
-    return verdict_of(span.limit(plan), residences, checked)
+    checked_begins = {move.unit.begin for move in moves if move.transition in transitions and move.details.is_checked}
+    residences, newest = survey_dataset(stores, dataset)
+    plan = plan_moves(dataset, residences, newest, now, transitions, read_active_pins(stores, dataset, now))
+    return verdict_of(span.limit_plan(plan), residences, checked_begins)
 
 
-def release(stores: Stores, unit: Unit, actor: str, force_reason: str = "") -> MoveRecord:
+def release_unit(stores: Stores, unit: Unit, actor: str, force_reason: str = "") -> MoveRecord:
     """Release a quarantined unit. Its checkpoint runs again, or is overridden if `force_reason` is given."""
     return stores.ledger.release(unit.name, unit.dataset, unit.begin, actor, force_reason)
 
 
-def release_all(stores: Stores, dataset_name: str, actor: str, force_reason: str = "") -> list[MoveRecord]:
+def release_all_units(stores: Stores, dataset_name: str, actor: str, force_reason: str = "") -> list[MoveRecord]:
     """Release every quarantined unit of a dataset.
 
     Raises:
         NotFound: no unit is quarantined.
     """
-    held = stores.ledger.moves(dataset_name, (State.QUARANTINED,))
-    if not held:
+    quarantined_moves = stores.ledger.moves(dataset_name, (State.QUARANTINED,))
+    if not quarantined_moves:
         raise errors.NotFound("release", dataset_name, "none of its units is quarantined", "See `tiering explain`.")
-    return [release(stores, record.unit, actor, force_reason) for record in held]
+    return [release_unit(stores, record.unit, actor, force_reason) for record in quarantined_moves]

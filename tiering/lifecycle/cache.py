@@ -27,7 +27,7 @@ def invalidate_cache(stores: Stores) -> None:
         # A random step, so that a restored ledger does not repeat an epoch of the abandoned history.
         execute(connection, "UPDATE tiering.access_epoch SET epoch = epoch + 1000 + floor(random() * 10000)")
     with stores.warm.transaction("invalidate", "the cache", read_only=True) as connection:
-        clients = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %s"
-        has_clients = fetch_value(connection, clients, (CLIENT_NAME,))
+        statement = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = %s"
+        has_clients = fetch_value(connection, statement, (CLIENT_NAME,))
     if has_clients:
         time.sleep(TRUST_SECONDS)

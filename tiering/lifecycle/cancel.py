@@ -18,36 +18,36 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 
-def cancel(work: MoveContext, connection: Connection, reason: str) -> None:
+def cancel_move(context: MoveContext, connection: Connection, reason: str) -> None:
     """End a move whose lease the transaction holds. Its sealed rows are late rows again, and its object is trash."""
-    stores, move, effects = work.stores, work.record, UNDO_EFFECTS[work.dataset.form]
-    home = read_unit(connection, move.unit)
+    stores, move, effects = context.stores, context.record, UNDO_EFFECTS[context.dataset.form]
+    record = read_unit(connection, move.unit)
     if move.transition is not Transition.DELETE:
-        effects.cancel(work, connection)
-    if move.target.startswith("s3://") and move.target != (home and home.location):
+        effects.cancel(context, connection)
+    if move.target.startswith("s3://") and move.target != (record and record.location):
         with suppress(errors.NotFound):
-            work.trash(connection, "lake", move.target, stores.objects.stat(stores.key(move.target)).size)
-    takeover.mark_undone(connection, [move.move_id], (home or move).unit.generation)
-    work.audit(connection, "cancel", transition=move.transition, reason=reason)
-    if home and home.tier is Tier.WARM:
-        effects.recount(work, connection, home.unit)
+            context.record_trash(connection, "lake", move.target, stores.objects.stat(stores.key(move.target)).size)
+    takeover.mark_undone(connection, [move.move_id], (record or move).unit.generation)
+    context.audit(connection, "cancel", transition=move.transition, reason=reason)
+    if record and record.tier is Tier.WARM:
+        effects.recount(context, connection, record.unit)
 
 
-def emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
+def find_emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
     """Return the open moves whose sealed table a delete has emptied and trashed, before it could tell the ledger."""
-    leaving = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
-    return UNDO_EFFECTS[dataset.form].emptied_moves(stores, dataset, leaving) if leaving else []
+    hot_moves = [move for move in moves if move.transition is Transition.HOT_TO_WARM]
+    return UNDO_EFFECTS[dataset.form].emptied_moves(stores, dataset, hot_moves) if hot_moves else []
 
 
-def cancel_if_abandoned(work: MoveContext) -> None:
+def cancel_if_abandoned(context: MoveContext) -> None:
     """Cancel a move that a killed delete has left behind, if it is still open and no process is working on it."""
-    stores = work.stores
-    if stores.ledger.move(work.record.move_id).state not in OPEN_STATES:
+    stores = context.stores
+    if stores.ledger.read_move(context.record.move_id).state not in OPEN_STATES:
         return
     with (
         suppress(errors.LeaseHeld),
-        stores.warm.transaction("cancel", str(work.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
+        stores.warm.transaction("cancel", str(context.record), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        takeover.take_leases(connection, work.unit, [work.record.move_id])
-        if (record := stores.ledger.move(work.record.move_id)).state in OPEN_STATES:
-            cancel(work.at(record), connection, "it was interrupted")
+        takeover.take_leases(connection, context.unit, [context.record.move_id])
+        if (record := stores.ledger.read_move(context.record.move_id)).state in OPEN_STATES:
+            cancel_move(context.with_record(record), connection, "it was interrupted")

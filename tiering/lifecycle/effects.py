@@ -17,16 +17,16 @@ class TransitionEffects(Protocol):
     any point and is then called again, so it records a target before writing it.
     """
 
-    def seal(self, work: MoveContext) -> MoveRecord:
+    def seal(self, context: MoveContext) -> MoveRecord:
         """Fix the source, so that it no longer changes unnoticed. Advances to SEALED."""
 
-    def copy(self, work: MoveContext) -> MoveRecord:
+    def copy(self, context: MoveContext) -> MoveRecord:
         """Make the new copy, which no reader sees yet. Advances to COPIED."""
 
-    def verify(self, work: MoveContext) -> MoveRecord:
+    def verify(self, context: MoveContext) -> MoveRecord:
         """Compare the copy with its source. Advances to VERIFIED, or raises VerificationError."""
 
-    def commit(self, work: MoveContext) -> MoveRecord:
+    def commit(self, context: MoveContext) -> MoveRecord:
         """Make the copy authoritative and trash what it supersedes, in one transaction. Advances to COMMITTED."""
 
 
@@ -34,7 +34,7 @@ class TransitionEffects(Protocol):
 class CheckedTransitionEffects(TransitionEffects, Protocol):
     """A transition that puts rows in a new place, and therefore validates their quality between seal and copy."""
 
-    def check(self, work: MoveContext) -> CheckpointReport:
+    def check(self, context: MoveContext) -> CheckpointReport:
         """Run the checkpoint. Writes nothing."""
 
 
@@ -42,5 +42,5 @@ class CheckedTransitionEffects(TransitionEffects, Protocol):
 class SinglePassTransitionEffects(TransitionEffects, Protocol):
     """A transition that reads its rows only once, and validates them while it copies them (decision 14)."""
 
-    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
+    def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Run the checkpoint, and keep the copy if it passes. `copy` is called only if no copy was recorded here."""

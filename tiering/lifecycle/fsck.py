@@ -17,25 +17,25 @@ from psycopg2 import sql
 
 from tiering import errors
 from tiering.lifecycle.compliance.audit import check_chain
-from tiering.lifecycle.definitions.check import find_orphans, find_refusal
+from tiering.lifecycle.definitions.check import find_orphaned_datasets, find_refusal
 from tiering.lifecycle.documents import collections, locations
-from tiering.lifecycle.documents.trash import read_trash_location
-from tiering.lifecycle.documents.unknown import find_unknown
+from tiering.lifecycle.documents.trash import parse_trash_location
+from tiering.lifecycle.documents.unknown import find_unknown_documents
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
-from tiering.lifecycle.lake.lake_file import fetched
-from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.lake.lake_file import open_lake_file
+from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding, confirmed_findings
-from tiering.lifecycle.plan.grid import overlapping
-from tiering.lifecycle.plan.marks import went_back
+from tiering.lifecycle.plan.grid import find_overlaps
+from tiering.lifecycle.plan.marks import ledger_may_be_restored
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
 from tiering.lifecycle.sweep import unused_stage_tables
 from tiering.lifecycle.sweep.restore_window import restorable_until
 from tiering.model import Dataset, Fingerprint, Form, State, Tier
 from tiering.model.text import plural
-from tiering.policy.spans import subtract
+from tiering.policy.spans import subtract_span
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.lake.compact import CompactedFile, list_compacted
 from tiering.stores.ledger.object_checks import LiveObject, list_damaged
@@ -90,34 +90,38 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     Raises:
         TieringError: the ledger cannot be read, so there is nothing to compare with.
     """
-    moving = [d for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES]
-    diverged = () if stores.is_reconciling else marks.divergences(stores)
-    all_findings = [FsckFinding(FindingCode.DIVERGED, one.store, one.text) for one in diverged]
+    datasets = [d for d in stores.policies.datasets if d.is_tiered and d.form is not Form.FILES]
+    divergences = () if stores.is_reconciling else marks.find_divergences(stores)
+    all_findings = [FsckFinding(FindingCode.DIVERGED, divergence.store, divergence.text) for divergence in divergences]
     units = objects = rows = 0
     reader = _FsckReader()
-    all_findings += [FsckFinding(FindingCode.UNKNOWN_DATASET, name, text) for name, text in find_orphans(stores)]
-    for dataset in moving:
+    all_findings += [
+        FsckFinding(FindingCode.UNKNOWN_DATASET, name, text) for name, text in find_orphaned_datasets(stores)
+    ]
+    for dataset in datasets:
         store = _TABLES if dataset.form is Form.TABLE else _DOCUMENTS
-        edits = reader.check(store, dataset.name, partial(_find_edit, stores, dataset))
+        edits = reader.check(store, dataset.name, partial(_find_policy_edit, stores, dataset))
         if any(finding.code is FindingCode.EDITED_DEFINITION for finding in edits):
             all_findings += edits
             continue
-        check = _DatasetCheck(stores, dataset, now, reader, bool(diverged))
-        findings, counted = check.run()
+        check = _DatasetCheck(stores, dataset, now, reader, bool(divergences))
+        findings, counts = check.run()
         if findings:
             findings = confirmed_findings(findings, check.run()[0])
         all_findings += findings
-        units, objects = units + counted[0], objects + counted[1]
+        units, objects = units + counts[0], objects + counts[1]
         if deep:
             damaged = {finding.subject for finding in findings}
-            contents, read = _deep(stores, dataset, damaged, reader, progress)
-            all_findings, rows = all_findings + contents, rows + read
-    all_findings += reader.check(_TABLES, "stage tables", lambda: _left_in_stage(stores))
-    all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back(diverged)))
+            contents, rows_read = _check_contents(stores, dataset, damaged, reader, progress)
+            all_findings, rows = all_findings + contents, rows + rows_read
+    all_findings += reader.check(_TABLES, "stage tables", lambda: _find_stage_leftovers(stores))
+    all_findings += reader.check(
+        _LAKE, "audit trail", lambda: check_chain(stores, went_back=ledger_may_be_restored(divergences))
+    )
     return FsckResult((*all_findings, *reader.unreachable.values()), units, objects, rows)
 
 
-def _find_edit(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
+def _find_policy_edit(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
     if refusal := find_refusal(stores, dataset):
         yield FsckFinding(FindingCode.EDITED_DEFINITION, dataset.name, refusal.cause)
 
@@ -156,67 +160,73 @@ class _DatasetCheck:
         """Make one pass. Return the findings, and the number of units and objects checked."""
         stores, name = self.stores, self.dataset.name
         records, trash = stores.ledger.units(name), stores.ledger.trash(name)
-        listed: dict[str, ObjectStat] = {}
+        listing: dict[str, ObjectStat] = {}
 
-        def in_bucket() -> Iterator[FsckFinding]:
-            listed.update({stores.location(o.key): o for o in stores.objects.list(f"lake/{name}/")})
-            yield from self._objects(records, listed)
-            yield from self._trash([item for item in trash if item.store == "lake"], listed)
+        def check_bucket() -> Iterator[FsckFinding]:
+            listing.update({stores.location(o.key): o for o in stores.objects.list(f"lake/{name}/")})
+            yield from self._check_objects(records, listing)
+            yield from self._check_trash([item for item in trash if item.store == "lake"], listing)
 
-        parts = [(_LAKE, in_bucket), (_LAKE, lambda: self._lake(records)), (_LEDGER, self._moves)]
+        parts = [(_LAKE, check_bucket), (_LAKE, lambda: self._check_lake(records)), (_LEDGER, self._check_moves)]
         if self.dataset.form is Form.TABLE:
-            parts += [(_TABLES, lambda: self._tables(records)), (_TABLES, self._columns)]
-        elif stores.hot_documents.is_named:
-            parts += [(_DOCUMENTS, lambda: find_unknown(stores, self.dataset))]
-        others = [item for item in trash if item.store != "lake"]
-        parts += [(_warm_store(self.dataset), lambda: self._trash(others, listed))]
+            parts += [(_TABLES, lambda: self._check_tables(records)), (_TABLES, self._check_columns)]
+        elif stores.hot_documents.is_configured:
+            parts += [(_DOCUMENTS, lambda: find_unknown_documents(stores, self.dataset))]
+        other_trash = [item for item in trash if item.store != "lake"]
+        parts += [(_warm_store(self.dataset), lambda: self._check_trash(other_trash, listing))]
         findings = [finding for store, part in parts for finding in self.reader.check(store, name, part)]
-        return findings, (len(records), len(listed))
+        return findings, (len(records), len(listing))
 
-    def _tables(self, records: list[UnitRecord]) -> Iterator[FsckFinding]:
+    def _check_tables(self, records: list[UnitRecord]) -> Iterator[FsckFinding]:
         stores, name = self.stores, self.dataset.name
         warm = {record.location: record for record in records if record.tier is Tier.WARM}
         with stores.warm.transaction("check", name, read_only=True) as connection:
             parents = (partitions.warm_parent(name), partitions.compressed_parent(name))
-            attached = {child for parent in parents for child in partitions.children(connection, parent)}
+            attached_tables = {child for parent in parents for child in partitions.child_tables(connection, parent)}
             copies = {copy.location: copy for copy in list_copies(connection, name)}
-        for location in sorted(attached):
+        for location in sorted(attached_tables):
             if location not in warm and location not in copies:
                 text = "attached to the warm table, but not a unit in the ledger"
                 yield FsckFinding(FindingCode.UNKNOWN_PARTITION, location, text)
         cold = {record.unit for record in records if record.tier is Tier.COLD}
         for location, copy in copies.items():
-            if location not in attached:
+            if location not in attached_tables:
                 yield FsckFinding(FindingCode.MISSING_TABLE, str(copy.unit), f"its read copy {location} is missing")
             elif copy.unit not in cold:
                 yield FsckFinding(
                     FindingCode.TWO_COPIES, str(copy.unit), f"{location} is an outdated read copy of the unit"
                 )
-        for record in (record for location, record in warm.items() if location not in attached):
+        for record in (record for location, record in warm.items() if location not in attached_tables):
             text = f"the ledger points to {record.location}, which is not attached to the warm table"
             yield FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), text)
         with stores.hot.transaction("check", name, read_only=True) as connection:
-            hot = partitions.hot_and_sealed(connection, self.dataset)
-            owners = partitions.children(connection, self.dataset.table) if self.dataset.table else []
-        named = {(part.begin, part.end): part.name for part in hot if part.begin and part.end}
-        named |= {(record.unit.begin, record.unit.end): str(record.unit) for record in records}
-        for earlier, later in overlapping(named):
-            yield FsckFinding(FindingCode.OVERLAP, named[later], f"its time range overlaps that of {named[earlier]}")
-        left = {record.unit.begin: record for record in records}
+            hot = partitions.list_hot_and_sealed(connection, self.dataset)
+            owner_tables = partitions.child_tables(connection, self.dataset.table) if self.dataset.table else []
+        names_by_range = {(part.begin, part.end): part.name for part in hot if part.begin and part.end}
+        names_by_range |= {(record.unit.begin, record.unit.end): str(record.unit) for record in records}
+        for earlier, later in find_overlaps(names_by_range):
+            yield FsckFinding(
+                FindingCode.OVERLAP, names_by_range[later], f"its time range overlaps that of {names_by_range[earlier]}"
+            )
+        moved_units = {record.unit.begin: record for record in records}
         open_moves = {move.unit.begin for move in stores.ledger.moves(name, OPEN_STATES)}
-        for part in (part for part in hot if part.name not in owners):  # those have late rows for the next merge
-            if part.begin in left and part.end == left[part.begin].unit.end and part.begin not in open_moves:
-                text = f"{part.name} is still in the hot tier, though the unit is {left[part.begin].tier}"
-                yield FsckFinding(FindingCode.TWO_COPIES, str(left[part.begin].unit), text)
+        for part in (part for part in hot if part.name not in owner_tables):  # those have late rows for the next merge
+            if (
+                part.begin in moved_units
+                and part.end == moved_units[part.begin].unit.end
+                and part.begin not in open_moves
+            ):
+                text = f"{part.name} is still in the hot tier, though the unit is {moved_units[part.begin].tier}"
+                yield FsckFinding(FindingCode.TWO_COPIES, str(moved_units[part.begin].unit), text)
 
-    def _columns(self) -> Iterator[FsckFinding]:
+    def _check_columns(self) -> Iterator[FsckFinding]:
         name = self.dataset.name
         with self.stores.hot.transaction("describe", name, read_only=True) as connection:
-            if not partitions.exists(connection, partitions.hot_parent(self.dataset)):
+            if not partitions.relation_exists(connection, partitions.hot_parent(self.dataset)):
                 return
         with self.stores.warm.transaction("describe", name, read_only=True) as connection:
-            if not partitions.exists(connection, partitions.warm_parent(name)):
-                if self.stores.ledger.knows(name):  # a dataset that was never installed is not an inconsistency
+            if not partitions.relation_exists(connection, partitions.warm_parent(name)):
+                if self.stores.ledger.has_moves(name):  # a dataset that was never installed is not an inconsistency
                     yield FsckFinding(FindingCode.SCHEMA_DRIFT, name, f"{partitions.warm_parent(name)} does not exist")
                 return
             warm = {n: t for n, t, _ in partitions.described_columns(connection, partitions.warm_parent(name))}
@@ -227,30 +237,30 @@ class _DatasetCheck:
                 text = f"column {column} is {hot.get(column, 'absent')} hot and {warm.get(column, 'absent')} warm"
                 yield FsckFinding(FindingCode.SCHEMA_DRIFT, f"{name}.{column}", text)
 
-    def _objects(self, records: list[UnitRecord], listed: dict[str, ObjectStat]) -> Iterator[FsckFinding]:
+    def _check_objects(self, records: list[UnitRecord], listing: dict[str, ObjectStat]) -> Iterator[FsckFinding]:
         with self.stores.warm.transaction("list damaged objects of", self.dataset.name, read_only=True) as connection:
             damaged = list_damaged(connection)
-        for live in (LiveObject.of_unit(record) for record in records if record.tier is Tier.COLD):
-            finding = compare_listing(live, listed.get(live.location))
-            if finding is None and live.location in damaged:
-                finding = check_object(self.stores, live, is_recorded=False)
+        for lake_object in (LiveObject.of_unit(record) for record in records if record.tier is Tier.COLD):
+            finding = compare_listing(lake_object, listing.get(lake_object.location))
+            if finding is None and lake_object.location in damaged:
+                finding = check_object(self.stores, lake_object, is_recorded=False)
             if finding:
                 yield finding
-        named = {record.location for record in records}
-        named |= {file.location for file in self._compacted()}
-        named |= {item.location for item in self.stores.ledger.trash(self.dataset.name)}
-        named |= {move.target for move in self.stores.ledger.moves(self.dataset.name, OPEN_STATES)}
-        for location in sorted(listed.keys() - named):
+        known_locations = {record.location for record in records}
+        known_locations |= {file.location for file in self._list_compacted_files()}
+        known_locations |= {item.location for item in self.stores.ledger.trash(self.dataset.name)}
+        known_locations |= {move.target for move in self.stores.ledger.moves(self.dataset.name, OPEN_STATES)}
+        for location in sorted(listing.keys() - known_locations):
             code = FindingCode.UNKNOWN_OBJECT if self.is_diverged else FindingCode.ORPHAN_OBJECT
-            yield FsckFinding(code, location, f"{listed[location].size} bytes that nothing refers to")
+            yield FsckFinding(code, location, f"{listing[location].size} bytes that nothing refers to")
 
-    def _compacted(self) -> list[CompactedFile]:
+    def _list_compacted_files(self) -> list[CompactedFile]:
         with self.stores.warm.transaction("list compacted files of", self.dataset.name, read_only=True) as connection:
             return list_compacted(connection, self.dataset.name)
 
-    def _lake(self, records: list[UnitRecord]) -> Iterator[FsckFinding]:
+    def _check_lake(self, records: list[UnitRecord]) -> Iterator[FsckFinding]:
         name = self.dataset.name
-        cold = {r.location: r for r in records if r.tier is Tier.COLD and not is_out_of_lake(r)}
+        cold = {r.location: r for r in records if r.tier is Tier.COLD and not is_deep_archived(r)}
         try:
             if exists := self.stores.lake.exists(name):  # the reader may have the file in its cache
                 self.stores.objects.stat(self.stores.key(self.stores.lake.metadata_location(name)))
@@ -258,23 +268,23 @@ class _DatasetCheck:
         except errors.NotFound as exc:
             yield FsckFinding(FindingCode.MISSING_METADATA, name, f"{exc.subject} is not in the bucket")
             return
-        joined = {file.location: file for file in self._compacted()}
-        hidden = {part for file in joined.values() for part in file.parts}
-        for location in sorted(joined.keys() - files.keys()):
+        compacted_files = {file.location: file for file in self._list_compacted_files()}
+        compacted_parts = {part for file in compacted_files.values() for part in file.parts}
+        for location in sorted(compacted_files.keys() - files.keys()):
             yield FsckFinding(FindingCode.NOT_IN_LAKE, location, "a compacted file that is not in the Iceberg table")
-        for location in sorted(hidden - cold.keys()):
+        for location in sorted(compacted_parts - cold.keys()):
             yield FsckFinding(
                 FindingCode.LAKE_DIFFERS, location, "part of a compacted file, but not the copy of any unit"
             )
-        for location in sorted(hidden & files.keys()):
+        for location in sorted(compacted_parts & files.keys()):
             yield FsckFinding(
                 FindingCode.LAKE_DIFFERS, location, "in the Iceberg table along with a compacted file of its rows"
             )
-        for location in sorted(cold.keys() - files.keys() - hidden):
+        for location in sorted(cold.keys() - files.keys() - compacted_parts):
             yield FsckFinding(
                 FindingCode.NOT_IN_LAKE, str(cold[location].unit), f"{location} is not in the Iceberg table"
             )
-        for location in sorted(files.keys() - cold.keys() - joined.keys()):
+        for location in sorted(files.keys() - cold.keys() - compacted_files.keys()):
             yield FsckFinding(FindingCode.NOT_IN_LEDGER, location, "in the Iceberg table, but not the copy of any unit")
         for location in sorted(files.keys() & cold.keys()):
             file, record = files[location], cold[location]
@@ -282,7 +292,7 @@ class _DatasetCheck:
                 text = f"Iceberg has {plural(file.row_count, 'row')} in {file.size_bytes} bytes, unlike the ledger"
                 yield FsckFinding(FindingCode.LAKE_DIFFERS, str(record.unit), text)
 
-    def _moves(self) -> Iterator[FsckFinding]:
+    def _check_moves(self) -> Iterator[FsckFinding]:
         with self.stores.warm.transaction("check moves of", self.dataset.name, read_only=True) as connection:
             rows = fetch(
                 connection,
@@ -290,41 +300,41 @@ class _DatasetCheck:
                    WHERE dataset = %s AND state IN ('PLANNED', 'SEALED', 'COPIED', 'VERIFIED') AND changed_at < %s""",
                 (self.dataset.name, self.now - STALE_AFTER),
             )
-        for move_id, transition, begin, state, changed in rows:
-            text = f"{transition} of {begin:%Y-%m-%d} has been {state} since {changed:%Y-%m-%d %H:%M}Z"
+        for move_id, transition, begin, state, changed_at in rows:
+            text = f"{transition} of {begin:%Y-%m-%d} has been {state} since {changed_at:%Y-%m-%d %H:%M}Z"
             yield FsckFinding(FindingCode.STALE_MOVE, f"move {move_id}", text)
 
-    def _trash(self, items: list[TrashRecord], listed: dict[str, ObjectStat]) -> Iterator[FsckFinding]:
+    def _check_trash(self, items: list[TrashRecord], listing: dict[str, ObjectStat]) -> Iterator[FsckFinding]:
         stores = self.stores
-        over = subtract(subtract(self.now, stores.policies.undo_window), stores.policies.grace)
+        cutoff = subtract_span(subtract_span(self.now, stores.policies.undo_window), stores.policies.grace)
         moves = stores.ledger.moves(self.dataset.name, [State.COMMITTED]) if items else []
-        unsettled = {
+        unretired_ids = {
             move.move_id for move in moves if move.details.has_unretired_source
         }  # their trash is still to be made
         for item in items:
             kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
-            is_kept = kept_until > subtract(self.now, stores.policies.grace)
-            if item.trashed_at < over and not is_kept and not self._is_locked(item):
+            is_kept = kept_until > subtract_span(self.now, stores.policies.grace)
+            if item.trashed_at < cutoff and not is_kept and not self._is_object_locked(item):
                 text = f"superseded at {item.trashed_at:%Y-%m-%d %H:%M}Z and not swept yet, {item.size_bytes} bytes"
                 yield FsckFinding(FindingCode.OVERDUE_TRASH, item.location, text)
-            if item.move_id not in unsettled and not self._is_there(item, listed):
+            if item.move_id not in unretired_ids and not self._trash_exists(item, listing):
                 yield FsckFinding(FindingCode.MISSING_TRASH, item.location, "deleted before its undo window ended")
 
-    def _is_there(self, item: TrashRecord, listed: dict[str, ObjectStat]) -> bool:
+    def _trash_exists(self, item: TrashRecord, listing: dict[str, ObjectStat]) -> bool:
         if item.store == "lake":
-            return item.location in listed
+            return item.location in listing
         if has_deleted_rows(item.location):
             return True  # it is recorded before it is made, and a delete may find nothing to put there
         if item.store == "documents":
             # Check only the collection: a cold unit's range holds just the late changes and may have been empty.
-            kept, collection, _ = read_trash_location(self.stores, item.location)
-            return kept.exists(collection)
+            database, collection, _ = parse_trash_location(self.stores, item.location)
+            return database.exists(collection)
         if item.store == "hot":
             return True  # after a crash the hot copy may still have its old name; TWO_COPIES reports that
         with self.stores.warm.transaction("check", item.location, read_only=True) as connection:
-            return partitions.exists(connection, item.location)
+            return partitions.relation_exists(connection, item.location)
 
-    def _is_locked(self, item: TrashRecord) -> bool:
+    def _is_object_locked(self, item: TrashRecord) -> bool:
         """Return whether object lock prevents the sweep from deleting a superseded object."""
         if item.store != "lake" or not self.dataset.lock:
             return False
@@ -339,7 +349,7 @@ def _warm_store(dataset: Dataset) -> str:
     return _DOCUMENTS if dataset.form is Form.DOCUMENTS else _LEDGER
 
 
-def _deep(
+def _check_contents(
     stores: Stores, dataset: Dataset, damaged: set[str], reader: _FsckReader, progress: Progress
 ) -> tuple[list[FsckFinding], int]:
     """Count the warm copies and read the cold ones. Units with a finding, or in deep archive, are skipped."""
@@ -348,27 +358,29 @@ def _deep(
         if _TABLES in reader.unreachable:
             return [], 0
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-            if not partitions.exists(connection, partitions.hot_parent(dataset)):
+            if not partitions.relation_exists(connection, partitions.hot_parent(dataset)):
                 return [], 0
-    confirmed, rows = [], 0
-    for done, record in enumerate(records, start=1):
-        store, check = (_LAKE, _deep_cold) if record.tier is Tier.COLD else (_warm_store(dataset), _deep_warm)
-        if str(record.unit) not in damaged and not is_out_of_lake(record):
+    all_findings, rows = [], 0
+    for number, record in enumerate(records, start=1):
+        store, check = (
+            (_LAKE, _check_cold_contents) if record.tier is Tier.COLD else (_warm_store(dataset), _check_warm_contents)
+        )
+        if str(record.unit) not in damaged and not is_deep_archived(record):
             findings = reader.check(store, str(record.unit), partial(check, stores, dataset, record))
             if findings and stores.ledger.unit(dataset.name, record.unit.begin) == record:
-                confirmed += findings
+                all_findings += findings
             rows += 0 if store in reader.unreachable else record.row_count
-        progress(dataset.name, done, len(records))
-    return confirmed, rows
+        progress(dataset.name, number, len(records))
+    return all_findings, rows
 
 
-def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
+def _check_warm_contents(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
     if dataset.form is Form.DOCUMENTS:
-        count = locations.warm(stores, dataset).count(record.unit)
+        count = locations.warm_collection(stores, dataset).count(record.unit)
         # An open merge adds documents before its commit. No open move removes any, but one may be about to commit.
         moves = stores.ledger.moves(dataset.name, OPEN_STATES, record.unit.begin)
         is_explained = any(move.state is not State.QUARANTINED or count > record.row_count for move in moves)
-        return [] if is_explained else _counted(record, count)
+        return [] if is_explained else _compare_row_count(record, count)
     try:
         with stores.warm.transaction("count", str(record.unit), read_only=True) as connection:
             columns = plan_columns(partitions.described_columns(connection, partitions.warm_parent(dataset.name)))
@@ -376,10 +388,10 @@ def _deep_warm(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Fsc
             count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(relation))
     except errors.NotFound as exc:
         return [FsckFinding(FindingCode.MISSING_TABLE, str(record.unit), exc.cause)]
-    return _counted(record, count)
+    return _compare_row_count(record, count)
 
 
-def _counted(record: UnitRecord, count: int) -> list[FsckFinding]:
+def _compare_row_count(record: UnitRecord, count: int) -> list[FsckFinding]:
     if count == record.row_count:
         return []
     return [
@@ -389,17 +401,17 @@ def _counted(record: UnitRecord, count: int) -> list[FsckFinding]:
     ]
 
 
-def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
+def _check_cold_contents(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[FsckFinding]:
     """Compare the object's bytes with the ledger's hash, and its rows with the ledger's fingerprint."""
     unit = str(record.unit)
     try:
-        with fetched(stores, record) as file:
+        with open_lake_file(stores, record) as file:
             if hashlib.file_digest(file, "sha256").hexdigest() != record.sha256:  # type: ignore[arg-type]
                 return [FsckFinding(FindingCode.WRONG_HASH, unit, f"{record.location} differs from what was written")]
             file.seek(0)
             if record.fingerprint is None:
                 return []
-            differences = _differences(stores, dataset, record.fingerprint, file)
+            differences = _fingerprint_differences(stores, dataset, record.fingerprint, file)
     except errors.NotFound as exc:
         return [FsckFinding(FindingCode.MISSING_OBJECT, unit, exc.cause)]
     except errors.CorruptCopy as exc:
@@ -407,7 +419,7 @@ def _deep_cold(stores: Stores, dataset: Dataset, record: UnitRecord) -> list[Fsc
     return [FsckFinding(FindingCode.WRONG_FINGERPRINT, unit, "; ".join(differences[:3]))] if differences else []
 
 
-def _differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: IO[bytes]) -> list[str]:
+def _fingerprint_differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: IO[bytes]) -> list[str]:
     """Compare a lake file's rows or raw documents with the ledger's fingerprint."""
     if dataset.form is Form.DOCUMENTS:
         columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
@@ -418,7 +430,7 @@ def _differences(stores: Stores, dataset: Dataset, expected: Fingerprint, file: 
     )
 
 
-def _left_in_stage(stores: Stores) -> list[FsckFinding]:
+def _find_stage_leftovers(stores: Stores) -> list[FsckFinding]:
     return [
         FsckFinding(FindingCode.LEFT_IN_STAGE, name, f"in the {database.name}, and no open move uses it")
         for database, name, _ in unused_stage_tables(stores)

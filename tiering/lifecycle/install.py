@@ -18,19 +18,25 @@ from tiering.lifecycle.definitions.check import DefinitionCheck, require_definit
 from tiering.lifecycle.definitions.pin import apply_edits, apply_table_edits, pin_definition
 from tiering.lifecycle.documents import locations, times
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.planning.survey import late_units, read_grid
-from tiering.lifecycle.schema.columns import ColumnLayout, read_layout, record_layout, wanted, wanted_compressed
+from tiering.lifecycle.planning.survey import count_late_rows, read_grid
+from tiering.lifecycle.schema.columns import (
+    ColumnLayout,
+    read_layout,
+    record_layout,
+    wanted_columns,
+    wanted_compressed_columns,
+)
 from tiering.lifecycle.schema.creation import create_hot_tables
-from tiering.lifecycle.schema.hot_table import describe_missing, require_tierable
+from tiering.lifecycle.schema.hot_table import missing_tables_remedy, require_tierable
 from tiering.lifecycle.schema.live_view import create_view
 from tiering.lifecycle.schema.table_layout import read_table_layout, reject_foreign_keys, table_layout_of
 from tiering.model import Column, Dataset, Form, Tier, Unit
-from tiering.policy.spans import overlaps, unit_of
+from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.ledger.columns import WantedColumn, changes_types, follow, follow_defaults
+from tiering.stores.ledger.columns import WantedColumn, sync_columns, sync_defaults, would_change_types
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
-from tiering.stores.ledger.survey import overlapping_units
+from tiering.stores.ledger.survey import count_overlapping_units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import (
@@ -40,9 +46,9 @@ from tiering.stores.postgres.connection import (
     execute_format,
     fetch,
     fetch_one,
-    lock_name,
+    take_advisory_lock,
 )
-from tiering.stores.postgres.late_rows import adopt_rows, has_late_rows
+from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
 
 log = logging.getLogger(__name__)
@@ -68,9 +74,9 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
         stores.ownership.require("install")
     if not stores.is_one_database:
         with stores.hot.transaction("install", stores.hot.name) as connection:
-            lock_name(connection, "tiering.install")
+            take_advisory_lock(connection, "tiering.install")
             execute(connection, tiering.sql.read("schemas"))
-    marks.notice_used_lake(stores)
+    marks.detect_used_lake(stores)
 
 
 def install_tables(stores: Stores) -> None:
@@ -84,7 +90,7 @@ def install_tables(stores: Stores) -> None:
 
 def _require_two_databases(stores: Stores) -> None:
     """Reject two URLs for one database: a unit would be copied onto itself and its only copy retired."""
-    if not stores.is_one_database and _identity(stores.hot) == _identity(stores.warm):
+    if not stores.is_one_database and _database_identity(stores.hot) == _database_identity(stores.warm):
         raise errors.SettingsError(
             "install",
             "TIERING_HOT_PG_URL",
@@ -93,19 +99,19 @@ def _require_two_databases(stores: Stores) -> None:
         )
 
 
-def _identity(database: Postgres) -> tuple[object, ...]:
+def _database_identity(database: Postgres) -> tuple[object, ...]:
     """Identify a database independently of the URL that reaches it.
 
     The system identifier is not enough, because a promoted physical copy shares it. The start time alone would do,
     except on servers that do not report it (PGlite returns the epoch).
     """
     with database.transaction("install", database.name) as connection:
-        [(*identity, permitted)] = fetch(
+        [(*identity, is_permitted)] = fetch(
             connection,
             """SELECT current_database(), pg_postmaster_start_time(),
                       has_function_privilege('pg_control_system()', 'EXECUTE')""",
         )
-        if permitted:
+        if is_permitted:
             identity += fetch_one(connection, "SELECT system_identifier FROM pg_control_system()") or ()
         return tuple(identity)
 
@@ -139,14 +145,14 @@ def _install_collections(stores: Stores, dataset: Dataset, check: DefinitionChec
     if check.edits:
         apply_edits(stores, dataset, check, column_types={})
     times.forget_formats(stores, dataset)
-    indexed = [field.path for field in dataset.fields if field.name in dataset.index]
-    for place in (locations.hot(stores, dataset), locations.warm(stores, dataset)):
-        place.documents.prepare(place.collection, place.time_field, indexed)
-        place.documents.prepare_undated(place.collection, place.time_field)
+    index_paths = [field.path for field in dataset.fields if field.name in dataset.index]
+    for place in (locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)):
+        place.documents.prepare_collection(place.collection, place.time_field, index_paths)
+        place.documents.index_undated(place.collection, place.time_field)
     if dataset.collection:
         indexes = stores.hot_documents.indexes(dataset.collection)
-        stores.warm_documents.copy_indexes(locations.warm(stores, dataset).collection, indexes)
-    identity = stores.hot_documents.identity(dataset.hot_collection)  # the collection may be new
+        stores.warm_documents.copy_indexes(locations.warm_collection(stores, dataset).collection, indexes)
+    identity = stores.hot_documents.collection_uuid(dataset.hot_collection)  # the collection may be new
     pin_definition(stores, dataset, replace(check, present=replace(check.present, source_identity=identity)))
     return document_columns(dataset)
 
@@ -162,25 +168,29 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
     """Create a table's companions and views, or give them the columns of its layout."""
     parent = partitions.hot_parent(dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        lock_name(connection, "tiering.install")
-        in_hot = table_layout_of(connection, dataset).create_companions(connection, layout.stored)
-        _follow(connection, dataset, [(table, wanted(layout.stored)) for table in in_hot])
+        take_advisory_lock(connection, "tiering.install")
+        hot_companions = table_layout_of(connection, dataset).create_companions(connection, layout.stored)
+        _update_companions(connection, dataset, [(table, wanted_columns(layout.stored)) for table in hot_companions])
         if not stores.is_one_database:
             create_view(stores, connection, dataset, layout, in_warm=False)
-    in_stage = _staged(stores, dataset)
+    stage_tables = _list_stage_tables(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        lock_name(connection, "tiering.install")
-        is_new = not partitions.exists(connection, partitions.warm_parent(dataset.name))
+        take_advisory_lock(connection, "tiering.install")
+        is_new = not partitions.relation_exists(connection, partitions.warm_parent(dataset.name))
         stores.warm_tables.install(connection, dataset, layout.stored)
-        compressed = stores.warm_tables.compressed_types(dataset, layout.stored)
-        companions = [(partitions.warm_parent(dataset.name), wanted(layout.stored))]
-        companions += [(table, wanted(layout.stored)) for kind, table in in_stage if kind != "packed"]
-        if compressed:
-            types = wanted_compressed(layout.stored, compressed)
+        compressed_types = stores.warm_tables.compressed_types(dataset, layout.stored)
+        companions = [(partitions.warm_parent(dataset.name), wanted_columns(layout.stored))]
+        companions += [(table, wanted_columns(layout.stored)) for kind, table in stage_tables if kind != "packed"]
+        if compressed_types:
+            types = wanted_compressed_columns(layout.stored, compressed_types)
             companions += [(partitions.compressed_parent(dataset.name), types)]
-            companions += [(table, types) for kind, table in in_stage if kind == "packed"]
-        _follow(connection, dataset, [(table, w) for table, w in companions if partitions.exists(connection, table)])
-        follow_defaults(connection, partitions.warm_parent(dataset.name), wanted(layout.stored))
+            companions += [(table, types) for kind, table in stage_tables if kind == "packed"]
+        _update_companions(
+            connection,
+            dataset,
+            [(table, w) for table, w in companions if partitions.relation_exists(connection, table)],
+        )
+        sync_defaults(connection, partitions.warm_parent(dataset.name), wanted_columns(layout.stored))
         if is_new and stores.is_one_database:
             for table in (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)):
                 partitions.copy_collations(connection, table, parent)
@@ -192,10 +202,10 @@ def _record_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
         return record_layout(stores, dataset)
     except errors.NotFound as exc:
         with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-            if partitions.exists(connection, partitions.hot_parent(dataset)):
+            if partitions.relation_exists(connection, partitions.hot_parent(dataset)):
                 raise
             raise errors.NotFound(
-                exc.operation, exc.subject, exc.cause, describe_missing(connection, [dataset])
+                exc.operation, exc.subject, exc.cause, missing_tables_remedy(connection, [dataset])
             ) from None
 
 
@@ -212,7 +222,7 @@ def evolve_lake_table(stores: Stores, dataset: Dataset) -> None:
         log.warning("Iceberg schema not updated dataset=%s cause=%s", dataset.name, exc.cause)
 
 
-def _staged(stores: Stores, dataset: Dataset) -> list[tuple[str, str]]:
+def _list_stage_tables(stores: Stores, dataset: Dataset) -> list[tuple[str, str]]:
     """List the stage tables of open moves. They will become partitions, so schema changes must reach them too."""
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
     return [(kind, partitions.stage_table(move.unit, kind)) for move in moves for kind in ("rows", "late", "packed")]
@@ -229,61 +239,63 @@ def prepare_units(stores: Stores, dataset: Dataset, now: datetime) -> list[Unit]
     grid = read_grid(stores, dataset)
     with stores.hot.transaction("survey", dataset.name) as connection:
         reject_foreign_keys(connection, dataset)  # a foreign key may have been added since `install`
-        waiting = late_units(connection, dataset, grid)
-    needed = set()
-    begin, end = unit_of(now, dataset.unit)
+        late_counts = count_late_rows(connection, dataset, grid)
+    needed_ranges = set()
+    begin, end = unit_bounds(now, dataset.unit)
     for _ in range(UNITS_AHEAD + 1):
-        needed.add((begin, end))
-        begin, end = unit_of(end, dataset.unit)
+        needed_ranges.add((begin, end))
+        begin, end = unit_bounds(end, dataset.unit)
     horizon = begin
-    needed |= {(unit.begin, unit.end) for unit, _ in waiting if unit.begin < horizon}
-    free = [bounds for bounds in sorted(needed) if not overlaps(*bounds, grid.taken)]
-    created = [Unit(dataset.name, begin, end) for begin, end in free]
-    for unit in created:
-        _create_unit(stores, dataset, unit)
-    adopted = {unit.begin for unit, _ in waiting}
-    return [unit for unit in created if unit.begin in adopted]
+    needed_ranges |= {(unit.begin, unit.end) for unit, _ in late_counts if unit.begin < horizon}
+    free_ranges = [bounds for bounds in sorted(needed_ranges) if not overlaps_any(*bounds, grid.taken)]
+    new_units = [Unit(dataset.name, begin, end) for begin, end in free_ranges]
+    for unit in new_units:
+        _create_hot_partition(stores, dataset, unit)
+    late_begins = {unit.begin for unit, _ in late_counts}
+    return [unit for unit in new_units if unit.begin in late_begins]
 
 
 def create_units(
     stores: Stores,
     dataset: Dataset,
-    begins: Sequence[tuple[datetime, datetime]],
-    say: Callable[[str], None] = log.debug,
+    ranges: Sequence[tuple[datetime, datetime]],
+    progress: Callable[[str], None] = log.debug,
 ) -> None:
     """Create the missing hot partitions for the given bounds, ahead of a bulk load."""
     if dataset.table:
         return
-    taken = read_grid(stores, dataset).taken
-    missing = [(begin, end) for begin, end in begins if not overlaps(begin, end, taken)]
-    for number, (begin, end) in enumerate(missing, 1):
-        say(f"partition {number:,} of {len(missing):,}")
-        _create_unit(stores, dataset, Unit(dataset.name, begin, end))
+    taken_ranges = read_grid(stores, dataset).taken
+    missing_ranges = [(begin, end) for begin, end in ranges if not overlaps_any(begin, end, taken_ranges)]
+    for number, (begin, end) in enumerate(missing_ranges, 1):
+        progress(f"partition {number:,} of {len(missing_ranges):,}")
+        _create_hot_partition(stores, dataset, Unit(dataset.name, begin, end))
 
 
-def _create_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
+def _create_hot_partition(stores: Stores, dataset: Dataset, unit: Unit) -> None:
     table, parent = partitions.hot_partition(unit), partitions.hot_parent(dataset)
     with stores.hot.transaction("create", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_exclusively(connection, parent, partitions.late_partition(connection, dataset))
         # Table first, ledger second: if another scheduler has created and moved this unit since the survey, its name
         # is free again but the ledger lists it. Recreating it would make its rows appear twice.
-        if partitions.exists(connection, table):
+        if partitions.relation_exists(connection, table):
             return
         with stores.warm.transaction("create", str(unit)) as ledger:
-            if overlapping_units(ledger, unit):
+            if count_overlapping_units(ledger, unit):
                 return
         late_guard.remove_unit(connection, unit)
         if has_late_rows(connection, unit, dataset):
             partitions.create_like(connection, table, parent, unit, dataset)
-            adopt_rows(connection, table, unit, dataset)
+            extract_late_rows(connection, table, unit, dataset)
             partitions.attach(connection, parent, table, unit, dataset)
         else:
             partitions.create_partition(connection, table, parent, unit, dataset)
 
 
-def _follow(connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[WantedColumn]]]) -> None:
+def _update_companions(
+    connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[WantedColumn]]]
+) -> None:
     """Apply the hot table's schema to its companions. Widening a type requires dropping the view first."""
-    if any(changes_types(connection, table, columns) for table, columns in companions):
+    if any(would_change_types(connection, table, columns) for table, columns in companions):
         execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
     for table, columns in companions:
-        follow(connection, table, columns)
+        sync_columns(connection, table, columns)

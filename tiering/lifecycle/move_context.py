@@ -20,8 +20,8 @@ from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Sta
 from tiering.stores.ledger import units
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, MoveUpdate, UnitRecord
-from tiering.stores.ledger.survey import rows_before
-from tiering.stores.ledger.units import held
+from tiering.stores.ledger.survey import previous_unit_rows
+from tiering.stores.ledger.units import lock_hold_reason
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import fingerprint as pghash
 from tiering.stores.postgres import partitions
@@ -31,17 +31,17 @@ First = TypeVar("First")
 Second = TypeVar("Second")
 
 
-def made_at(state: State) -> MoveDetails:
+def copy_step_details(state: State) -> MoveDetails:
     """Return the details that record whether the check step made the copy, given the move's state afterwards."""
     return MoveDetails(is_copied_at_check=state is State.SEALED or None)
 
 
-def require_no_hold(work: MoveContext, connection: Connection, operation: str = "expire") -> None:
+def require_no_hold(context: MoveContext, connection: Connection, operation: str = "expire") -> None:
     """Raise HeldError if the unit is under legal hold. A new hold waits until this transaction ends."""
-    reason = held(connection, work.unit)
+    reason = lock_hold_reason(connection, context.unit)
     if reason:
         raise errors.HeldError(
-            operation, str(work.unit), f"under legal hold: {reason}", "Lift the hold first: `tiering hold lift`."
+            operation, str(context.unit), f"under legal hold: {reason}", "Lift the hold first: `tiering hold lift`."
         )
 
 
@@ -65,26 +65,26 @@ class MoveContext:
         """The unit being moved."""
         return self.record.unit
 
-    def home(self, *tiers: Tier) -> UnitRecord:
+    def unit_record(self, *tiers: Tier) -> UnitRecord:
         """Read the unit's current ledger record.
 
         Raises:
             NotFound: the unit is not in the ledger, or not in any of the given tiers.
         """
-        found = self.stores.ledger.unit(self.dataset.name, self.unit.begin)
-        if found is None or (tiers and found.tier not in tiers):
+        record = self.stores.ledger.unit(self.dataset.name, self.unit.begin)
+        if record is None or (tiers and record.tier not in tiers):
             cause = f"not in the {' or '.join(tiers)} tier" if tiers else "not in the ledger"
             raise errors.NotFound(str(self.record.transition), str(self.unit), cause, "Run `tiering fsck`.")
-        return found
+        return record
 
     def row_count_before(self) -> int | None:
         """Return the row count of the preceding unit, if it passed its checkpoint. None except for HOT_TO_WARM."""
         if self.record.transition is not Transition.HOT_TO_WARM:
             return None
         with self.stores.warm.transaction("count rows before", str(self.unit)) as connection:
-            return rows_before(connection, self.unit)
+            return previous_unit_rows(connection, self.unit)
 
-    def at(self, record: MoveRecord) -> MoveContext:
+    def with_record(self, record: MoveRecord) -> MoveContext:
         """Return this context with an updated move record."""
         return replace(self, record=record)
 
@@ -102,7 +102,7 @@ class MoveContext:
             State.SEALED, source=unit.location, bytes_before=unit.size_bytes, row_count=unit.row_count
         )
 
-    def verified(self, **update: Unpack[MoveUpdate]) -> MoveRecord:
+    def mark_verified(self, **update: Unpack[MoveUpdate]) -> MoveRecord:
         """Advance the move to VERIFIED and count the verification as a passed checkpoint."""
         update["checkpoints_passed"] = self.record.checkpoints_passed + 1
         return self.advance_and_commit(State.VERIFIED, **update)
@@ -133,9 +133,9 @@ class MoveContext:
     def audit(self, connection: Connection, action: str, **details: object) -> None:
         """Append to the audit trail, in the commit's transaction."""
         details |= {"move_id": self.record.move_id, "generation": self.unit.generation}
-        units.audit(connection, self.owner, action, self.dataset.name, self.unit.begin, details)
+        units.append_audit(connection, self.owner, action, self.dataset.name, self.unit.begin, details)
 
-    def trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
+    def record_trash(self, connection: Connection, store: str, location: str, size_bytes: int = 0) -> None:
         """Record a superseded copy for the sweep, in the commit's transaction."""
         keep_until = self.record.details.keep_until
         self.stores.ledger.put_trash(connection, self.record, store, location, size_bytes, self.now, keep_until)
@@ -144,16 +144,16 @@ class MoveContext:
         """Detach a unit from the warm table and trash it, in the commit's transaction. `kind` ends the trash name."""
         name = partitions.trash_table(self.unit, self.record.move_id, kind)
         location = self.stores.warm_tables.take(connection, self.dataset, unit, name)
-        self.trash(connection, "warm", location, unit.size_bytes)
+        self.record_trash(connection, "warm", location, unit.size_bytes)
 
 
-def retrying(*retried: type[Exception], attempts: int, pause: float) -> Retrying:
+def retry_policy(*error_types: type[Exception], attempts: int, pause: float) -> Retrying:
     """Build a retry policy with exponential backoff, from `pause` seconds up to 20 times that.
 
     Jitter keeps two runs that collided once from colliding again.
     """
     return Retrying(
-        retry=retry_if_exception_type(retried),
+        retry=retry_if_exception_type(error_types),
         wait=wait_random_exponential(multiplier=pause, max=20 * pause),
         stop=stop_after_attempt(attempts),
         reraise=True,
@@ -167,7 +167,7 @@ def compared_columns(dataset: Dataset, columns: tuple[Column, ...]) -> tuple[Col
     return tuple(c for c in columns if c.name in dataset.fingerprint or c.name in dataset.key)
 
 
-def fingerprint_of(
+def fingerprint_relation(
     database: Postgres,
     relation: sql.Composable,
     dataset: Dataset,
@@ -176,12 +176,12 @@ def fingerprint_of(
     version: int = FINGERPRINT_VERSION,
 ) -> Fingerprint:
     """Compute a relation's fingerprint inside PostgreSQL: one scan, independent of our decoders."""
-    compared = compared_columns(dataset, columns)
+    hashed_columns = compared_columns(dataset, columns)
     with database.transaction("fingerprint", subject, read_only=True) as connection:
-        return pghash.fingerprint(connection, relation, compared, dataset.key, version)
+        return pghash.fingerprint(connection, relation, hashed_columns, dataset.key, version)
 
 
-def require_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
+def require_equal_fingerprints(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
     """Raise FingerprintMismatch, listing the differences, if a copy does not equal its source."""
     differences = source.differences(copy)
     if differences:
@@ -195,12 +195,12 @@ def require_equal(subject: str, source: Fingerprint, copy: Fingerprint) -> None:
 
 def verify_copy(subject: str, source: Fingerprint, copy: Fingerprint, size_bytes: int) -> None:
     """Raise FingerprintMismatch if a copy differs from its source or has no bytes."""
-    require_equal(subject, source, copy)
+    require_equal_fingerprints(subject, source, copy)
     if size_bytes < 1:
         raise errors.FingerprintMismatch("verify", subject, "the copy is empty", "Both copies are kept.")
 
 
-def both(first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
+def run_concurrently(first: Callable[[], First], second: Callable[[], Second]) -> tuple[First, Second]:
     """Run two functions concurrently and return both results. The first one's error is raised after both finish."""
     with ThreadPoolExecutor(2) as pool:
         first_result, second_result = pool.submit(first), pool.submit(second)

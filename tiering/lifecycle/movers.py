@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.checkpoints.trial import require_runnable
+from tiering.lifecycle.checkpoints.trial import require_runnable_suite
 from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.merge import DocumentMerge
@@ -16,7 +16,7 @@ from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.files import FileTransition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake.archive import LakeObjectArchival
-from tiering.lifecycle.move_context import MoveContext, retrying
+from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.retention.expire import DocumentExpiry, TableExpiry
@@ -31,7 +31,7 @@ from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
-retry_conflicts = retrying(errors.CommitConflict, attempts=8, pause=0.05)
+retry_conflicts = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 """Conflicts on a lock or the Iceberg pointer clear in milliseconds; Prefect's retries would take minutes."""
 
 
@@ -86,9 +86,9 @@ class _TableMover(DatasetMover):
 
     def require_suite(self, work: MoveContext) -> None:
         if work.record.transition is Transition.WARM_TO_COLD:
-            require_runnable(work.dataset, work.stored_columns(), work.stores.warm)
+            require_runnable_suite(work.dataset, work.stored_columns(), work.stores.warm)
         else:
-            require_runnable(work.dataset, work.columns(), work.stores.hot)
+            require_runnable_suite(work.dataset, work.columns(), work.stores.hot)
 
     def retire_source(self, work: MoveContext) -> None:
         _retire_unless_locked(hot_to_warm.retire_source, work)
@@ -101,7 +101,7 @@ class _TableMover(DatasetMover):
         committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
         sealed = partitions.sealed_parent(dataset.name)
         with stores.hot.transaction("list", sealed, read_only=True) as connection:
-            attached = set(partitions.children(connection, sealed))
+            attached = set(partitions.child_tables(connection, sealed))
         unretired = [record for record in committed if record.source in attached]
         if unretired:
             marks.guard_move(stores, f"moves of {dataset.name}", marks.stores_of(stores, dataset), advances=True)
@@ -124,7 +124,7 @@ class _DocumentMover(DatasetMover):
         return _with_lake(work.record, marks.stores_of(work.stores, work.dataset))
 
     def require_suite(self, work: MoveContext) -> None:
-        require_runnable(work.dataset, document_columns(work.dataset), work.stores.hot)
+        require_runnable_suite(work.dataset, document_columns(work.dataset), work.stores.hot)
 
     def prepare_seal(self, work: MoveContext) -> None:
         """Finish retiring the sources of the unit's earlier moves, whichever run committed them.
@@ -138,9 +138,11 @@ class _DocumentMover(DatasetMover):
         for earlier in ledger.moves(work.dataset.name, [State.COMMITTED], work.unit.begin):
             if earlier.details.has_unretired_source:
                 with ledger.lease(earlier.move_id, work.owner) as record:
-                    marks.guard_move(work.stores, MoveStep.SEAL, self.changed_stores(work.at(record)), advances=True)
-                    self.retire_source(work.at(record))
-                if ledger.move(earlier.move_id).details.has_unretired_source:
+                    marks.guard_move(
+                        work.stores, MoveStep.SEAL, self.changed_stores(work.with_record(record)), advances=True
+                    )
+                    self.retire_source(work.with_record(record))
+                if ledger.read_move(earlier.move_id).details.has_unretired_source:
                     raise errors.CommitConflict("seal", str(work.record), f"the source of {earlier} is not retired yet")
 
     def retire_source(self, work: MoveContext) -> None:

@@ -11,7 +11,7 @@ from typing import Protocol
 from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.documents.rehydrate import DocumentReadCopies
-from tiering.lifecycle.move_context import require_equal
+from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.model import Dataset, Form, Unit
@@ -19,7 +19,7 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-from tiering.stores.warm.rehydrate import forget_copy, lock_copy, require_unit_unchanged
+from tiering.stores.warm.rehydrate import drop_read_copy, lock_copy, require_unit_unchanged
 
 
 class ReadCopies(Protocol):
@@ -59,7 +59,7 @@ class TableReadCopies:
         ):
             table = partitions.stage_table(unit, f"copy{connection.info.backend_pid}")
             partitions.create_like(connection, table, partitions.warm_parent(dataset.name), unit, dataset)
-            cold_copy.load(connection, table, partial(require_equal, f"{unit} (read copy)"))
+            cold_copy.load(connection, table, partial(require_equal_fingerprints, f"{unit} (read copy)"))
             lock_copy(connection, dataset.name, unit.begin)
             require_unit_unchanged(connection, record)
             self.forget(stores, connection, dataset, unit.begin)
@@ -68,7 +68,7 @@ class TableReadCopies:
 
     def forget(self, stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
         """Detach the partition and drop it."""
-        forget_copy(connection, stores.warm_tables, dataset, begin)
+        drop_read_copy(connection, stores.warm_tables, dataset, begin)
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
         """Do nothing: a crash leaves no table behind."""

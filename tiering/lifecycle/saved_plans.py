@@ -20,10 +20,16 @@ from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, learn
+from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, compute_statistics
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
-from tiering.lifecycle.planning.survey import dataset_named, pins_of, plan_dataset, survey, surveyor_of
+from tiering.lifecycle.planning.survey import (
+    plan_dataset,
+    read_active_pins,
+    require_dataset,
+    survey_dataset,
+    surveyor_of,
+)
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.model import Dataset, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
 from tiering.stores.ledger import survey as records
@@ -33,11 +39,11 @@ log = logging.getLogger(__name__)
 
 FORMAT = 1
 VALID_FOR = timedelta(hours=24)
-LEARN_FROM = 2000
+SAMPLE_MOVES_MAX = 2000
 """The number of recent finished moves that estimates are based on."""
 
-FINISHED = (State.COMMITTED, State.RECLAIMED)
-AGAIN = "Make a new plan: `tiering plan --out FILE`."
+FINISHED_STATES = (State.COMMITTED, State.RECLAIMED)
+REPLAN_HINT = "Make a new plan: `tiering plan --out FILE`."
 
 Progress = Callable[[str, int, int], None]
 """Called with (unit, done, total)."""
@@ -102,46 +108,47 @@ class AppliedPlan:
     problems: Mapping[str, str] = field(default_factory=dict)
 
 
-def make(
+def make_plans(
     stores: Stores, datasets: Iterable[Dataset], now: datetime, transitions: Collection[Transition] | None = None
 ) -> EstimatedPlans:
     """Plan the datasets at `now` and estimate every move. Read-only; warns if the stores have diverged."""
     marks.warn_if_diverged(stores)
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     with stores.warm.transaction("read", "ledger position", read_only=True) as connection:
         # Read before the survey, so that a move recorded meanwhile counts as newer than the plan.
-        position = records.position(connection)
-        past = records.past_moves(connection, LEARN_FROM)
-    surveys = [(dataset, *survey(stores, dataset)) for dataset in datasets]
-    pins = [pins_of(stores, dataset, now) for dataset, _, _ in surveys]
-    took = time.perf_counter() - began
+        position = records.latest_move_id(connection)
+        past_moves = records.past_moves(connection, SAMPLE_MOVES_MAX)
+    surveys = [(dataset, *survey_dataset(stores, dataset)) for dataset in datasets]
+    pins = [read_active_pins(stores, dataset, now) for dataset, _, _ in surveys]
+    seconds = time.perf_counter() - started_at
     surveyed = []
-    for (dataset, residences, newest), pinned in zip(surveys, pins, strict=True):
-        plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pinned)
-        surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, pinned, plan))
+    for (dataset, residences, newest), dataset_pins in zip(surveys, pins, strict=True):
+        plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), dataset_pins)
+        surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, dataset_pins, plan))
     samples = (
-        MoveSample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds) for p in past
+        MoveSample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds)
+        for p in past_moves
     )
-    estimator = MoveEstimator(stores.policies.prices, learn(samples), stores.is_one_database)
-    estimates = tuple(estimate for entry in surveyed for estimate in _estimates(estimator, entry))
-    units = ((entry.dataset, home) for entry in surveyed for home in entry.residences)
-    return EstimatedPlans(now, tuple(surveyed), estimates, estimator.total(units, estimates), position, took)
+    estimator = MoveEstimator(stores.policies.prices, compute_statistics(samples), stores.is_one_database)
+    estimates = tuple(estimate for entry in surveyed for estimate in _estimate_moves(estimator, entry))
+    units = ((entry.dataset, residence) for entry in surveyed for residence in entry.residences)
+    return EstimatedPlans(now, tuple(surveyed), estimates, estimator.total(units, estimates), position, seconds)
 
 
-def _estimates(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list[MoveEstimate]:
-    homes = {home.unit.begin: home for home in surveyed.residences}
+def _estimate_moves(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list[MoveEstimate]:
+    residences = {residence.unit.begin: residence for residence in surveyed.residences}
     reference = surveyed.plan.reference
-    return [estimator.estimate(surveyed.dataset, homes[m.unit.begin], m, reference) for m in surveyed.plan.moves]
+    return [estimator.estimate(surveyed.dataset, residences[m.unit.begin], m, reference) for m in surveyed.plan.moves]
 
 
-def notes_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
+def find_dataset_notes(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     """Report a dataset's rows that belong to no unit. Read-only."""
     if dataset.parent:
         return (Reason("child", f"its rows leave {dataset.table} with their parent rows in {dataset.parent.name}"),)
-    return surveyor_of(stores, dataset).explain_undated() + unmovable_of(stores, dataset)
+    return surveyor_of(stores, dataset).explain_undated() + find_unmovable_reasons(stores, dataset)
 
 
-def unmovable_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
+def find_unmovable_reasons(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
     """Report a dataset's partitions that can never move, or the obstacles of an ordinary table. Read-only."""
     return surveyor_of(stores, dataset).explain_unmovable()
 
@@ -149,55 +156,55 @@ def unmovable_of(stores: Stores, dataset: Dataset) -> tuple[Reason, ...]:
 # --- the document -----------------------------------------------------------------------------------------------
 
 
-def to_document(made: EstimatedPlans, policy_version: str) -> dict[str, Any]:
+def to_document(plans: EstimatedPlans, policy_version: str) -> dict[str, Any]:
     """Convert a plan to a JSON object that includes the SHA-256 of its content."""
-    homes = {(o.dataset.name, h.unit.begin): h for o in made.surveyed for h in o.residences}
+    residences = {(o.dataset.name, h.unit.begin): h for o in plans.surveyed for h in o.residences}
     content = {
         "kind": "tiering-plan",
         "format": FORMAT,
         "policy_version": policy_version,
-        "now": _text(made.now),
-        "valid_until": _text(made.now + VALID_FOR),
-        "datasets": [entry.dataset.name for entry in made.surveyed],
-        "ledger_position": made.position,
-        "totals": asdict(made.totals),
-        "moves": [_move_row(e, homes[e.move.unit.dataset, e.move.unit.begin]) for e in made.estimates],
+        "now": _format_time(plans.now),
+        "valid_until": _format_time(plans.now + VALID_FOR),
+        "datasets": [entry.dataset.name for entry in plans.surveyed],
+        "ledger_position": plans.position,
+        "totals": asdict(plans.totals),
+        "moves": [_move_row(e, residences[e.move.unit.dataset, e.move.unit.begin]) for e in plans.estimates],
     }
-    return content | {"sha256": _digest(content)}
+    return content | {"sha256": _content_digest(content)}
 
 
-def _move_row(estimate: MoveEstimate, home: Residence) -> dict[str, Any]:
+def _move_row(estimate: MoveEstimate, residence: Residence) -> dict[str, Any]:
     move, unit = estimate.move, estimate.move.unit
-    estimated = {item.name: getattr(estimate, item.name) for item in fields(estimate) if item.name != "move"}
+    costs = {item.name: getattr(estimate, item.name) for item in fields(estimate) if item.name != "move"}
     return {
         "dataset": unit.dataset,
-        "begin": _text(unit.begin),
-        "end": _text(unit.end),
+        "begin": _format_time(unit.begin),
+        "end": _format_time(unit.end),
         "generation": unit.generation,
         "transition": str(move.transition),
-        "due_at": _text(move.due_at) if move.due_at else None,
-        "tier": str(home.tier),
-        "storage_class": str(home.storage_class),
-        "location": home.location,
-        "source_generation": home.unit.generation,
+        "due_at": _format_time(move.due_at) if move.due_at else None,
+        "tier": str(residence.tier),
+        "storage_class": str(residence.storage_class),
+        "location": residence.location,
+        "source_generation": residence.unit.generation,
         "row_count": move.row_count,
-        "size_bytes": home.size_bytes,
-        "late_count": home.late_count,
-        "open_at": str(home.move_state) if home.move_state else None,
-        "estimate": estimated,
+        "size_bytes": residence.size_bytes,
+        "late_count": residence.late_count,
+        "open_at": str(residence.move_state) if residence.move_state else None,
+        "estimate": costs,
     }
 
 
-def _text(instant: datetime) -> str:
+def _format_time(instant: datetime) -> str:
     return instant.astimezone(UTC).isoformat()
 
 
-def _digest(content: Mapping[str, Any]) -> str:
-    plain = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
-    return hashlib.sha256(plain.encode()).hexdigest()
+def _content_digest(content: Mapping[str, Any]) -> str:
+    text = json.dumps(content, sort_keys=True, separators=(",", ":"), ensure_ascii=True)
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
-def write(document: Mapping[str, Any], path: Path) -> None:
+def write_plan(document: Mapping[str, Any], path: Path) -> None:
     """Save a plan to a file that only its owner can read. An existing file is replaced atomically.
 
     Raises:
@@ -213,7 +220,7 @@ def write(document: Mapping[str, Any], path: Path) -> None:
         raise errors.PermanentError("write plan", str(path), exc.strerror or "failed", "Choose another path.") from exc
 
 
-def read(path: Path) -> dict[str, Any]:
+def read_plan(path: Path) -> dict[str, Any]:
     """Read a saved plan and verify its checksum.
 
     Raises:
@@ -223,21 +230,23 @@ def read(path: Path) -> dict[str, Any]:
         document = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, ValueError) as exc:
         cause = (exc.strerror or "unreadable") if isinstance(exc, OSError) else "not a JSON document"
-        raise errors.PermanentError("read plan", str(path), cause, AGAIN) from exc
+        raise errors.PermanentError("read plan", str(path), cause, REPLAN_HINT) from exc
     if not isinstance(document, dict) or document.get("kind") != "tiering-plan":
-        raise errors.PermanentError("read plan", str(path), "not a plan saved by `tiering plan --out`", AGAIN)
+        raise errors.PermanentError("read plan", str(path), "not a plan saved by `tiering plan --out`", REPLAN_HINT)
     if document.get("format") != FORMAT:
-        raise errors.PermanentError("read plan", str(path), f"format {document.get('format')}, not {FORMAT}", AGAIN)
+        raise errors.PermanentError(
+            "read plan", str(path), f"format {document.get('format')}, not {FORMAT}", REPLAN_HINT
+        )
     content = {key: value for key, value in document.items() if key != "sha256"}
-    if document.get("sha256") != _digest(content):
-        raise errors.PermanentError("apply plan", str(path), "it was altered after it was saved", AGAIN)
+    if document.get("sha256") != _content_digest(content):
+        raise errors.PermanentError("apply plan", str(path), "it was altered after it was saved", REPLAN_HINT)
     return document
 
 
 # --- applying ---------------------------------------------------------------------------------------------------
 
 
-def apply(
+def apply_plan(
     stores: Stores, document: Mapping[str, Any], now: datetime, owner: str, progress: Progress | None = None
 ) -> AppliedPlan:
     """Run exactly the moves of a saved plan, skipping those that are already finished.
@@ -247,30 +256,35 @@ def apply(
         NotFound: a dataset is no longer in the policy file.
     """
     rows: list[dict[str, Any]] = document["moves"]
-    open_rows = _unfinished(stores, rows, document["ledger_position"])
+    open_rows = _unfinished_moves(stores, rows, document["ledger_position"])
     done_before = len(rows) - len(open_rows)
     if open_rows:
-        _require_fresh(stores, document, open_rows, now)
+        _require_fresh_plan(stores, document, open_rows, now)
     problems: dict[str, str] = {}
-    receipts = _run(stores, _begin(stores, open_rows, now, problems), now, owner, problems, progress)
-    receipts += _run(stores, _begin_exports(stores, rows, now), now, owner, problems, progress)
+    receipts = _run_moves(stores, _begin_moves(stores, open_rows, now, problems), now, owner, problems, progress)
+    receipts += _run_moves(stores, _begin_exports(stores, rows, now), now, owner, problems, progress)
     return AppliedPlan(done_before, tuple(receipts), problems)
 
 
 def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime) -> list[tuple[Move, int]]:
     """Record the second move of the plan's units that go from the hot tier to the lake."""
-    begun: list[tuple[Move, int]] = []
-    for name, own in _by_dataset([row for row in rows if row["transition"] == Transition.HOT_TO_WARM]).items():
+    open_moves: list[tuple[Move, int]] = []
+    for name, dataset_rows in _group_by_dataset(
+        [row for row in rows if row["transition"] == Transition.HOT_TO_WARM]
+    ).items():
         if (dataset := stores.policies.dataset(name)) and dataset.policy.skips_warm:
-            units, plan = set(map(_unit, own)), plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD])
+            units, plan = (
+                set(map(_parse_unit, dataset_rows)),
+                plan_dataset(stores, dataset, now, [Transition.WARM_TO_COLD]),
+            )
             plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit in units))
-            begun += zip(plan.moves, stores.ledger.open_moves(plan, stores.policies.version), strict=True)
-    return begun
+            open_moves += zip(plan.moves, stores.ledger.open_moves(plan, stores.policies.version), strict=True)
+    return open_moves
 
 
-def _run(
+def _run_moves(
     stores: Stores,
-    begun: Sequence[tuple[Move, int]],
+    open_moves: Sequence[tuple[Move, int]],
     now: datetime,
     owner: str,
     problems: dict[str, str],
@@ -279,92 +293,101 @@ def _run(
     from tiering.lifecycle.api import run_in_groups  # a slow import, which making a plan must not pay for
 
     receipts: list[Receipt] = []
-    moves, ids = [move for move, _ in begun], [move_id for _, move_id in begun]
+    moves, ids = [move for move, _ in open_moves], [move_id for _, move_id in open_moves]
     for number, (move, result) in enumerate(zip(moves, run_in_groups(stores, moves, ids, now, owner), strict=True), 1):
         if isinstance(result, errors.TieringError):
             problems[str(move.unit)] = str(result)
         else:
             receipts.append(result)
         if progress:
-            progress(move.unit.name, number, len(begun))
+            progress(move.unit.name, number, len(open_moves))
     return receipts
 
 
-def _by_dataset(rows: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
+def _group_by_dataset(rows: Sequence[dict[str, Any]]) -> dict[str, list[dict[str, Any]]]:
     grouped: dict[str, list[dict[str, Any]]] = {}
     for row in rows:
         grouped.setdefault(row["dataset"], []).append(row)
     return grouped
 
 
-def _unfinished(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -> list[dict[str, Any]]:
+def _unfinished_moves(stores: Stores, rows: Sequence[dict[str, Any]], position: int) -> list[dict[str, Any]]:
     """Drop the moves that any run has finished since the plan was made."""
-    done: set[tuple[str, str]] = set()
+    finished_keys: set[tuple[str, str]] = set()
     with stores.warm.transaction("read", "moves of a plan", read_only=True) as connection:
-        for dataset, own in _by_dataset(rows).items():
-            moves = records.moves_of(connection, dataset, [_instant(row["begin"]) for row in own])
+        for dataset, dataset_rows in _group_by_dataset(rows).items():
+            moves = records.list_unit_moves(connection, dataset, [_parse_time(row["begin"]) for row in dataset_rows])
             history: dict[datetime, list[tuple[Any, ...]]] = {}
             for move_id, begin, *rest in moves:
                 history.setdefault(begin, []).append((move_id, *rest))
-            for row in own:
-                if _is_done(row, history.get(_instant(row["begin"]), []), position):
-                    done.add((dataset, row["begin"]))
-    return [row for row in rows if (row["dataset"], row["begin"]) not in done]
+            for row in dataset_rows:
+                if _is_move_done(row, history.get(_parse_time(row["begin"]), []), position):
+                    finished_keys.add((dataset, row["begin"]))
+    return [row for row in rows if (row["dataset"], row["begin"]) not in finished_keys]
 
 
-def _is_done(row: Mapping[str, Any], history: Sequence[tuple[Any, ...]], position: int) -> bool:
+def _is_move_done(row: Mapping[str, Any], history: Sequence[tuple[Any, ...]], position: int) -> bool:
     newer = [entry for entry in history if entry[0] > position]
     older = [entry for entry in history if entry[0] <= position]
     # A move that was open when the plan was made is the last one at or before the plan's position.
-    mine = newer + (older[-1:] if row["open_at"] else [])
-    wanted = (row["generation"], row["transition"])
-    return any((generation, step) == wanted and state in FINISHED for _, generation, step, state in mine)
+    candidates = newer + (older[-1:] if row["open_at"] else [])
+    move_key = (row["generation"], row["transition"])
+    return any((generation, step) == move_key and state in FINISHED_STATES for _, generation, step, state in candidates)
 
 
-def _require_fresh(stores: Stores, document: Mapping[str, Any], rows: Sequence[dict[str, Any]], now: datetime) -> None:
+def _require_fresh_plan(
+    stores: Stores, document: Mapping[str, Any], rows: Sequence[dict[str, Any]], now: datetime
+) -> None:
     """Raise PermanentError, listing the changes, if the plan is stale."""
-    made_at = _instant(document["now"])
+    made_at = _parse_time(document["now"])
     if document["policy_version"] != stores.policies.version:
         cause = f"the policy file has changed: version {stores.policies.version}, not {document['policy_version']}"
-        raise _stale(document, cause)
+        raise _stale_plan_error(document, cause)
     if now < made_at:
-        raise _stale(document, f"it is for {made_at:%Y-%m-%d %H:%M}Z, which is after {now:%Y-%m-%d %H:%M}Z")
+        raise _stale_plan_error(document, f"it is for {made_at:%Y-%m-%d %H:%M}Z, which is after {now:%Y-%m-%d %H:%M}Z")
     if now - made_at > VALID_FOR:
         cause = f"it was made for {made_at:%Y-%m-%d %H:%M}Z and is more than {VALID_FOR // timedelta(hours=1)} h old"
-        raise _stale(document, cause)
-    changes = [change for name, own in sorted(_by_dataset(rows).items()) for change in _changes(stores, name, own, now)]
+        raise _stale_plan_error(document, cause)
+    changes = [
+        change
+        for name, dataset_rows in sorted(_group_by_dataset(rows).items())
+        for change in _find_changes(stores, name, dataset_rows, now)
+    ]
     if changes:
-        more = f"; and {len(changes) - 10} more" if len(changes) > 10 else ""
-        raise _stale(document, f"{len(changes)} of its units changed: {'; '.join(changes[:10])}{more}")
+        suffix = f"; and {len(changes) - 10} more" if len(changes) > 10 else ""
+        raise _stale_plan_error(document, f"{len(changes)} of its units changed: {'; '.join(changes[:10])}{suffix}")
 
 
-def _stale(document: Mapping[str, Any], cause: str) -> errors.PermanentError:
-    return errors.PermanentError("apply plan", document["sha256"][:12], f"{cause}; nothing was changed", AGAIN)
+def _stale_plan_error(document: Mapping[str, Any], cause: str) -> errors.PermanentError:
+    return errors.PermanentError("apply plan", document["sha256"][:12], f"{cause}; nothing was changed", REPLAN_HINT)
 
 
-def _changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now: datetime) -> list[str]:
-    dataset = dataset_named(stores, name)
-    residences, newest = survey(stores, dataset)
-    plan = plan_moves(dataset, residences, newest, now, pins=pins_of(stores, dataset, now))
-    homes = {home.unit.begin: home for home in residences}
+def _find_changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now: datetime) -> list[str]:
+    dataset = require_dataset(stores, name)
+    residences, newest = survey_dataset(stores, dataset)
+    plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
+    by_begin = {residence.unit.begin: residence for residence in residences}
     verdicts: dict[datetime, Move | Stay] = {move.unit.begin: move for move in plan.moves}
     verdicts |= {stay.unit.begin: stay for stay in plan.stays}
-    changes = (_change(row, homes.get(_instant(row["begin"])), verdicts.get(_instant(row["begin"]))) for row in rows)
+    changes = (
+        _describe_change(row, by_begin.get(_parse_time(row["begin"])), verdicts.get(_parse_time(row["begin"])))
+        for row in rows
+    )
     return [change for change in changes if change]
 
 
-def _change(row: Mapping[str, Any], home: Residence | None, verdict: Move | Stay | None) -> str:
+def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdict: Move | Stay | None) -> str:
     """Describe how a unit has changed since the plan was made. Return an empty string if it has not."""
-    unit = _unit(row)
-    if home is None or verdict is None:
+    unit = _parse_unit(row)
+    if residence is None or verdict is None:
         return f"{unit.name} no longer has rows"
-    compared = {
-        "tier": (row["tier"], str(home.tier)),
-        "generation": (row["source_generation"], home.unit.generation),
-        "storage class": (row["storage_class"], str(home.storage_class)),
-        "end": (row["end"], _text(home.unit.end)),
+    comparisons = {
+        "tier": (row["tier"], str(residence.tier)),
+        "generation": (row["source_generation"], residence.unit.generation),
+        "storage class": (row["storage_class"], str(residence.storage_class)),
+        "end": (row["end"], _format_time(residence.unit.end)),
     }
-    for label, (before, after) in compared.items():
+    for label, (before, after) in comparisons.items():
         if before != after:
             return f"{unit.name}: {label} changed from {before} to {after}"
     if isinstance(verdict, Stay):
@@ -374,35 +397,35 @@ def _change(row: Mapping[str, Any], home: Residence | None, verdict: Move | Stay
     return ""
 
 
-def _begin(
+def _begin_moves(
     stores: Stores, rows: Sequence[dict[str, Any]], now: datetime, problems: dict[str, str]
 ) -> list[tuple[Move, int]]:
     """Record the moves. A unit for which another run has started a different move is added to `problems`."""
-    begun: list[tuple[Move, int]] = []
-    for name, own in _by_dataset(rows).items():
-        moves = tuple(_move(row) for row in own)
+    open_moves: list[tuple[Move, int]] = []
+    for name, dataset_rows in _group_by_dataset(rows).items():
+        moves = tuple(_parse_move(row) for row in dataset_rows)
         plan = Plan(name, now, None, moves, ())
         ids = stores.ledger.open_moves(plan, stores.policies.version)
-        unusual_expiry.review(stores, plan)
-        if warning := unusual_expiry.warning(stores, ids):
+        unusual_expiry.review_plan(stores, plan)
+        if warning := unusual_expiry.format_warning(stores, ids):
             log.warning("%s", warning)
         for move, move_id in zip(moves, ids, strict=True):
-            record = stores.ledger.move(move_id)
+            record = stores.ledger.read_move(move_id)
             if (record.transition, record.unit.generation) == (move.transition, move.unit.generation):
-                begun.append((move, move_id))
+                open_moves.append((move, move_id))
             else:
                 problems[str(move.unit)] = f"another run started {record} meanwhile; the unit was skipped"
-    return begun
+    return open_moves
 
 
-def _move(row: Mapping[str, Any]) -> Move:
-    due_at = _instant(row["due_at"]) if row["due_at"] else None
-    return Move(_unit(row), Transition(row["transition"]), row["row_count"], row["size_bytes"], due_at)
+def _parse_move(row: Mapping[str, Any]) -> Move:
+    due_at = _parse_time(row["due_at"]) if row["due_at"] else None
+    return Move(_parse_unit(row), Transition(row["transition"]), row["row_count"], row["size_bytes"], due_at)
 
 
-def _unit(row: Mapping[str, Any]) -> Unit:
-    return Unit(row["dataset"], _instant(row["begin"]), _instant(row["end"]), row["generation"])
+def _parse_unit(row: Mapping[str, Any]) -> Unit:
+    return Unit(row["dataset"], _parse_time(row["begin"]), _parse_time(row["end"]), row["generation"])
 
 
-def _instant(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     return datetime.fromisoformat(text).astimezone(UTC)

@@ -26,8 +26,8 @@ from tiering.lifecycle.integrity import marks, validation_results
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.movers import mover_of, retry_conflicts
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.planning.survey import dataset_named
-from tiering.lifecycle.rows.return_rows import return_quarantined, takes_rows
+from tiering.lifecycle.planning.survey import require_dataset
+from tiering.lifecycle.rows.return_rows import return_quarantined_rows, seal_takes_rows
 from tiering.lifecycle.schema import columns
 from tiering.model import State, Transition
 from tiering.stores.ledger.move_details import MoveDetails
@@ -36,7 +36,7 @@ from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
-REACHES = {
+STATE_AFTER_STEP = {
     MoveStep.SEAL: State.SEALED,
     MoveStep.COPY: State.COPIED,
     MoveStep.VERIFY: State.VERIFIED,
@@ -44,7 +44,7 @@ REACHES = {
 }
 """The state after each step. A check leaves the move SEALED and sets `is_checked` in its details."""
 
-NAMED_MAX = 5
+QUOTED_ERRORS_MAX = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +82,10 @@ class UnitsFailed(ExceptionGroup[Exception]):
     outcome: GroupOutcome
 
     @classmethod
-    def of(cls, outcome: GroupOutcome) -> UnitsFailed:
+    def from_outcome(cls, outcome: GroupOutcome) -> UnitsFailed:
         """Build the error from an outcome. The message quotes the first failures, each of which names its unit."""
-        listed = "; ".join(str(error)[:400] for error in list(outcome.failed.values())[:NAMED_MAX])
-        error = cls(listed, list(outcome.failed.values()))
+        message = "; ".join(str(error)[:400] for error in list(outcome.failed.values())[:QUOTED_ERRORS_MAX])
+        error = cls(message, list(outcome.failed.values()))
         error.outcome = outcome
         return error
 
@@ -102,9 +102,9 @@ def run_group(
             outcome = run_step(stores, step, move_ids, now, owner)
         except UnitsFailed as exc:
             outcome = exc.outcome
-        earlier = {move_id: result for move_id, result in total.done.items() if move_id not in move_ids}
+        earlier_results = {move_id: result for move_id, result in total.done.items() if move_id not in move_ids}
         total = GroupOutcome(
-            {**earlier, **outcome.done}, {**total.leased, **outcome.leased}, {**total.failed, **outcome.failed}
+            {**earlier_results, **outcome.done}, {**total.leased, **outcome.leased}, {**total.failed, **outcome.failed}
         )
         move_ids = outcome.remaining
     return total
@@ -128,47 +128,49 @@ def run_step(
     """
     # Once per step is enough: a column added after this read has no values in any sealed unit.
     layout = functools.cache(lambda dataset: columns.record_layout(stores, dataset, owner))
-    checked = functools.cache(lambda dataset: require_definition(stores, dataset))
-    done: dict[int, StepResult] = {}
+    check_definition = functools.cache(lambda dataset: require_definition(stores, dataset))
+    results: dict[int, StepResult] = {}
     leased: dict[int, errors.LeaseHeld] = {}
     failed: dict[int, Exception] = {}
 
-    def work_of(record: MoveRecord) -> MoveContext:
-        dataset = dataset_named(stores, record.unit.dataset)
-        checked(dataset)
+    def context_of(record: MoveRecord) -> MoveContext:
+        dataset = require_dataset(stores, record.unit.dataset)
+        check_definition(dataset)
         return MoveContext(stores, dataset, record, now, owner, layout)
 
     guard_before_effects, guard_after_commits = _RestoreGuard(stores, step), _RestoreGuard(stores, step)
     with stores.ledger.leases(move_ids, owner) as leases:
         for move_id in move_ids:
-            with _collecting(move_id, leased, failed):
-                work = work_of(_require_runnable(leases[move_id]))
-                mover = mover_of(work.dataset)
-                guarded = mover.changed_stores(work) if step in mover.guarded_steps else frozenset()
-                writes_mark = step is MoveStep.COMMIT and work.record.state is State.VERIFIED and bool(guarded)
+            with _collect_error(move_id, leased, failed):
+                context = context_of(_require_runnable(leases[move_id]))
+                mover = mover_of(context.dataset)
+                guarded = mover.changed_stores(context) if step in mover.guarded_steps else frozenset()
+                writes_mark = step is MoveStep.COMMIT and context.record.state is State.VERIFIED and bool(guarded)
                 guard_before_effects.check_marks(guarded, advances=writes_mark)
-                done[move_id] = _check(work) if step is MoveStep.CHECK else _advance(work, step)
-        for move_id, result in list(done.items()):
+                results[move_id] = _run_checkpoint(context) if step is MoveStep.CHECK else _advance_move(context, step)
+        for move_id, result in list(results.items()):
             if step is MoveStep.COMMIT and result.record.state is State.COMMITTED:
-                with _collecting(move_id, leased, failed):
-                    work = work_of(result.record)
-                    mover = mover_of(work.dataset)
-                    guard_after_commits.check_marks(mover.changed_stores(work), advances=True)
-                    mover.retire_source(work)
-    done = {move_id: result for move_id, result in done.items() if move_id not in leased and move_id not in failed}
-    if seconds := {move_id: result.seconds for move_id, result in done.items() if result.seconds is not None}:
-        stores.ledger.note_seconds(step, seconds)
-    for result in done.values():
+                with _collect_error(move_id, leased, failed):
+                    context = context_of(result.record)
+                    mover = mover_of(context.dataset)
+                    guard_after_commits.check_marks(mover.changed_stores(context), advances=True)
+                    mover.retire_source(context)
+    results = {
+        move_id: result for move_id, result in results.items() if move_id not in leased and move_id not in failed
+    }
+    if seconds := {move_id: result.seconds for move_id, result in results.items() if result.seconds is not None}:
+        stores.ledger.record_stage_seconds(step, seconds)
+    for result in results.values():
         if on_quarantine and result.report and result.record.state is State.QUARANTINED:
             on_quarantine(result.report)
-    outcome = GroupOutcome(done, leased, failed)
+    outcome = GroupOutcome(results, leased, failed)
     if failed:
-        raise UnitsFailed.of(outcome)
+        raise UnitsFailed.from_outcome(outcome)
     return outcome
 
 
 @contextlib.contextmanager
-def _collecting(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[int, Exception]) -> Iterator[None]:
+def _collect_error(move_id: int, leased: dict[int, errors.LeaseHeld], failed: dict[int, Exception]) -> Iterator[None]:
     """Note a move's error, so that the other moves continue. A divergence stops them all."""
     try:
         yield
@@ -204,109 +206,118 @@ def _require_runnable(lease: MoveRecord | errors.LeaseHeld | errors.NotFound) ->
     return lease
 
 
-def _effects_of(work: MoveContext) -> TransitionEffects:
-    return mover_of(work.dataset).effects[work.record.transition]
+def _effects_of(context: MoveContext) -> TransitionEffects:
+    return mover_of(context.dataset).effects[context.record.transition]
 
 
-def _checkpoint_of(work: MoveContext) -> Callable[[MoveContext], CheckpointReport] | None:
+def _checkpoint_of(context: MoveContext) -> Callable[[MoveContext], CheckpointReport] | None:
     """Return what the check step runs; None if the transition has no checkpoint."""
-    effects = _effects_of(work)
+    effects = _effects_of(context)
     if isinstance(effects, SinglePassTransitionEffects):
         return effects.check_and_copy
     return effects.check if isinstance(effects, CheckedTransitionEffects) else None
 
 
-def _copy_unless_copied(work: MoveContext) -> MoveRecord:
-    if work.record.details.is_copied_at_check:
-        return work.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
-    return _effects_of(work).copy(work)
+def _copy_unless_copied(context: MoveContext) -> MoveRecord:
+    if context.record.details.is_copied_at_check:
+        return context.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
+    return _effects_of(context).copy(context)
 
 
-def _check(work: MoveContext) -> StepResult:
+def _run_checkpoint(context: MoveContext) -> StepResult:
     """Run the checkpoint of a sealed move, and quarantine the move if it fails."""
-    record = work.record
+    record = context.record
     if record.state is not State.SEALED or record.details.is_checked:
         return StepResult(record)
-    if (checkpoint := _checkpoint_of(work)) is None:
+    if (checkpoint := _checkpoint_of(context)) is None:
         return StepResult(record)
-    began = time.perf_counter()
+    started_at = time.perf_counter()
     try:
         if not record.forced_because:
-            mover_of(work.dataset).require_suite(work)
-        report = retry_conflicts(checkpoint, work)
+            mover_of(context.dataset).require_suite(context)
+        report = retry_conflicts(checkpoint, context)
     except errors.IncompatibleColumns as exc:
-        return StepResult(_quarantine(work, str(exc), record.state))
-    seconds = time.perf_counter() - began
+        return StepResult(_quarantine_move(context, str(exc), record.state))
+    seconds = time.perf_counter() - started_at
     # What a step returns reaches Prefect's artifacts, where no erasure can follow it.
-    shown = _without_samples(report) if work.dataset.subject else report
+    public_report = _without_samples(report) if context.dataset.subject else report
     if not report.passed and not record.forced_because:
-        return StepResult(_quarantine(work, report.problem, record.state, report=report), seconds, shown)
+        return StepResult(
+            _quarantine_move(context, report.problem, record.state, report=report), seconds, public_report
+        )
     for warning in report.warnings:
         log.warning("checkpoint move=%s warning=%s", record, warning)
-    counted = dict(report.metrics).get("row_count")
-    with work.stores.warm.transaction("advance", str(record)) as connection:
-        record = work.advance(
+    row_count = dict(report.metrics).get("row_count")
+    with context.stores.warm.transaction("advance", str(record)) as connection:
+        record = context.advance(
             connection,
             State.SEALED,
             checkpoints_passed=int(report.passed),
-            row_count=record.row_count if counted is None else counted,
+            row_count=record.row_count if row_count is None else row_count,
             details=MoveDetails(is_checked=True, has_validation=report.validation is not None),
         )
-        validation_results.store(connection, record, report.validation, report.passed)
-    return StepResult(record, seconds, shown)
+        validation_results.store_result(connection, record, report.validation, report.passed)
+    return StepResult(record, seconds, public_report)
 
 
 def _without_samples(report: CheckpointReport) -> CheckpointReport:
-    return replace(report, failures=tuple(replace(one, samples=()) for one in report.failures), validation=None)
+    return replace(report, failures=tuple(replace(failure, samples=()) for failure in report.failures), validation=None)
 
 
-def _advance(work: MoveContext, step: MoveStep) -> StepResult:
+def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
     """Perform a step's effect, which advances the move to the step's state.
 
     Raises:
         PermanentError: an earlier step has not run.
         VerificationError: the copy differs from its source. The move is quarantined and all copies are kept.
     """
-    record, state = work.record, REACHES[step]
+    record, state = context.record, STATE_AFTER_STEP[step]
     if record.state is State.QUARANTINED or record.has_reached(state):
         return StepResult(record)
-    previous = STEPS[STEPS.index(state) - 1]
-    if record.state is not previous:
+    previous_state = STEPS[STEPS.index(state) - 1]
+    if record.state is not previous_state:
         raise errors.PermanentError(
-            state.lower(), str(record), f"the move is {record.state}, not {previous}", "Run the steps in order."
+            state.lower(), str(record), f"the move is {record.state}, not {previous_state}", "Run the steps in order."
         )
-    effects = _effects_of(work)
-    has_checkpoint = _checkpoint_of(work) is not None
+    effects = _effects_of(context)
+    has_checkpoint = _checkpoint_of(context) is not None
     if step is MoveStep.COPY and has_checkpoint and not record.details.is_checked:
         raise errors.PermanentError("copy", str(record), "not checked yet", "Run the checkpoint first.")
     if step is MoveStep.SEAL:
-        mover_of(work.dataset).prepare_seal(work)
-    began = time.perf_counter()
+        mover_of(context.dataset).prepare_seal(context)
+    started_at = time.perf_counter()
     try:
         if step is MoveStep.SEAL and has_checkpoint:
-            mover_of(work.dataset).require_suite(work)
+            mover_of(context.dataset).require_suite(context)
         by_step = {
             MoveStep.SEAL: effects.seal,
             MoveStep.COPY: _copy_unless_copied,
             MoveStep.VERIFY: effects.verify,
             MoveStep.COMMIT: effects.commit,
         }
-        done = retry_conflicts(by_step[step], work)
+        new_record = retry_conflicts(by_step[step], context)
     except errors.IncompatibleColumns as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED
-        return StepResult(_quarantine(work, str(exc), resume_at))
+        return StepResult(_quarantine_move(context, str(exc), resume_at))
     except errors.VerificationError as exc:
         # After its release, the move makes a new copy: the bad one cannot become correct.
-        _quarantine(work, str(exc), State.SEALED, is_unequal=True)
+        _quarantine_move(context, str(exc), State.SEALED, is_unequal=True)
         raise
-    seconds = time.perf_counter() - began
-    log.info("%s move=%s rows=%d bytes=%d seconds=%.3f", state, done, done.row_count, done.bytes_after, seconds)
-    return StepResult(done, seconds)
+    seconds = time.perf_counter() - started_at
+    log.info(
+        "%s move=%s rows=%d bytes=%d seconds=%.3f",
+        state,
+        new_record,
+        new_record.row_count,
+        new_record.bytes_after,
+        seconds,
+    )
+    return StepResult(new_record, seconds)
 
 
-def _quarantine(
-    work: MoveContext,
+def _quarantine_move(
+    context: MoveContext,
     problem: str,
     resume_at: State,
     *,
@@ -317,18 +328,18 @@ def _quarantine(
 
     Rows that it has taken from an ordinary table return there, so it then starts again.
     """
-    returns_rows = takes_rows(work)
-    with work.stores.warm.transaction("quarantine", str(work.record)) as connection:
-        work.audit(connection, "quarantine", problem=problem)
+    returns_rows = seal_takes_rows(context)
+    with context.stores.warm.transaction("quarantine", str(context.record)) as connection:
+        context.audit(connection, "quarantine", problem=problem)
         if is_unequal:
-            work.audit(connection, "verification-failed", error=problem)
+            context.audit(connection, "verification-failed", error=problem)
         details = MoveDetails(resume_state=resume_at, is_unequal=is_unequal)
         if returns_rows:
             details |= MoveDetails(resume_state=State.PLANNED, is_checked=False)
         if report:
             details |= MoveDetails(has_validation=report.validation is not None)
-        record = work.advance(connection, State.QUARANTINED, problem=problem[:2000], details=details)
+        record = context.advance(connection, State.QUARANTINED, problem=problem[:2000], details=details)
         if report:
-            validation_results.store(connection, record, report.validation, report.passed)
+            validation_results.store_result(connection, record, report.validation, report.passed)
     log.warning("quarantined move=%s problem=%s", record, problem)
-    return return_quarantined(work.at(record)) if returns_rows else record
+    return return_quarantined_rows(context.with_record(record)) if returns_rows else record

@@ -201,11 +201,11 @@ class BackupStrategy:
     @property
     def archived(self) -> tuple[StoreName, ...]:
         """The stores whose WAL or oplog is archived continuously."""
-        return tuple(one.store for one in self.stores if one.log_window is not None)
+        return tuple(strategy.store for strategy in self.stores if strategy.log_window is not None)
 
     def of(self, store: StoreName) -> StoreStrategy | None:
         """Return a store's strategy, or None if it has none."""
-        return next((one for one in self.stores if one.store is store), None)
+        return next((strategy for strategy in self.stores if strategy.store is store), None)
 
 
 _LSN = re.compile(r"([0-9A-Fa-f]{1,8})/([0-9A-Fa-f]{1,8})")
@@ -232,10 +232,10 @@ def encode_position(position: str) -> str:
     Raises:
         ValueError: it is not an LSN, a `seconds,increment` timestamp or an offset.
     """
-    if found := _LSN.fullmatch(position):
-        return f"{int(found[1], 16):08X}{int(found[2], 16):08X}"
-    if found := _SECONDS.fullmatch(position):
-        return f"{int(found[1]):010d}.{int(found[2]):010d}"
+    if match := _LSN.fullmatch(position):
+        return f"{int(match[1], 16):08X}{int(match[2], 16):08X}"
+    if match := _SECONDS.fullmatch(position):
+        return f"{int(match[1]):010d}.{int(match[2]):010d}"
     if _OFFSET.fullmatch(position):
         return f"{int(position):020d}"
     raise ValueError(f"not a log position: {position!r}")

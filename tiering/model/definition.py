@@ -63,12 +63,12 @@ class Definition:
     @classmethod
     def from_json(cls, text: str) -> Definition:
         """Read what `to_json` wrote."""
-        stored = json.loads(text)
-        stored["time_column"] = PinnedColumn(**stored["time_column"])
-        stored["subject"] = PinnedColumn(**stored["subject"])
-        stored["key"] = tuple(PinnedColumn(**column) for column in stored["key"])
-        stored["fields"] = tuple(map(tuple, stored["fields"]))
-        return cls(**stored)
+        fields = json.loads(text)
+        fields["time_column"] = PinnedColumn(**fields["time_column"])
+        fields["subject"] = PinnedColumn(**fields["subject"])
+        fields["key"] = tuple(PinnedColumn(**column) for column in fields["key"])
+        fields["fields"] = tuple(map(tuple, fields["fields"]))
+        return cls(**fields)
 
     def to_json(self) -> str:
         """Return the form that the ledger stores."""

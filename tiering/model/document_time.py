@@ -91,8 +91,8 @@ class TimeField:
 
     def filter(self, begin: datetime, end: datetime) -> Filter:
         """Return the MongoDB filter for the documents of `[begin, end)`. It can use an index on the field."""
-        dates, *declared = self.filters(begin, end)
-        return {"$or": [dates, *declared]} if declared else dates
+        dates, *format_filters = self.filters(begin, end)
+        return {"$or": [dates, *format_filters]} if format_filters else dates
 
     def filters(self, begin: datetime, end: datetime) -> list[Filter]:
         """Return the alternatives of `filter`: one for BSON dates, then one for the declared format, if any.
@@ -100,15 +100,15 @@ class TimeField:
         The server sorts dates and numbers in time order, but text only to within its offsets.
         """
         first, after = max((begin - _EPOCH) // _MICRO, FIRST), min((end - _EPOCH) // _MICRO, END)
-        found = [self._scalar(_date_range(first, after))]
+        filters = [self._scalar_filter(_date_range(first, after))]
         if self.format is TimeFormat.ISO:
-            text = self._scalar(_text_range(first, after) | {"$regex": self._pattern.pattern})
-            found.append(text | {"$expr": self._text_is_within(first, after)})
+            text = self._scalar_filter(_text_range(first, after) | {"$regex": self._pattern.pattern})
+            filters.append(text | {"$expr": self._text_is_within(first, after)})
         elif self.format in MICROS_PER:
             scale = MICROS_PER[self.format]
-            mistaken = {"$nor": [{self.name: _mistaken(scale)}]} if first <= _MISTAKEN_END else {}
-            found.append(self._scalar(_number_range(first, after, scale)) | mistaken)
-        return found
+            wrong_scale = {"$nor": [{self.name: _wrong_scale_filter(scale)}]} if first <= _MISTAKEN_END else {}
+            filters.append(self._scalar_filter(_number_range(first, after, scale)) | wrong_scale)
+        return filters
 
     def undated_filter(self) -> Filter:
         """Return the filter for undated documents. It can use indexes, but under `iso` it has to inspect all text."""
@@ -117,7 +117,7 @@ class TimeField:
         if self.format in MICROS_PER:
             numbers = _number_range(FIRST, END, MICROS_PER[self.format])
             tests += [{"$lt": numbers["$gte"]}, {"$gte": numbers["$lt"]}, {"$eq": math.nan}]
-            tests.append(_mistaken(MICROS_PER[self.format]))
+            tests.append(_wrong_scale_filter(MICROS_PER[self.format]))
         else:
             types += _NUMBERS
         if self.format is TimeFormat.ISO:
@@ -131,20 +131,25 @@ class TimeField:
 
         Each is one index lookup, except that for text without a zone, which is therefore limited to `[begin, end)`.
         """
-        found = [
-            (other, self._scalar({"$gte": 3 * 10**14 // scale, "$lt": 9 * 10**15 // scale}))  # 1979 to 2255
-            for other, scale in MICROS_PER.items()
-            if other is not self.format
+        filters = [
+            (
+                time_format,
+                self._scalar_filter({"$gte": 3 * 10**14 // scale, "$lt": 9 * 10**15 // scale}),
+            )  # 1979 to 2255
+            for time_format, scale in MICROS_PER.items()
+            if time_format is not self.format
         ]
         if self.format is not TimeFormat.ISO:
-            found.append((TimeFormat.ISO, self._scalar(_text_range(FIRST, END) | {"$regex": _ANY_ISO.pattern})))
+            filters.append(
+                (TimeFormat.ISO, self._scalar_filter(_text_range(FIRST, END) | {"$regex": _ANY_ISO.pattern}))
+            )
         elif not self.zone:
             texts = _text_range((begin - _EPOCH) // _MICRO, (end - _EPOCH) // _MICRO)
             zoneless = {"$regex": f"(?!{_WITH_ZONE.pattern}){_ANY_ISO.pattern}"}
-            found.append((TimeFormat.ISO, self._scalar(texts | zoneless)))
-        return found
+            filters.append((TimeFormat.ISO, self._scalar_filter(texts | zoneless)))
+        return filters
 
-    def _scalar(self, test: Filter) -> Filter:
+    def _scalar_filter(self, test: Filter) -> Filter:
         """Apply a test to the field, but not to arrays, of which the server would test each element."""
         names = self.name.split(".")
         query: Filter = {".".join(names[: i + 1]): {"$not": {"$type": "array"}} for i in range(len(names))}
@@ -163,27 +168,27 @@ class TimeField:
         wall = (datetime(year, month, day, hour, minute, second, int(fraction.ljust(6, "0")), UTC) - _EPOCH) // _MICRO
         if sign:
             return wall - int(sign + "1") * (int(hours) * 60 + int(minutes or 0)) * _MINUTE
-        return wall if utc else wall - self._offset(wall)
+        return wall if utc else wall - self._utc_offset(wall)
 
-    def _offset(self, wall: int) -> int:
+    def _utc_offset(self, wall: int) -> int:
         """Return the zone's offset at a local time; at a repeated or skipped one, that from before the change."""
-        return (ZoneInfo(self.zone).utcoffset(_wall(wall)) or timedelta()) // _MICRO
+        return (ZoneInfo(self.zone).utcoffset(_wall_time(wall)) or timedelta()) // _MICRO
 
     def _text_is_within(self, first: int, after: int) -> Filter:
         """Build the exact test of ISO text. Parsing is slow, so the text's day decides wherever it can."""
 
         def on_days(begin: int, end: int) -> Filter:
-            return _between("$$text", _day(begin + _DAY - 1), _day(end))
+            return _between_expression("$$text", _iso_day(begin + _DAY - 1), _iso_day(end))
 
-        exact = _let("at", self._parsed(first, after), _between("$$at", first, after))
+        exact = _let_expression("at", self._parse_expression(first, after), _between_expression("$$at", first, after))
         is_utc = {"$or": [{"$gt": [{"$indexOfBytes": ["$$text", zone]}, 0]} for zone in ("Z", "+00:00")]}
         is_inside = {"$cond": [is_utc, on_days(first, after), on_days(first + _OFFSET_MAX, after - _OFFSET_MAX)]}
         is_near = {"$cond": [is_utc, on_days(first - _DAY + 1, after + _DAY - 1), True]}
         test = {"$cond": [is_inside, True, {"$cond": [is_near, exact, False]}]}
         is_text = {"$in": [{"$type": f"${self.name}"}, list(_TEXTS)]}
-        return {"$cond": [is_text, _let("text", {"$toUpper": f"${self.name}"}, test), False]}
+        return {"$cond": [is_text, _let_expression("text", {"$toUpper": f"${self.name}"}, test), False]}
 
-    def _parsed(self, *bounds: int) -> Filter:
+    def _parse_expression(self, *bounds: int) -> Filter:
         """Express `$$text` in microseconds since 1970, or as null, exactly enough to compare it with the bounds."""
 
         def group(index: int, default: str | None = "0") -> Filter:
@@ -196,12 +201,16 @@ class TimeField:
         fraction = {"$toLong": {"$substrBytes": [{"$concat": [group(6), "00000"]}, 0, 6]}}
         wall = {"$add": [{"$multiply": [{"$toLong": {"$dateFromParts": parts}}, 1000]}, fraction]}
         minutes = {"$add": [{"$multiply": [number(9), 60]}, number(10)]}
-        written = {"$multiply": [minutes, {"$cond": [{"$eq": [group(8), "-"]}, -_MINUTE, _MINUTE]}]}
-        offset = {"$cond": [{"$or": [group(7, None), group(8, None)]}, written, self._offset_near(*bounds)]}
+        written_offset = {"$multiply": [minutes, {"$cond": [{"$eq": [group(8), "-"]}, -_MINUTE, _MINUTE]}]}
+        offset = {"$cond": [{"$or": [group(7, None), group(8, None)]}, written_offset, self._offset_near(*bounds)]}
         # The server may evaluate this for any text, and $regexFind fails on invalid UTF-8.
         is_ascii = {"$eq": [{"$ltrim": {"input": "$$text", "chars": "0123456789-+:., TZ"}}, ""]}
         match = {"$cond": [is_ascii, {"$regexFind": {"input": "$$text", "regex": self._pattern.pattern}}, None]}
-        return _let("match", match, {"$cond": ["$$match", _let("wall", wall, {"$subtract": ["$$wall", offset]}), None]})
+        return _let_expression(
+            "match",
+            match,
+            {"$cond": ["$$match", _let_expression("wall", wall, {"$subtract": ["$$wall", offset]}), None]},
+        )
 
     def _offset_near(self, *bounds: int) -> Filter | int:
         """Express the zone's offset at `$$wall`, exactly wherever it decides on which side of a bound a time lies.
@@ -211,17 +220,19 @@ class TimeField:
         if not self.zone:
             return 0
         seconds = sorted((bound + side) // _SECOND for bound in bounds for side in (-_DAY, _DAY))
-        offset: Filter | int = self._offset(seconds[-1] * _SECOND)
+        offset: Filter | int = self._utc_offset(seconds[-1] * _SECOND)
         for early, late in reversed(list(pairwise(seconds))):
-            if (before := self._offset(early * _SECOND)) != self._offset(late * _SECOND):
-                change = self._change(early, late) * _SECOND
-                offset = {"$cond": [{"$lt": ["$$wall", change]}, before, offset]}
+            if (old_offset := self._utc_offset(early * _SECOND)) != self._utc_offset(late * _SECOND):
+                change = self._find_offset_change(early, late) * _SECOND
+                offset = {"$cond": [{"$lt": ["$$wall", change]}, old_offset, offset]}
         return offset
 
-    def _change(self, early: int, late: int) -> int:
+    def _find_offset_change(self, early: int, late: int) -> int:
         """Find the local second between two others at which the zone's offset changes."""
-        before = self._offset(early * _SECOND)
-        return early + bisect_left(range(early, late), True, key=lambda at: self._offset(at * _SECOND) != before)
+        old_offset = self._utc_offset(early * _SECOND)
+        return early + bisect_left(
+            range(early, late), True, key=lambda at: self._utc_offset(at * _SECOND) != old_offset
+        )
 
 
 def time_field(dataset: Dataset) -> TimeField:
@@ -258,15 +269,15 @@ def _number_micros(value: Any, scale: int) -> int | None:
 
 
 def _number_range(first: int, after: int, scale: int) -> Filter:
-    def lowest(micros: int) -> float:
+    def lowest_double(micros: int) -> float:
         """Return the smallest double that `_number_micros` converts to this time or a later one."""
         exact = min(max(Fraction(2 * micros - 1, 2 * scale), Fraction(-_NUMBER_MAX)), Fraction(_NUMBER_MAX))
         return math.nextafter(float(exact), math.inf) if float(exact) < exact else float(exact)
 
-    return {"$gte": lowest(first), "$lt": lowest(after)}
+    return {"$gte": lowest_double(first), "$lt": lowest_double(after)}
 
 
-def _mistaken(scale: int) -> Filter:
+def _wrong_scale_filter(scale: int) -> Filter:
     return {"$gte": _MISTAKEN_FIRST, "$lt": _MISTAKEN_END // scale}
 
 
@@ -278,20 +289,20 @@ def _date_range(first: int, after: int) -> Filter:
 
 def _text_range(first: int, after: int) -> Filter:
     """Bound ISO text by the days that a time of the range can have with any offset."""
-    return {"$gte": _day(first - _OFFSET_MAX), "$lt": _day(after + _OFFSET_MAX + _DAY)}
+    return {"$gte": _iso_day(first - _OFFSET_MAX), "$lt": _iso_day(after + _OFFSET_MAX + _DAY)}
 
 
-def _wall(micros: int) -> datetime:
+def _wall_time(micros: int) -> datetime:
     return _WALL_EPOCH + min(max(micros, FIRST), END - 1) * _MICRO
 
 
-def _day(micros: int) -> str:
-    return _wall(micros).date().isoformat()
+def _iso_day(micros: int) -> str:
+    return _wall_time(micros).date().isoformat()
 
 
-def _let(name: str, value: Filter, expression: Filter) -> Filter:
+def _let_expression(name: str, value: Filter, expression: Filter) -> Filter:
     return {"$let": {"vars": {name: value}, "in": expression}}
 
 
-def _between(value: str, first: object, after: object) -> Filter:
+def _between_expression(value: str, first: object, after: object) -> Filter:
     return {"$and": [{"$gte": [value, first]}, {"$lt": [value, after]}]}

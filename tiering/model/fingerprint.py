@@ -36,16 +36,18 @@ class Fingerprint:
         """Describe each difference, such as `rows 10 != 9` or `column close: hash …`; empty if equal."""
         if self.version != other.version:
             return [f"fingerprint version {self.version} != {other.version}"]
-        found = []
+        differences = []
         if self.row_count != other.row_count:
-            found.append(f"rows {self.row_count} != {other.row_count}")
-        mine = {column.name: column for column in self.columns}
-        theirs = {column.name: column for column in other.columns}
-        found += [f"column {name}: only on one side" for name in sorted(mine.keys() ^ theirs.keys())]
-        for name in sorted(mine.keys() & theirs.keys()):
-            a, b = mine[name], theirs[name]
+            differences.append(f"rows {self.row_count} != {other.row_count}")
+        own_columns = {column.name: column for column in self.columns}
+        other_columns = {column.name: column for column in other.columns}
+        differences += [
+            f"column {name}: only on one side" for name in sorted(own_columns.keys() ^ other_columns.keys())
+        ]
+        for name in sorted(own_columns.keys() & other_columns.keys()):
+            a, b = own_columns[name], other_columns[name]
             if a.value_count != b.value_count:
-                found.append(f"column {name}: {a.value_count} values != {b.value_count}")
+                differences.append(f"column {name}: {a.value_count} values != {b.value_count}")
             elif a.hash_sum != b.hash_sum:
-                found.append(f"column {name}: hash {a.hash_sum:016x} != {b.hash_sum:016x}")
-        return found
+                differences.append(f"column {name}: hash {a.hash_sum:016x} != {b.hash_sum:016x}")
+        return differences

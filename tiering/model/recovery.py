@@ -303,7 +303,7 @@ class DrillReport:
     @property
     def passed(self) -> bool:
         """Whether there is no defect and every objective was met."""
-        return bool(self.measured) and not self.defects and all(one.is_met for one in self.measured)
+        return bool(self.measured) and not self.defects and all(measurement.is_met for measurement in self.measured)
 
 
 @dataclass(frozen=True, slots=True)

@@ -108,15 +108,15 @@ class Region:
     @property
     def can_take_over(self) -> bool:
         """Whether the whole region is the primary or can be promoted."""
-        needed = [copy for copy in self.copies if not copy.is_cache]
-        return bool(needed) and not self.why_not and all(copy.can_take_over for copy in needed)
+        required_copies = [copy for copy in self.copies if not copy.is_cache]
+        return bool(required_copies) and not self.why_not and all(copy.can_take_over for copy in required_copies)
 
     @property
     def lag(self) -> timedelta | None:
         """The largest replication lag of its stores; None if any is unknown."""
         lags = [copy.lag for copy in self.copies]
-        known = [lag for lag in lags if lag is not None]
-        return max(known) if known and len(known) == len(lags) else None
+        known_lags = [lag for lag in lags if lag is not None]
+        return max(known_lags) if known_lags and len(known_lags) == len(lags) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -188,8 +188,8 @@ class SwitchPlan:
         """Whether data is lost, and why."""
         if self.is_planned:
             return f"{self.old} is up: its writes are stopped, {self.to} catches up, and nothing is lost."
-        lost = f"{self.old} is not fully reachable: writes after these times are lost."
-        return f"{lost} Unreachable: {'; '.join(self.silent)}" if self.silent else lost
+        loss_text = f"{self.old} is not fully reachable: writes after these times are lost."
+        return f"{loss_text} Unreachable: {'; '.join(self.silent)}" if self.silent else loss_text
 
     @property
     def notes(self) -> list[str]:

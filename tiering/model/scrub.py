@@ -53,9 +53,9 @@ class ScrubReport:
     @property
     def summary(self) -> str:
         """The result in one line."""
-        read = f"read {self.read_count:,} of {plural(self.object_count, 'object')} ({format_bytes(self.read_bytes)})"
-        if not self.damaged:
-            return f"{read}, no damage"
-        return (
-            f"{read}, {len(self.damaged):,} missing or damaged, {len(self.damaged) - len(self.unrepaired):,} repaired"
+        read_text = (
+            f"read {self.read_count:,} of {plural(self.object_count, 'object')} ({format_bytes(self.read_bytes)})"
         )
+        if not self.damaged:
+            return f"{read_text}, no damage"
+        return f"{read_text}, {len(self.damaged):,} missing or damaged, {len(self.damaged) - len(self.unrepaired):,} repaired"

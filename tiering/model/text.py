@@ -87,9 +87,9 @@ def log_record(*fields: Any, **more: Any) -> logging.LogRecord:
         text = record.getMessage()
     except (TypeError, ValueError, KeyError):
         return record  # the handler reports the malformed call
-    safe = lines(text.replace("\n", " ") if record.args else text)
-    if safe != text:  # otherwise keep the arguments, which some formatters read
-        record.msg, record.args = safe, None
+    safe_text = lines(text.replace("\n", " ") if record.args else text)
+    if safe_text != text:  # otherwise keep the arguments, which some formatters read
+        record.msg, record.args = safe_text, None
     if record.exc_info:
         record.exc_text = lines(logging.Formatter().formatException(record.exc_info))
     return record
@@ -101,6 +101,6 @@ def _escape_character(character: str) -> str:
     return character.encode("unicode_escape").decode("ascii")
 
 
-def _escape_markup(found: re.Match[str]) -> str:
-    mark = found[0]
+def _escape_markup(match: re.Match[str]) -> str:
+    mark = match[0]
     return f"{mark}\\" if mark[-1].isdigit() else f"{mark[:-1]}\\{mark[-1]}"

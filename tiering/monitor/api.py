@@ -20,7 +20,7 @@ from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.backup.api import backed_up_stores
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.sources import sources_of
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.context import load_policies
 from tiering.gateway.status import collect_gateway
 from tiering.gateway.stores.server import UpstreamServer as GatewayServer
@@ -56,13 +56,13 @@ from tiering.monitor.stores.silences import list_silences
 from tiering.monitor.web import MonitorServer
 from tiering.originals.stores.ledger import has_trimmed
 from tiering.prefect_api import ui_address
-from tiering.recovery.evidence import newest_passed, signers_of
+from tiering.recovery.evidence import last_passed_at, signers_of
 from tiering.recovery.notify import Notice
 from tiering.regions.status import open_lag_collector
 from tiering.service import Reporter, Service
 from tiering.settings import Settings, load_prefect_server, load_settings, read_variables
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.objects.backups import backup_objects
+from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.directory import INCOMING
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres.connection import Postgres
@@ -81,20 +81,20 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
     """Open a target for every configured store, and close the connections on exit."""
     policies, has_backups = load_policies(settings.policies), bool(backed_up_stores(settings))
     collectors: dict[str, Collector] = {}
-    with ExitStack() as until_end:
+    with ExitStack() as stack:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
-            database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
+            database = stack.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
             collectors[name] = partial(collect_postgres, database, name, ReplicaTracker(name))
         for source, url in sources_of(settings, StoreName.MONGODB).items():
-            server = until_end.enter_context(MongoServer(url, name := f"mongodb/{source}", TIMEOUT_SECONDS))
+            server = stack.enter_context(MongoServer(url, name := f"mongodb/{source}", TIMEOUT_SECONDS))
             collectors[name] = partial(collect_mongo, server, name, ReplicaTracker(name))
         if settings.redis_url is not None:
-            collectors["redis"] = until_end.enter_context(closing(RedisCollector(settings.redis_url, TIMEOUT_SECONDS)))
-        stores = until_end.enter_context(open_stores(settings, policies))
+            collectors["redis"] = stack.enter_context(closing(RedisCollector(settings.redis_url, TIMEOUT_SECONDS)))
+        stores = stack.enter_context(open_stores(settings, policies))
         collectors["s3"] = BucketCollector(stores.objects, "s3")
         directories = [Path.cwd(), settings.journal_dir, settings.scratch_dir or Path(tempfile.gettempdir())]
         if has_backups and (settings.backup_dir or settings.backup_s3_url):
-            collectors["backups"] = BucketCollector(backup_objects(settings), "backups")
+            collectors["backups"] = BucketCollector(open_backup_location(settings), "backups")
         directories += [settings.backup_dir / INCOMING] if settings.backup_dir else []
         collectors["disks"] = partial(collect_disks, directories)
         targets = [PolledStore(name, collect, every_seconds) for name, collect in collectors.items()]
@@ -108,9 +108,9 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
             checks.append(("the drill reports", partial(_collect_drill_age, settings), DRILL_POLLS))
         targets += _targets_of(checks, every_seconds)
         if settings.platform_url is not None:
-            behind = until_end.enter_context(closing(GatewayServer(settings.platform_url, "tiering monitor")))
-            targets.append(PolledStore("gateway", partial(_collect_gateway, settings, stores, behind), every_seconds))
-        if collect_lag := open_lag_collector(settings, until_end):
+            upstream = stack.enter_context(closing(GatewayServer(settings.platform_url, "tiering monitor")))
+            targets.append(PolledStore("gateway", partial(_collect_gateway, settings, stores, upstream), every_seconds))
+        if collect_lag := open_lag_collector(settings, stack):
             targets.append(PolledStore("regions", collect_lag, MINUTE_POLLS * every_seconds))
         yield targets
 
@@ -124,9 +124,9 @@ def open_job_targets(settings: Settings, every_seconds: float) -> Iterator[list[
         checks.append(("the backups", partial(collect_overdue_backups, settings, catalogue), DATA_POLLS))
         checks.append(("the archives", partial(collect_archive_gaps, settings, catalogue), ARCHIVE_POLLS))
     targets = _targets_of(checks, every_seconds)
-    with ExitStack() as until_end:
+    with ExitStack() as stack:
         if server := load_prefect_server():
-            until_end.callback(server.close)
+            stack.callback(server.close)
             targets.append(PolledStore("prefect", RunCollector(server), MINUTE_POLLS * every_seconds))
         yield targets
 
@@ -148,8 +148,8 @@ def _collect_gateway(settings: Settings, stores: Stores, server: GatewayServer) 
 
 
 def _collect_drill_age(settings: Settings) -> Sample:
-    began = newest_passed(vault_of(settings), [signer.public for signer in signers_of(settings)])
-    return Sample({Series("drill_age"): (datetime.now(UTC) - began).total_seconds()} if began else {})
+    began_at = last_passed_at(open_vault(settings), [signer.public_key for signer in signers_of(settings)])
+    return Sample({Series("drill_age"): (datetime.now(UTC) - began_at).total_seconds()} if began_at else {})
 
 
 def _prefect_url() -> str:
@@ -210,11 +210,11 @@ class Monitor(Service):
                 ends_at = time.monotonic() + self._seconds
                 delivery: Future[None] | None = None
                 while not stop.is_set() and time.monotonic() < ends_at:
-                    began = time.monotonic()
+                    began_at = time.monotonic()
                     poller.poll()
                     if delivery is None or delivery.done():
                         delivery = sender.submit(self.deliver, time.time())
-                    stop.wait(max(0.0, min(began + POLL_SECONDS, ends_at) - time.monotonic()))
+                    stop.wait(max(0.0, min(began_at + POLL_SECONDS, ends_at) - time.monotonic()))
                 server.shutdown()
 
     @contextmanager
@@ -252,11 +252,11 @@ class Monitor(Service):
 
     @override
     def status(self) -> str:
-        return ", ".join(" ".join(filter(None, key)) for key in self._firing()) or "no alert is firing"
+        return ", ".join(" ".join(filter(None, key)) for key in self._firing_alerts()) or "no alert is firing"
 
     @override
     def result(self) -> dict[str, object]:
-        return {"ringing": self._firing()}
+        return {"ringing": self._firing_alerts()}
 
-    def _firing(self) -> list[alerts.Key]:
-        return alerts.firing(self._poller.state.alerts) if self._poller else []
+    def _firing_alerts(self) -> list[alerts.Key]:
+        return alerts.firing_keys(self._poller.state.alerts) if self._poller else []

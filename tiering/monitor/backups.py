@@ -5,7 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 
 from tiering.backup import api
-from tiering.backup.catalogue import Catalogue, ListedBackup, began_at
+from tiering.backup.catalogue import Catalogue, ListedBackup, parse_start_time
 from tiering.backup.sources import sources_of, sources_to_back_up
 from tiering.model.backup import BackupState
 from tiering.model.watched import Sample, Series
@@ -20,10 +20,14 @@ def collect_overdue_backups(settings: Settings, catalogue: Catalogue) -> Sample:
     """Compare each source's newest backup with its schedule. Only the names of the catalogue's records are read."""
     now = datetime.now(UTC)
     values, details = {}, {}
-    for strategy in api.strategy_of(settings).stores:
+    for strategy in api.read_strategy(settings).stores:
         age_max = backup_age_max(strategy)
         for source in sources_to_back_up(settings, strategy.store):
-            times = [began_at(item.backup_id) for item in catalogue.listed(strategy.store, source) if _is_usable(item)]
+            times = [
+                parse_start_time(item.backup_id)
+                for item in catalogue.list_backups(strategy.store, source)
+                if _is_backup_usable(item)
+            ]
             newest = max((at for at in times if at <= now + CLOCK_SKEW_MAX), default=None)
             series = Series("backup_overdue", f"{strategy.store}/{source}")
             if newest is None:
@@ -38,7 +42,7 @@ def collect_archive_gaps(settings: Settings, catalogue: Catalogue) -> Sample:
     """Count the problems of each source's archive, as the flow `log-gaps` finds them."""
     problems: dict[Series, list[str]] = {
         Series("archive_gaps", f"{store}/{source}"): []
-        for store in api.strategy_of(settings).archived
+        for store in api.read_strategy(settings).archived
         for source in sources_of(settings, store)
     }
     for gap in api.check_archives(settings, catalogue, datetime.now(UTC), ARCHIVE_LAG_MAX):
@@ -48,7 +52,7 @@ def collect_archive_gaps(settings: Settings, catalogue: Catalogue) -> Sample:
     return Sample(values, details=details)
 
 
-def _is_usable(listed: ListedBackup) -> bool:
+def _is_backup_usable(listed: ListedBackup) -> bool:
     """As in the catalogue, a failed check counts until a later test restore succeeds."""
     verdicts = [record.state for record in listed.records if record.state is not BackupState.VERIFIED]
     return listed.exists and verdicts[-1:] != [BackupState.FAILED]

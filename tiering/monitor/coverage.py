@@ -10,7 +10,7 @@ from pathlib import Path
 from tiering import errors
 from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue, open_catalogue
-from tiering.backup.location import shared_disk
+from tiering.backup.location import shared_disk_warning
 from tiering.backup.sources import sources_to_back_up
 from tiering.model.backup import StoreStrategy
 from tiering.model.recovery import Objective
@@ -22,7 +22,7 @@ from tiering.settings import Settings, read_policies, read_variables
 
 
 @lru_cache(maxsize=1)
-def _parse(text: str, file: str) -> tuple[tuple[StoreStrategy, ...], tuple[Objective, ...]]:
+def _parse_recovery_policy(text: str, file: str) -> tuple[tuple[StoreStrategy, ...], tuple[Objective, ...]]:
     objectives = find_objectives(text, file)
     return parse_strategy(text, file).stores, objectives.tiers if objectives else ()
 
@@ -44,27 +44,27 @@ class CoverageCollector:
             TieringError: the policy file or the backup location cannot be read.
         """
         settings = self._settings
-        strategies, objectives = _parse(read_policies(settings.policies), str(settings.policies))
+        strategies, objectives = _parse_recovery_policy(read_policies(settings.policies), str(settings.policies))
         stores = [
-            self._cover(strategy, source, now)
+            self._store_coverage(strategy, source, now)
             for strategy in strategies
             for source in sources_to_back_up(settings, strategy.store)
         ]
         if not stores:
             return RecoveryCoverage(now)
-        reports = newest_by_tier(self._catalogue.vault, [signer.public for signer in signers_of(settings)])
+        reports = newest_by_tier(self._catalogue.vault, [signer.public_key for signer in signers_of(settings)])
         drills = [TierDrill(tier, reports.get(tier.tier)) for tier in objectives]
         stack_dir = Path(read_variables()[1].get("TIERING_STACK_DIR", ".stack"))
-        return RecoveryCoverage(now, stores, drills, bool(shared_disk(settings, stack_dir)))
+        return RecoveryCoverage(now, stores, drills, bool(shared_disk_warning(settings, stack_dir)))
 
-    def _cover(self, strategy: StoreStrategy, source: str, now: datetime) -> StoreCoverage:
+    def _store_coverage(self, strategy: StoreStrategy, source: str, now: datetime) -> StoreCoverage:
         entries = self._catalogue.all_entries(strategy.store, source)
-        covered = StoreCoverage(strategy, source, [entry for entry in entries if not entry.backup.is_dated_after(now)])
-        if not (covered.newest and strategy.log_window):
-            return covered
+        coverage = StoreCoverage(strategy, source, [entry for entry in entries if not entry.backup.is_dated_after(now)])
+        if not (coverage.newest and strategy.log_window):
+            return coverage
         try:
             backups = backups_of(self._catalogue, strategy.store, source, self._settings.scratch_dir)
             window = backups.window()
-            return covered if window.moments else replace(covered, window=window)  # a standalone MongoDB has no oplog
+            return coverage if window.moments else replace(coverage, window=window)  # a standalone MongoDB has no oplog
         except errors.TieringError as exc:
-            return replace(covered, problem=exc.cause)
+            return replace(coverage, problem=exc.cause)

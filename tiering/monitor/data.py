@@ -18,7 +18,7 @@ from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
 from tiering.stores.ledger import catalogue as backup_rows
-from tiering.stores.ledger.expiries import kept_units
+from tiering.stores.ledger.expiries import count_kept_units
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -35,28 +35,30 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         if fetch(connection, "SELECT to_regclass('tiering.move')")[0][0]:
             for name, is_proven in (("backup_age", False), ("proven_backup_age", True)):
-                for (store, source), began in backup_rows.newest(connection, proven=is_proven).items():
+                for (store, source), began_at in backup_rows.newest_backup_times(connection, proven=is_proven).items():
                     if store in backed_up:
-                        values[Series(name, f"{store}/{source}")] = max(0.0, (now - began).total_seconds())
+                        values[Series(name, f"{store}/{source}")] = max(0.0, (now - began_at).total_seconds())
         if fetch(connection, "SELECT to_regclass('tiering.retention')")[0][0]:
-            kept = {d.name: 0 for d in stores.policies.datasets if d.is_tiered} | kept_units(connection)
-            values |= {Series("unusually_expired_units", name): float(count) for name, count in kept.items()}
+            kept_counts = {d.name: 0 for d in stores.policies.datasets if d.is_tiered} | count_kept_units(connection)
+            values |= {Series("unusually_expired_units", name): float(count) for name, count in kept_counts.items()}
         can_follow = fetch(connection, "SELECT to_regclass('tiering.adopted')")[0][0]
     if until := can_follow and followed_until(stores):
         values[Series("follow_lag")] = max(0.0, (now - until).total_seconds())
     for dataset in stores.policies.datasets:
         hot_tier = hot_tier_of(stores, dataset)
         if dataset.is_tiered and hot_tier.is_configured() and (newest := hot_tier.newest_row()):
-            values[Series("data_freshness", dataset.name)] = _age(*newest, now)
+            values[Series("data_freshness", dataset.name)] = _row_age_seconds(*newest, now)
             if until and dataset.name == PLATFORM_BARS:  # a daily bar is dated at the start of its day
-                values[Series("platform_bar_age")] = _age(min(newest[0] + timedelta(days=1), now), PLATFORM_MARKET, now)
+                values[Series("platform_bar_age")] = _row_age_seconds(
+                    min(newest[0] + timedelta(days=1), now), PLATFORM_MARKET, now
+                )
     return Sample(values)
 
 
 def collect_quarantines(stores: Stores) -> Sample:
     """Count the quarantined units, in total and for each dataset that has any."""
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
-        if not partitions.exists(connection, "tiering.move"):
+        if not partitions.relation_exists(connection, "tiering.move"):
             return Sample()
         counts = quarantine_counts(connection)
     values = {Series("dataset_quarantines", name): float(count) for name, count in counts.items()}
@@ -82,10 +84,10 @@ def collect_damage(stores: Stores) -> Sample:
 
 def collect_divergences(stores: Stores) -> Sample:
     """Compare the stores' high-water marks with the ledger. A divergence is recorded, so it lasts until reconciled."""
-    return Sample({Series("divergences"): float(len(marks.notice(stores)))})
+    return Sample({Series("divergences"): float(len(marks.record_divergences(stores)))})
 
 
-def _age(newest: datetime, market: str, now: datetime) -> float:
+def _row_age_seconds(newest: datetime, market: str, now: datetime) -> float:
     """Return the age of a row in seconds. For a price bar, only its exchange's trading hours count."""
     sessions = sessions_for(market, now) if market in EXCHANGES else None
     if sessions is None or newest < sessions.begin:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from tiering import errors
 from tiering.model import State
 from tiering.monitor.hot_tiers import hot_tier_of
-from tiering.monitor.plan.data_map import DatasetMap, overlay, to_units
-from tiering.monitor.stores.units import moved_units, when_hot
+from tiering.monitor.plan.data_map import DatasetMap, overlay_units, to_units
+from tiering.monitor.stores.units import moved_units, size_when_hot
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.partitions import exists
+from tiering.stores.postgres.partitions import relation_exists
 
 
 def collect_maps(stores: Stores) -> list[DatasetMap]:
@@ -20,7 +20,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
         TieringError: the ledger cannot be read.
     """
     with stores.warm.transaction("read", "the ledger", read_only=True) as connection:
-        if not exists(connection, "tiering.unit"):
+        if not relation_exists(connection, "tiering.unit"):
             raise errors.NotFound("read", "the ledger", "nothing is installed yet", "Run `tiering install`.")
     datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     hot, failures = {}, dict[str, errors.TieringError]()
@@ -46,11 +46,11 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
             maps.append(
                 DatasetMap(
                     dataset,
-                    overlay(*moved, to_units(dataset, residences)),
+                    overlay_units(*moved, to_units(dataset, residences)),
                     newest,
                     holds={hold.begin: hold.reason for hold in holds if hold.dataset == name},
                     quarantined=tuple(move.unit.begin for move in quarantined if move.unit.dataset == name),
-                    when_hot=when_hot(connection, name),
+                    when_hot=size_when_hot(connection, name),
                     kept=kept_ranges(connection, name),
                     problem=failure.cause if failure and not is_unused else "",
                 )

@@ -30,7 +30,7 @@ SECURITY_POLICY = (
     "default-src 'none'; style-src 'self'; img-src 'self'; font-src 'self'; "
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
 )
-_SHIPPED = {
+_STATIC_FILES = {
     "logo.png": ("image/png", "images/short-logo.png"),
     "regular.otf": ("font/otf", "fonts/HKGrotesk/HKGrotesk-Regular.otf"),
     "bold.otf": ("font/otf", "fonts/HKGrotesk/HKGrotesk-SemiBold.otf"),
@@ -64,22 +64,22 @@ class DataDocs:
         is_valid = unquote(target).isprintable()
         match [unquote(part) for part in path.split("/")] if is_valid else None:
             case [""]:
-                return HTML, self._index(root, options).encode()
+                return HTML, self._index_page(root, options).encode()
             case ["validations", dataset, time, *transition] if len(transition) <= 1:
                 unit = f"{dataset}/{time}"
-                stored = validation_results.read(self.ledger, unit, *transition, with_samples=self.shows_samples)
+                stored = validation_results.read_result(self.ledger, unit, *transition, with_samples=self.shows_samples)
                 if options.get("format") == "json":
                     return "application/json", json.dumps(stored.validation, indent=2).encode()
                 return HTML, _result_page(root, stored, options.get("show") == "failed").encode()
             case ["expectations", dataset]:
-                return HTML, self._suite(root, dataset).encode()
+                return HTML, self._suite_page(root, dataset).encode()
             case ["static", "style.css"]:
                 return "text/css; charset=utf-8", STYLE.encode()
-            case ["static", name] if name in _SHIPPED:
-                return _SHIPPED[name][0], _read_shipped(_SHIPPED[name][1])
+            case ["static", name] if name in _STATIC_FILES:
+                return _STATIC_FILES[name][0], _read_static_file(_STATIC_FILES[name][1])
         raise errors.NotFound("show", "Data Docs", "no such page", f"The index is at {validation_results.PATH}.")
 
-    def _index(self, root: str, options: Mapping[str, str]) -> str:
+    def _index_page(self, root: str, options: Mapping[str, str]) -> str:
         dataset, only_failed = options.get("dataset"), options.get("show") == "failed"
         number = options.get("page", "1")
         page = max(int(number), 1) if number.isdecimal() and len(number) < 10 else 1
@@ -90,8 +90,8 @@ class DataDocs:
             )
         total = sum(pair[only_failed] for name, pair in counts.items() if dataset in (None, name))
 
-        def url_with(**changed: object) -> str:
-            parameters = {"dataset": dataset, "show": "failed" if only_failed else None} | changed
+        def url_with(**changes: object) -> str:
+            parameters = {"dataset": dataset, "show": "failed" if only_failed else None} | changes
             return f"{root}?{urlencode({key: value for key, value in parameters.items() if value})}"
 
         return render_multiline(
@@ -107,7 +107,7 @@ class DataDocs:
             url_with=url_with,
         )
 
-    def _suite(self, root: str, name: str) -> str:
+    def _suite_page(self, root: str, name: str) -> str:
         dataset = load_policies(self.policy_file).dataset(name)
         if dataset is None:
             raise errors.NotFound("show the suite of", name, "the policy file has no such dataset")
@@ -128,7 +128,7 @@ def _result_page(root: str, stored: validation_results.StoredResult, only_failed
     )
 
 
-def _read_shipped(name: str) -> bytes:
+def _read_static_file(name: str) -> bytes:
     """Read a static file of Great Expectations without importing the package."""
     package = importlib.util.find_spec("great_expectations")
     origin = package.origin if package else None

@@ -13,21 +13,21 @@ from pydantic import SecretStr
 
 from tiering import errors, suite_files
 from tiering.backup.api import backed_up_stores
-from tiering.backup.location import MOVE_THEM, shared_disk
+from tiering.backup.location import SHARED_DISK_HINT, shared_disk_warning
 from tiering.backup.sources import sources_to_back_up
-from tiering.backup.stores.postgres.programs import find_programs, major_of
+from tiering.backup.stores.postgres.programs import find_programs, major_version
 from tiering.context import lint_policies
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.lifecycle.checkpoints import trial
-from tiering.lifecycle.definitions.check import find_orphans, find_refusal
+from tiering.lifecycle.definitions.check import find_orphaned_datasets, find_refusal
 from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
 from tiering.lifecycle.plan.marks import REMEDY
 from tiering.lifecycle.schema.creation import locked_datasets
-from tiering.lifecycle.schema.hot_table import describe_missing, find_problems
+from tiering.lifecycle.schema.hot_table import find_problems, missing_tables_remedy
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
@@ -40,19 +40,19 @@ from tiering.monitor.plan.doctor import (
     check_mongo,
     check_postgres,
     check_redis,
-    summarize,
+    summarize_faults,
 )
 from tiering.monitor.readers import check_readers
 from tiering.monitor.recovery import check_aof, check_probes, check_slots
 from tiering.monitor.replication import check_replication
 from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
 from tiering.policy.lint import LintSeverity
-from tiering.policy.usage import MONGODB, REDIS, keys_naming
+from tiering.policy.usage import MONGODB, REDIS, keys_by_store
 from tiering.settings import Settings, read_policies
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
-from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known
-from tiering.stores.objects.backups import backup_objects
+from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
+from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.postgres import partitions
@@ -60,11 +60,11 @@ from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.rows.children import hot_columns
 
 
-def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
+def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
     """Check the policy, servers, buckets and hot tables in turn. An unreachable one is reported as a finding."""
-    yield from _run_check("policy", partial(_policy, settings))
+    yield from _run_check("policy", partial(_check_policy, settings))
     kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[DoctorRemark]], Callable[[], object]], ...] = (
-        (StoreName.POSTGRESQL, _postgres, find_postgres_bin),
+        (StoreName.POSTGRESQL, _check_postgres_server, find_postgres_bin),
         (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
         (StoreName.REDIS, lambda name, url: check_redis(name, redis_facts(url)), find_redis_server),
     )
@@ -72,31 +72,39 @@ def examine(settings: Settings, policies: Policies, stack_dir: Path = Path(".sta
     for store, check, find_program in kinds:
         for source, url in sources_to_back_up(settings, store).items():
             name = f"{store}/{source}"
-            checking = partial(_platform if source == PLATFORM else check, name, url)
-            remarks = [*_run_check(name, checking), *_missing_program(name, find_program)]
-            yield from (one for one in remarks if store in backed_up or one.topic not in ("backups", "programs"))
+            check_server = partial(_check_platform_server if source == PLATFORM else check, name, url)
+            remarks = [*_run_check(name, check_server), *_missing_program(name, find_program)]
+            yield from (
+                remark for remark in remarks if store in backed_up or remark.topic not in ("backups", "programs")
+            )
     with open_stores(settings, policies, migrates=False) as stores:
         uses = {"lake": settings.lake_bucket, "files": settings.files_bucket}
         locked = locked_datasets(policies)
         for use, bucket in uses.items():
-            yield from _run_check(f"s3/{bucket}", partial(_bucket, use, replace(stores.objects, bucket=bucket), locked))
+            yield from _run_check(
+                f"s3/{bucket}", partial(_inspect_bucket, use, replace(stores.objects, bucket=bucket), locked)
+            )
         if backed_up:
             name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
-            yield from _run_check(name, partial(_backup_location, name, settings, stack_dir))
-        yield from (ledger := _run_check("ledger", partial(_ledger, settings.warm_pg_url)))
-        moving = [one for one in policies.datasets if one.is_tiered and one.form is Form.TABLE]
-        yield from (hot_tables := _run_check("hot tables", partial(_hot_tables, stores, moving)))
+            yield from _run_check(name, partial(_check_backup_location, name, settings, stack_dir))
+        yield from (ledger := _run_check("ledger", partial(_check_ledger_version, settings.warm_pg_url)))
+        datasets = [dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is Form.TABLE]
+        yield from (hot_tables := _run_check("hot tables", partial(_check_hot_tables, stores, datasets)))
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
-            for dataset in moving:
+            for dataset in datasets:
                 yield from _run_check(f"live.{dataset.name}", partial(check_readers, stores, dataset))
-        if stores.hot_documents.is_named:
-            moving = [one for one in policies.datasets if one.is_tiered and one.form is Form.DOCUMENTS]
-            yield from _run_check("hot collections", lambda: (r for one in moving for r in _times(stores, one)))
+        if stores.hot_documents.is_configured:
+            datasets = [
+                dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is Form.DOCUMENTS
+            ]
+            yield from _run_check(
+                "hot collections", lambda: (r for dataset in datasets for r in _check_document_times(stores, dataset))
+            )
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
-            yield from _run_check("policy", partial(_definitions, stores))
+            yield from _run_check("policy", partial(_check_definitions, stores))
         yield from (owner := _run_check("ledger", partial(check_owner, stores)))
         if not any(remark.topic == "owner" and remark.verdict is DoctorVerdict.PROBLEM for remark in owner):
-            yield from _run_check("ledger", partial(_marks, stores))
+            yield from _run_check("ledger", partial(_check_divergences, stores))
         yield from _run_check(str(stack_dir), partial(check_only_copy, settings, stores, stack_dir))
         is_installed = all(remark.verdict is DoctorVerdict.OK for remark in ledger)
         yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
@@ -112,12 +120,12 @@ def _run_check(server: str, check: Callable[[], Iterable[DoctorRemark]]) -> list
         return [DoctorRemark(server, "answer", DoctorVerdict.PROBLEM, exc.cause, exc.hint)]
 
 
-def _policy(settings: Settings) -> Iterator[DoctorRemark]:
+def _check_policy(settings: Settings) -> Iterator[DoctorRemark]:
     for finding in lint_policies(settings.policies, trial.lint_suites):
         verdict = DoctorVerdict.PROBLEM if finding.severity is LintSeverity.PROBLEM else DoctorVerdict.LIMIT
         yield DoctorRemark("policy", finding.code, verdict, f"{finding.key}: {finding.text}", finding.remedy)
     urls = {MONGODB: ("HOT_MONGO_URL", settings.hot_mongo_url), REDIS: ("REDIS_URL", settings.redis_url)}
-    for store, keys in keys_naming(read_policies(settings.policies), str(settings.policies)).items():
+    for store, keys in keys_by_store(read_policies(settings.policies), str(settings.policies)).items():
         variable, url = urls[store]
         if url is None:
             text = f"no server is configured, so these parts of the policy have no effect: {', '.join(keys)}"
@@ -125,7 +133,7 @@ def _policy(settings: Settings) -> Iterator[DoctorRemark]:
             yield DoctorRemark(store, "settings", DoctorVerdict.LIMIT, text, remedy)
 
 
-def _platform(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
+def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
     """Check the server of TradingAgents-CN, which is only read, and backed up without its oplog."""
     facts = mongo_facts(url, server)
     yield DoctorRemark(server, "version", DoctorVerdict.OK, f"MongoDB {facts.version}")
@@ -146,71 +154,73 @@ def _missing_program(server: str, find: Callable[[], object]) -> Iterator[Doctor
         yield DoctorRemark(server, "programs", DoctorVerdict.LIMIT, text, exc.hint)
 
 
-def _postgres(name: str, url: SecretStr) -> Iterable[DoctorRemark]:
+def _check_postgres_server(name: str, url: SecretStr) -> Iterable[DoctorRemark]:
     facts = postgres_facts(url, name)
-    major, ours = facts.version // 10_000, None
+    major, bin_dir = facts.version // 10_000, None
     with suppress(StackError):  # reported by _missing_program
-        ours = find_postgres_bin()
-    return check_postgres(name, replace(facts, programs=major if find_programs(major, ours) else major_of(ours)))
+        bin_dir = find_postgres_bin()
+    return check_postgres(
+        name, replace(facts, programs=major if find_programs(major, bin_dir) else major_version(bin_dir))
+    )
 
 
-def _bucket(use: str, bucket: S3Objects, locked: Sequence[str] = ()) -> Iterable[DoctorRemark]:
+def _inspect_bucket(use: str, bucket: S3Objects, locked: Sequence[str] = ()) -> Iterable[DoctorRemark]:
     facts = BucketFacts(*bucket.describe_bucket())
     is_lockable = use == "lake" and facts.exists and bucket.is_lockable()
     return check_bucket(bucket.bucket, use, replace(facts, is_lockable=is_lockable), locked)
 
 
-def _backup_location(name: str, settings: Settings, stack_dir: Path) -> Iterator[DoctorRemark]:
-    objects = backup_objects(settings)
+def _check_backup_location(name: str, settings: Settings, stack_dir: Path) -> Iterator[DoctorRemark]:
+    objects = open_backup_location(settings)
     if isinstance(objects, S3Objects):
-        yield from _bucket("backup", objects)
+        yield from _inspect_bucket("backup", objects)
     else:
         objects.require_bucket()
         is_writable = os.access(objects.root, os.R_OK | os.W_OK | os.X_OK)
         fault = "this user cannot write to it", "Mount it for writing, and check its owner, group and mode."
-        yield from summarize(name, "backup", DoctorVerdict.PROBLEM, [] if is_writable else [fault], "mounted")
-    if warning := shared_disk(settings, stack_dir):
-        yield DoctorRemark(name, "disk", DoctorVerdict.LIMIT, warning, MOVE_THEM)
+        yield from summarize_faults(name, "backup", DoctorVerdict.PROBLEM, [] if is_writable else [fault], "mounted")
+    if warning := shared_disk_warning(settings, stack_dir):
+        yield DoctorRemark(name, "disk", DoctorVerdict.LIMIT, warning, SHARED_DISK_HINT)
 
 
-def _ledger(url: SecretStr) -> Iterable[DoctorRemark]:
+def _check_ledger_version(url: SecretStr) -> Iterable[DoctorRemark]:
     with closing(Postgres(url, "ledger")) as database, database.transaction("inspect", "the ledger") as connection:
         version = read_version(connection)
     try:
-        require_known(version)
+        require_known_version(version)
     except errors.LedgerVersionMismatch as exc:
         return [DoctorRemark("ledger", "version", DoctorVerdict.PROBLEM, exc.cause, exc.hint)]
     if version == LEDGER_VERSION:
         return [DoctorRemark("ledger", "version", DoctorVerdict.OK, f"schema version {version}")]
-    found = "not installed" if version == NOT_INSTALLED else f"schema version {version}"
+    state = "not installed" if version == NOT_INSTALLED else f"schema version {version}"
     return [
         DoctorRemark(
             "ledger",
             "version",
             DoctorVerdict.LIMIT,
-            f"{found}; this program uses version {LEDGER_VERSION}",
+            f"{state}; this program uses version {LEDGER_VERSION}",
             MIGRATE_HINT,
         )
     ]
 
 
-def _marks(stores: Stores) -> Iterable[DoctorRemark]:
-    found = ((one.text, REMEDY) for one in marks.divergences(stores))
-    return summarize(
-        "ledger", "restores", DoctorVerdict.PROBLEM, found, "no store shows an unreconciled restore or failover"
+def _check_divergences(stores: Stores) -> Iterable[DoctorRemark]:
+    faults = ((divergence.text, REMEDY) for divergence in marks.find_divergences(stores))
+    return summarize_faults(
+        "ledger", "restores", DoctorVerdict.PROBLEM, faults, "no store shows an unreconciled restore or failover"
     )
 
 
-def _definitions(stores: Stores) -> Iterator[DoctorRemark]:
+def _check_definitions(stores: Stores) -> Iterator[DoctorRemark]:
     """Report units that the policy has no dataset for, and tables that it defines otherwise than when they moved."""
-    for name, text in find_orphans(stores):
+    for name, text in find_orphaned_datasets(stores):
         yield DoctorRemark(name, "definition", DoctorVerdict.PROBLEM, text, REMEDIES[FindingCode.UNKNOWN_DATASET])
     for dataset in stores.policies.datasets:
         if dataset.is_tiered and dataset.form is Form.TABLE and (refusal := find_refusal(stores, dataset)):
             yield DoctorRemark(dataset.name, "definition", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
 
 
-def _times(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
+def _check_document_times(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Report a definition or a `time_format` that does not fit the documents."""
     if refusal := find_refusal(stores, dataset):
         yield DoctorRemark(dataset.name, "times", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
@@ -219,27 +229,27 @@ def _times(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         yield DoctorRemark(dataset.name, "times", DoctorVerdict.LIMIT, text, advice)
 
 
-def _hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[DoctorRemark]:
+def _check_hot_tables(stores: Stores, datasets: Iterable[Dataset]) -> Iterator[DoctorRemark]:
     with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
         for dataset in datasets:
             table = partitions.hot_parent(dataset)
-            if not partitions.exists(connection, table):
-                remedy = describe_missing(connection, [dataset])
+            if not partitions.relation_exists(connection, table):
+                remedy = missing_tables_remedy(connection, [dataset])
                 yield DoctorRemark(table, "table", DoctorVerdict.LIMIT, "there is no such table", remedy)
                 continue
             columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
             problems = list(find_problems(connection, dataset, columns))
             verdict = DoctorVerdict.PROBLEM if problems else DoctorVerdict.LIMIT
             remarks = problems or table_layout_of(connection, dataset).find_limits(connection)
-            yield from summarize(table, "table", verdict, remarks, "its units can move")
-            yield from _suite(stores, dataset, columns)
+            yield from summarize_faults(table, "table", verdict, remarks, "its units can move")
+            yield from _check_suite(stores, dataset, columns)
 
 
-def _suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[DoctorRemark]:
+def _check_suite(stores: Stores, dataset: Dataset, columns: tuple[Column, ...]) -> Iterator[DoctorRemark]:
     """Report the expectations that cannot run on a table's columns. A suite that is unreadable is a finding of lint."""
     with suppress(errors.PolicyError):
         for problem in trial.find_table_problems(dataset, columns, stores.hot):
             text = f"{suite_files.suite_path(dataset)}: {problem}"
             yield DoctorRemark(
-                partitions.hot_parent(dataset), "suite", DoctorVerdict.PROBLEM, text, suite_files.remedy_for(dataset)
+                partitions.hot_parent(dataset), "suite", DoctorVerdict.PROBLEM, text, suite_files.suite_remedy(dataset)
             )

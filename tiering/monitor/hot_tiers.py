@@ -21,7 +21,7 @@ from tiering.model.trading import (
     MARKET_COLUMN,
     has_trading_hours,
 )
-from tiering.stores.ledger.survey import paged
+from tiering.stores.ledger.survey import tables_with_pages
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_one, identifier
@@ -59,8 +59,12 @@ class _HotTableTier(HotTier):
         root = self.dataset.root  # a child's rows have their parent's time
         newest: tuple[datetime, str] | None = None
         with self.stores.hot.transaction("inspect", root.name, read_only=True) as connection:
-            attached = [part.name for part in partitions.partitions(connection, root, partitions.hot_parent(root))]
-            tables = paged(connection, attached) if attached else partitions.existing(connection, [root.hot_table])
+            attached = [part.name for part in partitions.list_partitions(connection, root, partitions.hot_parent(root))]
+            tables = (
+                tables_with_pages(connection, attached)
+                if attached
+                else partitions.existing_relations(connection, [root.hot_table])
+            )
             for table in reversed(tables):
                 is_late = table == partitions.late_partition(connection, root)
                 last_row = _last_row(connection, table, root)
@@ -73,15 +77,15 @@ class _HotTableTier(HotTier):
 class _HotDocumentTier(HotTier):
     @override
     def is_configured(self) -> bool:
-        return self.stores.hot_documents.is_named
+        return self.stores.hot_documents.is_configured
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        return locations.hot_units(self.stores, self.dataset)
+        return locations.list_hot_units(self.stores, self.dataset)
 
     @override
     def newest_row(self) -> tuple[datetime, str] | None:
-        newest_at = self.stores.hot_documents.newest(self.dataset.hot_collection, time_field(self.dataset))
+        newest_at = self.stores.hot_documents.newest_time(self.dataset.hot_collection, time_field(self.dataset))
         return (newest_at, "") if newest_at else None
 
 
@@ -90,7 +94,7 @@ class _HotFileTier(HotTier):
 
     @override
     def survey(self) -> tuple[list[Residence], datetime | None]:
-        return files.survey(self.stores, self.dataset)
+        return files.survey_files(self.stores, self.dataset)
 
 
 _HOT_TIERS: dict[Form, type[HotTier]] = {
@@ -112,7 +116,7 @@ def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[dat
             ts=sql.Identifier(dataset.time_column),
             market=sql.Identifier(MARKET_COLUMN) if has_trading_hours(dataset) else sql.Literal(""),
             t=identifier(table),
-            dated=partitions.is_dated(dataset),
+            dated=partitions.dated_condition(dataset),
         ),
     )
     return (off_clock(dataset, at), row[1]) if row and (at := time_of(dataset, row[0])) else None

@@ -10,7 +10,7 @@ from tiering import errors
 from tiering.embedded.processes import is_running
 from tiering.embedded.state import StackState
 from tiering.model.text import plural
-from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
 from tiering.prefect_api import (
     BLOCK,
     URL,
@@ -36,26 +36,28 @@ def examine_prefect(stack_dir: Path = Path(".stack")) -> Iterator[DoctorRemark]:
             with closing(server):
                 yield from check_version(server.check())
                 yield from check_setup(server)
-                yield from _deployments(server, is_running(StackState(stack_dir).process("prefect-worker")))
+                yield from _check_deployments(server, is_running(StackState(stack_dir).process("prefect-worker")))
         except errors.TieringError as exc:
-            is_ours = is_embedded(lines) and lines[URL] == server.variables[URL]
-            remedy = "Run `tiering up`." if is_ours else exc.hint
+            is_own_server = is_embedded(lines) and lines[URL] == server.variables[URL]
+            remedy = "Run `tiering up`." if is_own_server else exc.hint
             yield DoctorRemark(PREFECT, "answer", DoctorVerdict.PROBLEM, f"{exc.subject}: {exc.cause}", remedy)
             if references:
                 text = f"the stores were not checked: {', '.join(references)} cannot be read without Prefect"
                 yield DoctorRemark(PREFECT, SECRETS, DoctorVerdict.PROBLEM, text, remedy)
             return
     if references:
-        ok = f"{plural(len(references), 'setting')} read from Secret blocks"
-        yield from summarize(PREFECT, SECRETS, DoctorVerdict.PROBLEM, _unreadable(references.items()), ok)
+        ok_text = f"{plural(len(references), 'setting')} read from Secret blocks"
+        yield from summarize_faults(
+            PREFECT, SECRETS, DoctorVerdict.PROBLEM, _unreadable_blocks(references.items()), ok_text
+        )
 
 
 def check_version(version: str) -> Iterator[DoctorRemark]:
     """Report a supported server that is older than the client, which Prefect advises against."""
-    own = client_version()
-    if () < parse_version(version) < parse_version(own):
-        text = f"the Prefect server has version {version}, older than the client's {own}"
-        yield DoctorRemark(PREFECT, "version", DoctorVerdict.LIMIT, text, f"Upgrade it to {own} or later.")
+    our_version = client_version()
+    if () < parse_version(version) < parse_version(our_version):
+        text = f"the Prefect server has version {version}, older than the client's {our_version}"
+        yield DoctorRemark(PREFECT, "version", DoctorVerdict.LIMIT, text, f"Upgrade it to {our_version} or later.")
     else:
         yield DoctorRemark(PREFECT, "version", DoctorVerdict.OK, f"Prefect {version}")
 
@@ -78,40 +80,45 @@ def check_workers(
     In the pools of `starting`, `tiering up` has started a worker, which takes seconds to come online.
     """
     for name in pools:
-        pool, where = server.find("/work_pools", name), f"the work pool {name}"
+        pool, subject = server.find("/work_pools", name), f"the work pool {name}"
         workers = server.online_workers(name) if pool else []
         if pool and pool["is_paused"]:
             remedy = f"Run `prefect work-pool resume {name}`."
-            yield DoctorRemark(PREFECT, "workers", DoctorVerdict.PROBLEM, f"{where} is paused", remedy)
+            yield DoctorRemark(PREFECT, "workers", DoctorVerdict.PROBLEM, f"{subject} is paused", remedy)
         elif workers or (pool and pool["type"].endswith((":push", ":managed"))):
             yield DoctorRemark(
-                PREFECT, "workers", DoctorVerdict.OK, f"{where} has {plural(len(workers), 'online worker')}"
+                PREFECT, "workers", DoctorVerdict.OK, f"{subject} has {plural(len(workers), 'online worker')}"
             )
         elif name in starting:
             remedy = "If this lasts, read logs/prefect-worker.log in the stack's directory."
             yield DoctorRemark(
-                PREFECT, "workers", DoctorVerdict.LIMIT, f"the worker of {where} is not online yet", remedy
+                PREFECT, "workers", DoctorVerdict.LIMIT, f"the worker of {subject} is not online yet", remedy
             )
         else:
             remedy = f"Run `prefect worker start --pool {name}`."
-            yield DoctorRemark(PREFECT, "workers", DoctorVerdict.PROBLEM, f"{where} has no online worker", remedy)
+            yield DoctorRemark(PREFECT, "workers", DoctorVerdict.PROBLEM, f"{subject} has no online worker", remedy)
 
 
-def _deployments(server: PrefectServer, has_own_worker: bool) -> Iterator[DoctorRemark]:
-    if not (ours := server.read_ours()):
+def _check_deployments(server: PrefectServer, has_own_worker: bool) -> Iterator[DoctorRemark]:
+    if not (deployments := server.read_own_deployments()):
         yield DoctorRemark(
             PREFECT, "deployments", DoctorVerdict.LIMIT, "no flows are deployed there", "Run `tiering deploy`."
         )
-    starting = [mark["pool"] for one in ours if has_own_worker and (mark := read_mark(one))]
-    yield from check_workers(server, sorted({one["work_pool_name"] for one in ours if one["work_pool_name"]}), starting)
-    passed = {
-        item for one in ours for item in (one["job_variables"].get("env") or {}).items() if BLOCK.search(str(item[1]))
+    starting = [mark["pool"] for entry in deployments if has_own_worker and (mark := read_mark(entry))]
+    yield from check_workers(
+        server, sorted({entry["work_pool_name"] for entry in deployments if entry["work_pool_name"]}), starting
+    )
+    references = {
+        item
+        for entry in deployments
+        for item in (entry["job_variables"].get("env") or {}).items()
+        if BLOCK.search(str(item[1]))
     }
-    for text, remedy in _unreadable(sorted(item for item in passed if BLOCK.fullmatch(item[1]))):
+    for text, remedy in _unreadable_blocks(sorted(item for item in references if BLOCK.fullmatch(item[1]))):
         yield DoctorRemark(PREFECT, "deployments", DoctorVerdict.PROBLEM, text, remedy)
 
 
-def _unreadable(references: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+def _unreadable_blocks(references: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
     for name, reference in references:
         try:
             read_block(name, reference)

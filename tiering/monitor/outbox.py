@@ -51,8 +51,8 @@ class Outbox:
     """
 
     def __init__(self, urls: SecretStr | None, file: Path | None, report: Callable[[str], None]) -> None:
-        listed = urls.get_secret_value().split() if urls else []
-        self._urls = {hashlib.sha256(url.encode()).hexdigest(): SecretStr(url) for url in listed}
+        url_list = urls.get_secret_value().split() if urls else []
+        self._urls = {hashlib.sha256(url.encode()).hexdigest(): SecretStr(url) for url in url_list}
         self._file, self._report, self._lock = file, report, threading.Lock()
         saved = self._load()
         self._queues = {channel: [item for item in saved if item.channel == channel] for channel in self._urls}
@@ -106,10 +106,10 @@ class Outbox:
         if self._file is None:
             return
         messages = [asdict(message) for queue in self._queues.values() for message in queue]
-        new = self._file.with_name(f"{self._file.name}.new")
+        temp_path = self._file.with_name(f"{self._file.name}.new")
         with suppress(OSError):
-            with open(new, "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as opened:
-                json.dump({"version": VERSION, "messages": messages}, opened)
-                opened.flush()
-                os.fsync(opened.fileno())
-            new.replace(self._file)
+            with open(temp_path, "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as handle:
+                json.dump({"version": VERSION, "messages": messages}, handle)
+                handle.flush()
+                os.fsync(handle.fileno())
+            temp_path.replace(self._file)

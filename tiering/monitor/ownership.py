@@ -14,7 +14,7 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.api import backed_up_stores
-from tiering.backup.location import shared_disk
+from tiering.backup.location import shared_disk_warning
 from tiering.context import load_policies
 from tiering.embedded.stack import PORT_NAMES
 from tiering.embedded.state import StackState
@@ -26,7 +26,7 @@ from tiering.settings import Settings, load_settings
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.owner.plan import GUIDE, RefusalKind
 
-_KEEP_THEM = f"Do not delete that folder. Bring the rows back with `tiering untier`, or move the lake ({GUIDE})."
+_KEEP_FOLDER_HINT = f"Do not delete that folder. Bring the rows back with `tiering untier`, or move the lake ({GUIDE})."
 
 
 def check_owner(stores: Stores) -> Iterator[DoctorRemark]:
@@ -47,14 +47,18 @@ def check_only_copy(settings: Settings, stores: Stores, stack_dir: Path) -> Iter
     """Report the rows of external tables and collections that are in the embedded lake, and in no backup elsewhere."""
     if not (forms := _external_forms(settings, stack_dir)):
         return
-    if StoreName.LAKE in backed_up_stores(settings) and settings.backup_key and not shared_disk(settings, stack_dir):
+    if (
+        StoreName.LAKE in backed_up_stores(settings)
+        and settings.backup_key
+        and not shared_disk_warning(settings, stack_dir)
+    ):
         return
     for dataset in stores.policies.datasets:
         with suppress(errors.NotFound):  # nothing is installed
             units = stores.ledger.units(dataset.name, fingerprints=False) if dataset.form in forms else ()
             if row_count := sum(unit.row_count for unit in units if unit.tier is Tier.COLD):
                 text = f"the only copy of {plural(row_count, 'cold row')} of {dataset.name} is in {stack_dir.resolve()}"
-                yield DoctorRemark(dataset.name, "only copy", DoctorVerdict.LIMIT, text, _KEEP_THEM)
+                yield DoctorRemark(dataset.name, "only copy", DoctorVerdict.LIMIT, text, _KEEP_FOLDER_HINT)
 
 
 def _external_forms(settings: Settings, stack_dir: Path) -> set[Form]:
@@ -87,4 +91,4 @@ def find_reasons_to_keep(stack_dir: Path) -> list[str]:
 
 if __name__ == "__main__":
     if reasons := find_reasons_to_keep(Path(".stack")):
-        sys.exit(f"Nothing was deleted: {'; '.join(reasons)}. {_KEEP_THEM} FORCE=1 deletes it anyway.")
+        sys.exit(f"Nothing was deleted: {'; '.join(reasons)}. {_KEEP_FOLDER_HINT} FORCE=1 deletes it anyway.")

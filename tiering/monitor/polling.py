@@ -14,7 +14,7 @@ from tiering.model.watched import Sample, Series
 from tiering.monitor import record
 from tiering.monitor.plan import alerts, notices
 from tiering.monitor.plan.history import PollHistory, quantile_of
-from tiering.monitor.plan.metrics import rates
+from tiering.monitor.plan.metrics import counter_rates
 from tiering.monitor.plan.state import MonitorState
 
 log = logging.getLogger(__name__)
@@ -71,11 +71,11 @@ class PolledStore:
         if self._thread:
             self._thread.join(max(0.0, seconds))
 
-    def newest(self) -> Sample | None:
+    def latest_sample(self) -> Sample | None:
         """Return the latest sample; None if it is stale."""
         return self._sample if time.monotonic() - self._responded < 2 * self._every + LATE_SECONDS else None
 
-    def silence(self, now: float) -> float:
+    def unanswered_seconds(self, now: float) -> float:
         """Return the seconds since the first poll that has had no response. The interval before it does not count."""
         since = self._unanswered_since
         return 0.0 if since is None else max(0.0, now - since)
@@ -118,7 +118,7 @@ class Poller:
         self._probes = PollHistory(PROBES_MAX)
         self.history = PollHistory()
         self._file, self._saved_at, now = file, time.monotonic(), time.time()
-        states, self._sent = record.load(file, self.history, now) if file else ({}, notices.SentNotifications())
+        states, self._sent = record.load_state(file, self.history, now) if file else ({}, notices.SentNotifications())
         self.state = MonitorState(now, {}, states, {}, {}, has_channels)
         self.lock = threading.Lock()
         """Held while the state and the history change."""
@@ -131,19 +131,21 @@ class Poller:
         for target in self._targets:
             target.wait(deadline - time.monotonic())
         now, silenced = now or time.time(), self.state.silenced
-        is_complete = all(target.has_responded and not target.problem and target.newest() for target in self._targets)
-        samples = [sample for target in self._targets if (sample := target.newest()) is not None]
+        is_complete = all(
+            target.has_responded and not target.problem and target.latest_sample() for target in self._targets
+        )
+        samples = [sample for target in self._targets if (sample := target.latest_sample()) is not None]
         values = {series: value for sample in samples for series, value in sample.values.items()}
         counts = {series: count for sample in samples for series, count in sample.counts.items()}
         details = {series: text for sample in samples for series, text in sample.details.items()}
-        failing = [target for target in self._targets if target.problem or not target.newest()]
+        failing = [target for target in self._targets if target.problem or not target.latest_sample()]
         causes = [target for target in failing if target.is_server] or failing
-        silent = {target.name: target.silence(now) for target in causes}
+        silent = {target.name: target.unanswered_seconds(now) for target in causes}
         details |= {Series("silence", target.name): f"Cause: {target.problem or 'a timeout'}" for target in causes}
-        values |= rates(self._counts, counts, now - self.state.now)
+        values |= counter_rates(self._counts, counts, now - self.state.now)
         values |= {Series("silence", name): seconds for name, seconds in silent.items()}
         recovered = {target.name for target in self._targets if target.has_responded and target not in failing}
-        before = {key: state for key, state in self.state.alerts.items() if not _is_silence_of(key, recovered)}
+        old_states = {key: state for key, state in self.state.alerts.items() if not _is_silence_of(key, recovered)}
         self._counts = counts
         rights = [right for sample in samples for right in sample.missing_rights]
         with suppress(errors.TieringError):  # keep the known silences; the database's own target reports the outage
@@ -152,11 +154,13 @@ class Poller:
             self._probes.add(now, {series: value for series, value in values.items() if series.name == PROBE})
             values |= self._latencies(now)
             self.history.add(now, values)
-            states = alerts.evaluate(before, values, now, is_complete)
+            states = alerts.evaluate_rules(old_states, values, now, is_complete)
             self.state = MonitorState(now, values, states, silenced, silent, self.state.has_channels, rights, details)
         notified = {series for sample in samples for series in sample.notified}
-        held = {key for key in states if alerts.series_of(key) in notified} | self._unknown(values, is_complete)
-        notification, self._sent = notices.choose_notification(states, self._sent, silenced, now, held)
+        held_keys = {key for key in states if alerts.series_of(key) in notified} | self._unevaluable_alerts(
+            values, is_complete
+        )
+        notification, self._sent = notices.choose_notification(states, self._sent, silenced, now, held_keys)
         if notification is not None:
             self._on_notification(notification, self.state)
         if notification is not None or time.monotonic() - self._saved_at > SAVE_SECONDS:
@@ -166,9 +170,9 @@ class Poller:
         """Save the state, if a file is configured."""
         self._saved_at = time.monotonic()
         if self._file:
-            record.save(self._file, self.history, self.state.alerts, self._sent)
+            record.save_state(self._file, self.history, self.state.alerts, self._sent)
 
-    def _unknown(self, values: Mapping[Series, float], is_complete: bool) -> set[alerts.Key]:
+    def _unevaluable_alerts(self, values: Mapping[Series, float], is_complete: bool) -> set[alerts.Key]:
         """List the notified alerts that cannot be evaluated now, and so must not be reported as resolved."""
         unanswered = {target.name for target in self._targets if target.problem or not target.has_responded}
         unknown = set()
@@ -184,5 +188,9 @@ class Poller:
 
     def _latencies(self, now: float) -> dict[Series, float]:
         """Compute the p95 of the latency probes, of which each poll makes one."""
-        found = {one: quantile_of(self._probes.since(one, now - PROBE_SECONDS), 0.95) for one in self._probes}
-        return {Series("storage_latency_p95", one.of): value for one, value in found.items() if value is not None}
+        quantiles = {
+            series: quantile_of(self._probes.values_since(series, now - PROBE_SECONDS), 0.95) for series in self._probes
+        }
+        return {
+            Series("storage_latency_p95", series.of): value for series, value in quantiles.items() if value is not None
+        }

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from tiering.lifecycle.maintenance.compact import files_without_defaults
 from tiering.lifecycle.schema import live_view
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
-from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown
+from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.model import ColdRows, Dataset, Tier
 from tiering.model.text import plural
-from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.row_security import direct_readers, read_row_security
@@ -22,22 +22,22 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     """Check the live view, row-level security and added columns of a dataset, if it is installed."""
     name, view = dataset.name, f"live.{dataset.name}"
     with stores.hot.transaction("inspect", name, read_only=True) as connection:
-        if not partitions.exists(connection, partitions.sealed_parent(name)):
+        if not partitions.relation_exists(connection, partitions.sealed_parent(name)):
             return
         is_secured = read_row_security(connection, dataset).is_enabled
     with stores.warm.transaction("inspect", name, read_only=True) as connection:
-        if not partitions.exists(connection, partitions.warm_parent(name)) or not partitions.exists(
+        if not partitions.relation_exists(connection, partitions.warm_parent(name)) or not partitions.relation_exists(
             connection, "tiering.unit"
         ):
             return
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
-    if not _is_current(stores, dataset, layout):
+    if not _is_view_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
         verdict = DoctorVerdict.PROBLEM if is_secured or dataset.cold_rows is ColdRows.ERROR else DoctorVerdict.LIMIT
         yield DoctorRemark(view, "rows", verdict, text, "Run `tiering install`.")
     else:
-        text = f"it {live_view.omission(dataset, is_one_database=stores.is_one_database)}"
+        text = f"it {live_view.describe_omitted_rows(dataset, is_one_database=stores.is_one_database)}"
         omitted = [record for record in units if record.tier is Tier.COLD or not stores.is_one_database]
         if omitted and dataset.cold_rows is ColdRows.OMIT:
             remedy = "Use `tiering query` for all tiers. For an error instead, set `cold_rows: error` on the dataset."
@@ -45,12 +45,18 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         else:
             yield DoctorRemark(view, "rows", DoctorVerdict.OK, text)
     if is_secured:
-        ok = "only roles that bypass its policies can read the other tables directly"
-        yield from summarize(dataset.hot_table, "row security", DoctorVerdict.PROBLEM, _ways_around(stores, name), ok)
+        ok_text = "only roles that bypass its policies can read the other tables directly"
+        yield from summarize_faults(
+            dataset.hot_table, "row security", DoctorVerdict.PROBLEM, _row_security_bypasses(stores, name), ok_text
+        )
     for column in layout.live:
         if column.unknown_until and any(record.unit.begin < column.unknown_until for record in units):
             yield DoctorRemark(
-                dataset.hot_table, "columns", DoctorVerdict.LIMIT, describe_unknown(name, column), UNKNOWN_REMEDY
+                dataset.hot_table,
+                "columns",
+                DoctorVerdict.LIMIT,
+                describe_unknown_default(name, column),
+                UNKNOWN_REMEDY,
             )
     if files := files_without_defaults(stores, dataset):
         text = f"external readers see NULL instead of an added column's default in {plural(len(files), 'file')}"
@@ -59,21 +65,21 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         )
 
 
-def _is_current(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> bool:
+def _is_view_current(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> bool:
     for in_warm in (True,) if stores.is_one_database else (True, False):
         with (stores.warm if in_warm else stores.hot).transaction(
             "inspect", dataset.name, read_only=True
         ) as connection:
-            if not live_view.is_current(stores, connection, dataset, layout, in_warm=in_warm):
+            if not live_view.is_view_current(stores, connection, dataset, layout, in_warm=in_warm):
                 return False
     return True
 
 
-def _ways_around(stores: Stores, dataset: str) -> Iterator[tuple[str, str]]:
+def _row_security_bypasses(stores: Stores, dataset: str) -> Iterator[tuple[str, str]]:
     for database in (stores.hot,) if stores.is_one_database else (stores.hot, stores.warm):
         with database.transaction("inspect", dataset, read_only=True) as connection:
             readers = direct_readers(connection, dataset)
         for role, names in readers.items():
-            more = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
-            text = f"{role} can read {', '.join(names[:NAMED_MAX])}{more}, where the policies do not apply"
+            suffix = f" and {len(names) - NAMED_MAX:,} more" if len(names) > NAMED_MAX else ""
+            text = f"{role} can read {', '.join(names[:NAMED_MAX])}{suffix}, where the policies do not apply"
             yield text, f"Revoke SELECT on those tables. The role needs it only on hot.{dataset} and live.{dataset}."

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from tiering import errors
-from tiering.backup.api import strategy_of
+from tiering.backup.api import read_strategy
 from tiering.backup.postgres.wal.slot import DROP
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.sources import sources_of
@@ -18,7 +18,7 @@ from tiering.model.backup import BackupKind, StoreName
 from tiering.model.recovery import Probe
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.policy import recovery
-from tiering.recovery.probes import NOWHERE, ask
+from tiering.recovery.probes import UNREACHABLE_URL, run_probe_query
 from tiering.recovery.stores.queries import BadProbe, NoCollection
 from tiering.settings import Settings, read_policies
 from tiering.stores.opening import Stores
@@ -33,29 +33,33 @@ def check_probes(settings: Settings, stores: Stores, *, is_installed: bool) -> I
     """
     objectives = recovery.find_objectives(read_policies(settings.policies), str(settings.policies))
     for tier in objectives.tiers if objectives else ():
-        probes = [one for one in tier.probes if one.query and all(sources_of(settings, store) for store in one.stores)]
+        probes = [
+            probe for probe in tier.probes if probe.query and all(sources_of(settings, store) for store in probe.stores)
+        ]
         name, verdict = f"recovery tier {tier.tier}", DoctorVerdict.PROBLEM if is_installed else DoctorVerdict.LIMIT
-        found: list[DoctorRemark] = []
-        checked = 0
+        remarks: list[DoctorRemark] = []
+        probe_count = 0
         for probe in probes:
             with suppress(errors.TieringError):  # the checks of the servers report it
-                if rejected := _find_rejection(settings, stores, probe):
-                    text = f"{probe.component}: {probe.name}: {rejected.cause}"
-                    is_minor = isinstance(rejected, NoCollection)  # an application may create it later
-                    found.append(
-                        DoctorRemark(name, "probes", DoctorVerdict.LIMIT if is_minor else verdict, text, rejected.hint)
+                if error := _find_rejection(settings, stores, probe):
+                    text = f"{probe.component}: {probe.name}: {error.cause}"
+                    is_minor = isinstance(error, NoCollection)  # an application may create it later
+                    remarks.append(
+                        DoctorRemark(name, "probes", DoctorVerdict.LIMIT if is_minor else verdict, text, error.hint)
                     )
-                checked += 1
-        if checked:
-            yield from found or [
-                DoctorRemark(name, "probes", DoctorVerdict.OK, f"queries accepted: {checked} of {len(probes)}")
+                probe_count += 1
+        if probe_count:
+            yield from remarks or [
+                DoctorRemark(name, "probes", DoctorVerdict.OK, f"queries accepted: {probe_count} of {len(probes)}")
             ]
 
 
 def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProbe | None:
     assert probe.query is not None
     try:
-        ask(stores, settings.redis_url or NOWHERE, replace(probe.query, timeout=None), TIMEOUT, is_dry=True)
+        run_probe_query(
+            stores, settings.redis_url or UNREACHABLE_URL, replace(probe.query, timeout=None), TIMEOUT, is_dry=True
+        )
     except NoCollection as exc:  # that of a dataset appears with its first document
         return None if stores.policies.dataset(exc.subject) and not probe.query.rows_min else exc
     except BadProbe as exc:
@@ -65,8 +69,8 @@ def _find_rejection(settings: Settings, stores: Stores, probe: Probe) -> BadProb
 
 def check_aof(settings: Settings) -> Iterator[DoctorRemark]:
     """Report a Redis server whose append-only files the policy backs up, if they cannot be read here."""
-    rules = strategy_of(settings).of(StoreName.REDIS)
-    if rules and settings.redis_url and any(one.kind is BackupKind.AOF for one in rules.schedules):
+    rules = read_strategy(settings).of(StoreName.REDIS)
+    if rules and settings.redis_url and any(schedule.kind is BackupKind.AOF for schedule in rules.schedules):
         with suppress(errors.TransientError):  # the check of the server reports it
             try:
                 require_aof_files(settings.redis_url, "redis/main")
@@ -77,7 +81,7 @@ def check_aof(settings: Settings) -> Iterator[DoctorRemark]:
 
 def check_slots(settings: Settings) -> Iterator[DoctorRemark]:
     """Report the archiver's replication slot if the policy archives no WAL and nothing reads from it."""
-    if StoreName.POSTGRESQL in strategy_of(settings).archived:
+    if StoreName.POSTGRESQL in read_strategy(settings).archived:
         return
     for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
         with suppress(errors.TieringError):  # the check of the server reports it

@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup.api import strategy_of
+from tiering.backup.api import read_strategy
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.sources import sources_of
 from tiering.model.backup import StoreName
@@ -16,16 +16,16 @@ from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
 from tiering.regions.buckets import find_pairs
 from tiering.regions.config import read_regions
 from tiering.settings import Settings
-from tiering.stores.operators.patroni import Patroni, patroni_of
+from tiering.stores.operators.patroni import Patroni, open_patroni
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.postgres.standby import has_patroni
 
 
 def check_replication(settings: Settings) -> Iterator[DoctorRemark]:
     """Check what is configured of Patroni and of other regions. It writes one small test object to the witness."""
-    if StoreName.POSTGRESQL in strategy_of(settings).archived:
+    if StoreName.POSTGRESQL in read_strategy(settings).archived:
         for source, url in sources_of(settings, StoreName.POSTGRESQL).items():
-            yield from _check_patroni(f"postgresql/{source}", url, patroni_of(settings, source))
+            yield from _check_patroni(f"postgresql/{source}", url, open_patroni(settings, source))
     if (regions := read_regions(settings)) is None:
         return
     if lease := regions.lease():
@@ -35,12 +35,12 @@ def check_replication(settings: Settings) -> Iterator[DoctorRemark]:
         except errors.TieringError as exc:
             yield DoctorRemark(regions.policy.witness, "witness", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
     for region in (name for name in regions.places if name != regions.own):
-        found = find_pairs(regions, regions.own, region)
-        for name, error in found.problems.items():
+        pairs = find_pairs(regions, regions.own, region)
+        for name, error in pairs.problems.items():
             yield DoctorRemark(
                 region, "mirror", DoctorVerdict.PROBLEM, f"no mirror of the {name}: {error.cause}", error.hint
             )
-        yield from (DoctorRemark(region, "mirror", DoctorVerdict.LIMIT, warning) for warning in found.warnings)
+        yield from (DoctorRemark(region, "mirror", DoctorVerdict.LIMIT, warning) for warning in pairs.warnings)
 
 
 def _check_patroni(name: str, url: SecretStr, patroni: Patroni | None) -> Iterator[DoctorRemark]:

@@ -62,7 +62,7 @@ class RunCollector:
     def _read_deployments(self) -> None:
         if self._deployments and time.monotonic() - self._read_at < DEPLOYMENTS_SECONDS:
             return
-        deployments = self._server.name_ours()
+        deployments = self._server.own_deployments_by_name()
         self._deployments = {deployment["id"]: deployment for deployment in deployments.values()}
         self._names = {deployment["id"]: name for name, deployment in deployments.items()}
         self._read_at = time.monotonic()
@@ -70,9 +70,9 @@ class RunCollector:
     def _measure_lateness(self, now: datetime) -> dict[Series, float]:
         count, delay = 0, 0.0
         if self._deployments:
-            late = {"deployment_id": {"any_": list(self._deployments)}, "state": {"name": {"any_": ["Late"]}}}
-            count = self._server.request("POST", "/flow_runs/count", {"flow_runs": late})
-            for run in self._filter(late, "NEXT_SCHEDULED_START_TIME_ASC", 1) if count else ():
+            late_filter = {"deployment_id": {"any_": list(self._deployments)}, "state": {"name": {"any_": ["Late"]}}}
+            count = self._server.request("POST", "/flow_runs/count", {"flow_runs": late_filter})
+            for run in self._filter_runs(late_filter, "NEXT_SCHEDULED_START_TIME_ASC", 1) if count else ():
                 due_at = datetime.fromisoformat(run["next_scheduled_start_time"] or run["expected_start_time"])
                 delay = max(0.0, (now - due_at).total_seconds())
         return {Series("late_runs"): float(count), Series("run_delay"): delay}
@@ -80,7 +80,7 @@ class RunCollector:
     def _newest_runs(self, state_type: str, since: datetime) -> Iterator[Entry]:
         """Yield each deployment's newest run of a state type. The requests do not grow with the number of runs."""
         remaining = set(self._deployments)
-        while remaining and (runs := self._ended(remaining, state_type, since.isoformat())):
+        while remaining and (runs := self._ended_runs(remaining, state_type, since.isoformat())):
             for run in runs:
                 if run["deployment_id"] in remaining:
                     remaining.remove(run["deployment_id"])
@@ -100,7 +100,7 @@ class RunCollector:
             return False
         if self._resolved.get(series) == failure["end_time"]:
             return False
-        good_runs = self._ended([deployment["id"]], "COMPLETED", failure["end_time"])
+        good_runs = self._ended_runs([deployment["id"]], "COMPLETED", failure["end_time"])
         if any(failure["parameters"].get("dry_run") or not run["parameters"].get("dry_run") for run in good_runs):
             self._resolved[series] = failure["end_time"]
             return False
@@ -109,23 +109,23 @@ class RunCollector:
     def _has_notified(self, run: Entry) -> bool:
         """Return whether a run has delivered its own notification, as a drill does, in its last attempt."""
         tasks = {"name": {"like_": NOTIFY_TASK}, "state": {"type": {"any_": ["COMPLETED"]}}}
-        chosen = {"flow_runs": {"id": {"any_": [run["id"]]}}, "task_runs": tasks}
+        filters = {"flow_runs": {"id": {"any_": [run["id"]]}}, "task_runs": tasks}
         return any(
             task["name"].partition("-")[0] == NOTIFY_TASK and task["flow_run_run_count"] == run["run_count"]
-            for task in self._server.request("POST", "/task_runs/filter", chosen)
+            for task in self._server.request("POST", "/task_runs/filter", filters)
         )
 
-    def _ended(self, deployment_ids: Collection[str], state_type: str, since: str) -> list[Entry]:
+    def _ended_runs(self, deployment_ids: Collection[str], state_type: str, since: str) -> list[Entry]:
         """List the runs that have ended in a state type since a time, newest first."""
-        chosen = {
+        filters = {
             "deployment_id": {"any_": list(deployment_ids)},
             "state": {"type": {"any_": [state_type]}},
             "end_time": {"after_": since},
         }
-        return self._filter(chosen, "END_TIME_DESC", PAGE_RUNS)
+        return self._filter_runs(filters, "END_TIME_DESC", PAGE_RUNS)
 
-    def _filter(self, chosen: Entry, order: str, limit: int) -> list[Entry]:
-        body = {"flow_runs": chosen, "sort": order, "limit": limit}
+    def _filter_runs(self, filters: Entry, order: str, limit: int) -> list[Entry]:
+        body = {"flow_runs": filters, "sort": order, "limit": limit}
         return list(self._server.request("POST", "/flow_runs/filter", body))
 
 

@@ -77,18 +77,18 @@ class ProgressWatchdog:
             self._activity.other_threads.discard(threading.current_thread())
             if not self._is_polling:
                 self._is_polling = True
-                activity.watched.add(self._activity)
+                activity.watched_activities.add(self._activity)
                 threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
-        token = activity.current.set(self._activity)
+        token = activity.current_activity.set(self._activity)
         try:
             yield
-            activity.note_call()
+            activity.record_store_call()
         except Exception as exc:
             if self._cause and not isinstance(exc, NoProgress):
                 raise self._error() from exc
             raise
         finally:
-            activity.current.reset(token)
+            activity.current_activity.reset(token)
             with self._lock:
                 self._steps.pop(key, None)
         if self._cause:  # the step has caught the errors, and reports them as failures of its work
@@ -109,26 +109,26 @@ class ProgressWatchdog:
             with self._lock:
                 if not self._steps:
                     self._is_polling = False
-                    activity.watched.discard(self._activity)
+                    activity.watched_activities.discard(self._activity)
                     return
                 self._idle_seconds += elapsed
                 if self._idle_seconds >= self._limit_seconds:
-                    where = ", ".join(f"`{name}`" for name in list(self._steps.values())[:2])
+                    step_names = ", ".join(f"`{name}`" for name in list(self._steps.values())[:2])
                     self._cause = "; ".join(
-                        [f"no progress for {self._idle_seconds:.0f} s in {where}", *self._obstacles]
+                        [f"no progress for {self._idle_seconds:.0f} s in {step_names}", *self._obstacles]
                     )
                     self._activity.is_stopped = True
-                    activity.watched.discard(self._activity)
+                    activity.watched_activities.discard(self._activity)
                     break
         self._stop()
 
     def _stop(self) -> None:
         """End the run's sessions until its steps have ended, or else give up."""
-        sessions.end(self._activity)
+        sessions.end_sessions(self._activity)
         deadline = time.monotonic() + min(self._limit_seconds, GRACE_SECONDS_MAX)
         while self._steps and time.monotonic() < deadline:
             time.sleep(min(self._poll_seconds, 1.0))
-            sessions.end(self._activity)  # the threads that a step has started can still connect
+            sessions.end_sessions(self._activity)  # the threads that a step has started can still connect
         if steps := dict(self._steps):
             self._give_up(self._error(), steps)
 
@@ -146,40 +146,47 @@ class ProgressWatchdog:
         """Sleep until the next poll, and return the CPU seconds that the run's threads have used meanwhile."""
         before, began = self._measure_other_threads(), time.process_time()
         time.sleep(self._poll_seconds)
-        used = time.process_time() - began
-        return used - sum(now - before.get(thread, now) for thread, now in self._measure_other_threads().items())
+        cpu_seconds = time.process_time() - began
+        return cpu_seconds - sum(now - before.get(thread, now) for thread, now in self._measure_other_threads().items())
 
     def _measure_other_threads(self) -> dict[int, float]:
         """Return the CPU seconds of the threads that are not the run's. Only Linux identifies them."""
         with self._lock:
-            others = {thread.native_id for thread in self._activity.other_threads}
+            ids = {thread.native_id for thread in self._activity.other_threads}
         with suppress(psutil.Error):
-            return {one.id: one.user_time + one.system_time for one in psutil.Process().threads() if one.id in others}
+            return {
+                thread.id: thread.user_time + thread.system_time
+                for thread in psutil.Process().threads()
+                if thread.id in ids
+            }
         return {}
 
     def _measure_children(self) -> dict[int, float]:
         """Return the work of each process that was started during the run, as the seconds of progress it is worth."""
-        found = {}
+        work_by_pid = {}
         with suppress(psutil.Error):
-            ours = [child for child in psutil.Process().children() if child.pid not in self._other_pids]
-            for process in [one for child in ours for one in _list_tree(child)]:
+            children = [child for child in psutil.Process().children() if child.pid not in self._other_pids]
+            for process in [member for child in children for member in _list_tree(child)]:
                 with suppress(psutil.Error, AttributeError):  # macOS has no I/O counters
-                    used = process.cpu_times()
-                    seconds = used.user + used.system + used.children_user + used.children_system
-                    found[process.pid] = seconds / CHILD_CPU_SHARE
+                    cpu = process.cpu_times()
+                    seconds = cpu.user + cpu.system + cpu.children_user + cpu.children_system
+                    work_by_pid[process.pid] = seconds / CHILD_CPU_SHARE
                     disk = process.io_counters()
-                    found[process.pid] += (disk.read_bytes + disk.write_bytes) / CHILD_BYTES_PER_SECOND
-        return found
+                    work_by_pid[process.pid] += (disk.read_bytes + disk.write_bytes) / CHILD_BYTES_PER_SECOND
+        return work_by_pid
 
     def _is_server_working(self) -> bool:
-        backends, silent = sessions.inspect(self._activity)
-        stopped = [one for one in backends if _is_stopped(one)]
+        backends, silent = sessions.inspect_sessions(self._activity)
+        stopped = [backend for backend in backends if _is_stopped(backend)]
         obstacles = [f"{server} does not answer" for server in silent]
-        obstacles += [f"on {one.server}, backend {one.pid} is suspended" for one in stopped]
-        self._obstacles = [*obstacles, *(one.obstacle for one in backends if one.obstacle)][:1]
-        before, self._positions = self._positions, {(one.server, one.pid): one.position for one in backends}
+        obstacles += [f"on {backend.server}, backend {backend.pid} is suspended" for backend in stopped]
+        self._obstacles = [*obstacles, *(backend.obstacle for backend in backends if backend.obstacle)][:1]
+        before, self._positions = (
+            self._positions,
+            {(backend.server, backend.pid): backend.position for backend in backends},
+        )
         has_advanced = any(before.get(key, position) != position for key, position in self._positions.items())
-        return has_advanced or any(one.is_working and one not in stopped for one in backends)
+        return has_advanced or any(backend.is_working and backend not in stopped for backend in backends)
 
 
 def _list_tree(process: psutil.Process) -> list[psutil.Process]:

@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 SECONDS_MAX = 10.0
 """The socket timeout for a client."""
 
-SAFE = {
+SECURITY_HEADERS = {
     "Cache-Control": "no-store",
     "Content-Security-Policy": "default-src 'none'; style-src 'unsafe-inline'",
     "X-Content-Type-Options": "nosniff",
@@ -105,7 +105,7 @@ class _RequestHandler(BaseHTTPRequestHandler):
         elif self._docs and f"{self.path}/" == DOCS_PATH:
             self._answer(HTTPStatus.MOVED_PERMANENTLY, "text/plain", b"", {"Location": DOCS_PATH.lstrip("/")})
         else:
-            self._answer_page(self._site, self.path, SAFE["Content-Security-Policy"])
+            self._answer_page(self._site, self.path, SECURITY_HEADERS["Content-Security-Policy"])
 
     def _answer_page(self, pages: MonitorSite | DataDocs, target: str, policy: str) -> None:
         try:
@@ -123,12 +123,17 @@ class _RequestHandler(BaseHTTPRequestHandler):
     def _is_authenticated(self) -> bool:
         if self._login is None:
             return True
-        wanted = b"Basic " + b64encode(self._login.get_secret_value().encode())
-        return hmac.compare_digest(self.headers.get("Authorization", "").encode(), wanted)
+        expected_header = b"Basic " + b64encode(self._login.get_secret_value().encode())
+        return hmac.compare_digest(self.headers.get("Authorization", "").encode(), expected_header)
 
-    def _answer(self, status: HTTPStatus, kind: str, content: bytes, more: dict[str, str] | None = None) -> None:
+    def _answer(self, status: HTTPStatus, kind: str, content: bytes, headers: dict[str, str] | None = None) -> None:
         self.send_response(status)
-        for name, value in {**SAFE, **(more or {}), "Content-Type": kind, "Content-Length": str(len(content))}.items():
+        for name, value in {
+            **SECURITY_HEADERS,
+            **(headers or {}),
+            "Content-Type": kind,
+            "Content-Length": str(len(content)),
+        }.items():
             self.send_header(name, value)
         self.end_headers()
         self.wfile.write(content)
@@ -154,8 +159,8 @@ class _Exporter:
                     family.add_metric([series.of] if metric.of else [], value)
             yield family
         firing = GaugeMetricFamily("tiering_alert", "1 if the alert is firing.", labels=["alert", "of"])
-        for (name, of), alert_state in sorted(state.alerts.items()):
-            firing.add_metric([name, of], float(alert_state.is_firing))
+        for (name, label), alert_state in sorted(state.alerts.items()):
+            firing.add_metric([name, label], float(alert_state.is_firing))
         yield firing
         yield GaugeMetricFamily("tiering_looked_at_seconds", "Unix time of the last poll.", value=state.now)
 

@@ -23,14 +23,14 @@ from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField
 from tiering.onboarding.plan import candidates
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, TimeColumn
-from tiering.onboarding.plan.draft import CLASS, trial
+from tiering.onboarding.plan.draft import CLASS_NAME, trial_policy
 from tiering.onboarding.stores import sampling
-from tiering.onboarding.stores.reflection import DatabaseReflection, reflected
+from tiering.onboarding.stores.reflection import DatabaseReflection, open_reflection
 from tiering.policy.parser import parse_policies
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.postgres.connection import Postgres, mapped
-from tiering.stores.postgres.rows.catalog import references
+from tiering.stores.postgres.connection import Postgres, map_errors
+from tiering.stores.postgres.rows.catalog import referencing_keys
 from tiering.stores.postgres.rows.children import hot_columns
 
 _NO_TIME = CandidateFinding(
@@ -38,7 +38,7 @@ _NO_TIME = CandidateFinding(
 )
 
 
-def inspect(
+def inspect_databases(
     postgres_url: SecretStr | None,
     mongo_url: SecretStr | None,
     only: Collection[str],
@@ -54,36 +54,42 @@ def inspect(
         BadArgument: a name in `only` does not exist.
     """
     with ExitStack() as stack:
-        database = stack.enter_context(reflected(Postgres(postgres_url, "hot PostgreSQL"))) if postgres_url else None
+        database = (
+            stack.enter_context(open_reflection(Postgres(postgres_url, "hot PostgreSQL"))) if postgres_url else None
+        )
         server = stack.enter_context(closing(MongoDatabase(mongo_url, "hot MongoDB"))) if mongo_url else None
-        every = [
+        all_candidates = [
             *(database.tables.values() if database else ()),
             *(sampling.list_collections(server) if server else ()),
         ]
-        for name in sorted(set(only).difference(*map(_names, every))):
+        for name in sorted(set(only).difference(*map(_accepted_names, all_candidates))):
             raise errors.BadArgument("inspect", name, "no such table or collection", "Letter case counts.")
-        chosen = [one for one in every if (_names(one) & {*only} if only else one.size_bytes >= size_bytes_min)]
-        chosen.sort(key=lambda one: (-one.size_bytes, one.name))
+        selection = [
+            candidate
+            for candidate in all_candidates
+            if (_accepted_names(candidate) & {*only} if only else candidate.size_bytes >= size_bytes_min)
+        ]
+        selection.sort(key=lambda candidate: (-candidate.size_bytes, candidate.name))
         inspection = _Inspection(zone)
-        for candidate in chosen:
-            with _reporting(candidate):
+        for candidate in selection:
+            with _record_errors(candidate):
                 if database and candidate.kind == "table":
-                    inspection.table(database, candidate)
+                    inspection.inspect_table(database, candidate)
                 elif server:
-                    inspection.collection(server, candidate)
-            progress(candidate.name, len(chosen))
-    return [one for one in chosen if one.name not in inspection.children]
+                    inspection.inspect_collection(server, candidate)
+            progress(candidate.name, len(selection))
+    return [candidate for candidate in selection if candidate.name not in inspection.children]
 
 
-def _names(candidate: TieringCandidate) -> set[str]:
+def _accepted_names(candidate: TieringCandidate) -> set[str]:
     return {candidate.name, candidate.name.split(".", 1)[-1]} if candidate.kind == "table" else {candidate.name}
 
 
 @contextmanager
-def _reporting(candidate: TieringCandidate) -> Iterator[None]:
+def _record_errors(candidate: TieringCandidate) -> Iterator[None]:
     """Turn an error that concerns one candidate, such as a missing right, into a finding."""
     try:
-        with mapped("inspect", candidate.name):
+        with map_errors("inspect", candidate.name):
             yield
     except (errors.PermanentError, errors.CommitConflict) as exc:
         candidate.findings.append(CandidateFinding(exc.cause, exc.hint, True))
@@ -97,76 +103,78 @@ class _Inspection:
     names: set[str] = field(default_factory=set)
     children: set[str] = field(default_factory=set)
 
-    def table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
+    def inspect_table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
         """Draft a table's dataset with those of its children, and list their findings."""
-        found, dimension = list(database.time_columns(candidate.name)), database.dimension(candidate.name)
-        times = [column for column in found if column.name == dimension] or candidates.rank_times(found)
+        columns, dimension = list(database.time_columns(candidate.name)), database.partition_column(candidate.name)
+        times = [column for column in columns if column.name == dimension] or candidates.rank_time_columns(columns)
         if not times:
             candidate.findings.append(_NO_TIME)
             return
-        if not (key := database.structure(candidate.name).key):
+        if not (key := database.read_keys(candidate.name).key):
             remedy = "Write the columns that identify a row as `key`."
             candidate.findings.append(CandidateFinding("it has no primary key or unique index", remedy, True))
-        self._draft(candidate, times[0], key or [times[0].name])
+        self._draft_entry(candidate, times[0], key or [times[0].name])
         self._add_children(database, candidate)
-        datasets = parse_policies(trial(candidate), "the draft").datasets
+        datasets = parse_policies(trial_policy(candidate), "the draft").datasets
         candidate.days = database.count_days(datasets[0])
         candidate.row_count = round(sum(candidate.days.values()))
-        self._conclude(candidate, times)
+        self._complete_entry(candidate, times)
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset))
 
-    def collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
+    def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
-        documents, indexes = sampling.sample(server, candidate.name), server.indexes(candidate.name)
-        times = candidates.rank_times(list(_time_fields(documents, {next(iter(index["key"])) for index in indexes})))
+        documents, indexes = sampling.sample_documents(server, candidate.name), server.indexes(candidate.name)
+        times = candidates.rank_time_columns(
+            list(_time_fields(documents, {next(iter(index["key"])) for index in indexes}))
+        )
         if not times:
             candidate.findings.append(_NO_TIME)
             return
-        self._draft(candidate, times[0], ["_id"])
-        parse_policies(trial(candidate), "the draft")
+        self._draft_entry(candidate, times[0], ["_id"])
+        parse_policies(trial_policy(candidate), "the draft")
         time = TimeField(times[0].name, times[0].format, self.zone)
         instants = (time.instant(document.get(time.name)) for document in documents)
-        days = Counter[datetime | None](at and unit_of(at, Span(days=1))[0] for at in instants)
+        days = Counter[datetime | None](at and unit_bounds(at, Span(days=1))[0] for at in instants)
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
-        self._conclude(candidate, times)
+        self._complete_entry(candidate, times)
         candidate.findings += _collection_findings(candidate.name, time.name, indexes, sampling.list_options(server))
 
-    def _name(self, candidate: TieringCandidate) -> None:
+    def _assign_name(self, candidate: TieringCandidate) -> None:
         candidate.dataset = candidates.dataset_name(candidate.name, self.names)
         self.names.add(candidate.dataset)
 
-    def _draft(self, candidate: TieringCandidate, time: TimeColumn, key: list[str]) -> None:
-        self._name(candidate)
-        source = {"class": CLASS, candidate.kind: candidate.name}
+    def _draft_entry(self, candidate: TieringCandidate, time: TimeColumn, key: list[str]) -> None:
+        self._assign_name(candidate)
+        source = {"class": CLASS_NAME, candidate.kind: candidate.name}
         candidate.entry = {**source, **candidates.time_entry(time, self.zone), "key": key, "unit": "1mo"}
 
-    def _conclude(self, candidate: TieringCandidate, times: Sequence[TimeColumn]) -> None:
+    def _complete_entry(self, candidate: TieringCandidate, times: Sequence[TimeColumn]) -> None:
         candidate.entry["unit"] = str(candidates.unit_length(candidate))
         candidate.findings += candidates.time_findings(candidate, times, self.zone)
 
     def _add_children(self, database: DatabaseReflection, parent: TieringCandidate) -> None:
         """Add the tables that evidently belong to it: they have no time, and cascade from it or refer to no other."""
-        for name in (one.table for one in references(database.connection, parent.name)):
-            if name in self.children or name not in database.tables or database.dimension(name):
+        for name in (reference.table for reference in referencing_keys(database.connection, parent.name)):
+            if name in self.children or name not in database.tables or database.partition_column(name):
                 continue
-            structure = database.structure(name)
+            structure = database.read_keys(name)
             owners = [table for table, cascades in structure.parents if cascades or len(structure.parents) == 1]
             if (
                 structure.key
                 and owners == [parent.name]
-                and not candidates.rank_times(list(database.time_columns(name)))
+                and not candidates.rank_time_columns(list(database.time_columns(name)))
             ):
                 entry = {"parent": parent.dataset, "table": name, "key": structure.key}
                 child = replace(database.tables[name], entry=entry, findings=[], children=[])
-                self._name(child)
+                self._assign_name(child)
                 self.children.add(name)
                 parent.children.append(child)
                 self._add_children(database, child)
 
 
 def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[CandidateFinding]:
-    connection, structure = database.connection, database.structure(dataset.table)
+    connection, structure = database.connection, database.read_keys(dataset.table)
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
     yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
     table_layout = table_layout_of(connection, dataset)
@@ -174,8 +182,10 @@ def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[
         yield CandidateFinding(obstacle.cause, obstacle.remedy, obstacle.is_blocking)
     if not dataset.parent:
         yield from (CandidateFinding(*problem) for problem in table_layout.find_unmovable(connection))
-    yield from _views(database.views(dataset.table))
-    yield from _unique([name for name, columns in structure.unique.items() if dataset.time_column not in columns])
+    yield from _view_findings(database.list_views(dataset.table))
+    yield from _unique_index_findings(
+        [name for name, columns in structure.unique.items() if dataset.time_column not in columns]
+    )
     if parents := sorted({table for table, _ in structure.parents} - {dataset.parent and dataset.parent.table}):
         remedy = "A row cannot come back while the row that it refers to is missing."
         yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
@@ -192,23 +202,25 @@ def _collection_findings(
         )
     if not any(list(index["key"]) == [time, "_id"] for index in indexes):
         yield CandidateFinding(f"`tiering install` will build an index on ({time}, _id)")
-    yield from _views(sorted(view for view, given in options.items() if given.get("viewOn") == name))
-    yield from _unique([index["name"] for index in indexes if index.get("unique")])
+    yield from _view_findings(
+        sorted(view for view, view_options in options.items() if view_options.get("viewOn") == name)
+    )
+    yield from _unique_index_findings([index["name"] for index in indexes if index.get("unique")])
 
 
-def _views(names: Sequence[str]) -> Iterator[CandidateFinding]:
+def _view_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
     if names:
         remedy = "Run reports over all history with `tiering query`."
         yield CandidateFinding(f"views will not show rows that have moved: {', '.join(names)}", remedy)
 
 
-def _unique(names: Sequence[str]) -> Iterator[CandidateFinding]:
+def _unique_index_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
     if names:
         remedy = "A row cannot come back while another has its value."
         yield CandidateFinding(f"unique indexes will not cover rows that have moved: {', '.join(names)}", remedy)
 
 
-def _time_fields(documents: Sequence[Mapping[str, Any]], indexed: Collection[str]) -> Iterator[TimeColumn]:
+def _time_fields(documents: Sequence[Mapping[str, Any]], indexed_fields: Collection[str]) -> Iterator[TimeColumn]:
     """Yield the fields that have a time in at least half of the documents, each with the format that reads most."""
     for name, count in sorted(Counter(name for document in documents for name in document).items()):
         if 2 * count < len(documents):
@@ -217,9 +229,17 @@ def _time_fields(documents: Sequence[Mapping[str, Any]], indexed: Collection[str
         epoch = candidates.epoch_format(
             [v for v in values if isinstance(v, int | float) and v and candidates.may_be_time(name)]
         )
-        ways = [TimeField(name, one) for one in (TimeFormat.DATE, epoch, TimeFormat.ISO) if one]
-        ways.append(TimeField(name, TimeFormat.ISO, "UTC"))
-        dated = {way: sum(way.micros(value) is not None for value in values) for way in ways}
-        best = max(dated, key=dated.__getitem__)
-        if 2 * dated[best] >= len(documents):
-            yield TimeColumn(name, best.format, bool(best.zone), dated[best] == len(documents), name in indexed)
+        readings = [
+            TimeField(name, time_format) for time_format in (TimeFormat.DATE, epoch, TimeFormat.ISO) if time_format
+        ]
+        readings.append(TimeField(name, TimeFormat.ISO, "UTC"))
+        dated_counts = {reading: sum(reading.micros(value) is not None for value in values) for reading in readings}
+        best_reading = max(dated_counts, key=dated_counts.__getitem__)
+        if 2 * dated_counts[best_reading] >= len(documents):
+            yield TimeColumn(
+                name,
+                best_reading.format,
+                bool(best_reading.zone),
+                dated_counts[best_reading] == len(documents),
+                name in indexed_fields,
+            )

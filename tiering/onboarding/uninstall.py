@@ -11,15 +11,15 @@ from typing import Any, TypeVar
 from tiering import errors
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.move_context import retry_policy
 from tiering.model import Form, Tier
 from tiering.model.text import plural
 from tiering.onboarding.stores import installed
 from tiering.policy.spans import EARLIEST, LATEST
-from tiering.stores.ledger.kept_ranges import set_kept
+from tiering.stores.ledger.kept_ranges import set_range_kept
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.trash import has_open_erasure
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.owner.take_over import end_installation
 from tiering.stores.postgres import partitions
@@ -27,12 +27,12 @@ from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 
 T = TypeVar("T")
 
-_patiently = retrying(errors.CommitConflict, attempts=8, pause=0.1)
+_retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.1)
 
 
 def is_installed(stores: Stores) -> bool:
     """Return whether there is a ledger."""
-    return _run(stores.warm, partitions.exists, "tiering.unit")
+    return _in_transaction(stores.warm, partitions.relation_exists, "tiering.unit")
 
 
 def find_obstacles(stores: Stores) -> list[str]:
@@ -41,23 +41,31 @@ def find_obstacles(stores: Stores) -> list[str]:
     Raises:
         NotReconciled: the stores diverge, so the ledger may not know every row that is away.
     """
-    if not _run(stores.warm, installed.has_begun):  # that run has removed high-water marks
+    if not _in_transaction(stores.warm, installed.has_uninstall_begun):  # that run has removed high-water marks
         needs = frozenset[str]().union(*(marks.stores_of(stores, dataset) for dataset in stores.policies.datasets))
         marks.require_reconciled(stores, "uninstall", needs)
     names = _dataset_names(stores)
-    found = [text for name in names for text in _rows_away(stores, name)]
+    obstacles = [text for name in names for text in _describe_tiered_rows(stores, name)]
     for name in sorted({hold.dataset for hold in stores.ledger.holds()}):
-        found.append(f"{name} has a legal hold, which also protects its trash. Lift it with `tiering hold lift`.")
-    if _run(stores.warm, has_open_erasure):
-        found.append("An erasure has not finished. Run its `tiering erase` again.")
+        obstacles.append(f"{name} has a legal hold, which also protects its trash. Lift it with `tiering hold lift`.")
+    if _in_transaction(stores.warm, has_open_erasure):
+        obstacles.append("An erasure has not finished. Run its `tiering erase` again.")
     for database in _databases(stores):
-        if not found and (theirs := _run(database, installed.dependents, names)):
-            found.append(f"These depend on objects that would be dropped: {', '.join(theirs)}. Change or drop them.")
-        if theirs := _run(database, installed.strangers):
-            found.append(f"These are in our schema, but are not ours: {', '.join(theirs)}. Move them with SET SCHEMA.")
-        if _run(stores.warm, installed.has_backups) and _run(database, installed.is_slot_active, SLOT):
-            found.append(f"The WAL archiver of {database.name} is running. Stop it, for example with `tiering down`.")
-    return found
+        if not obstacles and (objects := _in_transaction(database, installed.list_dependents, names)):
+            obstacles.append(
+                f"These depend on objects that would be dropped: {', '.join(objects)}. Change or drop them."
+            )
+        if objects := _in_transaction(database, installed.list_foreign_objects):
+            obstacles.append(
+                f"These are in our schema, but are not ours: {', '.join(objects)}. Move them with SET SCHEMA."
+            )
+        if _in_transaction(stores.warm, installed.has_backups) and _in_transaction(
+            database, installed.is_slot_active, SLOT
+        ):
+            obstacles.append(
+                f"The WAL archiver of {database.name} is running. Stop it, for example with `tiering down`."
+            )
+    return obstacles
 
 
 def uninstall(stores: Stores, actor: str) -> list[str]:
@@ -69,68 +77,75 @@ def uninstall(stores: Stores, actor: str) -> list[str]:
     names = _dataset_names(stores)
     with stores.warm.transaction("uninstall", "the ledger") as connection:
         for name in names:  # no move can begin after the check
-            set_kept(connection, name, EARLIEST, LATEST, is_kept=True)
+            set_range_kept(connection, name, EARLIEST, LATEST, is_kept=True)
         if obstacles := find_obstacles(stores):
             raise errors.PermanentError("uninstall", "refused", " ".join(obstacles).removesuffix("."))
-        audit(connection, actor, "uninstall", "", None, {})
+        append_audit(connection, actor, "uninstall", "", None, {})
     end_installation(stores.ownership, actor)
     collections = [dataset for dataset in stores.policies.datasets if dataset.form is Form.DOCUMENTS]
     for server in (stores.hot_documents, stores.warm_documents):
-        if server.is_named:
+        if server.is_configured:
             installed.remove_from_mongo(server, collections)
-    left = [text for database in _databases(stores) for text in _remove(stores, database, names)]
-    return [*left, f"The bucket {stores.lake_bucket} and the backups stay, with copies of rows that had moved."]
+    leftovers = [text for database in _databases(stores) for text in _remove_from_postgres(stores, database, names)]
+    return [*leftovers, f"The bucket {stores.lake_bucket} and the backups stay, with copies of rows that had moved."]
 
 
-def _remove(stores: Stores, database: Postgres, names: Sequence[str]) -> Iterator[str]:
-    for table, triggers in _run(database, installed.list_triggers):
-        _run(database, installed.drop_triggers, table, triggers)
-    for relation in _run(database, installed.list_relations, names):
-        _run(database, installed.drop_relation, *relation)
+def _remove_from_postgres(stores: Stores, database: Postgres, names: Sequence[str]) -> Iterator[str]:
+    for table, triggers in _in_transaction(database, installed.list_triggers):
+        _in_transaction(database, installed.drop_triggers, table, triggers)
+    for relation in _in_transaction(database, installed.list_relations, names):
+        _in_transaction(database, installed.drop_relation, *relation)
     for dataset in stores.policies.datasets:
         if dataset.table:
-            _run(database, installed.drop_late_table, dataset.name)
-    if _run(database, installed.is_slot_active, SLOT) is False:
-        if _run(stores.warm, installed.has_backups):
-            _run(database, installed.drop_slot, SLOT)
+            _in_transaction(database, installed.drop_late_table, dataset.name)
+    if _in_transaction(database, installed.is_slot_active, SLOT) is False:
+        if _in_transaction(stores.warm, installed.has_backups):
+            _in_transaction(database, installed.drop_slot, SLOT)
         else:
             yield f"The replication slot {SLOT} retains WAL. Drop it, unless another installation uses it."
-    for schema in _run(database, installed.drop_schemas, names):
+    for schema in _in_transaction(database, installed.drop_schemas, names):
         yield f"The schema {schema} stays, because it has tables or other objects of yours."
 
 
-def _rows_away(stores: Stores, name: str) -> Iterator[str]:
+def _describe_tiered_rows(stores: Stores, name: str) -> Iterator[str]:
     dataset = stores.policies.dataset(name)
     if dataset and dataset.form is Form.FILES:
         return
-    units = {one.unit.begin for one in stores.ledger.units(name, fingerprints=False) if one.tier is not Tier.EXPIRED}
+    units = {
+        record.unit.begin for record in stores.ledger.units(name, fingerprints=False) if record.tier is not Tier.EXPIRED
+    }
     units |= {move.unit.begin for move in stores.ledger.moves(name, OPEN_STATES)}
     remedy = f"Run `tiering untier {dataset.root.name}`." if dataset else "Add it to the policy again, and untier it."
     if units:
         yield f"{name} has {plural(len(units), 'unit')} outside the hot tier. {remedy}"
         return
-    late = [] if _run(stores.hot, partitions.parent_of, f"hot.{name}_late") else [f"hot.{name}_late"]
-    in_warm = [partitions.warm_parent(name), partitions.compressed_parent(name)]
-    for database, ours in ((stores.hot, [partitions.sealed_parent(name), *late]), (stores.warm, in_warm)):
-        for table in _run(database, partitions.existing, ours):
-            if _run(database, partitions.has_rows, table):
+    late = [] if _in_transaction(stores.hot, partitions.parent_table, f"hot.{name}_late") else [f"hot.{name}_late"]
+    warm_tables = [partitions.warm_parent(name), partitions.compressed_parent(name)]
+    for database, tables in ((stores.hot, [partitions.sealed_parent(name), *late]), (stores.warm, warm_tables)):
+        for table in _in_transaction(database, partitions.existing_relations, tables):
+            if _in_transaction(database, partitions.has_rows, table):
                 orphans = " Delete those whose parent rows have expired." if table in late else ""
                 yield f"{name} has rows in {table}. {remedy}{orphans}"
 
 
 def _dataset_names(stores: Stores) -> list[str]:
-    return sorted({*_run(stores.warm, installed.known_datasets), *(one.name for one in stores.policies.datasets)})
+    return sorted(
+        {
+            *_in_transaction(stores.warm, installed.known_datasets),
+            *(dataset.name for dataset in stores.policies.datasets),
+        }
+    )
 
 
 def _databases(stores: Stores) -> list[Postgres]:
     return [stores.warm] if stores.is_one_database else [stores.hot, stores.warm]
 
 
-def _run(database: Postgres, function: Callable[..., T], *arguments: Any) -> T:
+def _in_transaction(database: Postgres, function: Callable[..., T], *arguments: Any) -> T:
     """Call a function in a transaction of its own: there may be more tables than the server has locks."""
 
     def attempt() -> T:
         with database.transaction("uninstall from", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             return function(connection, *arguments)
 
-    return _patiently(attempt)
+    return _retry_on_conflict(attempt)

@@ -16,7 +16,7 @@ from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, State, Tier, Transition, Unit
-from tiering.onboarding.plan.verify import require_returned
+from tiering.onboarding.plan.verify import verify_returned_rows
 from tiering.onboarding.stores.journal import InsertJournal, forget_journal
 from tiering.onboarding.untier_effects import UntierEffects
 from tiering.stores.bson.batches import hash_batches
@@ -34,7 +34,7 @@ class DocumentUntier(UntierEffects):
             m.details.has_unretired_source for m in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
         )
 
-    def prepare(self, stores: Stores, dataset: Dataset) -> None:
+    def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
         """Require that MongoDB will keep old documents."""
         for index in stores.hot_documents.indexes(dataset.hot_collection):
             if "expireAfterSeconds" in index:
@@ -42,43 +42,47 @@ class DocumentUntier(UntierEffects):
                 raise errors.SchemaMismatch("untier into", dataset.hot_collection, cause, "Drop the index first.")
 
     @contextmanager
-    def copied(self, work: MoveContext, connection: Connection, old: UnitRecord) -> Iterator[None]:
+    def copy_to_hot(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[None]:
         """Insert the unit's documents, and then run the body.
 
         Raises:
             FingerprintMismatch, CorruptCopy: the lake file does not match the ledger. Nothing was changed.
             AlreadyExists: a unique index refuses a document. The unit keeps its copy.
         """
-        stores, dataset = work.stores, work.dataset
-        if old.tier is Tier.COLD and old.fingerprint:
-            found = hash_batches(collections.file_batches(stores, dataset, old))
-            require_returned(old.unit, old.row_count, old.fingerprint, found)
-        journal = InsertJournal(stores.hot_documents, dataset.hot_collection, old.unit, _history(work))
-        for batch in collections.warm_of(work).read(old.unit):  # in a cold unit, those that changed during the export
+        stores, dataset = context.stores, context.dataset
+        if old_copy.tier is Tier.COLD and old_copy.fingerprint:
+            actual = hash_batches(collections.read_file_batches(stores, dataset, old_copy))
+            verify_returned_rows(old_copy.unit, old_copy.row_count, old_copy.fingerprint, actual)
+        journal = InsertJournal(stores.hot_documents, dataset.hot_collection, old_copy.unit, _last_hot_move_id(context))
+        for batch in collections.warm_collection(context).read(
+            old_copy.unit
+        ):  # in a cold unit, those that changed during the export
             journal.insert_once(batch)
-        if old.tier is Tier.COLD:
-            gone = {entry.key for entry in list_superseded(connection, dataset.name, old.unit.begin)}
-            for batch in collections.file_batches(stores, dataset, old):
-                journal.insert_once(collections.unseen(batch, gone))
+        if old_copy.tier is Tier.COLD:
+            superseded_ids = {entry.key for entry in list_superseded(connection, dataset.name, old_copy.unit.begin)}
+            for batch in collections.read_file_batches(stores, dataset, old_copy):
+                journal.insert_once(collections.without_ids(batch, superseded_ids))
         yield
 
-    def retire(self, work: MoveContext, connection: Connection, old: UnitRecord) -> None:
+    def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
         """Hand the unit's warm documents to the sweep."""
-        clear_superseded(connection, old.unit)
-        trash_warm(work, connection)
+        clear_superseded(connection, old_copy.unit)
+        trash_warm_range(context, connection)
 
-    def finish(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
+    def hand_over_rows(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
         """Forget the unit's journal. No document is left behind, so there is no problem to return."""
         forget_journal(stores.hot_documents, unit)
         return ""
 
 
-def _history(work: MoveContext) -> int:
+def _last_hot_move_id(context: MoveContext) -> int:
     """Return the last move that took documents from the hot collection. It voids the journal of earlier attempts."""
-    moves = work.stores.ledger.moves(work.dataset.name, tuple(State), work.unit.begin)
+    moves = context.stores.ledger.moves(context.dataset.name, tuple(State), context.unit.begin)
     return max((m.move_id for m in moves if m.transition in (Transition.HOT_TO_WARM, Transition.MERGE)), default=0)
 
 
-def trash_warm(work: MoveContext, connection: Connection) -> None:
+def trash_warm_range(context: MoveContext, connection: Connection) -> None:
     """Record the unit's range of the warm collection as trash. Readers ignore it while the unit is hot."""
-    work.trash(connection, "documents", trash_location(collections.warm_of(work), "warm", work.unit))
+    context.record_trash(
+        connection, "documents", trash_location(collections.warm_collection(context), "warm", context.unit)
+    )

@@ -19,14 +19,16 @@ class UntierEffects(Protocol):
     def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
         """Return whether a committed move has yet to remove its source."""
 
-    def prepare(self, stores: Stores, dataset: Dataset) -> None:
+    def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
         """Make the hot store ready for the rows, or raise why it cannot take them."""
 
-    def copied(self, work: MoveContext, connection: Connection, old: UnitRecord) -> AbstractContextManager[None]:
+    def copy_to_hot(
+        self, context: MoveContext, connection: Connection, old_copy: UnitRecord
+    ) -> AbstractContextManager[None]:
         """Copy the unit to the hot store and verify it, around a block that withdraws it from the lake."""
 
-    def retire(self, work: MoveContext, connection: Connection, old: UnitRecord) -> None:
+    def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
         """Put the unit's warm copy in the trash."""
 
-    def finish(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
+    def hand_over_rows(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
         """Hand the rows to the application. Return why some of them stay, if any do."""

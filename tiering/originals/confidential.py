@@ -30,12 +30,12 @@ class ConfidentialObjects:
     @cached_property
     def vault(self) -> Vault | None:
         """None if no backup key is configured."""
-        opened = self._stores.open_backups(TIMEOUT_SECONDS)
-        return Vault(*opened) if opened else None
+        backups = self._stores.open_backups(TIMEOUT_SECONDS)
+        return Vault(*backups) if backups else None
 
     @cached_property
     def _hash_key(self) -> bytes:
-        return self.vault.derive(b"originals") if self.vault else b""
+        return self.vault.derive_secret(b"originals") if self.vault else b""
 
     def version_of(self, document: bytes) -> str:
         """Hash a document with a key, so that a password cannot be guessed from its row.
@@ -47,14 +47,14 @@ class ConfidentialObjects:
     def put(self, part: Iterable[Original]) -> Iterator[Original]:
         """Store documents and yield their rows. Each person gets an object, which their erasure leaves unused."""
         by_subject = defaultdict[str | None, list[Original]](list)
-        for one in part:
-            by_subject[one.ref.subject].append(one)
-        for those in by_subject.values():
+        for original in part:
+            by_subject[original.ref.subject].append(original)
+        for originals in by_subject.values():
             name = None
             if self.vault:
                 name = PREFIX + secrets.token_hex(16)
-                self.vault.put(name, b"".join(one.document for one in those))
-            yield from (Original(one.ref._replace(vault=name), b"") for one in those)
+                self.vault.put(name, b"".join(original.document for original in originals))
+            yield from (Original(original.ref._replace(vault=name), b"") for original in originals)
 
     def read(self, refs: Iterable[VersionReference]) -> Iterator[Original]:
         """Yield those of these versions whose objects exist. Raises SettingsError without the backup key."""
@@ -62,11 +62,11 @@ class ConfidentialObjects:
         for ref in refs:
             if ref.vault:
                 by_object[ref.vault][ref.id] = ref
-        for name, wanted in by_object.items():
+        for name, refs_by_id in by_object.items():
             with suppress(errors.NotFound):
-                for document in split_documents(self.require_vault().read(name, most=OBJECT_BYTES_MAX)):
-                    if found := wanted.get(identity_of(document)):
-                        yield Original(found, document)
+                for document in split_documents(self.require_vault().read(name, limit=OBJECT_BYTES_MAX)):
+                    if match := refs_by_id.get(identity_of(document)):
+                        yield Original(match, document)
 
     def require_vault(self) -> Vault:
         """Return the vault, or raise SettingsError."""

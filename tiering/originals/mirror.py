@@ -15,7 +15,7 @@ from typing import Any
 from tiering import errors
 from tiering.lifecycle.compliance import erased
 from tiering.originals import table
-from tiering.originals.plan import DELETED, WITHHELD, CollectionLayout, Original, digest_of, in_parts, size_of
+from tiering.originals.plan import DELETED, WITHHELD, CollectionLayout, Original, batch_by_size, digest_of, size_of
 from tiering.originals.store import Originals
 from tiering.originals.stores import ledger
 from tiering.originals.stores.documents import identity_of
@@ -66,7 +66,7 @@ def read_catalog(store: Originals, index: VersionIndex, now: datetime) -> dict[s
     """Return the definitions that the last complete run saved, by namespace."""
     bounds = [BoundFilter("namespace", "=", (CATALOG,)), BoundFilter("ts", "<=", (EPOCH,))]
     index.add_stored(table.read_refs(store.stores, store.dataset, bounds, now))
-    shapes = (decode_shape(one.document) for one in store.fetch(CATALOG, index.unseen(CATALOG), now))
+    shapes = (decode_shape(original.document) for original in store.fetch(CATALOG, index.unseen_refs(CATALOG), now))
     return {shape.namespace: shape for shape in shapes}
 
 
@@ -99,15 +99,15 @@ class OriginalsMirror:
 
     def __post_init__(self) -> None:
         self.known = read_catalog(self.store, self.index, self.now)
-        self.present = {shape.namespace: shape for shape in self.server.shapes()}
-        self._registry, self._counts = erased.registry(self.store.stores), MirrorCounts()
+        self.present = {shape.namespace: shape for shape in self.server.collection_shapes()}
+        self._registry, self._counts = erased.read_registry(self.store.stores), MirrorCounts()
 
     def namespaces(self) -> list[str]:
         """List the collections that the server's chosen databases have, or had at the last run."""
         shapes = (*self.known.values(), *self.present.values())
         return sorted({s.namespace for s in shapes if s.kind == "collection" and s.database in self.server.names})
 
-    def is_continued(self, namespace: str) -> bool:
+    def is_same_collection(self, namespace: str) -> bool:
         """Return whether a collection has been neither created, dropped nor replaced since the last run."""
         before, after = self.known.get(namespace), self.present.get(namespace)
         return (before and before.uuid) == (after and after.uuid)
@@ -119,95 +119,103 @@ class OriginalsMirror:
             hint = f"Run `tiering adopt restore` again. To abandon it, drop the collection {RESTORES}."
             raise errors.PermanentError("follow", self.server.name, "a restore into it has not finished", hint)
         for name in self.server.names:
-            known = uuids_of(self.known.values(), name)
-            if known and (known | restored).isdisjoint(uuids_of(self.present.values(), name)):
+            known_uuids = uuids_of(self.known.values(), name)
+            if known_uuids and (known_uuids | restored).isdisjoint(uuids_of(self.present.values(), name)):
                 hint = (
                     "Nothing was changed. If it was lost, `tiering adopt restore` rebuilds it. If you replaced it, "
                     "run `tiering adopt copy --replaced`, which marks all that it lacks as deleted."
                 )
                 raise errors.PermanentError("follow", name, "it has none of the collections that were followed", hint)
 
-    def run(self, wanted: Mapping[str, CollectionRequest]) -> MirrorCounts:
+    def run(self, requests: Mapping[str, CollectionRequest]) -> MirrorCounts:
         """Save what is new or changed in these collections, mark what is gone, and then save the definitions."""
         if ledger.has_trimmed(self.store.stores):
             self.server.require_stubs_readable()
-        whole = [namespace for namespace, how in wanted.items() if not how.only]
-        load_index(self.store, self.index, whole, self.now)
-        for namespace, how in wanted.items():
-            self._read(namespace, how)
+        unfiltered = [namespace for namespace, request in requests.items() if not request.only]
+        load_index(self.store, self.index, unfiltered, self.now)
+        for namespace, request in requests.items():
+            self._mirror_collection(namespace, request)
         counts, self._counts = self._counts, MirrorCounts()
         if not self.is_dry:
-            if not uuids_of(self.present.values()) <= uuids_of(self.server.shapes()):
+            if not uuids_of(self.present.values()) <= uuids_of(self.server.collection_shapes()):
                 raise errors.StoreUnavailable("follow", self.server.name, "a collection was dropped meanwhile")
-            for namespace in whole:
-                if count := self._mark_deleted(namespace, wanted[namespace].layout):
+            for namespace in unfiltered:
+                if count := self._mark_deleted(namespace, requests[namespace].layout):
                     counts.deleted[split_namespace(namespace)[1]] += count
-            others = [shape for shape in self.known.values() if shape.database not in self.server.names]
-            self._take(
+            other_shapes = [shape for shape in self.known.values() if shape.database not in self.server.names]
+            self._save_changed(
                 CATALOG,
                 CollectionRequest(CollectionLayout()),
-                list(map(encode_shape, [*others, *self.present.values()])),
+                list(map(encode_shape, [*other_shapes, *self.present.values()])),
             )
             self._mark_deleted(CATALOG, CollectionLayout())
         return counts
 
     def retain_deleted(self, namespace: str, after: int) -> None:
         """Add to the index the last versions of the documents that were marked as deleted after a time."""
-        refs = (ref for ref in self.index.deleted(namespace, after) if not ref.vault or self.store.confidential.vault)
-        for part in in_parts(refs, size_of):
-            found = self.store.find(namespace, part, self.now)
-            self.index.add_deleted(namespace, {one.ref.id: one.document for one in found})
+        refs = (
+            ref for ref in self.index.deleted_refs(namespace, after) if not ref.vault or self.store.confidential.vault
+        )
+        for part in batch_by_size(refs, size_of):
+            originals = self.store.find(namespace, part, self.now)
+            self.index.add_deleted(namespace, {original.ref.id: original.document for original in originals})
 
-    def _read(self, namespace: str, how: CollectionRequest) -> None:
+    def _mirror_collection(self, namespace: str, request: CollectionRequest) -> None:
         if namespace not in self.present or self.present[namespace].kind != "collection":
             return
-        if not how.only:
-            self.index.add_trimmed(namespace, self.server.trimmed(namespace))
-        for documents in in_parts(self.server.documents(namespace, how.only), len):
-            self._take(namespace, how, documents)
-        for part in in_parts(self.index.unseen_trimmed(namespace), size_of):
-            self._take(namespace, how, [one.document for one in self.store.find(namespace, part, self.now)])
-        for part in in_parts(self.index.unseen_trimmed(namespace), size_of):
+        if not request.only:
+            self.index.add_trimmed(namespace, self.server.trimmed_refs(namespace))
+        for documents in batch_by_size(self.server.documents(namespace, request.only), len):
+            self._save_changed(namespace, request, documents)
+        for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):
+            self._save_changed(
+                namespace, request, [original.document for original in self.store.find(namespace, part, self.now)]
+            )
+        for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):
             self.index.add_seen(namespace, dict.fromkeys(ref.id for ref in part))
-            lost = [ref for ref in part if not (ref.subject and self._registry.covers(ref.subject, ref.at))]
-            self._counts.lost += len(lost)
-            older = self.index.versions(namespace, (ref.id for ref in lost))
+            lost_refs = [ref for ref in part if not (ref.subject and self._registry.covers(ref.subject, ref.at))]
+            self._counts.lost += len(lost_refs)
+            versions = self.index.versions(namespace, (ref.id for ref in lost_refs))
             # Rows without a document, so that a restore can say what it lacks.
-            rows = [Original(ref._replace(version=WITHHELD), b"") for ref in lost if ref.id not in older]
-            self._write(namespace, how.layout, rows)
+            rows = [Original(ref._replace(version=WITHHELD), b"") for ref in lost_refs if ref.id not in versions]
+            self._write(namespace, request.layout, rows)
 
-    def _take(self, namespace: str, how: CollectionRequest, part: Sequence[bytes]) -> None:
+    def _save_changed(self, namespace: str, request: CollectionRequest, part: Sequence[bytes]) -> None:
         """Save those documents whose last stored version is another."""
         store, counts = self.store, self._counts
         by_id = {identity_of(document): document for document in part}
-        if how.only and (refs := [o.ref for those in store.sort_out(how.layout, part, self._registry) for o in those]):
-            bounds = table.around(namespace, refs)
+        if request.only and (
+            refs := [o.ref for group in store.classify(request.layout, part, self._registry) for o in group]
+        ):
+            bounds = table.bounds_around(namespace, refs)
             self.index.add_stored(table.read_refs(store.stores, store.dataset, bounds, self.now, list(by_id)))
         stored = self.index.versions(namespace, by_id)
         differing = (document for identity, document in by_id.items() if stored.get(identity) != digest_of(document))
-        ordinary, confidential = store.sort_out(how.layout, differing, self._registry)
-        counts.withheld += sum(one.ref.version == WITHHELD for one in confidential)
+        ordinary, confidential = store.classify(request.layout, differing, self._registry)
+        counts.withheld += sum(original.ref.version == WITHHELD for original in confidential)
         # Without the key, a version that was saved with it stays.
         confidential = [
-            one
-            for one in confidential
-            if one.ref.id not in stored or one.ref.version not in (stored[one.ref.id], WITHHELD)
+            original
+            for original in confidential
+            if original.ref.id not in stored or original.ref.version not in (stored[original.ref.id], WITHHELD)
         ]
-        saved = [one.ref.id in stored for one in (*ordinary, *confidential) if one.ref.version != WITHHELD]
+        was_stored = [
+            original.ref.id in stored for original in (*ordinary, *confidential) if original.ref.version != WITHHELD
+        ]
         counts.documents += len(by_id)
-        counts.new += saved.count(False)
-        counts.changed += saved.count(True)
+        counts.new += was_stored.count(False)
+        counts.changed += was_stored.count(True)
         if not self.is_dry:
-            self._write(namespace, how.layout, [*ordinary, *store.confidential.put(confidential)])
-        self.index.add_seen(namespace, by_id if how.is_retained else dict.fromkeys(by_id))
+            self._write(namespace, request.layout, [*ordinary, *store.confidential.put(confidential)])
+        self.index.add_seen(namespace, by_id if request.is_retained else dict.fromkeys(by_id))
         self.progress(len(part), f"originals of {namespace}")
 
     def _mark_deleted(self, namespace: str, layout: CollectionLayout) -> int:
-        marks = (ref._replace(version=DELETED, size=0, vault=None) for ref in self.index.unseen(namespace))
+        marks = (ref._replace(version=DELETED, size=0, vault=None) for ref in self.index.unseen_refs(namespace))
         count = 0
-        for part in in_parts(marks, size_of):
-            saved = self._write(namespace, layout, [Original(ref, b"") for ref in part])
-            self.index.add_stored((namespace, ref, saved) for ref in part)
+        for part in batch_by_size(marks, size_of):
+            saved_at = self._write(namespace, layout, [Original(ref, b"") for ref in part])
+            self.index.add_stored((namespace, ref, saved_at) for ref in part)
             count += len(part)
         return count
 

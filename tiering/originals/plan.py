@@ -79,21 +79,27 @@ def digest_of(document: bytes) -> str:
     return hashlib.md5(document, usedforsecurity=False).hexdigest()
 
 
-def locate(layout: CollectionLayout, identity: str, values: Mapping[str, Any], document: bytes) -> VersionReference:
+def locate_document(
+    layout: CollectionLayout, identity: str, values: Mapping[str, Any], document: bytes
+) -> VersionReference:
     """Place a document, given also as decoded `values`. If its time is unusable, that of its ObjectId counts."""
-    at = (_instant(_first(values, (layout.time,))) or created_at(values) or UNDATED) if layout.time else EPOCH
-    key, person = _first(values, layout.keys), _first(values, layout.subjects)
+    at = (
+        (_parse_timestamp(_first_value(values, (layout.time,))) or created_at(values) or UNDATED)
+        if layout.time
+        else EPOCH
+    )
+    key, person = _first_value(values, layout.keys), _first_value(values, layout.subjects)
     subject = None if person is None else layout.aliases.get(str(person), str(person)).replace("\0", "\ufffd")
-    series = storable(key) if isinstance(key, str) else ""
+    series = storable_key(key) if isinstance(key, str) else ""
     return VersionReference(series, at, identity, digest_of(document), len(document), subject)
 
 
 def created_at(values: Mapping[str, Any]) -> datetime | None:
     """Return the time in a document's ObjectId, if it has one."""
-    return _instant(getattr(values.get("_id"), "generation_time", None))
+    return _parse_timestamp(getattr(values.get("_id"), "generation_time", None))
 
 
-def storable(text: str) -> str:
+def storable_key(text: str) -> str:
     """Return a text that fits into a key column of PostgreSQL: itself, or else its hash."""
     if len(text) <= TEXT_LENGTH_MAX and "\0" not in text:
         return text
@@ -116,7 +122,7 @@ def _is_secret(name: str) -> bool:
     return _SECRET.search(name) is not None
 
 
-def _first(values: Mapping[str, Any], paths: Iterable[str]) -> Any:
+def _first_value(values: Mapping[str, Any], paths: Iterable[str]) -> Any:
     for path in paths:
         value: Any = values
         for name in path.split("."):
@@ -126,7 +132,7 @@ def _first(values: Mapping[str, Any], paths: Iterable[str]) -> Any:
     return None
 
 
-def _instant(value: Any) -> datetime | None:
+def _parse_timestamp(value: Any) -> datetime | None:
     """Read a date or ISO text. Absurd years are refused, because each would get a partition."""
     if isinstance(value, str):
         with suppress(ValueError):
@@ -137,11 +143,11 @@ def _instant(value: Any) -> datetime | None:
 
 
 def size_of(ref: VersionReference) -> int:
-    """Return the size of a version, for `in_parts`."""
+    """Return the size of a version, for `batch_by_size`."""
     return ref.size
 
 
-def in_parts(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+def batch_by_size(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
     """Group documents or their references so that each group's documents fit into memory."""
     part: list[T] = []
     size = 0

@@ -9,8 +9,8 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle.compliance import erased
 from tiering.originals.mirror import load_index, read_catalog, uuids_of
-from tiering.originals.plan import WITHHELD, digest_of, in_parts, size_of
-from tiering.originals.store import Originals, writing
+from tiering.originals.plan import WITHHELD, batch_by_size, digest_of, size_of
+from tiering.originals.store import Originals, lock_originals
 from tiering.originals.stores.index import VersionIndex
 from tiering.originals.stores.server import STUBS, SourceServer
 from tiering.stores.bson.batches import RawBatch
@@ -18,7 +18,7 @@ from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import CollectionShape
 from tiering.stores.scratch_database import scratch_database
 
-LATE = ("expireAfterSeconds",)
+LATE_OPTIONS = ("expireAfterSeconds",)
 """Options that are set after the load. A validator is not: the load bypasses it, and `collMod` would add defaults."""
 
 
@@ -56,7 +56,7 @@ def restore(
         SettingsError: the backup key is needed and not set.
         VerificationError: a collection does not contain exactly what was written.
     """
-    with writing(store.stores), scratch_database(store.stores.scratch_dir) as scratch:
+    with lock_originals(store.stores), scratch_database(store.stores.scratch_dir) as scratch:
         index = VersionIndex(scratch)
         shapes = read_catalog(store, index, now)
         server.names = sorted({shape.database for shape in shapes.values()})
@@ -65,18 +65,18 @@ def restore(
         if ref := index.any_confidential():
             list(store.confidential.read([ref]))  # a missing or wrong key fails here, before anything is written
         server.record_restore(None)
-        done = {}
+        results = {}
         for name, shape in sorted(shapes.items()):
-            done[name] = RestoredCollection(name, shape.kind)
+            results[name] = RestoredCollection(name, shape.kind)
             if name not in existing:
-                dump.create(server, name, shape.options, late=LATE)
+                dump.create_collection(server, name, shape.options, late_options=LATE_OPTIONS)
             if shape.kind == "collection":
-                _load(store, server, index, done[name], now, progress)
+                _load_collection(store, server, index, results[name], now, progress)
         for name, shape in shapes.items():
             progress(0, f"indexes of {name}")
-            _finish(server, shape, done[name])
-        server.record_restore(uuids_of(server.shapes()))
-        return list(done.values())
+            _finish_collection(server, shape, results[name])
+        server.record_restore(uuids_of(server.collection_shapes()))
+        return list(results.values())
 
 
 def _require_empty(server: SourceServer, namespaces: Collection[str], expected: Collection[str]) -> set[str]:
@@ -87,7 +87,7 @@ def _require_empty(server: SourceServer, namespaces: Collection[str], expected: 
     if unknown := sorted(set(expected) - set(server.names)):
         hint = f"Databases are restored under their own names: {', '.join(server.names)}."
         raise errors.NotFound("restore", unknown[0], "no database of this name is kept", hint)
-    existing = {shape.namespace for shape in server.shapes()}
+    existing = {shape.namespace for shape in server.collection_shapes()}
     foreign = existing - set(namespaces) if server.last_restore()[0] else existing
     if foreign or any(map(server.count_trimmed, namespaces)):
         hint = "Nothing was changed. Name an empty server, or stop the application and drop that database first."
@@ -95,35 +95,37 @@ def _require_empty(server: SourceServer, namespaces: Collection[str], expected: 
     return existing
 
 
-def _load(
+def _load_collection(
     store: Originals,
     server: SourceServer,
     index: VersionIndex,
-    done: RestoredCollection,
+    result: RestoredCollection,
     now: datetime,
     progress: Callable[[int, str], None],
 ) -> None:
-    name, registry, checksum = done.namespace, erased.registry(store.stores), 0
-    refs = (ref for ref in index.unseen(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
-    for part in in_parts(refs, size_of):
-        documents = [one.document for one in store.find(name, [ref for ref in part if ref.version != WITHHELD], now)]
+    name, registry, checksum = result.namespace, erased.read_registry(store.stores), 0
+    refs = (ref for ref in index.unseen_refs(name) if not (ref.subject and registry.covers(ref.subject, ref.at)))
+    for part in batch_by_size(refs, size_of):
+        documents = [item.document for item in store.find(name, [ref for ref in part if ref.version != WITHHELD], now)]
         if documents:
-            dump.insert(server, name, RawBatch.from_documents(documents))
+            dump.insert_documents(server, name, RawBatch.from_documents(documents))
         checksum += sum(int(digest_of(document), 16) for document in documents)
-        done.documents += len(documents)
-        done.missing += len(part) - len(documents)
+        result.documents += len(documents)
+        result.missing += len(part) - len(documents)
         progress(len(part), name)
     if checksum != sum(int(digest_of(document), 16) for document in server.documents(name)):
         hint = "Stop whatever writes to this server, drop the collection, and run the restore again."
         raise errors.VerificationError("restore", name, "it does not contain exactly the kept documents", hint)
 
 
-def _finish(server: SourceServer, shape: CollectionShape, done: RestoredCollection) -> None:
+def _finish_collection(server: SourceServer, shape: CollectionShape, result: RestoredCollection) -> None:
     """Build the indexes. Following takes no snapshot, so a unique one can fail; that must not stop the others."""
     for definition in shape.indexes:
         try:
             dump.create_indexes(server, shape.namespace, [definition], shape.options)
-            done.indexes += 1
+            result.indexes += 1
         except errors.PermanentError as exc:
-            done.problems.append(f"index {definition['name']} on {dict(definition['key'])}: {exc.cause}")
-    dump.set_late_options(server, shape.namespace, {key: shape.options[key] for key in LATE if key in shape.options})
+            result.problems.append(f"index {definition['name']} on {dict(definition['key'])}: {exc.cause}")
+    dump.set_late_options(
+        server, shape.namespace, {key: shape.options[key] for key in LATE_OPTIONS if key in shape.options}
+    )

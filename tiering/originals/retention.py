@@ -18,12 +18,18 @@ def discard_unused(store: Originals, kept_for: timedelta, now: datetime) -> int:
     `kept_for` is the retention of backups, because a restored database names the objects of its time.
     """
     stores, vault = store.stores, store.confidential.vault
-    if vault is None or marks.divergences(stores):
+    if vault is None or marks.find_divergences(stores):
         return 0
-    used = {ref.vault for _, ref, _ in table.read_refs(stores, store.dataset, [BoundFilter("vault", ">", ("",))], now)}
-    before = ledger.read_value(stores, ledger.ALL, "unused") or {}
-    since = {one.key: before.get(one.key, now.timestamp()) for one in vault.names(PREFIX) if one.key not in used}
-    ledger.put_value(stores, ledger.ALL, "unused", since)
-    due = [name for name, at in since.items() if at <= (now - kept_for).timestamp()]
-    vault.discard(due)
-    return len(due)
+    used_keys = {
+        ref.vault for _, ref, _ in table.read_refs(stores, store.dataset, [BoundFilter("vault", ">", ("",))], now)
+    }
+    previous = ledger.read_value(stores, ledger.ALL, "unused") or {}
+    unused_at = {
+        stat.key: previous.get(stat.key, now.timestamp())
+        for stat in vault.list_objects(PREFIX)
+        if stat.key not in used_keys
+    }
+    ledger.put_value(stores, ledger.ALL, "unused", unused_at)
+    expired_keys = [name for name, at in unused_at.items() if at <= (now - kept_for).timestamp()]
+    vault.discard(expired_keys)
+    return len(expired_keys)

@@ -25,14 +25,14 @@ from tiering.originals.plan import (
     CollectionLayout,
     Original,
     VersionReference,
+    batch_by_size,
     created_at,
     has_secret,
-    in_parts,
-    locate,
+    locate_document,
     size_of,
 )
 from tiering.originals.stores import ledger
-from tiering.originals.stores.documents import decoded, identity_of
+from tiering.originals.stores.documents import identity_of, try_decode
 from tiering.schemas import SHIPPED
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -45,14 +45,14 @@ def has_originals(policies: Policies) -> bool:
     return any(is_originals(dataset.name, dataset.key) for dataset in policies.datasets)
 
 
-def writing(stores: Stores) -> AbstractContextManager[object]:
+def lock_originals(stores: Stores) -> AbstractContextManager[object]:
     """Hold the lock that admits one of follow, trim and restore at a time. Raises LeaseHeld if it is taken."""
     hint = "Try again when the running `tiering adopt` or trim has finished."
-    return stores.warm.exclusive("adopt", "the platform's database", hint)
+    return stores.warm.lock_operation("adopt", "the platform's database", hint)
 
 
 class Originals:
-    """The store. Thread-safe. Reads raise like `query`, and what saves needs the lock `writing`.
+    """The store. Thread-safe. Reads raise like `query`, and what saves needs the lock `lock_originals`.
 
     Raises:
         BadArgument: the policy lacks the dataset.
@@ -72,7 +72,7 @@ class Originals:
     def is_installed(self) -> bool:
         """Return whether the dataset's hot table exists."""
         with self.stores.hot.transaction("inspect", ORIGINALS, read_only=True) as connection:
-            return partitions.exists(connection, self.dataset.hot_table)
+            return partitions.relation_exists(connection, self.dataset.hot_table)
 
     def keep(
         self, namespace: str, layout: CollectionLayout, documents: Iterable[bytes], now: datetime
@@ -87,15 +87,15 @@ class Originals:
         assert layout.time, "current state is overwritten, so a reference to it would not last"
         marks.require_reconciled(self.stores, "keep originals")
         ledger.note_trimming(self.stores)
-        registry, kept = erased.registry(self.stores), list[Original]()
-        for part in in_parts(documents, len):
-            given, _ = self.sort_out(layout, part, registry)
-            back = {one.document: one for one in self.find(namespace, [one.ref for one in given], now)}
-            if new := [one for one in dict.fromkeys(given) if one.document not in back]:
-                table.write(self.stores, self.dataset, namespace, new, keeps_older=True)
-                back |= {one.document: one for one in self.find(namespace, [one.ref for one in new], now)}
-            kept += [back[one.document] for one in given if one.document in back]
-        return kept
+        registry, verified = erased.read_registry(self.stores), list[Original]()
+        for part in batch_by_size(documents, len):
+            ordinary, _ = self.classify(layout, part, registry)
+            read_back = {row.document: row for row in self.find(namespace, [row.ref for row in ordinary], now)}
+            if new_rows := [row for row in dict.fromkeys(ordinary) if row.document not in read_back]:
+                table.write(self.stores, self.dataset, namespace, new_rows, keeps_older=True)
+                read_back |= {row.document: row for row in self.find(namespace, [row.ref for row in new_rows], now)}
+            verified += [read_back[row.document] for row in ordinary if row.document in read_back]
+        return verified
 
     def fetch(self, namespace: str, refs: Iterable[VersionReference], now: datetime) -> Iterator[Original]:
         """Yield exactly these versions, except those of erased people, in no order and in bounded memory.
@@ -103,31 +103,31 @@ class Originals:
         Raises:
             VerificationError: after the others were yielded, if a version is in no tier.
         """
-        registry, lost = cache(lambda: erased.registry(self.stores)), 0
-        wanted = (ref for ref in refs if ref.subject is None or not registry().covers(ref.subject, ref.at))
-        for part in in_parts(wanted, size_of):
-            found = self.find(namespace, part, now)
-            lost += len(set(part)) - len(found)
-            yield from found
-        if lost:
+        registry, lost_count = cache(lambda: erased.read_registry(self.stores)), 0
+        live_refs = (ref for ref in refs if ref.subject is None or not registry().covers(ref.subject, ref.at))
+        for part in batch_by_size(live_refs, size_of):
+            originals = self.find(namespace, part, now)
+            lost_count += len(set(part)) - len(originals)
+            yield from originals
+        if lost_count:
             hint = "Restore PostgreSQL to a later time, or `tiering undo` the delete that removed them."
-            raise errors.VerificationError("read", namespace, f"no tier has {plural(lost, 'original')}", hint)
+            raise errors.VerificationError("read", namespace, f"no tier has {plural(lost_count, 'original')}", hint)
 
     def find(self, namespace: str, part: Sequence[VersionReference], now: datetime) -> list[Original]:
         """Return those versions of one part that are stored and intact, in the order of `_id`."""
-        found = list(self.confidential.read(part))
-        if plain := [ref for ref in part if not ref.vault]:
-            found += table.read_documents(self.stores, self.dataset, namespace, plain, now)
-        return sorted(found, key=lambda one: one.ref.id)
+        originals = list(self.confidential.read(part))
+        if table_refs := [ref for ref in part if not ref.vault]:
+            originals += table.read_documents(self.stores, self.dataset, namespace, table_refs, now)
+        return sorted(originals, key=lambda original: original.ref.id)
 
-    def sort_out(
+    def classify(
         self, layout: CollectionLayout, documents: Iterable[bytes], registry: ErasureRegistry
     ) -> tuple[list[Original], list[Original]]:
         """Locate documents. Return the ordinary and the confidential ones, without those of erased people."""
         ordinary, confidential = [], []
         for document in documents:
-            values = decoded(document)
-            ref = locate(layout, identity_of(document), values or {}, document)
+            values = try_decode(document)
+            ref = locate_document(layout, identity_of(document), values or {}, document)
             # Both times count: a local time that is stored as UTC can be hours later than an erasure that followed it.
             times = (ref.at, created_at(values or {}) or ref.at) if ref.subject and registry.requests else ()
             if any(registry.covers(ref.subject or "", at) for at in times):

@@ -15,14 +15,14 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Dataset
 from tiering.originals.plan import DELETED, Original, VersionReference, digest_of
 from tiering.policy.spans import EPOCH
-from tiering.query.api import stored_view
-from tiering.query.engine import BoundFilter, literal, quoted
+from tiering.query.api import open_stored_view
+from tiering.query.engine import BoundFilter, quote_identifier, quote_literal
 from tiering.query.kinds import TableScan
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
-from tiering.stores.postgres.connection import execute, fetch_value, mapped
-from tiering.stores.postgres.late_guard import pass_guard
+from tiering.stores.postgres.connection import execute, fetch_value, map_errors
+from tiering.stores.postgres.late_guard import bypass_guard
 
 MEMORY, THREADS = "160MB", 1
 VALUES_LISTED_MAX = 2000
@@ -41,7 +41,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
     units = sorted(set(map(read_grid(stores, dataset).unit_at, set(times))))
     install.create_units(stores, dataset, units)
     columns, count = read_layout(stores, dataset).live, len(rows)
-    with closing(stores.hot.connect(f"save {namespace}")) as connection, mapped("save", namespace):
+    with closing(stores.hot.connect(f"save {namespace}")) as connection, map_errors("save", namespace):
         saved_at: datetime = fetch_value(connection, "SELECT now()")
         values = {
             "namespace": [namespace] * count,
@@ -61,18 +61,18 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
         batch = pa.record_batch([values.get(name, [None] * count) for name in schema.names], schema=schema)
         execute(connection, "CREATE TEMP TABLE saved (LIKE hot.originals) ON COMMIT DROP")
         pgcopy.write_rows(connection, "saved", columns, [batch])
-        pass_guard(connection)
+        bypass_guard(connection)
         execute(connection, _UPSERT)
         connection.commit()
     return (saved_at - EPOCH) // timedelta(microseconds=1)
 
 
-def around(namespace: str, refs: Sequence[VersionReference]) -> list[BoundFilter]:
+def bounds_around(namespace: str, refs: Sequence[VersionReference]) -> list[BoundFilter]:
     """Return bounds that include the rows of these references, and few others."""
     times = [ref.at for ref in refs]
-    listed = {"namespace": {namespace}, "series": {ref.key for ref in refs}, "id": {ref.id for ref in refs}}
+    by_column = {"namespace": {namespace}, "series": {ref.key for ref in refs}, "id": {ref.id for ref in refs}}
     bounds = [
-        BoundFilter(name, "=", tuple(values)) for name, values in listed.items() if len(values) <= VALUES_LISTED_MAX
+        BoundFilter(name, "=", tuple(values)) for name, values in by_column.items() if len(values) <= VALUES_LISTED_MAX
     ]
     return [*bounds, BoundFilter("ts", ">=", (min(times),)), BoundFilter("ts", "<=", (max(times),))]
 
@@ -81,43 +81,47 @@ def read_refs(
     stores: Stores, dataset: Dataset, bounds: Sequence[BoundFilter], now: datetime, ids: Sequence[str] = ()
 ) -> Iterator[tuple[str, VersionReference, int]]:
     """Yield the namespace, reference and time of saving, in microseconds, of the rows within bounds in any tier."""
-    listed = f"namespace, epoch_us(saved_at), series, epoch_us(ts), id, {_VERSION}, size, subject, vault"
-    for namespace, saved, key, at, *rest in _select(stores, dataset, listed, bounds, now, ("id", ids)):
-        yield namespace, VersionReference(key, EPOCH + timedelta(microseconds=at), *rest), saved
+    select_list = f"namespace, epoch_us(saved_at), series, epoch_us(ts), id, {_VERSION}, size, subject, vault"
+    for namespace, saved_at, key, at, *rest in _select_rows(stores, dataset, select_list, bounds, now, ("id", ids)):
+        yield namespace, VersionReference(key, EPOCH + timedelta(microseconds=at), *rest), saved_at
 
 
 def read_documents(
     stores: Stores, dataset: Dataset, namespace: str, refs: Sequence[VersionReference], now: datetime
 ) -> Iterator[Original]:
     """Yield those of these versions that are at their place in any tier and have their hash."""
-    wanted = {(ref.key, ref.at, ref.version): ref for ref in refs}
+    pending = {(ref.key, ref.at, ref.version): ref for ref in refs}
     versions = _VERSION, [ref.version for ref in refs]
-    rows = _select(stores, dataset, "series, epoch_us(ts), subject, document", around(namespace, refs), now, versions)
+    rows = _select_rows(
+        stores, dataset, "series, epoch_us(ts), subject, document", bounds_around(namespace, refs), now, versions
+    )
     for key, at, subject, document in rows:
-        if ref := wanted.pop((key, EPOCH + timedelta(microseconds=at), digest_of(document or b"")), None):
+        if ref := pending.pop((key, EPOCH + timedelta(microseconds=at), digest_of(document or b"")), None):
             yield Original(ref if ref.subject == subject else ref._replace(subject=subject), document)
 
 
-def _select(
+def _select_rows(
     stores: Stores,
     dataset: Dataset,
-    listed: str,
+    select_list: str,
     bounds: Sequence[BoundFilter],
     now: datetime,
     among: tuple[str, Sequence[str]],
 ) -> Iterator[tuple[Any, ...]]:
     """Select rows within bounds. `among` is an expression and the values that it may have, if there are any."""
-    columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in listed)
+    columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in select_list)
     scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
     # Literals, because binding thousands of parameters takes longer than the query.
-    tests = [
-        f"{quoted(b.column)} {'IN' if b.operator == '=' else b.operator} ({','.join(map(literal, map(str, b.values)))})"
+    conditions = [
+        f"{quote_identifier(b.column)} {'IN' if b.operator == '=' else b.operator} ({','.join(map(quote_literal, map(str, b.values)))})"
         for b in bounds
     ]
-    with stored_view(stores, scan, memory_limit=MEMORY, threads=THREADS, may_use_replica=False) as engine:
+    with open_stored_view(stores, scan, memory_limit=MEMORY, threads=THREADS, may_use_replica=False) as engine:
         if among[1]:
             engine.register("among", pa.table({"wanted": among[1]}))
-            tests.append(f"{among[0]} IN (FROM among)")
-        result = engine.execute(f"SELECT {listed} FROM {quoted(dataset.name)} WHERE {' AND '.join(tests)}")
+            conditions.append(f"{among[0]} IN (FROM among)")
+        result = engine.execute(
+            f"SELECT {select_list} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(conditions)}"
+        )
         while rows := result.fetchmany(ROWS_AT_ONCE):
             yield from rows

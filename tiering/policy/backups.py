@@ -25,10 +25,10 @@ KINDS = {
 }
 """The kinds of backup that each store supports."""
 
-LOGGED = (StoreName.POSTGRESQL, StoreName.MONGODB)
+LOG_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
 _DAILY = re.compile(r"daily (?:at )?([01]\d|2[0-3]):([0-5]\d)(?: ([A-Za-z]+))?")
 _EVERY = re.compile(r"every (\d{1,2}) ?(?:h|hours?)")
-_WHEN = "Write `daily 02:00 UTC`, `every 4h` (from midnight UTC) or a list of these."
+_SCHEDULE_HINT = "Write `daily 02:00 UTC`, `every 4h` (from midnight UTC) or a list of these."
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +60,12 @@ def parse_strategy(text: str, file: str) -> BackupStrategy:
 
 def read_strategy(body: object, at: PolicyKey) -> BackupStrategy:
     """Validate the section's value."""
-    stores = at.mapping(body, list(StoreName))
+    stores = at.read_mapping(body, list(StoreName))
     if not stores:
         raise at.error("empty: nothing would be backed up", "If that is intended, remove the section.")
-    return BackupStrategy(tuple(_store(StoreName(name), value, at / name) for name, value in stores.items()))
+    return BackupStrategy(
+        tuple(_read_store_strategy(StoreName(name), value, at / name) for name, value in stores.items())
+    )
 
 
 def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedelta:
@@ -80,33 +82,35 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
     oldest_backup = database.retention[BackupKind.FULL]
     if lake is None or lake.retention[BackupKind.FULL] < oldest_backup:
         return oldest_backup
-    return max(database.log_window or timedelta(), longest_unprotected(lake))
+    return max(database.log_window or timedelta(), longest_backup_gap(lake))
 
 
-def _store(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
+def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
     kinds = KINDS[store]
-    fields = at.mapping(body, [*kinds, RETENTION, *([LOG] if store in LOGGED else [])])
+    fields = at.read_mapping(body, [*kinds, RETENTION, *([LOG] if store in LOG_STORES else [])])
     if BackupKind.FULL not in fields:
-        raise (at / BackupKind.FULL).error("missing: every store needs full backups", _WHEN)
+        raise (at / BackupKind.FULL).error("missing: every store needs full backups", _SCHEDULE_HINT)
     if fields.get(LOG, CONTINUOUS) != CONTINUOUS:
         raise (at / LOG).error(f"unknown value {fields[LOG]!r}", f"Write {CONTINUOUS}, or omit the key.")
-    schedules = tuple(_schedule(kind, fields[kind], at / kind) for kind in kinds if kind in fields)
+    schedules = tuple(_read_schedule(kind, fields[kind], at / kind) for kind in kinds if kind in fields)
     _check_clashes(schedules, at)
-    configured = [str(schedule.kind) for schedule in schedules] + ([LOG] if LOG in fields else [])
-    kept = _retention(fields.get(RETENTION), configured, at / RETENTION)
-    _check_retention(schedules, kept, at / RETENTION)
-    return StoreStrategy(store, schedules, {BackupKind(k): kept[k] for k in kept if k != LOG}, kept.get(LOG))
+    used_kinds = [str(schedule.kind) for schedule in schedules] + ([LOG] if LOG in fields else [])
+    retention = _read_retention(fields.get(RETENTION), used_kinds, at / RETENTION)
+    _check_retention(schedules, retention, at / RETENTION)
+    return StoreStrategy(
+        store, schedules, {BackupKind(k): retention[k] for k in retention if k != LOG}, retention.get(LOG)
+    )
 
 
-def _schedule(kind: BackupKind, body: object, at: PolicyKey) -> BackupSchedule:
+def _read_schedule(kind: BackupKind, body: object, at: PolicyKey) -> BackupSchedule:
     texts = body if isinstance(body, list) else [body]
-    times = {when for text in texts if text != ON_CHANGE for when in _times(text, at)}
+    times = {start for text in texts if text != ON_CHANGE for start in _read_times(text, at)}
     if not times:
-        raise at.error("also needs a time of day, to catch changes that were not detected", _WHEN)
+        raise at.error("also needs a time of day, to catch changes that were not detected", _SCHEDULE_HINT)
     return BackupSchedule(kind, tuple(sorted(times)), ON_CHANGE in texts)
 
 
-def _times(text: object, at: PolicyKey) -> set[time]:
+def _read_times(text: object, at: PolicyKey) -> set[time]:
     words = " ".join(text.split()) if isinstance(text, str) else ""
     if match := _DAILY.fullmatch(words):
         if match[3] != "UTC":
@@ -119,48 +123,50 @@ def _times(text: object, at: PolicyKey) -> set[time]:
         if hours == 0 or 24 % hours:
             raise at.error(f"{text!r} does not divide a day", "Use 1, 2, 3, 4, 6, 8, 12 or 24 hours.")
         return {time(hour) for hour in range(0, 24, hours)}
-    raise at.error(f"{text!r} is not a schedule", _WHEN)
+    raise at.error(f"{text!r} is not a schedule", _SCHEDULE_HINT)
 
 
 def _check_clashes(schedules: Iterable[BackupSchedule], at: PolicyKey) -> None:
-    taken: dict[time, BackupKind] = {}
+    kind_by_time: dict[time, BackupKind] = {}
     for schedule in schedules:
-        for when in schedule.times:
-            if when in taken:
-                cause = f"{schedule.kind} and {taken[when]} both start at {when:%H:%M} UTC; one would be refused"
+        for start in schedule.times:
+            if start in kind_by_time:
+                cause = (
+                    f"{schedule.kind} and {kind_by_time[start]} both start at {start:%H:%M} UTC; one would be refused"
+                )
                 raise (at / schedule.kind).error(cause, "Two backups of a store cannot run at the same time.")
-            taken[when] = schedule.kind
+            kind_by_time[start] = schedule.kind
 
 
-def _retention(body: object, kinds: list[str], at: PolicyKey) -> dict[str, timedelta]:
+def _read_retention(body: object, kinds: list[str], at: PolicyKey) -> dict[str, timedelta]:
     """Read the retention period of each kind. A single value applies to all kinds."""
     hint = f"Set a retention period for each of {', '.join(kinds)}."
     if body is None:
         raise at.error("missing", hint)
-    lengths = at.mapping(body, kinds) if isinstance(body, dict) else dict.fromkeys(kinds, body)
+    lengths = at.read_mapping(body, kinds) if isinstance(body, dict) else dict.fromkeys(kinds, body)
     for kind in kinds:
         if kind not in lengths:
             raise (at / kind).error("missing", hint)
-    return {kind: _length(lengths[kind], at / kind) for kind in kinds}
+    return {kind: _read_period(lengths[kind], at / kind) for kind in kinds}
 
 
-def _check_retention(schedules: Iterable[BackupSchedule], kept: dict[str, timedelta], at: PolicyKey) -> None:
-    full = kept[BackupKind.FULL]
-    for kind, length in kept.items():
-        if kind in (BackupKind.INCREMENTAL, LOG) and length > full:
+def _check_retention(schedules: Iterable[BackupSchedule], retention: dict[str, timedelta], at: PolicyKey) -> None:
+    full_retention = retention[BackupKind.FULL]
+    for kind, length in retention.items():
+        if kind in (BackupKind.INCREMENTAL, LOG) and length > full_retention:
             hint = "It cannot be restored without the full backup that it is based on."
             raise (at / kind).error(f"{kind} is kept longer than full backups", hint)
-    if LOG in kept and kept.get(BackupKind.INCREMENTAL, full) < kept[LOG]:
+    if LOG in retention and retention.get(BackupKind.INCREMENTAL, full_retention) < retention[LOG]:
         hint = "If the WAL archive has a gap, only an incremental backup makes the times after it recoverable."
         raise (at / BackupKind.INCREMENTAL).error("incremental backups expire before the archived WAL", hint)
     for schedule in schedules:
-        if kept[schedule.kind] < longest_pause(schedule):
+        if retention[schedule.kind] < longest_pause(schedule):
             raise (at / schedule.kind).error(f"{schedule.kind} backups would expire before the next one is taken")
 
 
-def _length(value: object, at: PolicyKey) -> timedelta:
+def _read_period(value: object, at: PolicyKey) -> timedelta:
     """Convert a calendar span using the longest months and years, so that a backup never expires early."""
-    span = at.span(value)
+    span = at.read_span(value)
     years, months = divmod(span.months, 12)
     length = timedelta(days=years * 366 + months * 31 + span.days, hours=span.hours)
     if not length:
@@ -170,39 +176,39 @@ def _length(value: object, at: PolicyKey) -> timedelta:
 
 def longest_pause(schedule: BackupSchedule) -> timedelta:
     """Return the longest interval between two scheduled backups."""
-    moments = [timedelta(hours=when.hour, minutes=when.minute) for when in schedule.times]
-    following = [*moments[1:], moments[0] + timedelta(days=1)]
-    return max(after - before for before, after in zip(moments, following, strict=True))
+    moments = [timedelta(hours=start.hour, minutes=start.minute) for start in schedule.times]
+    next_moments = [*moments[1:], moments[0] + timedelta(days=1)]
+    return max(after - before for before, after in zip(moments, next_moments, strict=True))
 
 
-def longest_unprotected(strategy: StoreStrategy) -> timedelta:
+def longest_backup_gap(strategy: StoreStrategy) -> timedelta:
     """Return the longest interval between two scheduled backups of any kind."""
-    times = sorted({when for schedule in strategy.schedules for when in schedule.times})
+    times = sorted({start for schedule in strategy.schedules for start in schedule.times})
     return longest_pause(BackupSchedule(BackupKind.FULL, tuple(times)))
 
 
-def due_next(
-    strategy: StoreStrategy, begun: Iterable[tuple[BackupKind, datetime]], now: datetime, grace: timedelta
+def list_due_backups(
+    strategy: StoreStrategy, backups: Iterable[tuple[BackupKind, datetime]], now: datetime, grace: timedelta
 ) -> tuple[BackupDue, ...]:
     """Return, for each kind of backup, when the next one is due and whether the last one is missing.
 
     A backup is not overdue until `grace` after its scheduled time, because it may still be running.
     """
-    begun_backups = list(begun)
-    upcoming = []
+    begun_backups = list(backups)
+    statuses = []
     for schedule in strategy.schedules:
-        next_at, last = _around(schedule, now)
-        _, due = _around(schedule, now - grace)
-        counts = (schedule.kind, BackupKind.FULL)
-        is_overdue = not any(kind in counts and at >= due for kind, at in begun_backups)
-        upcoming.append(BackupDue(strategy.store, schedule.kind, next_at, last, is_overdue))
-    return tuple(upcoming)
+        next_at, last_at = _next_and_previous_times(schedule, now)
+        _, due_at = _next_and_previous_times(schedule, now - grace)
+        accepted_kinds = (schedule.kind, BackupKind.FULL)
+        is_overdue = not any(kind in accepted_kinds and at >= due_at for kind, at in begun_backups)
+        statuses.append(BackupDue(strategy.store, schedule.kind, next_at, last_at, is_overdue))
+    return tuple(statuses)
 
 
-def _around(schedule: BackupSchedule, now: datetime) -> tuple[datetime, datetime]:
+def _next_and_previous_times(schedule: BackupSchedule, now: datetime) -> tuple[datetime, datetime]:
     """Return the next and the previous scheduled time."""
     today = now.astimezone(UTC).date()
     moments = [
-        datetime.combine(today + timedelta(days=day), when, UTC) for day in (-1, 0, 1) for when in schedule.times
+        datetime.combine(today + timedelta(days=day), start, UTC) for day in (-1, 0, 1) for start in schedule.times
     ]
     return min(at for at in moments if at > now), max(at for at in moments if at <= now)

@@ -9,22 +9,26 @@ from typing import Any
 from tiering.model import Dataset
 from tiering.policy.reader import PolicyKey
 
-OWN = ("parent", "table", "key", "fingerprint", "suite", "sort", "acknowledge")
+CHILD_KEYS = ("parent", "table", "key", "fingerprint", "suite", "sort", "acknowledge")
 """The keys that a child may have. It inherits the others."""
 
 
-def read_datasets(bodies: Mapping[Any, Any], read: Callable[[Any, Any], Dataset], at: PolicyKey) -> tuple[Dataset, ...]:
-    """Read each dataset with `read`. A child follows its parent in the result, which is the order of their moves."""
+def read_datasets(
+    bodies: Mapping[Any, Any], read_dataset: Callable[[Any, Any], Dataset], at: PolicyKey
+) -> tuple[Dataset, ...]:
+    """Read each dataset with `read_dataset`. A child follows its parent in the result, which is the order of their moves."""
     parents = {
-        name: (at / name / "parent").one_of(body["parent"], list(map(str, bodies)), "dataset")
+        name: (at / name / "parent").read_choice(body["parent"], list(map(str, bodies)), "dataset")
         for name, body in bodies.items()
         if isinstance(body, dict) and "parent" in body
     }
 
     def with_children(name: Any, body: Any, parent: Dataset | None) -> Dataset:
-        dataset = replace(read(name, body), parent=parent)
+        dataset = replace(read_dataset(name, body), parent=parent)
         children = [
-            with_children(child, _completed(bodies[child], dataset, bodies[dataset.root.name], at / child), dataset)
+            with_children(
+                child, _with_inherited_keys(bodies[child], dataset, bodies[dataset.root.name], at / child), dataset
+            )
             for child in parents
             if parents[child] == name
         ]
@@ -37,16 +41,18 @@ def read_datasets(bodies: Mapping[Any, Any], read: Callable[[Any, Any], Dataset]
     return datasets
 
 
-def _completed(body: Mapping[str, Any], parent: Dataset, top: Mapping[str, Any], at: PolicyKey) -> dict[str, Any]:
-    """Add what a child inherits from the topmost parent, whose entry is `top`."""
+def _with_inherited_keys(
+    body: Mapping[str, Any], parent: Dataset, root_body: Mapping[str, Any], at: PolicyKey
+) -> dict[str, Any]:
+    """Add what a child inherits from the topmost parent, whose entry is `root_body`."""
     root = parent.root
     if not parent.table:
         raise (at / "parent").error(f"{parent.name} is not an ordinary table", "Name its table with `table:`.")
-    for name in (name for name in body if name not in OWN):
-        raise (at / name).error(f"a child moves by the rules of {root.name}", f"Its keys are {', '.join(OWN)}.")
+    for name in (name for name in body if name not in CHILD_KEYS):
+        raise (at / name).error(f"a child moves by the rules of {root.name}", f"Its keys are {', '.join(CHILD_KEYS)}.")
     for name in (name for name in ("table", "key") if not body.get(name)):
         raise (at / name).error("missing", "A child needs parent, table and key.")
-    inherited = {key: value for key, value in top.items() if key not in (*OWN, "schema")}
-    inherited["time_column"] = f"{root.name}_{root.time_column}"
-    inherited["subject"] = root.subject and f"{root.name}_{root.subject}"
-    return inherited | dict(body)
+    inherited_keys = {key: value for key, value in root_body.items() if key not in (*CHILD_KEYS, "schema")}
+    inherited_keys["time_column"] = f"{root.name}_{root.time_column}"
+    inherited_keys["subject"] = root.subject and f"{root.name}_{root.subject}"
+    return inherited_keys | dict(body)

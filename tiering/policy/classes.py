@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from tiering.errors import PolicyError
 from tiering.model import Policy, Span
 from tiering.policy.reader import PolicyKey
-from tiering.policy.spans import never_longer
+from tiering.policy.spans import is_never_longer
 
 STAGES = ("hot_to_warm", "warm_to_cold", "compression", "retention")
 """In the order of the short form, `7d/2y/7d/10y`."""
@@ -32,17 +32,17 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
     """Read the classes of a policy file, in file order."""
     _reject_sections(document.get("datasets"), sections, at / "datasets")
     classes: dict[str, Policy] = {}
-    deployed: dict[str, str] = {}
+    class_by_deployment: dict[str, str] = {}
     for name, body in document.items():
         if name in sections:
             continue
         if not _has_ages(body):
             advice = _suggest_section(name, sections, 0.6) or f"Sections: {', '.join(sections)}."
             raise (at / name).error("unknown key", f"{advice} A data class has ages, such as {_EXAMPLE}.")
-        _check_name(name, deployed, at / name)
-        deployed[deployment_name(name)] = name
+        _check_name(name, class_by_deployment, at / name)
+        class_by_deployment[deployment_name(name)] = name
         try:
-            classes[name] = _policy(name, body, at / name)
+            classes[name] = _read_policy(name, body, at / name)
         except PolicyError as exc:  # a misspelt section can have keys that are named after stages
             if advice := _suggest_section(name, sections, 0.8):
                 raise PolicyError(exc.operation, exc.subject, exc.cause, f"{advice} If not: {exc.hint}") from None
@@ -52,8 +52,8 @@ def read_classes(document: Mapping[str, object], sections: Collection[str], at: 
 
 def _reject_sections(datasets: object, sections: Collection[str], at: PolicyKey) -> None:
     for name, body in datasets.items() if isinstance(datasets, dict) else ():
-        if isinstance(body, dict) and isinstance(named := body.get("class"), str) and named in sections:
-            raise (at / name / "class").error(f"{named!r} is a section of the policy file", "Rename the class.")
+        if isinstance(body, dict) and isinstance(class_name := body.get("class"), str) and class_name in sections:
+            raise (at / name / "class").error(f"{class_name!r} is a section of the policy file", "Rename the class.")
 
 
 def _has_ages(body: object) -> bool:
@@ -64,23 +64,23 @@ def _has_ages(body: object) -> bool:
 
 
 def _suggest_section(name: object, sections: Collection[str], cutoff: float) -> str:
-    close = difflib.get_close_matches(str(name), sections, n=1, cutoff=cutoff)
-    return f"Did you mean {close[0]!r}?" if close else ""
+    matches = difflib.get_close_matches(str(name), sections, n=1, cutoff=cutoff)
+    return f"Did you mean {matches[0]!r}?" if matches else ""
 
 
-def _check_name(name: object, deployed: Mapping[str, str], at: PolicyKey) -> None:
+def _check_name(name: object, class_by_deployment: Mapping[str, str], at: PolicyKey) -> None:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         hint = "" if isinstance(name, str) else "YAML does not read this key as text: put it in quotes."
         raise at.error("bad class name: use up to 40 of A-Z, a-z, 0-9, _ and -, starting with a letter", hint)
     deployment = deployment_name(name)
     if deployment == ALL:
         raise at.error(f"the name {ALL!r} is reserved for the deployments that cover every class", "Rename the class.")
-    if deployment in deployed:
-        cause = f"its deployments would be named {deployment!r}, like those of {deployed[deployment]!r}"
+    if deployment in class_by_deployment:
+        cause = f"its deployments would be named {deployment!r}, like those of {class_by_deployment[deployment]!r}"
         raise at.error(cause, "Rename one of the two classes.")
 
 
-def _policy(name: str, body: object, at: PolicyKey) -> Policy:
+def _read_policy(name: str, body: object, at: PolicyKey) -> Policy:
     if isinstance(body, str):
         parts = [part.strip() for part in body.split("/")]
         if len(parts) != len(STAGES):
@@ -94,9 +94,9 @@ def _policy(name: str, body: object, at: PolicyKey) -> Policy:
 def read_ages(body: object, at: PolicyKey) -> dict[str, Span | None]:
     """Read the ages of a class, or a dataset's overrides. A disabled stage is None."""
     ages: dict[str, Span | None] = {}
-    for stage, value in at.mapping(body, STAGES).items():
-        never = value is None or (isinstance(value, str) and value.strip().lower() in NEVER)
-        ages[stage] = None if never else (at / stage).span(value)
+    for stage, value in at.read_mapping(body, STAGES).items():
+        is_disabled = value is None or (isinstance(value, str) and value.strip().lower() in NEVER)
+        ages[stage] = None if is_disabled else (at / stage).read_span(value)
         if ages[stage] == Span():
             raise (at / stage).error("the age of a stage cannot be zero", "Write – to disable a stage.")
     return ages
@@ -109,9 +109,9 @@ def check_stages(policy: Policy, at: PolicyKey, *, expires: bool = True) -> None
         raise (at / "retention").error("originals cannot expire: they are the only copy of trimmed documents", hint)
     if policy.retention is None and expires:
         raise (at / "retention").error("missing: every data class needs a retention", "For example retention: 10y.")
-    present = [(stage, age) for stage in IN_TIME_ORDER if (age := getattr(policy, stage)) is not None]
-    for (early, early_age), (late, late_age) in zip(present, present[1:], strict=False):
-        if not never_longer(early_age, late_age):
+    stage_ages = [(stage, age) for stage in IN_TIME_ORDER if (age := getattr(policy, stage)) is not None]
+    for (early, early_age), (late, late_age) in zip(stage_ages, stage_ages[1:], strict=False):
+        if not is_never_longer(early_age, late_age):
             raise (at / late).error(
                 f"stages out of order: {late} ({late_age}) comes before {early} ({early_age})",
                 f"The order must be {' ≤ '.join(IN_TIME_ORDER)} in every month of the year.",

@@ -27,17 +27,17 @@ _WITHOUT_RPO = (StoreName.REDIS, StoreName.CONFIGURATION)
 def find_mismatches(text: str, file: str, policies: Policies) -> Iterator[Mismatch]:
     """Yield what a drill or a move would need of the backups and not get, and the backups that no drill restores."""
     strategy = backups.parse_strategy(text, file)
-    yield from _endless_waits(policies, strategy)
+    yield from _find_endless_waits(policies, strategy)
     if objectives := recovery.find_objectives(text, file):
         for tier in objectives.tiers:
-            yield from _unmet_needs(tier, strategy)
-        yield from _never_drilled(objectives, strategy)
+            yield from _find_unmet_needs(tier, strategy)
+        yield from _find_undrilled_stores(objectives, strategy)
 
 
-def _endless_waits(policies: Policies, strategy: BackupStrategy) -> Iterator[Mismatch]:
-    for dataset in (one for one in policies.datasets if one.wait_for_backup and one.is_tiered):
+def _find_endless_waits(policies: Policies, strategy: BackupStrategy) -> Iterator[Mismatch]:
+    for dataset in (dataset for dataset in policies.datasets if dataset.wait_for_backup and dataset.is_tiered):
         stores = rules_of(dataset).awaited_backups(dataset)
-        for store in (one for one in stores if strategy.of(one) is None):
+        for store in (store for store in stores if strategy.of(store) is None):
             text = f"its units wait for a backup of {store}, and none is scheduled: they do not move or expire"
             remedy = (
                 f"Add {store} to backup_strategy, remove wait_for_backup, or run `tiering backup {store}` yourself."
@@ -45,22 +45,22 @@ def _endless_waits(policies: Policies, strategy: BackupStrategy) -> Iterator[Mis
             yield f"datasets.{dataset.name}.wait_for_backup", "waits_for_no_backup", text, remedy
 
 
-def _unmet_needs(tier: Objective, strategy: BackupStrategy) -> Iterator[Mismatch]:
+def _find_unmet_needs(tier: Objective, strategy: BackupStrategy) -> Iterator[Mismatch]:
     key = f"{recovery.SECTION}.tiers.{tier.tier}"
-    for store in (one for one in StoreName if one in tier.stores):
+    for store in (store for store in StoreName if store in tier.stores):
         users = ", ".join(dict.fromkeys(probe.component for probe in tier.probes if store in probe.stores))
         if (rules := strategy.of(store)) is None:
             text = f"{store} is not backed up, so drills cannot recover {users}"
             yield key, "not_backed_up", text, f"Add {store} to backup_strategy, or take them out of the tier."
-        elif store not in (*strategy.archived, *_WITHOUT_RPO) and backups.longest_unprotected(rules) > tier.rpo:
+        elif store not in (*strategy.archived, *_WITHOUT_RPO) and backups.longest_backup_gap(rules) > tier.rpo:
             text = f"backups of {store} are further apart than the RPO, so drills of {users} can miss it"
-            better = "Write `log: continuous`" if store in backups.LOGGED else "Back it up more often"
-            yield f"{key}.rpo", "rpo_too_short", text, f"{better}, or choose a longer RPO."
+            advice = "Write `log: continuous`" if store in backups.LOG_STORES else "Back it up more often"
+            yield f"{key}.rpo", "rpo_too_short", text, f"{advice}, or choose a longer RPO."
 
 
-def _never_drilled(objectives: Objectives, strategy: BackupStrategy) -> Iterator[Mismatch]:
-    drilled = {store for tier in objectives.tiers for store in tier.stores}
-    for store in (rules.store for rules in strategy.stores if rules.store not in drilled):
+def _find_undrilled_stores(objectives: Objectives, strategy: BackupStrategy) -> Iterator[Mismatch]:
+    drilled_stores = {store for tier in objectives.tiers for store in tier.stores}
+    for store in (rules.store for rules in strategy.stores if rules.store not in drilled_stores):
         text, remedy = "no recovery tier needs it, so no drill restores it", f"Add {_COVERED_BY[store]} to a tier."
         yield f"{backups.SECTION}.{store}", "never_drilled", text, remedy
     for name in objectives.unused:

@@ -26,11 +26,11 @@ from tiering.model.trading import (
 from tiering.policy import backups, gateway, recovery, schedules
 from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
-from tiering.policy.reader import PolicyKey, read_sections, suggest
+from tiering.policy.reader import PolicyKey, read_sections, suggest_name
 from tiering.policy.released_schedules import CLASS_SCHEDULES
 from tiering.policy.scaling import parse_scaling
-from tiering.policy.schedules import Schedule, every_hours
-from tiering.policy.usage import MONGODB, REDIS, stores_named
+from tiering.policy.schedules import Schedule, cron_every_hours
+from tiering.policy.usage import MONGODB, REDIS, used_stores
 
 BACKUP_KEY = "backup_key"
 """Like `mongodb` and `redis`, something that a deployment can need and an installation can lack."""
@@ -106,30 +106,43 @@ class Deployment:
     @property
     def full_name(self) -> str:
         """Its name in Prefect and in `schedules:`, such as `hot-to-warm/market-data`."""
-        return f"{_hyphenated(self.function.rpartition('.')[2])}/{self.name}"
+        return f"{_to_kebab_case(self.function.rpartition('.')[2])}/{self.name}"
 
 
 def derive_deployments(
     text: str, file: str, policies: Policies, *, has_platform: bool = False
 ) -> tuple[Deployment, ...]:
     """List the deployments of a valid policy file, with the schedules of its `schedules:` section or the defaults."""
-    sections, stores = read_sections(text, PolicyKey(file)), stores_named(text, file)
+    sections, stores = read_sections(text, PolicyKey(file)), used_stores(text, file)
     strategies = backups.parse_strategy(text, file).stores
     tiers = recovery.parse_objectives(text, file).tiers if recovery.SECTION in sections else ()
-    found = (
-        *(one for policy in policies.classes for one in _moves(policy.name, policies.of_class(policy.name))),
-        *_upkeep([dataset for dataset in policies.datasets if dataset.is_tiered], stores),
-        *(one for strategy in strategies for one in _backups(strategy)),
-        *(_backup_upkeep() if strategies else ()),
-        *_drills(tiers, {strategy.store for strategy in strategies}),
-        *(_regions(policies.regions.backups[0]) if policies.regions else ()),
-        *_scaling(parse_scaling(text, file), policies, stores),
-        *(_cache() if policies.dataset(BARS) and any(map(policies.dataset, USER_TABLES)) and REDIS in stores else ()),
-        *(_adoption(has_platform) if policies.dataset(BARS) and MONGODB in stores else ()),
-        *(_trim() if sections.get(gateway.SECTION) else ()),
+    deployments = (
+        *(
+            deployment
+            for policy in policies.classes
+            for deployment in _move_deployments(policy.name, policies.of_class(policy.name))
+        ),
+        *_maintenance_deployments([dataset for dataset in policies.datasets if dataset.is_tiered], stores),
+        *(deployment for strategy in strategies for deployment in _backup_deployments(strategy)),
+        *(_backup_maintenance_deployments() if strategies else ()),
+        *_drill_deployments(tiers, {strategy.store for strategy in strategies}),
+        *(_region_deployments(policies.regions.backups[0]) if policies.regions else ()),
+        *_scaling_deployments(parse_scaling(text, file), policies, stores),
+        *(
+            _cache_deployments()
+            if policies.dataset(BARS) and any(map(policies.dataset, USER_TABLES)) and REDIS in stores
+            else ()
+        ),
+        *(_adoption_deployments(has_platform) if policies.dataset(BARS) and MONGODB in stores else ()),
+        *(_trim_deployments() if sections.get(gateway.SECTION) else ()),
     )
-    given = schedules.parse_schedules(text, file)
-    return tuple(_rescheduled(one, given[one.full_name]) if one.full_name in given else one for one in found)
+    overrides = schedules.parse_schedules(text, file)
+    return tuple(
+        _replace_schedules(deployment, overrides[deployment.full_name])
+        if deployment.full_name in overrides
+        else deployment
+        for deployment in deployments
+    )
 
 
 def check_schedules(text: str, file: str, deployments: Sequence[Deployment]) -> Iterator[tuple[str, PolicyError, bool]]:
@@ -137,71 +150,77 @@ def check_schedules(text: str, file: str, deployments: Sequence[Deployment]) -> 
 
     A line of the shipped policy is no mistake: it is left over when a copy of that policy loses a class or a stage.
     """
-    known, at = {one.full_name: one for one in deployments}, PolicyKey(file, schedules.SECTION)
-    for name, given in schedules.parse_schedules(text, file).items():
-        if name in known:
-            parameters = known[name].parameters
-            for key in sorted({key for one in given for key in one.parameters} - parameters.keys()):
-                yield name, (at / name).error(f"unknown parameter {key!r}", suggest(key, parameters)), True
+    by_name, at = {deployment.full_name: deployment for deployment in deployments}, PolicyKey(file, schedules.SECTION)
+    for name, overrides in schedules.parse_schedules(text, file).items():
+        if name in by_name:
+            parameters = by_name[name].parameters
+            for key in sorted({key for schedule in overrides for key in schedule.parameters} - parameters.keys()):
+                yield name, (at / name).error(f"unknown parameter {key!r}", suggest_name(key, parameters)), True
         elif name in CLASS_SCHEDULES:
             yield name, (at / name).error("the policy has no such deployment", "Remove the line."), False
         else:
-            hint = f"{suggest(name, known)} The names have the form flow/deployment, as in Prefect."
+            hint = f"{suggest_name(name, by_name)} The names have the form flow/deployment, as in Prefect."
             yield name, (at / name).error("the policy has no such deployment", hint), True
 
 
-def _rescheduled(deployment: Deployment, given: Sequence[Schedule]) -> Deployment:
+def _replace_schedules(deployment: Deployment, overrides: Sequence[Schedule]) -> Deployment:
     """Replace the schedules. Each keeps the slug of the default for the same parameters, so that a pause stays."""
-    free = {one.slug: one.parameters for one in deployment.schedules}
-    stem = next(iter(free), deployment.full_name.replace("/", "-"))
+    free_slugs = {schedule.slug: schedule.parameters for schedule in deployment.schedules}
+    stem = next(iter(free_slugs), deployment.full_name.replace("/", "-"))
     slugs: dict[int, str] = {}
-    for fits, (place, one) in itertools.product((operator.eq, _is_one_empty), enumerate(given)):
-        fitting = [slug for slug, values in free.items() if fits(values, one.parameters)]
-        if fitting and place not in slugs:
-            slugs[place] = fitting[0]
-            del free[fitting[0]]
-    unused = (slug for slug in _numbered(stem) if slug not in {one.slug for one in deployment.schedules})
-    named = (replace(one, slug=slugs.get(place) or next(unused)) for place, one in enumerate(given))
-    return replace(deployment, schedules=tuple(named), obstacle="")
+    for matches, (index, schedule) in itertools.product((operator.eq, _is_either_empty), enumerate(overrides)):
+        matching_slugs = [slug for slug, values in free_slugs.items() if matches(values, schedule.parameters)]
+        if matching_slugs and index not in slugs:
+            slugs[index] = matching_slugs[0]
+            del free_slugs[matching_slugs[0]]
+    unused_slugs = (
+        slug for slug in _numbered_slugs(stem) if slug not in {schedule.slug for schedule in deployment.schedules}
+    )
+    new_schedules = (
+        replace(schedule, slug=slugs.get(index) or next(unused_slugs)) for index, schedule in enumerate(overrides)
+    )
+    return replace(deployment, schedules=tuple(new_schedules), obstacle="")
 
 
-def _is_one_empty(one: Mapping[str, object], other: Mapping[str, object]) -> bool:
-    return not (one and other)
+def _is_either_empty(left: Mapping[str, object], right: Mapping[str, object]) -> bool:
+    return not (left and right)
 
 
-def _numbered(slug: str) -> Iterator[str]:
+def _numbered_slugs(slug: str) -> Iterator[str]:
     yield slug
     yield from (f"{slug}-{number}" for number in itertools.count(2))
 
 
-def _at(cron: str, slug: str) -> tuple[Schedule, ...]:
+def _cron_schedule(cron: str, slug: str) -> tuple[Schedule, ...]:
     return (Schedule(cron, slug=slug),)
 
 
-def _hyphenated(name: str) -> str:
+def _to_kebab_case(name: str) -> str:
     return name.replace("_", "-")
 
 
-def _needs_of(datasets: Sequence[Dataset]) -> frozenset[str]:
+def _required_servers(datasets: Sequence[Dataset]) -> frozenset[str]:
     """Return what a flow needs to have work on at least one of the datasets."""
     return frozenset({MONGODB} if all(MONGODB in rules_of(dataset).needs for dataset in datasets) else ())
 
 
-def _moves(data_class: str, datasets: Sequence[Dataset]) -> Iterator[Deployment]:
+def _move_deployments(data_class: str, datasets: Sequence[Dataset]) -> Iterator[Deployment]:
     """Yield a deployment for each transition that a dataset of the class has. Files only expire."""
     name = deployment_name(data_class)
     for flow, (age, _, description) in _TRANSITIONS.items():
-        due = [dataset for dataset in datasets if getattr(dataset.policy, age) and flow in rules_of(dataset).flows]
-        if due:
-            default = _default_cron(flow, data_class, due), f"{_hyphenated(flow)}-{name}"
+        due_datasets = [
+            dataset for dataset in datasets if getattr(dataset.policy, age) and flow in rules_of(dataset).flows
+        ]
+        if due_datasets:
+            default = _default_cron(flow, data_class, due_datasets), f"{_to_kebab_case(flow)}-{name}"
             yield Deployment(
                 f"lifecycle.{flow}",
                 name,
                 description.format(data_class),
-                ("lifecycle", _hyphenated(flow), data_class),
+                ("lifecycle", _to_kebab_case(flow), data_class),
                 _SELECTION | {"data_class": data_class},
-                _at(*CLASS_SCHEDULES.get(f"{_hyphenated(flow)}/{name}", default)),
-                _needs_of(due),
+                _cron_schedule(*CLASS_SCHEDULES.get(f"{_to_kebab_case(flow)}/{name}", default)),
+                _required_servers(due_datasets),
             )
 
 
@@ -211,56 +230,64 @@ def _default_cron(flow: str, data_class: str, datasets: Sequence[Dataset]) -> st
     The minute depends only on the name of the class, so that classes are staggered and a new one moves no other.
     """
     age, hour, _ = _TRANSITIONS[flow]
-    limits = [_hours(getattr(one.policy, age)) // 4 for one in datasets]
-    limits += [_hours(one.unit) for one in datasets if flow == "hot_to_warm"]
+    limits = [_span_hours(getattr(dataset.policy, age)) // 4 for dataset in datasets]
+    limits += [_span_hours(dataset.unit) for dataset in datasets if flow == "hot_to_warm"]
     period = max(hours for hours in (1, 2, 3, 4, 6, 8, 12, 24) if hours <= max(1, min(limits)))
     minute = zlib.crc32(data_class.encode()) % 60
     if period == 24:
         return f"{minute} {hour} * * *"
-    return every_hours(period, minute // 2 + 10 * list(_TRANSITIONS).index(flow))  # keeps the order within the hour
+    return cron_every_hours(
+        period, minute // 2 + 10 * list(_TRANSITIONS).index(flow)
+    )  # keeps the order within the hour
 
 
-def _hours(span: Span) -> int:
+def _span_hours(span: Span) -> int:
     return (span.months * 28 + span.days) * 24 + span.hours
 
 
-def _upkeep(datasets: Sequence[Dataset], stores: Collection[str]) -> Iterator[Deployment]:
+def _maintenance_deployments(datasets: Sequence[Dataset], stores: Collection[str]) -> Iterator[Deployment]:
     """Yield the deployments that work on all classes."""
-    if stored := [one for one in datasets if one.storage]:
+    if archived_datasets := [dataset for dataset in datasets if dataset.storage]:
         text = "Moves files and the oldest lake objects to the S3 storage class for their age."
-        times = _at("0 19 * * *", "archive-all-daily")
+        times = _cron_schedule("0 19 * * *", "archive-all-daily")
         yield Deployment(
-            "lifecycle.archive", "all", text, ("lifecycle", "archive"), _SELECTION, times, _needs_of(stored)
+            "lifecycle.archive",
+            "all",
+            text,
+            ("lifecycle", "archive"),
+            _SELECTION,
+            times,
+            _required_servers(archived_datasets),
         )
-    if any(StorageClass.DEEP_ARCHIVE in dict(one.storage) for one in datasets):
+    if any(StorageClass.DEEP_ARCHIVE in dict(dataset.storage) for dataset in datasets):
         text = (
             "Polls restores from Deep Archive and reports which objects are readable; pass a dataset to request more."
         )
         values = {"dataset": None, "begin": None, "end": None, "prefix": "", "days": 7, "speed": "Standard", "at": None}
-        times = _at("*/15 * * * *", "restores-all-quarter-hourly")
+        times = _cron_schedule("*/15 * * * *", "restores-all-quarter-hourly")
         yield Deployment("restores.rehydrate_objects", "all", text, ("lifecycle", "restores"), values, times)
     text = "Deletes superseded copies after their undo window, and the leftovers of crashed runs."
-    values, times = {"at": None, "dry_run": False}, _at("30 21 * * *", "sweep-all-daily")
+    values, times = {"at": None, "dry_run": False}, _cron_schedule("30 21 * * *", "sweep-all-daily")
     yield Deployment("sweep.sweep", "all", text, ("lifecycle", "sweep"), values, times)
     text = "Reconciles the ledger, the databases and the lake. Run it when every store is restored or has failed over."
     yield Deployment("reconcile.reconcile", "all", text, ("recovery", "reconcile"), values | {"accept_loss": False})
     if datasets and REDIS in stores:  # reads are counted in Redis
         text = "Delays the moves of frequently read data and advances those of rarely read data, within bounds."
-        times, needs = _at("15 * * * *", "placement-all-hourly"), _needs_of(datasets) | {REDIS}
+        times, needs = _cron_schedule("15 * * * *", "placement-all-hourly"), _required_servers(datasets) | {REDIS}
         yield Deployment("placement.placement", "all", text, ("lifecycle", "placement"), _SELECTION, times, needs)
     exportable = [dataset for dataset in datasets if "warm_to_cold" in rules_of(dataset).flows]
-    if cold := [dataset for dataset in exportable if dataset.policy.warm_to_cold]:
+    if lake_datasets := [dataset for dataset in exportable if dataset.policy.warm_to_cold]:
         text = "Compacts small lake files, so that Iceberg readers open fewer."
-        times, needs = _at("0 22 * * 6", "compact-all-weekly"), _needs_of(cold)
+        times, needs = _cron_schedule("0 22 * * 6", "compact-all-weekly"), _required_servers(lake_datasets)
         yield Deployment("compact.compact", "all", text, ("lifecycle", "compact"), _SELECTION, times, needs)
         text = "Reads the lake within a budget, and repairs missing and damaged objects."
         values, times = (
             {"dataset": None, "budget_gib": BUDGET_GIB, "dry_run": False},
-            _at("0 23 * * *", "scrub-all-daily"),
+            _cron_schedule("0 23 * * *", "scrub-all-daily"),
         )
         yield Deployment("scrub.scrub", "all", text, ("recovery", "scrub"), values, times)
         text = "Copies a range of cold rows into the warm tier as temporary read copies; pass the range."
-        values = {"dataset": min(cold, key=lambda one: one.name != BARS).name}
+        values = {"dataset": min(lake_datasets, key=lambda dataset: dataset.name != BARS).name}
         values |= {"begin": "2000-01-01T00:00:00Z", "end": "2000-01-02T00:00:00Z", "keep_for": "7d", "at": None}
         yield Deployment("rehydrate.rehydrate", "range", text, ("lifecycle", "rehydrate"), values, (), needs)
 
@@ -269,38 +296,38 @@ def _needs_to_restore(stores: Collection[StoreName]) -> frozenset[str]:
     return frozenset({BACKUP_KEY, *(server for server in (MONGODB, REDIS) if server in stores)})
 
 
-def _backups(strategy: StoreStrategy) -> Iterator[Deployment]:
+def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
     """Yield a deployment for each kind of backup of a store, at the times of `backup_strategy`."""
     store, needs = str(strategy.store), _needs_to_restore([strategy.store])
     for schedule in strategy.schedules:
-        name, tags = _hyphenated(f"{store}-{schedule.kind}"), ("backup", store)
-        frequency, what = _BACKUPS[name]
+        name, tags = _to_kebab_case(f"{store}-{schedule.kind}"), ("backup", store)
+        frequency, content = _BACKUPS[name]
         values = {"store": store, "kind": str(schedule.kind), "source": None, "proof": True, "if_changed": False}
-        crons = zip(_crons(schedule), _numbered(f"backup-{name}-{frequency}"), strict=False)
+        crons = zip(_cron_expressions(schedule), _numbered_slugs(f"backup-{name}-{frequency}"), strict=False)
         times = tuple(Schedule(cron, slug=slug) for cron, slug in crons)
-        text = f"Takes {what}, and verifies it by a test restore."
+        text = f"Takes {content}, and verifies it by a test restore."
         yield Deployment("backup.backup", name, text, tags, values | {"at": None}, times, needs)
         can_compare = strategy.store in (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
         if schedule.on_change and schedule.kind is BackupKind.FULL and can_compare:
-            name, text = f"{_hyphenated(store)}-on-change", f"Takes and verifies {what} if anything has changed."
-            times = _at("5-59/10 * * * *", f"backup-{name}")
+            name, text = f"{_to_kebab_case(store)}-on-change", f"Takes and verifies {content} if anything has changed."
+            times = _cron_schedule("5-59/10 * * * *", f"backup-{name}")
             yield Deployment("backup.backup", name, text, tags, values | {"if_changed": True, "at": None}, times, needs)
 
 
-def _crons(schedule: BackupSchedule) -> Iterator[str]:
+def _cron_expressions(schedule: BackupSchedule) -> Iterator[str]:
     """Write times of day as cron expressions, one for each minute of the hour that they use."""
-    for minute in dict.fromkeys(when.minute for when in schedule.times):
-        hours = [str(when.hour) for when in schedule.times if when.minute == minute]
+    for minute in dict.fromkeys(start.minute for start in schedule.times):
+        hours = [str(start.hour) for start in schedule.times if start.minute == minute]
         yield f"{minute} {'*' if len(hours) == 24 else ','.join(hours)} * * *"
 
 
-def _backup_upkeep() -> Iterator[Deployment]:
+def _backup_maintenance_deployments() -> Iterator[Deployment]:
     needs = frozenset({BACKUP_KEY})
     text = "Deletes the backups, WAL and oplog that the retention policy no longer keeps, with a reason for each."
-    values, times = {"at": None, "dry_run": False}, _at("45 5 * * *", "backup-retention-all-daily")
+    values, times = {"at": None, "dry_run": False}, _cron_schedule("45 5 * * *", "backup-retention-all-daily")
     yield Deployment("backup.backup_retention", "all", text, ("backup", "retention"), values, times, needs)
     text = "Checks the WAL and oplog archives for gaps and lag, and that the monitor runs. A new gap also starts it."
-    times = _at("55 * * * *", "log-gaps-all-minutely")
+    times = _cron_schedule("55 * * * *", "log-gaps-all-minutely")
     yield Deployment("backup.log_gaps", "all", text, ("backup", "log"), {"at": None}, times, needs)
     text = "Recovers stores to a point in time; waits for approval in the UI before it writes."
     target: dict[str, object] = {"to": "latest", "into": {}, "timeline": None, "incident": "complete_outage"}
@@ -308,24 +335,24 @@ def _backup_upkeep() -> Iterator[Deployment]:
     yield Deployment("drill.recover", "on-demand", text, ("recovery",), target, (), needs, pauses=True)
 
 
-def _drills(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
+def _drill_deployments(tiers: Sequence[Objective], backed_up: Collection[StoreName]) -> Iterator[Deployment]:
     """Yield a drill for each recovery tier, on Sundays from 06:00, half an hour apart."""
     for objective in tiers:
         tier, (hour, minute) = objective.tier, divmod((330 + 30 * objective.tier) % 1440, 60)
-        unprotected = ", ".join(sorted(objective.stores.difference(backed_up)))
+        missing_stores = ", ".join(sorted(objective.stores.difference(backed_up)))
         yield Deployment(
             "drill.dr_drill",
             f"tier-{tier}",
             f"Restores the components of recovery tier {tier} onto scratch servers, and measures RTO and RPO.",
             ("recovery", "drill"),
             {"tier": tier, "incident": "complete_outage", "seed": None, "at": None, "check": None, "quick": False},
-            _at(f"{minute} {hour} * * 0", f"dr-drill-tier-{tier}-weekly"),
+            _cron_schedule(f"{minute} {hour} * * 0", f"dr-drill-tier-{tier}-weekly"),
             _needs_to_restore(objective.stores),
-            obstacle=unprotected and f"{backups.SECTION} has no {unprotected}",
+            obstacle=missing_stores and f"{backups.SECTION} has no {missing_stores}",
         )
 
 
-def _regions(standby: str) -> Iterator[Deployment]:
+def _region_deployments(standby: str) -> Iterator[Deployment]:
     text = "Shows the replication status of all regions. The monitor starts it when a replica lags or catches up."
     yield Deployment("regions.replication", "all", text, ("regions",))
     text = "Promotes another region, after the loss of the primary or as a planned switchover; waits for approval."
@@ -333,51 +360,57 @@ def _regions(standby: str) -> Iterator[Deployment]:
     text = "Switches back to the policy's primary region without data loss; waits for approval in the UI."
     yield Deployment("regions.failback", "on-demand", text, ("regions", "recovery"), pauses=True)
     text = "Drills a failover while the primary keeps running; fails if a replica could not be promoted in time."
-    times, needs = _at("0 8 1 * *", "region-drill-monthly"), frozenset({BACKUP_KEY})  # for its signed report
+    times, needs = _cron_schedule("0 8 1 * *", "region-drill-monthly"), frozenset({BACKUP_KEY})  # for its signed report
     yield Deployment("regions.region_drill", "monthly", text, ("regions", "drill"), {"at": None}, times, needs)
 
 
-def _scaling(scaled: Collection[str], policies: Policies, stores: Collection[str]) -> Iterator[Deployment]:
+def _scaling_deployments(
+    scaled_stores: Collection[str], policies: Policies, stores: Collection[str]
+) -> Iterator[Deployment]:
     """Yield a deployment for each store in `auto_scaling`. The trading platform also has the others, unscheduled."""
     for store, section, tag, node in (
         ("redis", Scaled.REDIS, "cache", "Redis Cluster node"),
         ("postgresql", Scaled.POSTGRESQL, "hot", "PostgreSQL replica"),
     ):
-        if section in scaled or (policies.dataset(BARS) and store in stores):
+        if section in scaled_stores or (policies.dataset(BARS) and store in stores):
             text = f"Adds or removes a {node}; runs each minute if `auto_scaling` in the policy file has the store."
-            times = _at("* * * * *", f"autoscale-{store}-minutely") if section in scaled else ()
+            times = _cron_schedule("* * * * *", f"autoscale-{store}-minutely") if section in scaled_stores else ()
             values, needs = {"at": None, "store": store}, frozenset({store} & {REDIS})
             yield Deployment("scaling.autoscale", store, text, (tag, "scaling"), values, times, needs)
 
 
-def _cache() -> Iterator[Deployment]:
+def _cache_deployments() -> Iterator[Deployment]:
     """Yield cache warming, at each exchange's local time, and learned preloading. The flow skips holidays."""
     needs, tags = frozenset({REDIS}), ("cache", "warming")
 
-    def local(cron: str, mode: str, market: str) -> Schedule:
+    def market_schedule(cron: str, mode: str, market: str) -> Schedule:
         return Schedule(f"{cron} * * 1-5", _MARKETS[market], {"market": market}, f"warm-cache-{mode}-{market.lower()}")
 
     for mode, (cron, text) in _WARMING.items():
         values = {"mode": mode, "market": None, "at": None, "dry_run": False}
-        times = tuple(local(cron, mode, market) for market in _MARKETS)
+        times = tuple(market_schedule(cron, mode, market) for market in _MARKETS)
         yield Deployment("warming.warm_cache", mode, text, tags, values, times, needs)
     text = "Loads only the keys that the preload model expects to be read in the next ten minutes."
-    values, times = values | {"mode": "predicted", "market": "CN"}, (local("*/10 8-16", "predicted", "CN"),)
+    values, times = values | {"mode": "predicted", "market": "CN"}, (market_schedule("*/10 8-16", "predicted", "CN"),)
     yield Deployment("warming.warm_cache", "predicted", text, (*tags, "preload"), values, times, needs)
     text, tags = "Moves the read log of tiering.access clients from Redis to S3.", ("cache", "preload")
-    yield Deployment("preload.collect_reads", "reads", text, tags, {}, _at("25 * * * *", "collect-reads-hourly"), needs)
+    yield Deployment(
+        "preload.collect_reads", "reads", text, tags, {}, _cron_schedule("25 * * * *", "collect-reads-hourly"), needs
+    )
     text = "Trains the preload model on the read log, and deploys it only if it beats simple baselines."
-    times = _at("45 18 * * *", "train-preload-desk-nightly")
+    times = _cron_schedule("45 18 * * *", "train-preload-desk-nightly")
     yield Deployment("preload.train_preload", "desk", text, tags, {"market": "CN", "at": None}, times, needs)
 
 
-def _trim() -> Iterator[Deployment]:
+def _trim_deployments() -> Iterator[Deployment]:
     text = "Trims the MongoDB behind the gateway to its hot windows, once `tiering gateway trim` has been run."
-    yield Deployment("gateway.trim", "all", text, ("gateway",), {"at": None}, _at("37 19 * * *", "trim-all-daily"))
+    yield Deployment(
+        "gateway.trim", "all", text, ("gateway",), {"at": None}, _cron_schedule("37 19 * * *", "trim-all-daily")
+    )
 
 
-def _adoption(has_platform: bool) -> Iterator[Deployment]:
+def _adoption_deployments(has_platform: bool) -> Iterator[Deployment]:
     """Following is scheduled only where TIERING_PLATFORM_URL is set, because its runs would fail elsewhere."""
     for step, text in _ADOPTION.items():
-        times = _at("*/5 * * * *", "adopt-follow") if has_platform and step == "follow" else ()
+        times = _cron_schedule("*/5 * * * *", "adopt-follow") if has_platform and step == "follow" else ()
         yield Deployment("adopt.adopt", step, text, ("adopt",), {"step": step}, times, frozenset({MONGODB}))

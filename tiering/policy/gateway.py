@@ -47,34 +47,36 @@ def read_gateway(body: object, at: PolicyKey) -> list[HotWindow]:
     """Validate the section's value."""
     if not isinstance(body, dict):
         raise at.error("must be a mapping of collections", "Write, for example, shop.orders: {time: at, window: 1y}.")
-    return [_window(namespace, value, at / namespace) for namespace, value in body.items()]
+    return [_read_window(namespace, value, at / namespace) for namespace, value in body.items()]
 
 
-def _window(namespace: object, body: object, at: PolicyKey) -> HotWindow:
+def _read_window(namespace: object, body: object, at: PolicyKey) -> HotWindow:
     if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
         raise at.error("not the name of an application's collection", "Write DATABASE.COLLECTION.")
-    given = at.mapping(body, KEYS)
-    for required in ("time", "window"):
-        if given.get(required) is None:
-            raise (at / required).error("missing", "Every collection needs time and window.")
-    time = given["time"]
+    fields = at.read_mapping(body, KEYS)
+    for key in ("time", "window"):
+        if fields.get(key) is None:
+            raise (at / key).error("missing", "Every collection needs time and window.")
+    time = fields["time"]
     if not isinstance(time, str) or not re.fullmatch(_NAME, time) or time == "_id":
         raise (at / "time").error(f"{time!r} is not a top-level field other than _id")
     hint = "Write 0 or a larger whole number."
-    keep = (at / "keep").number(given.get("keep", 1), lambda n: isinstance(n, int) and n >= 0, "count", hint)
+    keep_count = (at / "keep").read_number(
+        fields.get("keep", 1), lambda n: isinstance(n, int) and n >= 0, "count", hint
+    )
     return HotWindow(
         namespace=namespace,
         time=time,
-        length=(at / "window").span(given["window"]),
-        series=_fields(given.get("series", []), at / "series"),
-        lookups=_fields(given.get("lookups", []), at / "lookups"),
-        keep=int(keep),
-        unused=(at / "unused").span(given.get("unused", "7d")),
-        subject=_fields(given.get("subject", "user_id"), at / "subject"),
+        length=(at / "window").read_span(fields["window"]),
+        series=_read_field_paths(fields.get("series", []), at / "series"),
+        lookups=_read_field_paths(fields.get("lookups", []), at / "lookups"),
+        keep=int(keep_count),
+        unused=(at / "unused").read_span(fields.get("unused", "7d")),
+        subject=_read_field_paths(fields.get("subject", "user_id"), at / "subject"),
     )
 
 
-def _fields(value: object, at: PolicyKey) -> tuple[str, ...]:
+def _read_field_paths(value: object, at: PolicyKey) -> tuple[str, ...]:
     names = value if isinstance(value, list) else [value]
     for name in names:
         if not isinstance(name, str) or not re.fullmatch(rf"{_NAME}(\.{_NAME})*", name):

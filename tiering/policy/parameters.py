@@ -11,18 +11,18 @@ def is_empty(value: object) -> bool:
 
 
 def complete_parameters(
-    given: Mapping[str, object], sources: Sequence[Mapping[str, object]], names: Collection[str]
+    parameters: Mapping[str, object], sources: Sequence[Mapping[str, object]], names: Collection[str]
 ) -> dict[str, object]:
     """Fill each empty or missing parameter from the first source that has a value for it.
 
     A null for which no source has a value is left out, so that the flow's default applies. A run that names a dataset
     inherits no data class: it is already narrower than one, and the dataset may belong to another.
     """
-    completed = {name: value for name, value in given.items() if value is not None or name not in names}
+    result = {name: value for name, value in parameters.items() if value is not None or name not in names}
     for name in names:
-        if name == "data_class" and name not in completed and not is_empty(given.get("dataset")):
+        if name == "data_class" and name not in result and not is_empty(parameters.get("dataset")):
             continue
-        inherited = [source[name] for source in sources if not is_empty(source.get(name))]
-        if inherited and is_empty(given.get(name)):
-            completed[name] = inherited[0]
-    return completed
+        defaults = [source[name] for source in sources if not is_empty(source.get(name))]
+        if defaults and is_empty(parameters.get(name)):
+            result[name] = defaults[0]
+    return result

@@ -36,7 +36,7 @@ from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
 from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
-from tiering.policy.spans import never_longer, unit_problem
+from tiering.policy.spans import is_never_longer, unit_problem
 from tiering.policy.suites import read_suite_key
 
 STORES = ("postgresql", "mongodb", "s3")
@@ -51,10 +51,10 @@ _READERS = {
 """Sections that are validated here but are not part of `Policies`."""
 
 SECTIONS = ("datasets", "sweep", "prices", "placement", usage.CACHE, *_READERS, regions.SECTION)
-PRICED = ("hot", "warm", *StorageClass)
-SWEEP = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
-REQUIRED = ("class", "time_column", "key", "unit")
-OPTIONAL = (
+PRICED_PLACES = ("hot", "warm", *StorageClass)
+SWEEP_DEFAULTS = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
+REQUIRED_KEYS = ("class", "time_column", "key", "unit")
+OPTIONAL_KEYS = (
     *("parent", "acknowledge", "replica_lag_seconds"),
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", "schema", "index", "table", "collection"),
@@ -86,12 +86,12 @@ def parse_policies(text: str, file: str) -> Policies:
         PolicyError: the first violation, with its file, key path and remedy.
     """
     at = PolicyKey(file)
-    document = _load(text, at)
+    document = _load_yaml(text, at)
     if not isinstance(document, dict):
         raise at.error("must be a mapping of data classes and sections", "See docs/guides/own-policy.md.")
     classes = read_classes(document, SECTIONS, at)
     if document.get(usage.CACHE) is not None:
-        (at / usage.CACHE).one_of(document[usage.CACHE], (usage.REDIS, "none"), "cache")
+        (at / usage.CACHE).read_choice(document[usage.CACHE], (usage.REDIS, "none"), "cache")
     datasets = document.get("datasets") or {}
     if not isinstance(datasets, dict):
         raise (at / "datasets").error("must be a mapping of dataset names")
@@ -99,35 +99,37 @@ def parse_policies(text: str, file: str) -> Policies:
         if section in document:
             read(document[section], at / section)
     region_policy = regions.read_regions(document["regions"], at / "regions") if "regions" in document else None
-    sweep = (at / "sweep").mapping(document.get("sweep") or {}, list(SWEEP))
-    windows = {name: (at / "sweep" / name).span(sweep.get(name, default)) for name, default in SWEEP.items()}
+    sweep = (at / "sweep").read_mapping(document.get("sweep") or {}, list(SWEEP_DEFAULTS))
+    windows = {
+        name: (at / "sweep" / name).read_span(sweep.get(name, default)) for name, default in SWEEP_DEFAULTS.items()
+    }
     policies = Policies(
         classes=tuple(classes.values()),
         datasets=read_datasets(
-            datasets, lambda name, body: _dataset(name, body, classes, at / "datasets" / name), at / "datasets"
+            datasets, lambda name, body: _read_dataset(name, body, classes, at / "datasets" / name), at / "datasets"
         ),
         undo_window=windows["undo_window"],
         grace=windows["grace"],
         version="",
-        prices=_prices(document.get("prices") or {}, at / "prices"),
-        placement=_placement(document.get("placement") or {}, at / "placement"),
+        prices=_read_prices(document.get("prices") or {}, at / "prices"),
+        placement=_read_placement(document.get("placement") or {}, at / "placement"),
         regions=region_policy,
         file=file,
         restore_window=windows["restore_window"],
         backup_window=backups.read_backup_window(document, at),
     )
     check_sources(policies.datasets, at / "datasets")
-    return replace(policies, version=_version(policies))
+    return replace(policies, version=_hash_policies(policies))
 
 
-def _dataset(name: object, body: object, classes: dict[str, Policy], at: PolicyKey) -> Dataset:
+def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: PolicyKey) -> Dataset:
     if not isinstance(name, str) or not _DATASET_NAME.fullmatch(name) or len(name) > NAME_LENGTH_MAX:
         raise at.error(f"bad dataset name: use up to {NAME_LENGTH_MAX} of a-z, 0-9 and _, starting with a letter")
-    fields = at.mapping(body, (*REQUIRED, *OPTIONAL))
-    for required in REQUIRED:
-        if fields.get(required) is None:
-            raise (at / required).error("missing", f"Every dataset needs {', '.join(REQUIRED)}.")
-    policy = classes[(at / "class").one_of(fields["class"], classes, "data class")]
+    fields = at.read_mapping(body, (*REQUIRED_KEYS, *OPTIONAL_KEYS))
+    for key in REQUIRED_KEYS:
+        if fields.get(key) is None:
+            raise (at / key).error("missing", f"Every dataset needs {', '.join(REQUIRED_KEYS)}.")
+    policy = classes[(at / "class").read_choice(fields["class"], classes, "data class")]
     policy = replace(policy, **read_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
     check_stages(policy, at / "overrides", expires=not is_originals(name, fields.get("key")))
     suite, suite_file = read_suite_key(fields.get("suite", "default"), at / "suite")
@@ -135,30 +137,32 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: PolicyK
     dataset = Dataset(
         name=name,
         policy=policy,
-        hot=(at / "hot").one_of(fields.get("hot", store), STORES, "store"),
-        warm=(at / "warm").one_of(fields.get("warm", store), STORES, "store"),
-        time_column=_column(fields["time_column"], at / "time_column"),
-        time_format=TimeFormat((at / "time_format").one_of(fields.get("time_format", "date"), [*TimeFormat], "format")),
-        time_zone=_zone(fields["time_zone"], at / "time_zone") if "time_zone" in fields else "",
-        key=_columns(fields["key"], at / "key"),
-        unit=_unit(fields["unit"], at / "unit"),
-        fingerprint=_columns(fields.get("fingerprint") or [], at / "fingerprint"),
+        hot=(at / "hot").read_choice(fields.get("hot", store), STORES, "store"),
+        warm=(at / "warm").read_choice(fields.get("warm", store), STORES, "store"),
+        time_column=_read_column(fields["time_column"], at / "time_column"),
+        time_format=TimeFormat(
+            (at / "time_format").read_choice(fields.get("time_format", "date"), [*TimeFormat], "format")
+        ),
+        time_zone=_read_zone(fields["time_zone"], at / "time_zone") if "time_zone" in fields else "",
+        key=_read_columns(fields["key"], at / "key"),
+        unit=_read_unit(fields["unit"], at / "unit"),
+        fingerprint=_read_columns(fields.get("fingerprint") or [], at / "fingerprint"),
         suite=suite,
         suite_file=suite_file,
-        sort=_columns(fields.get("sort") or [], at / "sort"),
-        state=(at / "state").one_of(fields.get("state", "moves"), STATES, "state"),
-        fields=_fields(fields.get("fields") or {}, at / "fields"),
-        subject=_column(fields["subject"], at / "subject") if fields.get("subject") else "",
-        lock=_flag(fields.get("lock", False), at / "lock"),
+        sort=_read_columns(fields.get("sort") or [], at / "sort"),
+        state=(at / "state").read_choice(fields.get("state", "moves"), STATES, "state"),
+        fields=_read_fields(fields.get("fields") or {}, at / "fields"),
+        subject=_read_column(fields["subject"], at / "subject") if fields.get("subject") else "",
+        lock=_read_flag(fields.get("lock", False), at / "lock"),
         importance=Importance(
-            (at / "importance").one_of(fields.get("importance", "important"), [*Importance], "value")
+            (at / "importance").read_choice(fields.get("importance", "important"), [*Importance], "value")
         ),
-        storage=_storage(fields.get("storage") or {}, policy, at / "storage"),
-        prefix=_prefix(fields.get("prefix") or "", at / "prefix"),
-        wait_for_backup=_flag(fields.get("wait_for_backup", False), at / "wait_for_backup"),
-        late=(at / "late").one_of(fields.get("late", "replace"), ("replace", "keep", "refuse"), "value"),
-        cold_rows=ColdRows((at / "cold_rows").one_of(fields.get("cold_rows", "omit"), [*ColdRows], "value")),
-        schema=_schema(fields["schema"], at / "schema") if "schema" in fields else "",
+        storage=_read_storage(fields.get("storage") or {}, policy, at / "storage"),
+        prefix=_read_prefix(fields.get("prefix") or "", at / "prefix"),
+        wait_for_backup=_read_flag(fields.get("wait_for_backup", False), at / "wait_for_backup"),
+        late=(at / "late").read_choice(fields.get("late", "replace"), ("replace", "keep", "refuse"), "value"),
+        cold_rows=ColdRows((at / "cold_rows").read_choice(fields.get("cold_rows", "omit"), [*ColdRows], "value")),
+        schema=_read_schema_path(fields["schema"], at / "schema") if "schema" in fields else "",
         table=read_table(fields["table"], at / "table") if "table" in fields else "",
         collection=read_collection(fields["collection"], at / "collection") if "collection" in fields else "",
     )
@@ -166,7 +170,7 @@ def _dataset(name: object, body: object, classes: dict[str, Policy], at: PolicyK
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
     dataset = _with_row_keys(dataset, fields, at)
     _check_form(dataset, at)
-    return replace(dataset, index=_index(fields.get("index"), dataset, at / "index"))
+    return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
 
 
 def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
@@ -180,7 +184,7 @@ def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> D
         raise (at / "acknowledge").error("must be a list of names of triggers and publications")
     if dataset.key and dataset.time_column not in dataset.key:
         dataset = replace(dataset, table_key=dataset.key, key=(*dataset.key, dataset.time_column))
-    lag = _amount(fields.get("replica_lag_seconds", dataset.replica_lag_seconds), at / "replica_lag_seconds")
+    lag = _read_amount(fields.get("replica_lag_seconds", dataset.replica_lag_seconds), at / "replica_lag_seconds")
     return replace(dataset, acknowledge=tuple(names), replica_lag_seconds=lag)
 
 
@@ -222,49 +226,55 @@ def _check_form(dataset: Dataset, at: PolicyKey) -> None:
         raise (at / "fields").error(f"_id, _raw and {dataset.time_column} are implicit and cannot be declared")
 
 
-def _fields(value: object, at: PolicyKey) -> tuple[Field, ...]:
+def _read_fields(value: object, at: PolicyKey) -> tuple[Field, ...]:
     """Read `name: type` or `name: {path: a.b, type: text}`."""
     if not isinstance(value, dict):
         raise at.error("must be a mapping of column names to types")
     fields = []
     for name, body in value.items():
-        given = (at / name).mapping(body, ("path", "type")) if isinstance(body, dict) else {"type": body}
-        path = given.get("path", name)
+        entry = (at / name).read_mapping(body, ("path", "type")) if isinstance(body, dict) else {"type": body}
+        path = entry.get("path", name)
         if not isinstance(path, str) or not all(path.split(".")):
             raise (at / name / "path").error(f"{path!r} is not a field path", "Use dot notation: author.id")
-        kind = FIELD_KINDS[(at / name).one_of(given.get("type"), FIELD_KINDS, "type")]
-        fields.append(Field(_column(name, at / name), path, kind))
+        kind = FIELD_KINDS[(at / name).read_choice(entry.get("type"), FIELD_KINDS, "type")]
+        fields.append(Field(_read_column(name, at / name), path, kind))
     return tuple(fields)
 
 
-def _schema(value: object, at: PolicyKey) -> str:
+def _read_schema_path(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or not value.lower().endswith(".sql") or not value.isprintable():
         raise at.error(f"{value!r} is not the path of an SQL file", "For example schema/readings.sql.")
     return value
 
 
-def _index(value: object, dataset: Dataset, at: PolicyKey) -> tuple[str, ...]:
-    declared = [field.name for field in dataset.fields]
+def _read_index(value: object, dataset: Dataset, at: PolicyKey) -> tuple[str, ...]:
+    field_names = [field.name for field in dataset.fields]
     if value is None:
-        return tuple(name for name in declared if name in INDEX_DEFAULT)
+        return tuple(name for name in field_names if name in INDEX_DEFAULT)
     if dataset.hot != "mongodb":
         raise at.error("applies only to documents", "Create a table's indexes on the hot table.")
-    return tuple(at.one_of(name, declared, "declared field") for name in _columns(value, at))
+    return tuple(at.read_choice(name, field_names, "declared field") for name in _read_columns(value, at))
 
 
-def _storage(value: object, policy: Policy, at: PolicyKey) -> tuple[tuple[StorageClass, Span], ...]:
+def _read_storage(value: object, policy: Policy, at: PolicyKey) -> tuple[tuple[StorageClass, Span], ...]:
     """Read the ages of the colder storage classes, which must be in order and within the retention."""
     order = list(StorageClass)
-    classes = [(StorageClass(name), (at / name).span(age)) for name, age in at.mapping(value, order[1:]).items()]
+    classes = [
+        (StorageClass(name), (at / name).read_span(age)) for name, age in at.read_mapping(value, order[1:]).items()
+    ]
     stages = [*classes, (None, policy.retention)] if policy.retention else classes
-    for (one, early), (other, late) in zip(stages, stages[1:], strict=False):
-        is_colder = other is None or one is None or order.index(one) < order.index(other)
-        if not (is_colder and never_longer(early, late)):
-            raise at.error(f"stages out of order: {other or 'retention'} ({late}) after {one} ({early})")
+    for (warmer_class, early_age), (colder_class, late_age) in zip(stages, stages[1:], strict=False):
+        is_colder = (
+            colder_class is None or warmer_class is None or order.index(warmer_class) < order.index(colder_class)
+        )
+        if not (is_colder and is_never_longer(early_age, late_age)):
+            raise at.error(
+                f"stages out of order: {colder_class or 'retention'} ({late_age}) after {warmer_class} ({early_age})"
+            )
     return tuple(classes)
 
 
-def _prefix(value: object, at: PolicyKey) -> str:
+def _read_prefix(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or (value and (not value.endswith("/") or value.startswith("/"))):
         raise at.error(f"{value!r} is not a valid prefix", "For example files/charts/.")
     if value.split("/")[0] in ("lake", "iceberg"):
@@ -272,7 +282,7 @@ def _prefix(value: object, at: PolicyKey) -> str:
     return value
 
 
-def _zone(value: object, at: PolicyKey) -> str:
+def _read_zone(value: object, at: PolicyKey) -> str:
     try:
         if isinstance(value, str) and value != "localtime":  # which differs from machine to machine
             return ZoneInfo(value).key
@@ -281,58 +291,58 @@ def _zone(value: object, at: PolicyKey) -> str:
     raise at.error(f"{value!r} is not a time zone", "Write an IANA name, for example UTC or Asia/Shanghai.")
 
 
-def _flag(value: object, at: PolicyKey) -> bool:
+def _read_flag(value: object, at: PolicyKey) -> bool:
     if not isinstance(value, bool):
         raise at.error("must be true or false")
     return value
 
 
-def _amount(value: object, at: PolicyKey) -> float:
-    return at.number(value, lambda n: 0 <= n < 1e9, "amount", "Write a number that is not negative.")
+def _read_amount(value: object, at: PolicyKey) -> float:
+    return at.read_number(value, lambda n: 0 <= n < 1e9, "amount", "Write a number that is not negative.")
 
 
-def _prices(value: object, at: PolicyKey) -> Prices:
-    body = at.mapping(value, ("currency", "gib_month", "put_thousand", "get_thousand"))
-    prices = (at / "gib_month").mapping(body.get("gib_month") or {}, PRICED)
+def _read_prices(value: object, at: PolicyKey) -> Prices:
+    body = at.read_mapping(value, ("currency", "gib_month", "put_thousand", "get_thousand"))
+    prices = (at / "gib_month").read_mapping(body.get("gib_month") or {}, PRICED_PLACES)
     return Prices(
-        gib_month=tuple((name, _amount(price, at / "gib_month" / name)) for name, price in prices.items()),
-        put_thousand=_amount(body.get("put_thousand", 0), at / "put_thousand"),
-        get_thousand=_amount(body.get("get_thousand", 0), at / "get_thousand"),
+        gib_month=tuple((name, _read_amount(price, at / "gib_month" / name)) for name, price in prices.items()),
+        put_thousand=_read_amount(body.get("put_thousand", 0), at / "put_thousand"),
+        get_thousand=_read_amount(body.get("get_thousand", 0), at / "get_thousand"),
         currency=str(body.get("currency", "USD")),
     )
 
 
-def _placement(value: object, at: PolicyKey) -> Placement:
-    body = at.mapping(value, ("shift_max", "residency"))
-    shift = _amount(body.get("shift_max", Placement().shift_max), at / "shift_max")
+def _read_placement(value: object, at: PolicyKey) -> Placement:
+    body = at.read_mapping(value, ("shift_max", "residency"))
+    shift = _read_amount(body.get("shift_max", Placement().shift_max), at / "shift_max")
     if shift >= 1:
         raise (at / "shift_max").error("must be below 1", "With 0.5, placement can change an age by up to half.")
-    return Placement(shift, (at / "residency").span(body.get("residency", "1d")))
+    return Placement(shift, (at / "residency").read_span(body.get("residency", "1d")))
 
 
-def _unit(value: object, at: PolicyKey) -> Span:
-    unit = at.span(value)
+def _read_unit(value: object, at: PolicyKey) -> Span:
+    unit = at.read_span(value)
     if problem := unit_problem(unit):
         raise at.error(problem)
     return unit
 
 
-def _columns(value: object, at: PolicyKey) -> tuple[str, ...]:
+def _read_columns(value: object, at: PolicyKey) -> tuple[str, ...]:
     if not isinstance(value, list):
         raise at.error("must be a list of column names")
-    names = tuple(_column(item, at / index) for index, item in enumerate(value))
+    names = tuple(_read_column(item, at / index) for index, item in enumerate(value))
     if len(set(names)) != len(names):
         raise at.error("names a column twice")
     return names
 
 
-def _column(value: object, at: PolicyKey) -> str:
+def _read_column(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or not _COLUMN_NAME.fullmatch(value):
         raise at.error(f"{value!r} is not a column name: use up to 63 letters, digits and _")
     return value
 
 
-def _load(text: str, at: PolicyKey) -> object:
+def _load_yaml(text: str, at: PolicyKey) -> object:
     """Load the YAML after checking its nodes, because the loader silently keeps the last of two duplicate keys."""
 
     def check(root: yaml.Node | None) -> None:
@@ -369,23 +379,23 @@ def _check_node(node: yaml.Node, at: PolicyKey, depth: int) -> None:
             _check_node(value, at / key.value, depth + 1)
 
 
-def _version(policies: Policies) -> str:
+def _hash_policies(policies: Policies) -> str:
     """Hash the meaning of the policies. Comments, order and spelling (6m or 6mo) do not affect it."""
     content = {
         "classes": sorted((asdict(item) for item in policies.classes), key=lambda item: item["name"]),
-        "datasets": sorted(map(_meaning, policies.datasets), key=lambda item: item["name"]),
+        "datasets": sorted(map(_versioned_fields, policies.datasets), key=lambda item: item["name"]),
         "sweep": [asdict(policies.undo_window), asdict(policies.grace)],
         "placement": asdict(policies.placement),
     }
     return hashlib.sha256(json.dumps(content, sort_keys=True).encode()).hexdigest()
 
 
-def _meaning(dataset: Dataset) -> dict[str, Any]:
+def _versioned_fields(dataset: Dataset) -> dict[str, Any]:
     """Leave out later keys that have their default, so that an upgrade changes no version and voids no saved plan."""
-    names = [one.name for one in fields_of(Dataset)]
-    later = fields_of(Dataset)[names.index("wait_for_backup") + 1 :]
-    unset = {one.name for one in later if getattr(dataset, one.name) == one.default}
-    unset.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
-    unset |= {"schema", "index"}  # they affect no move
-    unset |= {"parent", "children"}  # each has its own entry, and a child's time column names its root
-    return {name: value for name, value in asdict(dataset).items() if name not in unset}
+    names = [field.name for field in fields_of(Dataset)]
+    newer_fields = fields_of(Dataset)[names.index("wait_for_backup") + 1 :]
+    ignored_names = {field.name for field in newer_fields if getattr(dataset, field.name) == field.default}
+    ignored_names.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
+    ignored_names |= {"schema", "index"}  # they affect no move
+    ignored_names |= {"parent", "children"}  # each has its own entry, and a child's time column names its root
+    return {name: value for name, value in asdict(dataset).items() if name not in ignored_names}

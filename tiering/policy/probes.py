@@ -20,7 +20,7 @@ PLANS_MOVES = "the moves that are due"
 READS_LAKE = "every object in the ledger"
 READS_FILES = "every file of the snapshot"
 
-BUILT_IN = (
+BUILT_IN_PROBES = (
     Probe(WRITES_REDIS, Component.REDIS, frozenset({REDIS})),
     Probe(WRITES_POSTGRES, Component.POSTGRESQL_PRIMARY, frozenset({PG})),
     Probe(WRITES_MONGO, Component.MONGODB, frozenset({MONGO})),
@@ -31,7 +31,7 @@ BUILT_IN = (
 """The probes of the components that need no definition. `recovery/probes.py` runs them."""
 
 KEYS = ("name", "store", "query", "database", "min_rows", "timeout")
-QUERIED = (PG, MONGO, REDIS, LAKE)
+QUERY_STORES = (PG, MONGO, REDIS, LAKE)
 DATABASES = ("hot", "warm")
 MONGO_OPTIONS = {"find": ("filter", "projection", "sort", "skip", "limit", "hint"), "aggregate": ("pipeline", "hint")}
 REDIS_READS = (
@@ -47,17 +47,17 @@ def read_components(body: object, at: PolicyKey) -> dict[str, tuple[Probe, ...]]
     """Validate the definitions of components, each one probe or a list of probes."""
     if not isinstance(body, dict):
         raise at.error("must be a mapping of component names", 'For example api: {store: postgresql, query: "…"}.')
-    return {name: _component(name, value, at / name) for name, value in body.items()}
+    return {name: _read_component(name, value, at / name) for name, value in body.items()}
 
 
-def _component(name: object, body: object, at: PolicyKey) -> tuple[Probe, ...]:
+def _read_component(name: object, body: object, at: PolicyKey) -> tuple[Probe, ...]:
     if not isinstance(name, str) or not _NAME.fullmatch(name):
         raise at.error("bad component name: use up to 63 of a-z, 0-9 and _, starting with a letter")
     if name in list(Component):
         raise at.error("this component is built in", "Choose another name, and list both in the tier.")
     if not isinstance(body, list):
-        return (_probe(name, body, "its query", at),)
-    probes = tuple(_probe(name, one, f"query {index + 1}", at / index) for index, one in enumerate(body))
+        return (_read_probe(name, body, "its query", at),)
+    probes = tuple(_read_probe(name, entry, f"query {index + 1}", at / index) for index, entry in enumerate(body))
     if not probes:
         raise at.error("needs at least one probe")
     if len({probe.name for probe in probes}) != len(probes):
@@ -65,12 +65,12 @@ def _component(name: object, body: object, at: PolicyKey) -> tuple[Probe, ...]:
     return probes
 
 
-def _probe(component: str, body: object, default_name: str, at: PolicyKey) -> Probe:
-    fields = at.mapping(body, KEYS)
+def _read_probe(component: str, body: object, default_name: str, at: PolicyKey) -> Probe:
+    fields = at.read_mapping(body, KEYS)
     if "store" not in fields:
-        raise (at / "store").error("missing", f"Write one of {', '.join(QUERIED)}.")
-    store = StoreName((at / "store").one_of(fields["store"], [str(one) for one in QUERIED], "store"))
-    name = _text(fields.get("name", default_name), at / "name", "Write a few words for the drill's report.")
+        raise (at / "store").error("missing", f"Write one of {', '.join(QUERY_STORES)}.")
+    store = StoreName((at / "store").read_choice(fields["store"], [str(store) for store in QUERY_STORES], "store"))
+    name = _read_text(fields.get("name", default_name), at / "name", "Write a few words for the drill's report.")
     if store is REDIS and fields.keys() <= {"name", "store"}:
         return Probe(name, component, frozenset({REDIS}))
     if "database" in fields and store not in (PG, MONGO):
@@ -79,33 +79,33 @@ def _probe(component: str, body: object, default_name: str, at: PolicyKey) -> Pr
     if isinstance(rows_min, bool) or not isinstance(rows_min, int) or rows_min < 0:
         raise (at / "min_rows").error(f"{rows_min!r} is not a number of rows", "Write a whole number, for example 1.")
     hint = _MONGO_EXAMPLE if store is MONGO else "Write the query that the component makes, in quotes."
-    text = _text(fields.get("query"), at / "query", hint)
+    text = _read_text(fields.get("query"), at / "query", hint)
     if store is MONGO:
-        _check_mongo(text, at / "query")
+        _check_mongo_query(text, at / "query")
     if store is REDIS:
-        _check_redis(text, at / "query")
-    database = (at / "database").one_of(fields.get("database", DATABASES[0]), DATABASES, "database")
-    timeout = (at / "timeout").duration(fields["timeout"]) if "timeout" in fields else None
+        _check_redis_command(text, at / "query")
+    database = (at / "database").read_choice(fields.get("database", DATABASES[0]), DATABASES, "database")
+    timeout = (at / "timeout").read_duration(fields["timeout"]) if "timeout" in fields else None
     # The ledger, which lists the lake's files, is in PostgreSQL.
     stores = frozenset({PG, LAKE} if store is LAKE else {store})
     return Probe(name, component, stores, ProbeQuery(store, text, database, rows_min, timeout))
 
 
-def _text(value: object, at: PolicyKey, hint: str) -> str:
+def _read_text(value: object, at: PolicyKey, hint: str) -> str:
     if not isinstance(value, str) or not value.strip() or "\0" in value:
         raise at.error("missing" if value is None else "must be text", hint)
     return value.strip()
 
 
-def _check_mongo(text: str, at: PolicyKey) -> None:
+def _check_mongo_query(text: str, at: PolicyKey) -> None:
     try:
         command = json.loads(text)
     except (ValueError, RecursionError) as exc:
         raise at.error(f"not JSON: {exc}", _MONGO_EXAMPLE) from None
-    verb = next((one for one in MONGO_OPTIONS if isinstance(command, dict) and one in command), None)
+    verb = next((name for name in MONGO_OPTIONS if isinstance(command, dict) and name in command), None)
     if verb is None or not isinstance(command[verb], str) or not command[verb]:
         raise at.error("must be a find or aggregate command that names a collection", _MONGO_EXAMPLE)
-    at.mapping(command, (verb, *MONGO_OPTIONS[verb]))
+    at.read_mapping(command, (verb, *MONGO_OPTIONS[verb]))
     stages = command.get("pipeline", None if verb == "aggregate" else [])
     if not isinstance(stages, list) or not all(isinstance(stage, dict) for stage in stages):
         raise (at / "pipeline").error("must be a list of stages")
@@ -113,7 +113,7 @@ def _check_mongo(text: str, at: PolicyKey) -> None:
         raise (at / "pipeline").error("$out and $merge write, and a probe may only read")
 
 
-def _check_redis(text: str, at: PolicyKey) -> None:
+def _check_redis_command(text: str, at: PolicyKey) -> None:
     try:
         words = shlex.split(text)
     except ValueError as exc:

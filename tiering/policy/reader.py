@@ -36,28 +36,28 @@ class PolicyKey:
         """Build the error for an invalid value at this key."""
         return PolicyError("check policies", f"{self.file}: {self.path or 'document'}", cause, hint)
 
-    def mapping(self, value: object, known: Collection[str], hint: str = "") -> dict[str, object]:
+    def read_mapping(self, value: object, choices: Collection[str], hint: str = "") -> dict[str, object]:
         """Require a mapping that has only known keys."""
         if not isinstance(value, dict):
-            raise self.error(f"must be a mapping with the keys {', '.join(known)}", hint)
+            raise self.error(f"must be a mapping with the keys {', '.join(choices)}", hint)
         for name in value:
-            if name not in known:
-                raise (self / name).error("unknown key", suggest(name, known))
+            if name not in choices:
+                raise (self / name).error("unknown key", suggest_name(name, choices))
         return value
 
-    def one_of(self, value: object, known: Collection[str], noun: str) -> str:
+    def read_choice(self, value: object, choices: Collection[str], noun: str) -> str:
         """Require one of the known strings."""
-        if not isinstance(value, str) or value not in known:
-            raise self.error(f"unknown {noun} {value!r}", suggest(value, known))
+        if not isinstance(value, str) or value not in choices:
+            raise self.error(f"unknown {noun} {value!r}", suggest_name(value, choices))
         return value
 
-    def number(self, value: object, is_valid: Callable[[float], bool], noun: str, hint: str) -> float:
+    def read_number(self, value: object, is_valid: Callable[[float], bool], noun: str, hint: str) -> float:
         """Require a number, not a boolean, that `is_valid` accepts."""
         if isinstance(value, bool) or not isinstance(value, int | float) or not is_valid(value):
             raise self.error(f"{value!r} is not a valid {noun}", hint)
         return float(value)
 
-    def span(self, value: object) -> Span:
+    def read_span(self, value: object) -> Span:
         """Require a calendar span such as `7d` or `6mo`."""
         if not isinstance(value, str):
             raise self.error(f"{value!r} is not a length of time", "Write a number and a unit, for example 7d.")
@@ -66,7 +66,7 @@ class PolicyKey:
         except PolicyError as exc:
             raise self.error(f"{exc.subject}: {exc.cause}", exc.hint) from None
 
-    def duration(self, value: object, units: Collection[str] = tuple(_SECONDS)) -> timedelta:
+    def read_duration(self, value: object, units: Collection[str] = tuple(_SECONDS)) -> timedelta:
         """Require a positive duration such as `30s` or `15min`."""
         match = _DURATION.fullmatch(value) if isinstance(value, str) else None
         if match is None or int(match[1]) == 0 or match[2] not in units:
@@ -75,10 +75,10 @@ class PolicyKey:
         return timedelta(seconds=int(match[1]) * _SECONDS[match[2]])
 
 
-def suggest(value: object, known: Collection[str]) -> str:
+def suggest_name(value: object, choices: Collection[str]) -> str:
     """Write the hint for an unknown name: the closest known one, or all of them."""
-    close = difflib.get_close_matches(str(value), [str(name) for name in known], n=1, cutoff=0.5)
-    return f"Did you mean {close[0]!r}?" if close else f"Known: {', '.join(known)}."
+    matches = difflib.get_close_matches(str(value), [str(name) for name in choices], n=1, cutoff=0.5)
+    return f"Did you mean {matches[0]!r}?" if matches else f"Known: {', '.join(choices)}."
 
 
 def read_sections(text: str, at: PolicyKey) -> dict[str, object]:
@@ -97,12 +97,12 @@ def read_yaml(text: str, check: Callable[[yaml.Node | None], None] = lambda root
         yaml.YAMLError, ValueError: the text is not valid YAML.
     """
     try:
-        return _load(_FastLoader(text), check)
+        return _load_document(_FastLoader(text), check)
     except yaml.YAMLError:
-        return _load(yaml.SafeLoader(text), check)  # its errors are more precise
+        return _load_document(yaml.SafeLoader(text), check)  # its errors are more precise
 
 
-def _load(loader: Any, check: Callable[[yaml.Node | None], None]) -> Any:
+def _load_document(loader: Any, check: Callable[[yaml.Node | None], None]) -> Any:
     try:
         root = loader.get_single_node()
         check(root)

@@ -10,7 +10,7 @@ from functools import cache
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Component, Incident, Objective, Objectives, Probe, Recovery
 from tiering.policy import backups, released
-from tiering.policy.probes import BUILT_IN, CONFIG, FILES, LAKE, MONGO, read_components
+from tiering.policy.probes import BUILT_IN_PROBES, CONFIG, FILES, LAKE, MONGO, read_components
 from tiering.policy.reader import PolicyKey, read_sections, read_yaml
 
 SECTION = "disaster_recovery"
@@ -46,17 +46,19 @@ def find_objectives(text: str, file: str) -> Objectives | None:
     datasets, strategy = sections.get("datasets"), sections.get(backups.SECTION)
     bodies = datasets.items() if isinstance(datasets, dict) else ()
     documents = [name for name, body in bodies if isinstance(body, dict) and body.get("hot") == MONGO]
-    unused = {store for store in (FILES, CONFIG) if not isinstance(strategy, dict) or store not in strategy}
+    unused_stores = {store for store in (FILES, CONFIG) if not isinstance(strategy, dict) or store not in strategy}
     tiers = [
-        replace(tier, probes=tuple(filter(None, (_fit(probe, unused, documents) for probe in tier.probes))))
+        replace(
+            tier, probes=tuple(filter(None, (_adapt_probe(probe, unused_stores, documents) for probe in tier.probes)))
+        )
         for tier in objectives.tiers
     ]
     return replace(objectives, tiers=tuple(tiers))
 
 
-def _fit(probe: Probe, unused: set[StoreName], documents: Sequence[str]) -> Probe | None:
+def _adapt_probe(probe: Probe, unused_stores: set[StoreName], documents: Sequence[str]) -> Probe | None:
     """Adapt the stores of a probe to the rest of the policy; return None if it has nothing to test."""
-    stores = probe.stores - unused
+    stores = probe.stores - unused_stores
     if probe.component == Component.BATCH_JOBS and not documents:
         stores -= {MONGO}
     if probe.query and probe.query.store is LAKE and set(re.findall(r"\w+", probe.query.text.lower())) & {*documents}:
@@ -66,56 +68,62 @@ def _fit(probe: Probe, unused: set[StoreName], documents: Sequence[str]) -> Prob
 
 def read_objectives(body: object, at: PolicyKey) -> Objectives:
     """Validate the section's value."""
-    fields = at.mapping(body, KEYS)
+    fields = at.read_mapping(body, KEYS)
     tiers = fields.get("tiers")
     if not isinstance(tiers, dict) or not tiers or set(tiers) != set(range(1, len(tiers) + 1)):
         raise (at / "tiers").error("must be numbered from 1", "Tier 1 is recovered first.")
-    defined = read_components(fields.get("components") or {}, at / "components")
-    known = {str(name): tuple(probe for probe in BUILT_IN if probe.component == name) for name in Component} | defined
-    objectives = tuple(_objective(number, tiers[number], known, at / "tiers" / number) for number in sorted(tiers))
+    own_components = read_components(fields.get("components") or {}, at / "components")
+    components = {
+        str(name): tuple(probe for probe in BUILT_IN_PROBES if probe.component == name) for name in Component
+    } | own_components
+    objectives = tuple(
+        _read_objective(number, tiers[number], components, at / "tiers" / number) for number in sorted(tiers)
+    )
     _check_tiers(objectives, at / "tiers")
     return Objectives(
         tiers=objectives,
-        recoveries=RECOVERIES | _recoveries(fields.get("incidents") or {}, at / "incidents"),
-        detection=(at / "detection").duration(fields.get("detection", "60s")),
-        probe=(at / "probe").duration(fields.get("probe", "1s")),
-        unused=tuple(name for name in defined if not any(name in tier.components for tier in objectives)),
+        recoveries=RECOVERIES | _read_recoveries(fields.get("incidents") or {}, at / "incidents"),
+        detection=(at / "detection").read_duration(fields.get("detection", "60s")),
+        probe=(at / "probe").read_duration(fields.get("probe", "1s")),
+        unused=tuple(name for name in own_components if not any(name in tier.components for tier in objectives)),
     )
 
 
-def _objective(number: int, body: object, known: Mapping[str, tuple[Probe, ...]], at: PolicyKey) -> Objective:
+def _read_objective(number: int, body: object, components: Mapping[str, tuple[Probe, ...]], at: PolicyKey) -> Objective:
     if not isinstance(body, dict) or set(body) != {"components", "rto", "rpo"}:
         raise at.error("must have exactly components, rto and rpo")
     names = body["components"]
     if not isinstance(names, list) or not names:
         raise (at / "components").error("must be a list of components")
-    probes = tuple(probe for name in names for probe in _probes_of(name, known, at / "components"))
-    rto, rpo = (at / "rto").duration(body["rto"]), (at / "rpo").duration(body["rpo"])
+    probes = tuple(probe for name in names for probe in _probes_of(name, components, at / "components"))
+    rto, rpo = (at / "rto").read_duration(body["rto"]), (at / "rpo").read_duration(body["rpo"])
     return Objective(number, tuple(names), rto, rpo, probes)
 
 
-def _probes_of(name: object, known: Mapping[str, tuple[Probe, ...]], at: PolicyKey) -> tuple[Probe, ...]:
-    if isinstance(name, str) and (probes := known.get(name) or _released().get(name)):
+def _probes_of(name: object, components: Mapping[str, tuple[Probe, ...]], at: PolicyKey) -> tuple[Probe, ...]:
+    if isinstance(name, str) and (probes := components.get(name) or _legacy_components().get(name)):
         return probes
-    hint = f"Define it under {SECTION}.components, or use one of {', '.join(known)}."
+    hint = f"Define it under {SECTION}.components, or use one of {', '.join(components)}."
     raise at.error(f"unknown component {name!r}", hint)
 
 
 @cache
-def _released() -> Mapping[str, tuple[Probe, ...]]:
+def _legacy_components() -> Mapping[str, tuple[Probe, ...]]:
     return read_components(read_yaml(released.COMPONENTS), PolicyKey(released.__name__))
 
 
 def _check_tiers(objectives: Sequence[Objective], at: PolicyKey) -> None:
-    named = [component for objective in objectives for component in objective.components]
-    for component in named:
-        if named.count(component) > 1:
+    components = [component for objective in objectives for component in objective.components]
+    for component in components:
+        if components.count(component) > 1:
             raise at.error(f"{component} is in two tiers, or twice in one", "Name each component once.")
-    for one, other in zip(objectives, objectives[1:], strict=False):
-        if one.rto > other.rto or one.rpo > other.rpo:
-            raise (at / other.tier).error(f"has a shorter RTO or RPO than tier {one.tier}")
+    for tier, next_tier in zip(objectives, objectives[1:], strict=False):
+        if tier.rto > next_tier.rto or tier.rpo > next_tier.rpo:
+            raise (at / next_tier.tier).error(f"has a shorter RTO or RPO than tier {tier.tier}")
 
 
-def _recoveries(body: object, at: PolicyKey) -> dict[Incident, Recovery]:
-    kinds = at.mapping(body, [str(incident) for incident in Incident])
-    return {Incident(key): Recovery((at / key).one_of(kind, list(Recovery), "recovery")) for key, kind in kinds.items()}
+def _read_recoveries(body: object, at: PolicyKey) -> dict[Incident, Recovery]:
+    kinds = at.read_mapping(body, [str(incident) for incident in Incident])
+    return {
+        Incident(key): Recovery((at / key).read_choice(kind, list(Recovery), "recovery")) for key, kind in kinds.items()
+    }

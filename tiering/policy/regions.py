@@ -24,17 +24,17 @@ def parse_regions(text: str, file: str) -> RegionPolicy | None:
 
 def read_regions(body: object, at: PolicyKey) -> RegionPolicy:
     """Validate the section's value."""
-    given = at.mapping(body, KEYS)
-    backups = given.get("backups")
+    fields = at.read_mapping(body, KEYS)
+    backups = fields.get("backups")
     if not isinstance(backups, list) or not backups:
         raise (at / "backups").error("must be a list of regions", "For example [us-west-2, eu-west-1].")
     policy = RegionPolicy(
-        decide=Decide((at / "decide").one_of(given.get("decide", Decide.PERSON), list(Decide), "value")),
-        primary=_name(given.get("primary"), at / "primary"),
-        backups=tuple(_name(name, at / "backups" / index) for index, name in enumerate(backups)),
-        witness=_name(given.get("witness", backups[-1]), at / "witness"),
-        lag=(at / "lag").duration(given.get("lag", "30s"), _UNITS),
-        failover=(at / "failover").duration(given.get("failover", "5min"), _UNITS),
+        decide=Decide((at / "decide").read_choice(fields.get("decide", Decide.PERSON), list(Decide), "value")),
+        primary=_read_region_name(fields.get("primary"), at / "primary"),
+        backups=tuple(_read_region_name(name, at / "backups" / index) for index, name in enumerate(backups)),
+        witness=_read_region_name(fields.get("witness", backups[-1]), at / "witness"),
+        lag=(at / "lag").read_duration(fields.get("lag", "30s"), _UNITS),
+        failover=(at / "failover").read_duration(fields.get("failover", "5min"), _UNITS),
     )
     if len({policy.primary, *policy.backups}) <= len(policy.backups):
         raise (at / "backups").error("names a region twice", "The primary cannot be its own backup.")
@@ -44,7 +44,7 @@ def read_regions(body: object, at: PolicyKey) -> RegionPolicy:
     return policy
 
 
-def _name(value: object, at: PolicyKey) -> str:
+def _read_region_name(value: object, at: PolicyKey) -> str:
     if not isinstance(value, str) or not NAME.fullmatch(value):
         raise at.error(f"{value!r} is not a region name", "Use lowercase letters, digits and -, for example us-east-1.")
     return value

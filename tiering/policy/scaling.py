@@ -24,17 +24,17 @@ def parse_scaling(text: str, file: str) -> dict[Scaled, ScalingPolicy]:
 
 def read_scaling(body: object, at: PolicyKey) -> dict[Scaled, ScalingPolicy]:
     """Validate the section's value."""
-    stores = at.mapping(body, list(Scaled))
-    return {Scaled(name): _policy(Scaled(name), value, at / name) for name, value in stores.items()}
+    stores = at.read_mapping(body, list(Scaled))
+    return {Scaled(name): _read_policy(Scaled(name), value, at / name) for name, value in stores.items()}
 
 
-def _policy(store: Scaled, body: object, at: PolicyKey) -> ScalingPolicy:
-    given, default = at.mapping(body, KEYS, f"`{store}: {{}}` uses the defaults."), DEFAULTS[store]
+def _read_policy(store: Scaled, body: object, at: PolicyKey) -> ScalingPolicy:
+    fields, default = at.read_mapping(body, KEYS, f"`{store}: {{}}` uses the defaults."), DEFAULTS[store]
     policy = ScalingPolicy(
-        scale_out=_threshold(given.get("scale_out", default.scale_out), at / "scale_out"),
-        scale_in=_threshold(given.get("scale_in", default.scale_in), at / "scale_in"),
-        nodes_min=_nodes(given.get("min_nodes", default.nodes_min), at / "min_nodes"),
-        nodes_max=_nodes(given.get("max_nodes", default.nodes_max), at / "max_nodes"),
+        scale_out=_read_threshold(fields.get("scale_out", default.scale_out), at / "scale_out"),
+        scale_in=_read_threshold(fields.get("scale_in", default.scale_in), at / "scale_in"),
+        nodes_min=_read_node_count(fields.get("min_nodes", default.nodes_min), at / "min_nodes"),
+        nodes_max=_read_node_count(fields.get("max_nodes", default.nodes_max), at / "max_nodes"),
     )
     if policy.scale_in >= policy.scale_out:
         raise (at / "scale_in").error("must be below scale_out", "Otherwise nodes would be added and removed in turn.")
@@ -45,10 +45,10 @@ def _policy(store: Scaled, body: object, at: PolicyKey) -> ScalingPolicy:
     return policy
 
 
-def _threshold(value: object, at: PolicyKey) -> float:
-    return at.number(value, lambda n: 0 < n < 1, "fraction", "Write a number between 0 and 1: 0.8 is 80 %.")
+def _read_threshold(value: object, at: PolicyKey) -> float:
+    return at.read_number(value, lambda n: 0 < n < 1, "fraction", "Write a number between 0 and 1: 0.8 is 80 %.")
 
 
-def _nodes(value: object, at: PolicyKey) -> int:
+def _read_node_count(value: object, at: PolicyKey) -> int:
     hint = f"Write a whole number up to {NODES_MAX}."
-    return int(at.number(value, lambda n: isinstance(n, int) and 0 <= n <= NODES_MAX, "number of nodes", hint))
+    return int(at.read_number(value, lambda n: isinstance(n, int) and 0 <= n <= NODES_MAX, "number of nodes", hint))

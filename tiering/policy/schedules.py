@@ -19,7 +19,7 @@ KEYS = ("cron", "timezone", "parameters")
 _DAILY = re.compile(r"daily (?:at )?([01]?[0-9]|2[0-3]):([0-5][0-9])(?: (\S+))?")
 _EVERY = re.compile(r"every ([0-9]{1,4}) ?(h|hours?|min|minutes?)")
 _PART = re.compile(r"(?:\*|(\w{1,3})(?:-(\w{1,3}))?)(?:/([0-9]{1,2}))?", re.ASCII)
-_FORMS = (
+_FORMS_HINT = (
     'Write a cron expression in quotes such as "30 2 * * *", `daily 02:30 UTC`, `every 4h`, a list of these, or off.'
 )
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -61,59 +61,61 @@ def read_schedules(body: object, at: PolicyKey) -> dict[str, tuple[Schedule, ...
         return {}
     if not isinstance(body, dict):
         raise at.error("must be a mapping of deployment names", "For example sweep/all: daily 21:30 UTC.")
-    return {str(name): _schedules(value, at / name) for name, value in body.items()}
+    return {str(name): _read_schedule_list(value, at / name) for name, value in body.items()}
 
 
-def every_hours(hours: int, minute: int = 0) -> str:
+def cron_every_hours(hours: int, minute: int = 0) -> str:
     """Write the cron expression for every so many hours from midnight. `hours` must divide the day."""
     return f"{minute} {'*' if hours == 1 else '0' if hours == 24 else f'*/{hours}'} * * *"
 
 
-def _schedules(value: object, at: PolicyKey) -> tuple[Schedule, ...]:
+def _read_schedule_list(value: object, at: PolicyKey) -> tuple[Schedule, ...]:
     if value is False or value == "off":  # YAML reads an unquoted `off` as false
         return ()
     if not isinstance(value, list):
-        return (_schedule(value, at),)
-    found: list[Schedule] = []
+        return (_read_schedule(value, at),)
+    schedules: list[Schedule] = []
     for index, item in enumerate(value):
-        if (schedule := _schedule(item, at / index)) in found:
+        if (schedule := _read_schedule(item, at / index)) in schedules:
             raise (at / index).error("the list has this schedule twice", "Keep one of them.")
-        found.append(schedule)
-    return tuple(found)
+        schedules.append(schedule)
+    return tuple(schedules)
 
 
-def _schedule(value: object, at: PolicyKey) -> Schedule:
+def _read_schedule(value: object, at: PolicyKey) -> Schedule:
     if isinstance(value, dict):
-        given = at.mapping(value, KEYS)
-        if not isinstance(cron := given.get("cron"), str):
+        fields = at.read_mapping(value, KEYS)
+        if not isinstance(cron := fields.get("cron"), str):
             raise (at / "cron").error("must be a cron expression", 'For example "30 2 * * *".')
-        zone = _zone(given.get("timezone", "UTC"), at / "timezone")
-        return Schedule(_cron(cron.split(), at / "cron"), zone, _parameters(given.get("parameters"), at / "parameters"))
+        zone = _read_zone(fields.get("timezone", "UTC"), at / "timezone")
+        return Schedule(
+            _read_cron(cron.split(), at / "cron"), zone, _read_parameters(fields.get("parameters"), at / "parameters")
+        )
     words = value.split() if isinstance(value, str) else []
     if match := _DAILY.fullmatch(" ".join(words)):
         if not match[3]:
             raise at.error(f"{value!r} has no time zone", f"Write `{match[0]} UTC`, or name a zone: Asia/Shanghai.")
-        return Schedule(f"{int(match[2])} {int(match[1])} * * *", _zone(match[3], at))
+        return Schedule(f"{int(match[2])} {int(match[1])} * * *", _read_zone(match[3], at))
     if match := _EVERY.fullmatch(" ".join(words)):
-        return Schedule(_every(int(match[1]), match[2], at))
+        return Schedule(_interval_cron(int(match[1]), match[2], at))
     if len(words) not in (len(_FIELDS), len(_FIELDS) + 1) or words[0].isalpha():
-        raise at.error(f"{value!r} is not a schedule", _FORMS)
+        raise at.error(f"{value!r} is not a schedule", _FORMS_HINT)
     if len(words) > len(_FIELDS) and words[-1][0].isalpha():
-        return Schedule(_cron(words[:-1], at), _zone(words[-1], at))
-    return Schedule(_cron(words, at))
+        return Schedule(_read_cron(words[:-1], at), _read_zone(words[-1], at))
+    return Schedule(_read_cron(words, at))
 
 
-def _every(count: int, unit: str, at: PolicyKey) -> str:
+def _interval_cron(count: int, unit: str, at: PolicyKey) -> str:
     if unit.startswith("h"):
         if count == 0 or 24 % count:
             raise at.error(f"{count} hours do not divide a day", "Use 1, 2, 3, 4, 6, 8, 12 or 24 hours.")
-        return every_hours(count)
+        return cron_every_hours(count)
     if count == 0 or 60 % count:
         raise at.error(f"{count} minutes do not divide an hour", "Use 1, 2, 3, 4, 5, 6, 10, 12, 15, 20 or 30 minutes.")
     return f"{'*' if count == 1 else '0' if count == 60 else f'*/{count}'} * * * *"
 
 
-def _cron(words: list[str], at: PolicyKey) -> str:
+def _read_cron(words: list[str], at: PolicyKey) -> str:
     """Require five standard fields that match at least one date.
 
     Libraries accept expressions on which they disagree: `0 5-5 * * *` is daily for cronsim, and hourly for Prefect.
@@ -122,20 +124,20 @@ def _cron(words: list[str], at: PolicyKey) -> str:
     if len(words) != len(_FIELDS):
         hint = f"A cron expression has five: {', '.join(noun for noun, _, _ in _FIELDS)}."
         raise at.error(f"{text!r} has {len(words)} fields", hint)
-    matched = []
+    field_values = []
     for word, (noun, values, names) in zip(words, _FIELDS, strict=True):
-        parts = [_expand(part, values, names) for part in word.lower().split(",")]
+        parts = [_expand_cron_part(part, values, names) for part in word.lower().split(",")]
         if not all(parts) or (len(parts) > 1 and "*" in word.split(",")):
             hint = f"Write *, a number from {values[0]} to {values[-1]}, an ascending range a-b, a step */n, or a list."
             raise at.error(f"{word!r} in {text!r} is not a valid {noun}", hint)
-        matched.append({value for part in parts for value in part})
-    days, months = matched[2:4]
+        field_values.append({value for part in parts for value in part})
+    days, months = field_values[2:4]
     if min(days) > max(_MONTH_DAYS[month - 1] for month in months):
         raise at.error(f"{text!r} names a day that does not exist", "Correct the day or the month.")
     return text
 
 
-def _expand(part: str, values: range, names: tuple[str, ...]) -> range:
+def _expand_cron_part(part: str, values: range, names: tuple[str, ...]) -> range:
     """Return the values that one element of a field matches; none if it is invalid."""
     if (match := _PART.fullmatch(part)) is None:
         return range(0)
@@ -152,26 +154,30 @@ def _expand(part: str, values: range, names: tuple[str, ...]) -> range:
     return range(first, last + 1, step) if is_valid else range(0)
 
 
-def _zone(value: object, at: PolicyKey) -> str:
+def _read_zone(value: object, at: PolicyKey) -> str:
     try:
         # The files `localtime`, `posix/…` and `right/…` exist only on some machines.
         if isinstance(value, str) and value[:1].isupper():
             return ZoneInfo(value).key
     except (ZoneInfoNotFoundError, ValueError, OSError):
         pass
-    zones = {name.lower(): zone for zone in sorted(available_timezones() - {"localtime"}) for name in _names(zone)}
-    close = difflib.get_close_matches(str(value).lower(), zones, n=1, cutoff=0.8)
-    hint = f"Did you mean {zones[close[0]]!r}?" if close else "Write an IANA name, for example UTC or Asia/Shanghai."
+    zones = {
+        name.lower(): zone for zone in sorted(available_timezones() - {"localtime"}) for name in _zone_aliases(zone)
+    }
+    matches = difflib.get_close_matches(str(value).lower(), zones, n=1, cutoff=0.8)
+    hint = (
+        f"Did you mean {zones[matches[0]]!r}?" if matches else "Write an IANA name, for example UTC or Asia/Shanghai."
+    )
     raise at.error(f"{value!r} is not a time zone", hint)
 
 
-def _names(zone: str) -> tuple[str, ...]:
+def _zone_aliases(zone: str) -> tuple[str, ...]:
     return (zone,) if zone.startswith("Etc/") else (zone, zone.rpartition("/")[2])
 
 
-def _parameters(value: object, at: PolicyKey) -> dict[str, object]:
+def _read_parameters(value: object, at: PolicyKey) -> dict[str, object]:
     if value is None:
         return {}
-    if not isinstance(value, dict) or not all(isinstance(one, str | int | None) for one in value.values()):
+    if not isinstance(value, dict) or not all(isinstance(item, str | int | None) for item in value.values()):
         raise at.error("must map the flow's parameters to text, whole numbers or true and false", "Quote a time.")
-    return {str(name): one for name, one in value.items()}
+    return {str(name): item for name, item in value.items()}

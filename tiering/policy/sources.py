@@ -16,12 +16,12 @@ _NAME_BYTES_MAX = 63
 
 def read_table(value: object, at: PolicyKey) -> str:
     """Read `schema.name`. Letter case counts, with or without double quotes."""
-    found = _TABLE.fullmatch(value) if isinstance(value, str) and value.isprintable() else None
-    if not found or any(len(part.encode()) > _NAME_BYTES_MAX for part in found.groups()):
+    match = _TABLE.fullmatch(value) if isinstance(value, str) and value.isprintable() else None
+    if not match or any(len(part.encode()) > _NAME_BYTES_MAX for part in match.groups()):
         raise at.error(f"{value!r} is not a table's name with its schema", "For example public.orders.")
-    if found[2] in _OWN_SCHEMAS:
-        raise at.error(f"the schema {found[2]} is reserved for tiering's own tables", "Use another schema.")
-    return f"{found[2]}.{found[4]}"
+    if match[2] in _OWN_SCHEMAS:
+        raise at.error(f"the schema {match[2]} is reserved for tiering's own tables", "Use another schema.")
+    return f"{match[2]}.{match[4]}"
 
 
 def read_collection(value: object, at: PolicyKey) -> str:
@@ -37,11 +37,11 @@ def read_collection(value: object, at: PolicyKey) -> str:
 
 def check_sources(datasets: Sequence[Dataset], at: PolicyKey) -> None:
     """Require that each key suits its dataset's store, and names nothing that another dataset uses."""
-    used = {source: dataset.name for dataset in datasets for source in rules_of(dataset).implied_sources(dataset)}
-    for one in datasets:
-        for key, name, store in (("table", one.table, "postgresql"), ("collection", one.collection, "mongodb")):
-            if name and one.hot != store:
-                raise (at / one.name / key).error(f"applies only to {store}", "Remove the key, or correct `hot`.")
-            if name and (key, name) in used:
-                raise (at / one.name / key).error(f"{name} is already used by the dataset {used[key, name]}")
-            used[key, name] = one.name
+    owners = {source: dataset.name for dataset in datasets for source in rules_of(dataset).implied_sources(dataset)}
+    for dataset in datasets:
+        for key, name, store in (("table", dataset.table, "postgresql"), ("collection", dataset.collection, "mongodb")):
+            if name and dataset.hot != store:
+                raise (at / dataset.name / key).error(f"applies only to {store}", "Remove the key, or correct `hot`.")
+            if name and (key, name) in owners:
+                raise (at / dataset.name / key).error(f"{name} is already used by the dataset {owners[key, name]}")
+            owners[key, name] = dataset.name

@@ -44,26 +44,26 @@ def parse_span(text: str) -> Span:
         PolicyError: the text is not a span, or is in minutes or seconds.
     """
     total, position = Span(), 0
-    lowered = text.strip().lower() if isinstance(text, str) else ""
-    while position < len(lowered):
-        part = _PART.match(lowered, position)
+    lower_text = text.strip().lower() if isinstance(text, str) else ""
+    while position < len(lower_text):
+        part = _PART.match(lower_text, position)
         if part is None:
-            raise _error(text, "not a length of time")
-        total = _plus(total, int(part[1]), part[2], text)
+            raise _span_error(text, "not a length of time")
+        total = _add_span_part(total, int(part[1]), part[2], text)
         position = part.end()
-    if not lowered:
-        raise _error(text, "not a length of time")
+    if not lower_text:
+        raise _span_error(text, "not a length of time")
     if total.months > YEARS_MAX * 12 or total.days > YEARS_MAX * 366 or total.hours > YEARS_MAX * 8784:
-        raise _error(text, f"longer than {YEARS_MAX} years")
+        raise _span_error(text, f"longer than {YEARS_MAX} years")
     return total
 
 
-def _plus(total: Span, count: int, suffix: str, text: str) -> Span:
+def _add_span_part(total: Span, count: int, suffix: str, text: str) -> Span:
     if suffix in _TOO_SHORT:
-        raise _error(text, "minutes and seconds are refused: `m` means months, and the shortest span is one hour")
+        raise _span_error(text, "minutes and seconds are refused: `m` means months, and the shortest span is one hour")
     unit = _UNITS.get(suffix)
     if unit is None:
-        raise _error(text, f"{suffix!r} is not a unit of time")
+        raise _span_error(text, f"{suffix!r} is not a unit of time")
     return Span(
         months=total.months + unit.months * count,
         days=total.days + unit.days * count,
@@ -71,7 +71,7 @@ def _plus(total: Span, count: int, suffix: str, text: str) -> Span:
     )
 
 
-def _error(text: object, cause: str) -> PolicyError:
+def _span_error(text: object, cause: str) -> PolicyError:
     return PolicyError("read length", repr(text), cause, _HINT)
 
 
@@ -84,80 +84,82 @@ def in_utc(instant: datetime) -> datetime:
     return instant.astimezone(UTC)
 
 
-def subtract(instant: datetime, span: Span) -> datetime:
+def subtract_span(instant: datetime, span: Span) -> datetime:
     """Subtract a span: first the months (clamped to the month's last day), then the days and hours.
 
     The result is clamped to `datetime`'s range.
     """
-    moved = _months_later(in_utc(instant), -span.months)
-    delta = _delta(span)
-    return EARLIEST if moved - EARLIEST < delta else moved - delta
+    shifted_time = _months_later(in_utc(instant), -span.months)
+    delta = _to_timedelta(span)
+    return EARLIEST if shifted_time - EARLIEST < delta else shifted_time - delta
 
 
-def add(instant: datetime, span: Span) -> datetime:
-    """Add a span: first the days and hours, then the months, which is the reverse of `subtract`."""
-    delta = _delta(span)
+def add_span(instant: datetime, span: Span) -> datetime:
+    """Add a span: first the days and hours, then the months, which is the reverse of `subtract_span`."""
+    delta = _to_timedelta(span)
     start = in_utc(instant)
     return _months_later(LATEST if LATEST - start < delta else start + delta, span.months)
 
 
 @functools.lru_cache(maxsize=8192)  # called for every unit of every plan
-def due(end: datetime, span: Span) -> datetime:
-    """Return the first instant for which `subtract(instant, span)` is `end` or later.
+def due_time(end: datetime, span: Span) -> datetime:
+    """Return the first instant for which `subtract_span(instant, span)` is `end` or later.
 
-    This differs from `add`: 31 January plus a month is 28 February, but 28 February minus a month is 28 January.
+    This differs from `add_span`: 31 January plus a month is 28 February, but 28 February minus a month is 28 January.
     31 January is a month old only on 1 March.
     """
-    instant = add(end, span)
+    instant = add_span(end, span)
     if not span.months:
         return instant
-    if subtract(instant, span) >= in_utc(end) or instant.year == LATEST.year:
+    if subtract_span(instant, span) >= in_utc(end) or instant.year == LATEST.year:
         return instant
     return _months_later(instant.replace(day=1, hour=0, minute=0, second=0, microsecond=0), 1)
 
 
 @functools.lru_cache(maxsize=1024)  # called with the same few pairs whenever the policy file is parsed
-def never_longer(one: Span, other: Span) -> bool:
-    """Return whether `one` is at most as long as `other` on every date.
+def is_never_longer(span: Span, other: Span) -> bool:
+    """Return whether `span` is at most as long as `other` on every date.
 
     Every month of a leap cycle is tested, because 30d is longer than February and shorter than March.
     """
-    return all(subtract(day, one) >= subtract(day, other) for day in _LEAP_CYCLE)
+    return all(subtract_span(day, span) >= subtract_span(day, other) for day in _LEAP_CYCLE)
 
 
-def unit_of(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
+def unit_bounds(instant: datetime, unit: Span) -> tuple[datetime, datetime]:
     """Return the `[begin, end)` of the unit that contains an instant. Days are counted from 1970-01-01 UTC.
 
     Raises:
         ValueError: the instant is naive, or the span is not a valid unit length (see `unit_problem`).
     """
-    when, problem = in_utc(instant), unit_problem(unit)
+    utc_time, problem = in_utc(instant), unit_problem(unit)
     if problem:
         raise ValueError(f"unit {unit}: {problem}")
     if unit.months:
-        first = (when.year * 12 + when.month - 1) // unit.months * unit.months
-        return _month(first), _month(first + unit.months)
-    length = _delta(unit)
-    elapsed = (when - EPOCH) % length
-    begin = EARLIEST if when - EARLIEST < elapsed else when - elapsed
-    return begin, LATEST if LATEST - when < length - elapsed else when + (length - elapsed)
+        first_month = (utc_time.year * 12 + utc_time.month - 1) // unit.months * unit.months
+        return _month_start(first_month), _month_start(first_month + unit.months)
+    length = _to_timedelta(unit)
+    elapsed = (utc_time - EPOCH) % length
+    begin = EARLIEST if utc_time - EARLIEST < elapsed else utc_time - elapsed
+    return begin, LATEST if LATEST - utc_time < length - elapsed else utc_time + (length - elapsed)
 
 
-def joined(ranges: Iterable[tuple[datetime, datetime]]) -> list[tuple[datetime, datetime]]:
+def merge_ranges(ranges: Iterable[tuple[datetime, datetime]]) -> list[tuple[datetime, datetime]]:
     """Merge ranges that touch or overlap, and return the result in order."""
-    covered: list[tuple[datetime, datetime]] = []
+    merged_ranges: list[tuple[datetime, datetime]] = []
     for begin, end in sorted(ranges):
-        if covered and begin <= covered[-1][1]:
-            covered[-1] = (covered[-1][0], max(end, covered[-1][1]))
+        if merged_ranges and begin <= merged_ranges[-1][1]:
+            merged_ranges[-1] = (merged_ranges[-1][0], max(end, merged_ranges[-1][1]))
         else:
-            covered.append((begin, end))
-    return covered
+            merged_ranges.append((begin, end))
+    return merged_ranges
 
 
-def overlaps(begin: datetime, end: datetime, covered: Sequence[tuple[datetime, datetime]]) -> bool:
-    """Return whether `[begin, end)` overlaps any of the ranges that `joined` returned."""
-    before = bisect_left(covered, end, key=itemgetter(0))  # of the ranges that start before `end`, the last ends last
-    return before > 0 and covered[before - 1][1] > begin
+def overlaps_any(begin: datetime, end: datetime, merged_ranges: Sequence[tuple[datetime, datetime]]) -> bool:
+    """Return whether `[begin, end)` overlaps any of the ranges that `merge_ranges` returned."""
+    position = bisect_left(
+        merged_ranges, end, key=itemgetter(0)
+    )  # of the ranges that start before `end`, the last ends last
+    return position > 0 and merged_ranges[position - 1][1] > begin
 
 
 def unit_problem(unit: Span) -> str:
@@ -172,24 +174,26 @@ def unit_problem(unit: Span) -> str:
     return ""
 
 
-def _delta(span: Span) -> timedelta:
+def _to_timedelta(span: Span) -> timedelta:
     return timedelta(days=span.days, hours=span.hours)
 
 
 def _months_later(instant: datetime, months: int) -> datetime:
     if not months:
         return instant
-    first = _month(instant.year * 12 + instant.month - 1 + months)
-    if first in (EARLIEST, LATEST):
-        return first
-    return instant.replace(year=first.year, month=first.month, day=min(instant.day, _length(first)))
+    first_month = _month_start(instant.year * 12 + instant.month - 1 + months)
+    if first_month in (EARLIEST, LATEST):
+        return first_month
+    return instant.replace(
+        year=first_month.year, month=first_month.month, day=min(instant.day, _days_in_month(first_month))
+    )
 
 
-def _length(month: datetime) -> int:
+def _days_in_month(month: datetime) -> int:
     return monthrange(month.year, month.month)[1]
 
 
-def _month(index: int) -> datetime:
+def _month_start(index: int) -> datetime:
     """Return the start of the month `index` months after year 0, clamped to `datetime`'s range."""
     year, month = divmod(index, 12)
     if year < EARLIEST.year:

@@ -21,7 +21,7 @@ from tiering.model.trading import (
 )
 from tiering.policy.reader import PolicyKey
 
-SHIPPED = ("default", *TRADING_SUITES)
+SHIPPED_SUITES = ("default", *TRADING_SUITES)
 """The suites in deployments/suites/, which a policy names without a path."""
 
 ROW_COUNT, KEY_NOT_NULL, INSIDE_UNIT, KEY_UNIQUE = "row_count", "key_not_null", "inside_unit", "key_unique"
@@ -62,12 +62,14 @@ class Expectation:
     @property
     def columns(self) -> tuple[str, ...]:
         """The columns whose values or existence it tests."""
-        named = [self.kwargs.get(name) for name in ("column", "column_A", "column_B")]
-        listed = self.kwargs.get("column_list") if self.type.startswith(_COLUMN_LISTS) else None
-        return tuple(name for name in (listed if isinstance(listed, list) else named) if isinstance(name, str))
+        single_columns = [self.kwargs.get(name) for name in ("column", "column_A", "column_B")]
+        column_list = self.kwargs.get("column_list") if self.type.startswith(_COLUMN_LISTS) else None
+        return tuple(
+            name for name in (column_list if isinstance(column_list, list) else single_columns) if isinstance(name, str)
+        )
 
     @property
-    def own_words(self) -> str:
+    def custom_description(self) -> str:
         """The description that the suite gives it, if any."""
         return str(self.annotations.get("meta", {}).get("description") or self.annotations.get("description") or "")
 
@@ -75,8 +77,10 @@ class Expectation:
     def description(self) -> str:
         """What it expects: the suite's own words, or else its arguments."""
         arguments = {name: value for name, value in self.kwargs.items() if not name.startswith("column")}
-        listed = ", ".join(f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in arguments.items())
-        return (self.own_words or listed or self.type.replace("_", " "))[:200]
+        argument_text = ", ".join(
+            f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in arguments.items()
+        )
+        return (self.custom_description or argument_text or self.type.replace("_", " "))[:200]
 
     @property
     def is_critical(self) -> bool:
@@ -109,7 +113,7 @@ def read_suite_key(value: object, at: PolicyKey) -> tuple[str, str]:
     if isinstance(value, str) and ("/" in value or value.lower().endswith(".json")) and "\x00" not in value:
         return value, posixpath.join(posixpath.dirname(at.file), value)
     try:
-        return at.one_of(value, SHIPPED, "suite"), ""
+        return at.read_choice(value, SHIPPED_SUITES, "suite"), ""
     except PolicyError as exc:
         raise at.error(exc.cause, f"{exc.hint} For a suite of your own, write the path of its .json file.") from None
 
@@ -121,32 +125,34 @@ def parse_suite(text: str, file: str) -> Suite:
         PolicyError: the text is not JSON or not a suite.
     """
     at = PolicyKey(file)
-    document = _load(text, at)
-    if not isinstance(document, dict) or not isinstance(listed := document.get("expectations"), list):
+    document = _load_json(text, at)
+    if not isinstance(document, dict) or not isinstance(bodies := document.get("expectations"), list):
         raise at.error("not an expectation suite: it has no list `expectations`", _FORMAT_HINT)
-    if len(listed) > EXPECTATIONS_MAX:
-        raise at.error(f"{len(listed):,} expectations; the limit is {EXPECTATIONS_MAX:,}")
+    if len(bodies) > EXPECTATIONS_MAX:
+        raise at.error(f"{len(bodies):,} expectations; the limit is {EXPECTATIONS_MAX:,}")
     parameters = document.get("suite_parameters") or document.get("evaluation_parameters") or {}
     if not isinstance(parameters, dict):
         raise (at / "suite_parameters").error("must be a mapping of names to values")
-    found = [_expectation(body, parameters, at / "expectations" / index) for index, body in enumerate(listed)]
+    expectations = [
+        _read_expectation(body, parameters, at / "expectations" / index) for index, body in enumerate(bodies)
+    ]
     name = document.get("name") or document.get("expectation_suite_name") or posixpath.basename(file)
     notes = document.get("notes") or []
     texts = tuple(map(str, notes if isinstance(notes, list) else [notes]))
-    return Suite(str(name), tuple(_with_distinct_rules(found)), texts)
+    return Suite(str(name), tuple(_with_distinct_rules(expectations)), texts)
 
 
-def _load(text: str, at: PolicyKey) -> object:
-    def mapping(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+def _load_json(text: str, at: PolicyKey) -> object:
+    def reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+        members: dict[str, Any] = {}
         for key, value in pairs:
-            if key in found:
+            if key in members:
                 raise at.error(f"duplicate key {key!r}", "Keep one of them.")
-            found[key] = value
-        return found
+            members[key] = value
+        return members
 
     try:
-        document = json.loads(text, object_pairs_hook=mapping)
+        document = json.loads(text, object_pairs_hook=reject_duplicates)
     except json.JSONDecodeError as exc:
         raise at.error(f"not JSON in line {exc.lineno}, column {exc.colno}: {exc.msg}", _FORMAT_HINT) from None
     except (ValueError, RecursionError):
@@ -165,18 +171,20 @@ def _check_values(value: object, at: PolicyKey, depth: int) -> None:
             _check_values(item, at, depth + 1)
 
 
-def _expectation(value: object, parameters: Mapping[str, Any], at: PolicyKey) -> Expectation:
+def _read_expectation(value: object, parameters: Mapping[str, Any], at: PolicyKey) -> Expectation:
     if not isinstance(value, dict):
         raise at.error("an expectation must be a mapping with `type` and `kwargs`", _FORMAT_HINT)
-    body = at.mapping(value, _KEYS)
+    body = at.read_mapping(value, _KEYS)
     name = body.get("type") or body.get("expectation_type")
     if not isinstance(name, str):
         raise (at / "type").error("missing", "For example expect_column_values_to_not_be_null.")
-    given, meta = body.get("kwargs") or {}, body.get("meta") or {}
-    if not isinstance(given, dict) or not isinstance(meta, dict):
+    raw_kwargs, meta = body.get("kwargs") or {}, body.get("meta") or {}
+    if not isinstance(raw_kwargs, dict) or not isinstance(meta, dict):
         raise at.error("`kwargs` and `meta` must be mappings")
-    kwargs = {key: _substituted(one, parameters, at / "kwargs" / key) for key, one in given.items()}
-    kwargs = {key: one for key, one in kwargs.items() if key not in _NO_EFFECT}
+    kwargs = {
+        key: _substitute_parameter(argument, parameters, at / "kwargs" / key) for key, argument in raw_kwargs.items()
+    }
+    kwargs = {key: argument for key, argument in kwargs.items() if key not in _NO_EFFECT}
     severity = kwargs.pop("severity", None) or body.get("severity") or "critical"
     texts = {key: body[key] for key in ("notes", "description") if body.get(key)}
     if not isinstance(texts.get("description", ""), str):
@@ -185,12 +193,12 @@ def _expectation(value: object, parameters: Mapping[str, Any], at: PolicyKey) ->
         type=_WORD_BOUNDARY.sub("_", name).lower(),
         kwargs=kwargs,
         rule=meta["rule"] if isinstance(meta.get("rule"), str) else "",
-        severity=(at / "severity").one_of(str(severity).lower(), SEVERITIES, "severity"),
+        severity=(at / "severity").read_choice(str(severity).lower(), SEVERITIES, "severity"),
         annotations={"meta": meta, **texts},
     )
 
 
-def _substituted(value: object, parameters: Mapping[str, Any], at: PolicyKey) -> object:
+def _substitute_parameter(value: object, parameters: Mapping[str, Any], at: PolicyKey) -> object:
     """Replace a suite parameter by its value."""
     if not isinstance(value, dict) or "$PARAMETER" not in value:
         return value
@@ -201,17 +209,19 @@ def _substituted(value: object, parameters: Mapping[str, Any], at: PolicyKey) ->
 
 def _with_distinct_rules(expectations: Sequence[Expectation]) -> Iterator[Expectation]:
     """Name the unnamed expectations, and number the names that different rules would share."""
-    taken = {ROW_COUNT, KEY_NOT_NULL, INSIDE_UNIT, KEY_UNIQUE}
+    taken_names = {ROW_COUNT, KEY_NOT_NULL, INSIDE_UNIT, KEY_UNIQUE}
     names: dict[object, str] = {}
-    for position, one in enumerate(expectations, start=1):
-        group = (one.rule, one.severity) if one.rule else position
+    for position, expectation in enumerate(expectations, start=1):
+        group = (expectation.rule, expectation.severity) if expectation.rule else position
         if group not in names:
-            name = one.rule or (f"{one.type}({', '.join(one.columns)})" if one.columns else one.type)
-            while name in taken:
+            name = expectation.rule or (
+                f"{expectation.type}({', '.join(expectation.columns)})" if expectation.columns else expectation.type
+            )
+            while name in taken_names:
                 name = f"{name} #{position}"
             names[group] = name
-            taken.add(name)
-        yield replace(one, rule=names[group])
+            taken_names.add(name)
+        yield replace(expectation, rule=names[group])
 
 
 def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | None) -> list[Expectation]:
@@ -225,16 +235,16 @@ def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | No
     key, time, floor = dataset.key, dataset.time_column, row_count_floor(unit, row_count_before)
     has_rows = f"there are rows, and not far fewer than in the previous unit: at least {floor}"
     not_null = f"no part of the key ({', '.join(key)}) is NULL"
-    distinct = f"no two rows share a key ({', '.join(key)})"
+    unique_key = f"no two rows share a key ({', '.join(key)})"
     begin, end = (epoch_number(dataset, at) if is_epoch(dataset) else at.isoformat() for at in (unit.begin, unit.end))
-    inside = {"min_value": begin, "max_value": end, "strict_max": True}
+    unit_range = {"min_value": begin, "max_value": end, "strict_max": True}
     return [
         expect("table_row_count_to_be_between", ROW_COUNT, has_rows, min_value=floor),
         *(expect("column_values_to_not_be_null", KEY_NOT_NULL, not_null, column=name) for name in key),
-        expect("column_values_to_be_between", INSIDE_UNIT, f"{time} lies inside the unit", column=time, **inside),
-        expect("compound_columns_to_be_unique", KEY_UNIQUE, distinct, column_list=list(key))
+        expect("column_values_to_be_between", INSIDE_UNIT, f"{time} lies inside the unit", column=time, **unit_range),
+        expect("compound_columns_to_be_unique", KEY_UNIQUE, unique_key, column_list=list(key))
         if len(key) > 1
-        else expect("column_values_to_be_unique", KEY_UNIQUE, distinct, column=key[0]),
+        else expect("column_values_to_be_unique", KEY_UNIQUE, unique_key, column=key[0]),
     ]
 
 
@@ -246,7 +256,7 @@ WARN_BELOW = 0.50
 """Fractions of the previous unit's row count. They allow for half-day sessions, dropped venues and foreign holidays."""
 
 
-def is_comparable(unit: Unit, row_count_before: int | None) -> bool:
+def is_row_count_comparable(unit: Unit, row_count_before: int | None) -> bool:
     """Return whether the previous unit's row count predicts this one's.
 
     It does not if the previous unit is missing or tiny, on weekends, when most markets are closed, or for units shorter
@@ -260,6 +270,6 @@ def is_comparable(unit: Unit, row_count_before: int | None) -> bool:
 
 def row_count_floor(unit: Unit, row_count_before: int | None, share: float = FAIL_BELOW) -> int:
     """Return a unit's minimum row count: a fraction of the previous unit's if they are comparable, otherwise 1."""
-    if row_count_before is None or not is_comparable(unit, row_count_before):
+    if row_count_before is None or not is_row_count_comparable(unit, row_count_before):
         return 1
     return max(1, int(row_count_before * share))

@@ -7,54 +7,54 @@ from collections.abc import Iterator
 from tiering.policy.reader import PolicyKey, read_sections
 
 POSTGRESQL, MONGODB, REDIS, S3 = "postgresql", "mongodb", "redis", "s3"
-ALWAYS = frozenset({POSTGRESQL, S3})
+REQUIRED_STORES = frozenset({POSTGRESQL, S3})
 """The ledger is in PostgreSQL and the lake in S3, whatever the datasets are."""
-OPTIONAL = (MONGODB, REDIS)
+OPTIONAL_STORES = (MONGODB, REDIS)
 CACHE = "cache"
 """`cache: redis` asks for the cache of the access client."""
 
 
-def stores_named(text: str, file: str) -> frozenset[str]:
+def used_stores(text: str, file: str) -> frozenset[str]:
     """Return the stores that a policy file uses, out of postgresql, mongodb, redis and s3.
 
     Raises:
         PolicyError: the text is not YAML. Nothing else is validated.
     """
-    return ALWAYS | set(keys_naming(text, file))
+    return REQUIRED_STORES | set(keys_by_store(text, file))
 
 
-def keys_naming(text: str, file: str) -> dict[str, list[str]]:
+def keys_by_store(text: str, file: str) -> dict[str, list[str]]:
     """Return, for MongoDB and for Redis, the keys of the policy file that name it. An unused store is left out."""
-    found: dict[str, list[str]] = {}
-    for key, store in _mentions(read_sections(text, PolicyKey(file))):
-        if isinstance(store, str) and store in OPTIONAL:
-            found.setdefault(store, []).append(key)
-    return found
+    keys: dict[str, list[str]] = {}
+    for key, store in _store_mentions(read_sections(text, PolicyKey(file))):
+        if isinstance(store, str) and store in OPTIONAL_STORES:
+            keys.setdefault(store, []).append(key)
+    return keys
 
 
-def files_named(text: str, file: str) -> list[str]:
+def referenced_files(text: str, file: str) -> list[str]:
     """Return the paths of the suites and SQL files that a policy file names, as it writes them."""
-    bodies = map(_mapping, _mapping(read_sections(text, PolicyKey(file)).get("datasets")).values())
+    bodies = map(_mapping_or_empty, _mapping_or_empty(read_sections(text, PolicyKey(file)).get("datasets")).values())
     values = (body.get(key) for body in bodies for key in ("suite", "schema"))
     return sorted({value for value in values if isinstance(value, str) and ("." in value or "/" in value)})
 
 
-def _mentions(document: dict[str, object]) -> Iterator[tuple[str, object]]:
+def _store_mentions(document: dict[str, object]) -> Iterator[tuple[str, object]]:
     """Yield each key whose value can be the name of a store, with that value."""
     yield CACHE, document.get(CACHE)
-    for name, body in _mapping(document.get("datasets")).items():
-        yield f"datasets.{name}", _mapping(body).get("hot")
+    for name, body in _mapping_or_empty(document.get("datasets")).items():
+        yield f"datasets.{name}", _mapping_or_empty(body).get("hot")
     for section in ("backup_strategy", "auto_scaling"):
-        yield from ((f"{section}.{store}", store) for store in _mapping(document.get(section)))
-    recovery = _mapping(document.get("disaster_recovery"))
-    for name, body in _mapping(recovery.get("components")).items():
+        yield from ((f"{section}.{store}", store) for store in _mapping_or_empty(document.get(section)))
+    recovery = _mapping_or_empty(document.get("disaster_recovery"))
+    for name, body in _mapping_or_empty(recovery.get("components")).items():
         for probe in body if isinstance(body, list) else [body]:
-            yield f"disaster_recovery.components.{name}", _mapping(probe).get("store")
-    for number, body in _mapping(recovery.get("tiers")).items():
-        components = _mapping(body).get("components")
+            yield f"disaster_recovery.components.{name}", _mapping_or_empty(probe).get("store")
+    for number, body in _mapping_or_empty(recovery.get("tiers")).items():
+        components = _mapping_or_empty(body).get("components")
         for component in components if isinstance(components, list) else ():
             yield f"disaster_recovery.tiers.{number}", component
 
 
-def _mapping(value: object) -> dict[object, object]:
+def _mapping_or_empty(value: object) -> dict[object, object]:
     return value if isinstance(value, dict) else {}

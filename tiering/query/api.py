@@ -10,7 +10,7 @@ a JSON object that maps columns to PostgreSQL's text. That column is present onl
 values cause a warning. Types that Parquet lacks, such as jsonb, enums and arrays, are returned as PostgreSQL's text,
 and compared as PostgreSQL compares them (statement.py).
 
-A query can read only the datasets (`duck.lock`), and writes nothing but DuckDB's spill files.
+A query can read only the datasets (`duck.lock_down`), and writes nothing but DuckDB's spill files.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from tiering.model import Column
 from tiering.model.table_time import epoch_number, is_epoch
 from tiering.policy.kinds import row_datasets
 from tiering.query.damage import explain_failure
-from tiering.query.engine import BoundFilter, DatasetScan, Progress, opened
+from tiering.query.engine import BoundFilter, DatasetScan, Progress, open_engine
 from tiering.query.kinds import scan_class_of
-from tiering.query.plan.syntax import Node, find_needs, require_data_only, require_select
+from tiering.query.plan.syntax import Node, find_dataset_needs, require_data_only, require_select
 from tiering.query.scans import plan_scan
-from tiering.query.statement import prepare, run
+from tiering.query.statement import prepare_statement, run_statement
 from tiering.query.stores import duck
 from tiering.stores.opening import Stores
 
@@ -87,30 +87,30 @@ def query(
         TimedOut: the query ran for longer than `timeout`.
     """
     with (
-        opened(stores, memory_limit, threads) as engine,
-        _naming_bad_objects(stores) as scans,
-        _stopped_after(timeout, engine, progress) as progress,
+        open_engine(stores, memory_limit, threads) as engine,
+        _diagnose_bad_objects(stores) as scans,
+        _enforce_timeout(timeout, engine, progress) as progress,
     ):
-        select = require_select(duck.parse(engine, statement))
+        select = require_select(duck.parse_sql(engine, statement))
         require_data_only(select)
         columns_of = _columns_of(stores, select)
-        needs = find_needs(select, {name: [c.name for c in columns] for name, columns in columns_of.items()})
+        needs = find_dataset_needs(select, {name: [c.name for c in columns] for name, columns in columns_of.items()})
         for need in needs:
             dataset = stores.policies.dataset(need.dataset)
             assert dataset is not None, "it has columns"
             scan = plan_scan(engine, dataset, select, need, columns_of[need.dataset])
-            first = epoch_number(scan.dataset, _BEFORE_ANY_ROW) if is_epoch(scan.dataset) else _BEFORE_ANY_ROW
-            bounds = (BoundFilter(scan.dataset.time_column, "<", (first,)),) if is_dry else scan.bounds
+            earliest_time = epoch_number(scan.dataset, _BEFORE_ANY_ROW) if is_epoch(scan.dataset) else _BEFORE_ANY_ROW
+            bounds = (BoundFilter(scan.dataset.time_column, "<", (earliest_time,)),) if is_dry else scan.bounds
             scans.append(replace(scan, bounds=bounds, now=now, warn=warn))
-        prepared = prepare(engine, stores, statement, select, scans)
+        prepared = prepare_statement(engine, stores, statement, select, scans)
         for scan in scans:
-            _fetch(engine, stores, scan, progress, may_use_replica)
-        duck.lock(engine)  # until here, only the statement's constants have been evaluated
-        return run(engine, stores, prepared, list(zip(scans, needs, strict=True)), warn)
+            _fetch_dataset(engine, stores, scan, progress, may_use_replica)
+        duck.lock_down(engine)  # until here, only the statement's constants have been evaluated
+        return run_statement(engine, stores, prepared, list(zip(scans, needs, strict=True)), warn)
 
 
 @contextmanager
-def stored_view(
+def open_stored_view(
     stores: Stores,
     scan: DatasetScan,
     *,
@@ -124,16 +124,16 @@ def stored_view(
     Unless `is_fetched`, the caller defines the view.
     """
     require_definition(stores, scan.dataset)
-    with opened(stores, memory_limit, threads) as engine, _naming_bad_objects(stores) as scans:
+    with open_engine(stores, memory_limit, threads) as engine, _diagnose_bad_objects(stores) as scans:
         scans.append(scan)
         if is_fetched:
-            _fetch(engine, stores, scan, lambda *_: None, may_use_replica)
-        with duck.mapped("read", scan.dataset.name):
+            _fetch_dataset(engine, stores, scan, lambda *_: None, may_use_replica)
+        with duck.map_errors("read", scan.dataset.name):
             yield engine
 
 
 @contextmanager
-def _stopped_after(timeout: timedelta | None, engine: Any, progress: Progress) -> Iterator[Progress]:
+def _enforce_timeout(timeout: timedelta | None, engine: Any, progress: Progress) -> Iterator[Progress]:
     """Interrupt DuckDB after `timeout`. Yield a `progress` that also ends a fetch at its next batch."""
     if timeout is None:
         yield progress
@@ -141,20 +141,20 @@ def _stopped_after(timeout: timedelta | None, engine: Any, progress: Progress) -
     error = errors.TimedOut("query", "SQL", f"no answer within {timeout.total_seconds():.0f} s")
     expired, ended = threading.Event(), threading.Event()
 
-    def watch() -> None:
+    def watch_deadline() -> None:
         while not ended.wait(0.1 if expired.is_set() else timeout.total_seconds()):
             expired.set()
             engine.interrupt()  # it reaches only the statement that is running
 
-    def advance(place: str, rows: int) -> None:
+    def report_progress(place: str, rows: int) -> None:
         if expired.is_set():
             raise error
         progress(place, rows)
 
-    watcher = threading.Thread(target=watch, daemon=True)
+    watcher = threading.Thread(target=watch_deadline, daemon=True)
     watcher.start()
     try:
-        yield advance
+        yield report_progress
     except errors.TieringError:
         if expired.is_set():
             raise error from None
@@ -165,7 +165,7 @@ def _stopped_after(timeout: timedelta | None, engine: Any, progress: Progress) -
 
 
 @contextmanager
-def _naming_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
+def _diagnose_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
     """Name the missing or damaged object behind an error of DuckDB. The caller lists its scans in the yielded list."""
     scans: list[DatasetScan] = []
     try:
@@ -173,7 +173,7 @@ def _naming_bad_objects(stores: Stores) -> Iterator[list[DatasetScan]]:
     except errors.StoreUnavailable as exc:
         for scan in scans if "404" in exc.cause else ():
             records = stores.ledger.units(scan.dataset.name, fingerprints=False)
-            readable.require_present(stores, [r for r in records if scan.overlaps(r.unit.begin, r.unit.end)])
+            readable.require_objects_exist(stores, [r for r in records if scan.overlaps(r.unit.begin, r.unit.end)])
         explain_failure(stores, scans, exc)
         raise
     except errors.PermanentError as exc:
@@ -185,7 +185,7 @@ def _columns_of(stores: Stores, select: Node) -> dict[str, tuple[Column, ...]]:
     """Return the columns of each dataset in the query."""
     candidates = {dataset.name: [dataset.time_column] for dataset in row_datasets(stores.policies)}
     columns = {}
-    for name in [need.dataset for need in find_needs(select, candidates)]:
+    for name in [need.dataset for need in find_dataset_needs(select, candidates)]:
         dataset = stores.policies.dataset(name)
         assert dataset is not None, "a candidate"
         require_definition(stores, dataset)
@@ -193,17 +193,17 @@ def _columns_of(stores: Stores, select: Node) -> dict[str, tuple[Column, ...]]:
     return columns
 
 
-def _fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress, may_use_replica: bool) -> None:
+def _fetch_dataset(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress, may_use_replica: bool) -> None:
     """Make a dataset's rows available as a view, and count the access."""
     marks.require_readable(stores, scan.dataset, scan.begin)
     begins = scan.fetch_from_replica(engine, stores, progress) if may_use_replica else None
     if begins is None:
-        begins = _materialise(engine, stores, scan, progress)
+        begins = _fetch_from_primary(engine, stores, scan, progress)
     if scan.now:
         stores.heat.touch(scan.dataset.name, scan.now, begins if len(begins) <= UNITS_HEATED_MAX else (), scan.symbols)
 
 
-def _materialise(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
+def _fetch_from_primary(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
     """Fetch a dataset's hot and warm rows and define its view. Retry if a unit moves meanwhile."""
     for attempt in range(1, ATTEMPTS + 1):
         try:

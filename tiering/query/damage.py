@@ -19,16 +19,16 @@ from tiering.stores.opening import Stores
 HASHED_OBJECTS_MAX, HASHED_BYTES_MAX = 32, 4 << 20
 
 
-def find_damaged(
+def find_damaged_object(
     engine: duck.Connection, stores: Stores, objects: Sequence[LiveObject], suspects: Collection[str]
 ) -> LiveObject | None:
     """Return an object that does not have its recorded hash. A missing one is left for the scan to report."""
-    if len(objects) <= HASHED_OBJECTS_MAX and sum(live.size_bytes for live in objects) <= HASHED_BYTES_MAX:
-        hashes = duck.hash_files(engine, [live.location for live in objects]) if objects else {}
+    if len(objects) <= HASHED_OBJECTS_MAX and sum(file.size_bytes for file in objects) <= HASHED_BYTES_MAX:
+        hashes = duck.hash_files(engine, [file.location for file in objects]) if objects else {}
         return next(
-            (live for live in objects if live.sha256 and hashes.get(live.location, live.sha256) != live.sha256), None
+            (file for file in objects if file.sha256 and hashes.get(file.location, file.sha256) != file.sha256), None
         )
-    return next((live for live in objects if live.location in suspects and _is_damaged(stores, live)), None)
+    return next((file for file in objects if file.location in suspects and _is_damaged(stores, file)), None)
 
 
 def explain_failure(stores: Stores, scans: Sequence[DatasetScan], error: errors.TieringError) -> None:
@@ -36,12 +36,12 @@ def explain_failure(stores: Stores, scans: Sequence[DatasetScan], error: errors.
     for scan in scans if duck.is_decoding_error(error) else ():
         with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
             objects = list_live_objects(connection, scan.dataset.name)
-        in_range = [live for live in objects if live.unit is None or scan.overlaps(live.unit.begin, live.unit.end)]
-        for live in [live for live in in_range if live.location in error.cause] or in_range:
-            if _is_damaged(stores, live):
-                raise describe_damage("read", live) from error
+        in_range = [file for file in objects if file.unit is None or scan.overlaps(file.unit.begin, file.unit.end)]
+        for file in [file for file in in_range if file.location in error.cause] or in_range:
+            if _is_damaged(stores, file):
+                raise describe_damage("read", file) from error
 
 
-def _is_damaged(stores: Stores, live: LiveObject) -> bool:
-    finding = check_object(stores, live, is_recorded=False)
+def _is_damaged(stores: Stores, file: LiveObject) -> bool:
+    finding = check_object(stores, file, is_recorded=False)
     return finding is not None and finding.code is not FindingCode.MISSING_OBJECT

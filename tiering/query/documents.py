@@ -19,19 +19,27 @@ from tiering.errors import NotFound
 from tiering.lifecycle.documents import locations, times
 from tiering.lifecycle.lake import readable
 from tiering.model import EXACT_COLUMN, Tier
-from tiering.policy.spans import EARLIEST, LATEST, joined, unit_of
-from tiering.query.engine import DatasetScan, Progress, append, define_view, fill, fill_superseded, quoted
+from tiering.policy.spans import EARLIEST, LATEST, merge_ranges, unit_bounds
+from tiering.query.engine import (
+    DatasetScan,
+    Progress,
+    append_batches,
+    define_view,
+    fill_superseded,
+    fill_table,
+    quote_identifier,
+)
 from tiering.query.lake import open_files
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
-from tiering.stores.bson.batches import RawBatch, only_ids
+from tiering.stores.bson.batches import RawBatch, id_only_batch
 from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN
-from tiering.stores.bson.text import id_element
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.text import parse_id
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.ledger.trash import audit_position, require_nothing_given_back
-from tiering.stores.ledger.units import units
+from tiering.stores.ledger.units import read_units
 from tiering.stores.opening import Stores
 
 IDS_AT_ONCE = 10_000
@@ -50,41 +58,49 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
         PolicyError: units have moved with another `time_format`.
     """
     dataset = scan.dataset
-    begin, end = _widened(scan)
-    hot, warm = locations.hot(stores, dataset), locations.warm(stores, dataset)
+    begin, end = _widen_to_units(scan)
+    hot, warm = locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)
     with stores.warm.transaction("query", dataset.name) as connection:
         position = audit_position(connection)
     is_bounded = any(bound.column == dataset.time_column for bound in scan.bounds)
-    late = _within(hot, [(begin, end)]) if is_bounded else hot.documents.read_matching(hot.collection, {})
-    fill(engine, scan, "late", _rows(scan, late), progress)
-    before = stores.ledger.units(dataset.name, fingerprints=False)
-    moved = [r for r in before if r.tier in (Tier.WARM, Tier.COLD) and r.unit.end > begin and r.unit.begin < end]
-    homes = [record.unit for record in moved]
-    sealed = _within(warm, joined((unit.begin, unit.end) for unit in homes))
-    if homes and not is_bounded:  # a warm document is undated if it was updated in place
-        sealed = chain(sealed, warm.read_undated())
-    fill(engine, scan, "sealed", _rows(scan, sealed), progress)
-    fill(engine, scan, "hot", (), progress)
-    fill(engine, scan, "warm", (), progress)
+    hot_batches = _read_ranges(hot, [(begin, end)]) if is_bounded else hot.documents.read_matching(hot.collection, {})
+    fill_table(engine, scan, "late", _typed_batches(scan, hot_batches), progress)
+    records = stores.ledger.units(dataset.name, fingerprints=False)
+    moved_records = [
+        r for r in records if r.tier in (Tier.WARM, Tier.COLD) and r.unit.end > begin and r.unit.begin < end
+    ]
+    moved_units = [record.unit for record in moved_records]
+    warm_batches = _read_ranges(warm, merge_ranges((unit.begin, unit.end) for unit in moved_units))
+    if moved_units and not is_bounded:  # a warm document is undated if it was updated in place
+        warm_batches = chain(warm_batches, warm.read_undated())
+    fill_table(engine, scan, "sealed", _typed_batches(scan, warm_batches), progress)
+    fill_table(engine, scan, "hot", (), progress)
+    fill_table(engine, scan, "warm", (), progress)
     with stores.warm.transaction("query", dataset.name) as connection:
         require_nothing_given_back(connection, dataset.name, position)
-        if units(connection, dataset.name, fingerprints=False) != before:
+        if read_units(connection, dataset.name, fingerprints=False) != records:
             raise NotFound("query", dataset.name, "units moved while being read")
     if advice := times.suggest_format(stores, dataset, begin, end):
         time = dataset.time_column
         scan.warn(f"{dataset.name} has undated documents, which every condition on {time} leaves out. {advice}")
-    cold = [record for record in moved if record.tier is Tier.COLD]
+    cold = [record for record in moved_records if record.tier is Tier.COLD]
     if scan.now:
         readable.require_all_readable(stores, cold, scan.now)
     _fill_superseded(engine, stores, scan, cold)
     files = _open_complete_files(engine, stores, scan, cold, progress)
     define_view(engine, scan, files)
-    if homes and is_bounded:
-        moved_count = sum(record.row_count for record in moved)
-        append(engine, scan, "late", _rows(scan, _hot_elsewhere(engine, scan, hot, moved_count)), lambda *_: None)
+    if moved_units and is_bounded:
+        moved_count = sum(record.row_count for record in moved_records)
+        append_batches(
+            engine,
+            scan,
+            "late",
+            _typed_batches(scan, _read_hot_outside_bounds(engine, scan, hot, moved_count)),
+            lambda *_: None,
+        )
         define_view(engine, scan, files)
     progress("cold files", len(cold))
-    return [unit.begin for unit in homes]
+    return [unit.begin for unit in moved_units]
 
 
 def _open_complete_files(
@@ -92,22 +108,24 @@ def _open_complete_files(
 ) -> list[str]:
     """Return the lake files that have the scan's fields. Load the documents of those from before one was declared."""
     files, _ = open_files(engine, stores, scan, cold)
-    declared = {field.name for field in scan.dataset.fields}
-    field_ids = [column.field_id for column in scan.columns if column.name in declared]
+    declared_names = {field.name for field in scan.dataset.fields}
+    field_ids = [column.field_id for column in scan.columns if column.name in declared_names]
     if not (files and field_ids):
         return files
-    with duck.mapped("read", scan.dataset.name):
+    with duck.map_errors("read", scan.dataset.name):
         statement = """SELECT file_name FROM parquet_schema($1) GROUP BY file_name
                        HAVING list_has_all(list(field_id), $2)"""
-        complete = {file for (file,) in engine.execute(statement, [files, field_ids]).fetchall()}
-    if complete.issuperset(files):
+        complete_files = {file for (file,) in engine.execute(statement, [files, field_ids]).fetchall()}
+    if complete_files.issuperset(files):
         return files
-    from tiering.lifecycle.documents.collections import file_batches  # deferred, as this is rarely needed
+    from tiering.lifecycle.documents.collections import read_file_batches  # deferred, as this is rarely needed
 
     for record in cold:
-        if record.location not in complete:  # also the parts of a compacted file
-            append(engine, scan, "warm", _rows(scan, file_batches(stores, scan.dataset, record)), progress)
-    return [record.location for record in cold if record.location in complete]
+        if record.location not in complete_files:  # also the parts of a compacted file
+            append_batches(
+                engine, scan, "warm", _typed_batches(scan, read_file_batches(stores, scan.dataset, record)), progress
+            )
+    return [record.location for record in cold if record.location in complete_files]
 
 
 def _fill_superseded(engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]) -> None:
@@ -120,29 +138,29 @@ def _fill_superseded(engine: Any, stores: Stores, scan: DatasetScan, cold: Seque
     groups = []
     for unit in (record.unit for record in cold):
         if keys := keys_of.get(unit.begin):
-            groups.append((typed(only_ids(keys), scan.dataset)[0].column("_id"), unit.begin, unit.end))
+            groups.append((to_lake_batch(id_only_batch(keys), scan.dataset)[0].column("_id"), unit.begin, unit.end))
     fill_superseded(engine, scan, groups)
 
 
-def _widened(scan: DatasetScan) -> tuple[datetime, datetime]:
+def _widen_to_units(scan: DatasetScan) -> tuple[datetime, datetime]:
     """Return the query's time bounds, widened to unit boundaries."""
     begin, end = EARLIEST, LATEST
     for bound in scan.bounds:
         if bound.column == scan.dataset.time_column:
             if bound.operator in (">", ">=", "="):
-                begin = max(begin, unit_of(min(bound.values), scan.dataset.unit)[0])
+                begin = max(begin, unit_bounds(min(bound.values), scan.dataset.unit)[0])
             if bound.operator in ("<", "<=", "="):
-                end = min(end, unit_of(max(bound.values), scan.dataset.unit)[1])
+                end = min(end, unit_bounds(max(bound.values), scan.dataset.unit)[1])
     return begin, end
 
 
-def _within(place: locations.DatasetCollection, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
+def _read_ranges(place: locations.DatasetCollection, ranges: Sequence[tuple[datetime, datetime]]) -> Iterator[RawBatch]:
     for begin, end in ranges:
         if begin < end:
             yield from place.documents.read(place.collection, place.time_field, begin, end)
 
 
-def _hot_elsewhere(
+def _read_hot_outside_bounds(
     engine: Any, scan: DatasetScan, hot: locations.DatasetCollection, moved_count: int
 ) -> Iterator[RawBatch]:
     """Yield the hot documents outside the bounds that have an older version in the view, and possibly others.
@@ -150,22 +168,24 @@ def _hot_elsewhere(
     The work is that of the smaller side: either the `_id`s of all are read, or those of the view are looked up.
     """
     if hot.documents.estimated_count(hot.collection) <= LOOKUP_COST * moved_count:
-        outside = {"$nor": [hot.time_field.filter(*_widened(scan))]}
-        yield from hot.documents.read_matching(hot.collection, outside, fields=[ID_COLUMN])
+        outside_filter = {"$nor": [hot.time_field.filter(*_widen_to_units(scan))]}
+        yield from hot.documents.read_matching(hot.collection, outside_filter, fields=[ID_COLUMN])
         return
     name = scan.dataset.name
-    with duck.mapped("read", name):
-        statement = f"SELECT _id FROM {quoted(name)} EXCEPT SELECT _id FROM {quoted(f'{name} late')}"
-        older = engine.execute(statement).to_arrow_table()
-    for batch in older.to_batches(IDS_AT_ONCE):
-        yield hot.documents.find(hot.collection, list(map(id_element, batch[0].to_pylist())))
+    with duck.map_errors("read", name):
+        statement = (
+            f"SELECT _id FROM {quote_identifier(name)} EXCEPT SELECT _id FROM {quote_identifier(f'{name} late')}"
+        )
+        older_ids = engine.execute(statement).to_arrow_table()
+    for batch in older_ids.to_batches(IDS_AT_ONCE):
+        yield hot.documents.find(hot.collection, list(map(parse_id, batch[0].to_pylist())))
 
 
-def _rows(scan: DatasetScan, batches: Iterable[RawBatch]) -> Iterator[pa.RecordBatch]:
+def _typed_batches(scan: DatasetScan, batches: Iterable[RawBatch]) -> Iterator[pa.RecordBatch]:
     names = [*arrow_schema(scan.columns).names]
     for batch in filter(len, batches):
-        rows, _ = typed(batch, scan.dataset)
+        rows, _ = to_lake_batch(batch, scan.dataset)
         if MD5_COLUMN in names:
-            hashes = [hashlib.md5(one, usedforsecurity=False).hexdigest() for one in batch.documents()]
+            hashes = [hashlib.md5(document, usedforsecurity=False).hexdigest() for document in batch.documents()]
             rows = rows.append_column(MD5_COLUMN, pa.array(hashes, pa.string()))
         yield rows.select([name for name in names if name != EXACT_COLUMN] + [EXACT_COLUMN])

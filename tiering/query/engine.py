@@ -47,7 +47,7 @@ _TYPES: dict[Kind, str] = {
     Kind.UUID: "UUID",
     Kind.EXACT_TEXT: "VARCHAR",
 }
-HALF_TYPED = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+KINDS_WITH_SPECIALS = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 """Column kinds that can have values which only `_exact` can hold."""
 
 
@@ -133,10 +133,10 @@ class DatasetScan(ABC):
         """The identity columns that are NULL if only `_exact` can hold the value. Never the time, which has a unit."""
         kinds = {column.name: column.kind for column in self.columns}
         time = self.dataset.time_column
-        return tuple(name for name in self.identity if name != time and kinds[name] in HALF_TYPED)
+        return tuple(name for name in self.identity if name != time and kinds[name] in KINDS_WITH_SPECIALS)
 
     @property
-    def visible(self) -> tuple[Column, ...]:
+    def visible_columns(self) -> tuple[Column, ...]:
         """The columns that the reader uses."""
         return tuple(column for column in self.columns if column.name not in self.only_for_identity)
 
@@ -144,7 +144,7 @@ class DatasetScan(ABC):
     def condition(self) -> tuple[str, list[Any]]:
         """The bounds as a condition for DuckDB, and its parameters."""
         tests = [
-            f"{quoted(b.column)} {'IN' if len(b.values) > 1 else b.operator} ({', '.join('?' * len(b.values))})"
+            f"{quote_identifier(b.column)} {'IN' if len(b.values) > 1 else b.operator} ({', '.join('?' * len(b.values))})"
             for b in self.bounds
         ]
         return " AND ".join(tests) or "true", [value for bound in self.bounds for value in bound.values]
@@ -159,28 +159,35 @@ class DatasetScan(ABC):
     @property
     def begin(self) -> datetime:
         """The earliest time that a matching row can have."""
-        lower = (b for b in self.bounds if b.column == self.dataset.time_column and b.operator in (">", ">=", "="))
-        return max((min(self._times(bound)) for bound in lower), default=EARLIEST)
+        lower_bounds = (
+            b for b in self.bounds if b.column == self.dataset.time_column and b.operator in (">", ">=", "=")
+        )
+        return max((min(self._bound_times(bound)) for bound in lower_bounds), default=EARLIEST)
 
-    def _times(self, bound: BoundFilter) -> Iterator[datetime]:
+    def _bound_times(self, bound: BoundFilter) -> Iterator[datetime]:
         return filter(None, (time_of(self.dataset, value) for value in bound.values))
 
     def overlaps(self, begin: datetime | None, end: datetime | None) -> bool:
         """Return whether `[begin, end)` can contain a matching row. None means unbounded."""
         for bound in self.bounds:
             if bound.column == self.dataset.time_column:
-                if bound.operator in (">", ">=", "=") and end is not None and end <= min(self._times(bound)):
+                if bound.operator in (">", ">=", "=") and end is not None and end <= min(self._bound_times(bound)):
                     return False
-                if bound.operator == "<" and isinstance(bound.values[0], int) and begin and begin in self._times(bound):
+                if (
+                    bound.operator == "<"
+                    and isinstance(bound.values[0], int)
+                    and begin
+                    and begin in self._bound_times(bound)
+                ):
                     return False
-                if bound.operator in ("<", "<=", "=") and begin is not None and begin > max(self._times(bound)):
+                if bound.operator in ("<", "<=", "=") and begin is not None and begin > max(self._bound_times(bound)):
                     return False
         return True
 
-    def cuts(self, begin: datetime, end: datetime) -> bool:
+    def splits_range(self, begin: datetime, end: datetime) -> bool:
         """Return whether a bound on the time lies inside `[begin, end)`, so that only some rows of it match."""
         bounds = (bound for bound in self.bounds if bound.column == self.dataset.time_column)
-        return any(b.operator == "=" or begin < at < end for b in bounds for at in self._times(b))
+        return any(b.operator == "=" or begin < at < end for b in bounds for at in self._bound_times(b))
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,42 +207,42 @@ class ColumnDefaults:
     def value_of(self, name: str) -> str:
         """Return the `default_value` of a column for `read_parquet`, which casts it."""
         text = self.typed.get(name)
-        return "NULL" if text is None else literal(text)
+        return "NULL" if text is None else quote_literal(text)
 
-    def completed(self, scan: str) -> str:
+    def patch_exact_column(self, scan: str) -> str:
         """Give the `_exact` column of a call of `read_parquet` the present names, and add the special values."""
         if not self.exact and not self.renamed:
             return scan
         cell = EXACT_COLUMN
         for names, files in self.renamed:
-            pairs = ", ".join(f"{literal(new)}, {exact_member(old)}" for new, old in names.items())
+            pairs = ", ".join(f"{quote_literal(new)}, {exact_member(old)}" for new, old in names.items())
             without_nulls = f"json_merge_patch('{{}}', json_object({pairs}))::VARCHAR"
-            cell = f"CASE WHEN {_is_in(files)} THEN {without_nulls} ELSE {cell} END"
+            cell = f"CASE WHEN {_file_condition(files)} THEN {without_nulls} ELSE {cell} END"
         for value, files in self.exact:
-            patch = f"CASE WHEN {_is_in(files)} THEN '{{}}' ELSE {literal(value)} END"
+            patch = f"CASE WHEN {_file_condition(files)} THEN '{{}}' ELSE {quote_literal(value)} END"
             cell = f"json_merge_patch(coalesce({cell}, '{{}}'), {patch})"
         with_names = f"{scan.removesuffix(')')}, filename = 'lake file')"
         return f"(SELECT * REPLACE (nullif({cell}::VARCHAR, '{{}}') AS {EXACT_COLUMN}) FROM {with_names})"
 
 
-def _is_in(files: Sequence[str]) -> str:
-    return f'list_contains([{", ".join(map(literal, files))}]::VARCHAR[], "lake file")'
+def _file_condition(files: Sequence[str]) -> str:
+    return f'list_contains([{", ".join(map(quote_literal, files))}]::VARCHAR[], "lake file")'
 
 
 def exact_member(name: str) -> str:
     """Return the expression of a column's text in `_exact`."""
     pointer = "/" + name.replace("~", "~0").replace("/", "~1")
-    return f"json_extract_string({EXACT_COLUMN}, {literal(pointer)})"
+    return f"json_extract_string({EXACT_COLUMN}, {quote_literal(pointer)})"
 
 
 @contextmanager
-def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
+def open_engine(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
     """Open a DuckDB connection for one query. It spills to the scratch directory."""
-    with temporary_directory("tiering-query-", stores.scratch_dir) as spill:
+    with temporary_directory("tiering-query-", stores.scratch_dir) as spill_dir:
         engine = duck.duckdb_connection(None, memory_limit=memory_limit, threads=threads)
         try:
-            with duck.mapped("open", "DuckDB"):
-                engine.execute(f"SET temp_directory = {literal(spill)}")
+            with duck.map_errors("open", "DuckDB"):
+                engine.execute(f"SET temp_directory = {quote_literal(spill_dir)}")
                 # Otherwise DuckDB resolves a misspelt table name to a Python variable of this module.
                 engine.execute("SET python_enable_replacements = false")
                 # Otherwise one thread reads the tiers in turn, and another spins while it waits for the lake.
@@ -249,8 +256,8 @@ def opened(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
 
 @contextmanager
 def single_threaded(engine: Any) -> Iterator[None]:
-    """Stop DuckDB's other threads for a series of `fill`s. A batch is inserted by one, while the others would spin."""
-    with duck.mapped("set threads of", "DuckDB"):
+    """Stop DuckDB's other threads for a series of `fill_table`s. A batch is inserted by one, while the others would spin."""
+    with duck.map_errors("set threads of", "DuckDB"):
         (threads,) = engine.execute("SELECT current_setting('threads')").fetchone()
         engine.execute("SET threads = 1")
         try:
@@ -259,20 +266,24 @@ def single_threaded(engine: Any) -> Iterator[None]:
             engine.execute(f"SET threads = {threads:d}")
 
 
-def fill(engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
+def fill_table(
+    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
+) -> int:
     """Create or replace the DuckDB table `<dataset> <place>` from batches, and count their rows."""
-    table = quoted(f"{scan.dataset.name} {place}")
-    columns = ", ".join(f"{quoted(column.name)} {_duck_type(column)}" for column in scan.columns)
-    with duck.mapped("fill", table):
+    table = quote_identifier(f"{scan.dataset.name} {place}")
+    columns = ", ".join(f"{quote_identifier(column.name)} {_duck_type(column)}" for column in scan.columns)
+    with duck.map_errors("fill", table):
         engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} ({columns}, {EXACT_COLUMN} VARCHAR)")
-    return append(engine, scan, place, batches, progress)
+    return append_batches(engine, scan, place, batches, progress)
 
 
-def append(engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress) -> int:
+def append_batches(
+    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
+) -> int:
     """Add batches to the DuckDB table `<dataset> <place>`, and count their rows. Columns that they lack are NULL."""
-    table, count = quoted(f"{scan.dataset.name} {place}"), 0
+    table, count = quote_identifier(f"{scan.dataset.name} {place}"), 0
     for batch in batches:
-        with duck.mapped("fill", table):
+        with duck.map_errors("fill", table):
             # As a stream, the batch is scanned without pyarrow.dataset, which takes long to import.
             engine.register("incoming", batch.__arrow_c_stream__())
             engine.execute(f"INSERT INTO {table} BY NAME SELECT * FROM incoming")
@@ -284,8 +295,8 @@ def append(engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.Reco
 
 def fill_superseded(engine: Any, scan: DatasetScan, groups: Sequence[tuple[pa.Array, datetime, datetime]]) -> None:
     """Create the table `<dataset> superseded`: the `_id`s to hide in the lake files, each with a time range."""
-    table = quoted(f"{scan.dataset.name} superseded")
-    with duck.mapped("fill", table):
+    table = quote_identifier(f"{scan.dataset.name} superseded")
+    with duck.map_errors("fill", table):
         engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} (_id VARCHAR, begins TIMESTAMPTZ, ends TIMESTAMPTZ)")
         for keys, begin, end in groups:
             engine.register("incoming", pa.table({"_id": keys}))
@@ -302,53 +313,55 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
     `files` and `defaults` come from `lake.open_files`.
     """
     name = scan.dataset.name
-    listed = ", ".join(quoted(c.name) for c in scan.columns) + (f", {EXACT_COLUMN}" if scan.wants_exact else "")
-    late, sealed = quoted(f"{name} late"), quoted(f"{name} sealed")
-    has = {table: bool(engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone()) for table in (late, sealed)}
-    over = [table for table in (late, sealed) if has[table]]
-    tests = _unless(scan, over, *scan.superseded_tests(engine))
+    select_list = ", ".join(quote_identifier(c.name) for c in scan.columns) + (
+        f", {EXACT_COLUMN}" if scan.wants_exact else ""
+    )
+    late, sealed = quote_identifier(f"{name} late"), quote_identifier(f"{name} sealed")
+    has_rows = {table: bool(engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone()) for table in (late, sealed)}
+    newer_tables = [table for table in (late, sealed) if has_rows[table]]
+    tests = _not_shadowed_clause(scan, newer_tables, *scan.superseded_tests(engine))
     parts = [
-        f"SELECT {listed} FROM {late}",
-        f"SELECT {listed} FROM {quoted(f'{name} hot')}",
-        f"SELECT {listed} FROM {sealed} AS r{_unless(scan, [late] if has[late] else [])}",
-        f"SELECT {listed} FROM {quoted(f'{name} warm')} AS r{tests}",
+        f"SELECT {select_list} FROM {late}",
+        f"SELECT {select_list} FROM {quote_identifier(f'{name} hot')}",
+        f"SELECT {select_list} FROM {sealed} AS r{_not_shadowed_clause(scan, [late] if has_rows[late] else [])}",
+        f"SELECT {select_list} FROM {quote_identifier(f'{name} warm')} AS r{tests}",
     ]
     if files:
-        hashed = f"md5(r.{quoted(RAW_COLUMN)}) AS {quoted(MD5_COLUMN)}"
-        lake = _parquet(scan, files, defaults or ColumnDefaults())
-        parts.append(f"SELECT {listed.replace(quoted(MD5_COLUMN), hashed)} FROM {lake} AS r{tests}")
-    with duck.mapped("define view", name):
-        engine.execute(f"CREATE OR REPLACE TEMP VIEW {quoted(name)} AS {' UNION ALL '.join(parts)}")
+        md5_column = f"md5(r.{quote_identifier(RAW_COLUMN)}) AS {quote_identifier(MD5_COLUMN)}"
+        lake = _read_parquet_call(scan, files, defaults or ColumnDefaults())
+        parts.append(f"SELECT {select_list.replace(quote_identifier(MD5_COLUMN), md5_column)} FROM {lake} AS r{tests}")
+    with duck.map_errors("define view", name):
+        engine.execute(f"CREATE OR REPLACE TEMP VIEW {quote_identifier(name)} AS {' UNION ALL '.join(parts)}")
 
 
-def _unless(scan: DatasetScan, over: Sequence[str], *other_tests: str) -> str:
-    same = " AND ".join(_same_value(scan, name) for name in scan.identity)
-    tests = [f"NOT EXISTS (SELECT 1 FROM {table} AS o WHERE {same})" for table in over]
+def _not_shadowed_clause(scan: DatasetScan, newer_tables: Sequence[str], *other_tests: str) -> str:
+    same_key = " AND ".join(_equality_condition(scan, name) for name in scan.identity)
+    tests = [f"NOT EXISTS (SELECT 1 FROM {table} AS o WHERE {same_key})" for table in newer_tables]
     tests += other_tests
     return f" WHERE {' AND '.join(tests)}" if tests else ""
 
 
-def _same_value(scan: DatasetScan, name: str) -> str:
-    column = quoted(name)
+def _equality_condition(scan: DatasetScan, name: str) -> str:
+    column = quote_identifier(name)
     if name not in scan.exact_identity:
         return f"o.{column} = r.{column}"
-    path = literal(f'$."{name}"')
+    path = quote_literal(f'$."{name}"')
     left, right = (f"json_extract_string({row}.{EXACT_COLUMN}, {path})" for row in "or")
     return f"(o.{column} = r.{column} OR (o.{column} IS NULL AND r.{column} IS NULL AND {left} = {right}))"
 
 
-def _parquet(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:
+def _read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:
     """Read lake files by field id, so that a column added after a file was written has its initial default."""
     fields = [(c.field_id, c.name, _duck_type(c)) for c in scan.columns if c.name not in (MD5_COLUMN, RAW_COLUMN)]
     if {MD5_COLUMN, RAW_COLUMN} & {c.name for c in scan.columns}:
         fields.append((RAW_FIELD_ID, RAW_COLUMN, "BLOB"))
     fields += [(EXACT_FIELD_ID, EXACT_COLUMN, "VARCHAR")] if scan.wants_exact or scan.exact_identity else []
     schema = ", ".join(
-        f"{number}: {{name: {literal(name)}, type: {literal(kind)}, default_value: {defaults.value_of(name)}}}"
+        f"{number}: {{name: {quote_literal(name)}, type: {quote_literal(kind)}, default_value: {defaults.value_of(name)}}}"
         for number, name, kind in fields
     )
-    call = f"read_parquet([{', '.join(map(literal, files))}], schema = MAP {{{schema}}})"
-    return defaults.completed(call) if scan.wants_exact else call
+    call = f"read_parquet([{', '.join(map(quote_literal, files))}], schema = MAP {{{schema}}})"
+    return defaults.patch_exact_column(call) if scan.wants_exact else call
 
 
 def _duck_type(column: Column) -> str:
@@ -357,11 +370,11 @@ def _duck_type(column: Column) -> str:
     return _TYPES[column.kind]
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     """Quote an identifier for DuckDB."""
     return '"' + name.replace('"', '""') + '"'
 
 
-def literal(value: str) -> str:
+def quote_literal(value: str) -> str:
     """Quote a string literal for DuckDB."""
     return "'" + value.replace("'", "''") + "'"

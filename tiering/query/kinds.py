@@ -15,10 +15,10 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.query import tables
 from tiering.query.defaults import lake_defaults
-from tiering.query.engine import HALF_TYPED, ColumnDefaults, DatasetScan, Progress, quoted
+from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, Progress, quote_identifier
 from tiering.query.plan.aggregates import AggregateSummary, find_summary
 from tiering.query.plan.syntax import Node
-from tiering.query.replicas import with_replica
+from tiering.query.replicas import open_replica
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.opening import Stores
 
@@ -39,7 +39,7 @@ class TableScan(DatasetScan):
 
     @override
     def fetch_from_replica(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime] | None:
-        with with_replica(stores) as on_replica:
+        with open_replica(stores) as on_replica:
             if on_replica is None:
                 return None
             try:
@@ -52,7 +52,7 @@ class TableScan(DatasetScan):
 
     @override
     def find_summary(self, select: Node) -> AggregateSummary | None:
-        return find_summary(select, self.visible, self.dataset.table_key or self.dataset.key)
+        return find_summary(select, self.visible_columns, self.dataset.table_key or self.dataset.key)
 
     @override
     def lake_defaults(self, engine: Any, stores: Stores, files: Sequence[str]) -> ColumnDefaults:
@@ -61,12 +61,12 @@ class TableScan(DatasetScan):
     @property
     @override
     def postgres_text_columns(self) -> list[str]:
-        return [column.name for column in self.visible if column.kind is Kind.EXACT_TEXT]
+        return [column.name for column in self.visible_columns if column.kind is Kind.EXACT_TEXT]
 
     @property
     @override
     def half_typed_columns(self) -> set[str]:
-        return {column.name for column in self.columns if column.kind in HALF_TYPED}
+        return {column.name for column in self.columns if column.kind in KINDS_WITH_SPECIALS}
 
     @property
     @override
@@ -95,7 +95,7 @@ class DocumentScan(DatasetScan):
 
     @override
     def superseded_tests(self, engine: Any) -> list[str]:
-        table, time = quoted(f"{self.dataset.name} superseded"), quoted(self.dataset.time_column)
+        table, time = quote_identifier(f"{self.dataset.name} superseded"), quote_identifier(self.dataset.time_column)
         if not engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone():
             return []  # for speed
         same_document = f"s._id = r._id AND r.{time} >= s.begins AND r.{time} < s.ends"

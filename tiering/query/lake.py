@@ -8,7 +8,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.integrity.damage import describe_damage
-from tiering.query.damage import find_damaged
+from tiering.query.damage import find_damaged_object
 from tiering.query.engine import ColumnDefaults, DatasetScan
 from tiering.query.stores import duck
 from tiering.stores.lake.compact import CompactedFile, list_compacted
@@ -32,28 +32,28 @@ def open_files(
         compacted = list_compacted(connection, scan.dataset.name) if len(files) > 1 else []
     defaults = scan.lake_defaults(engine, stores, files)
     # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
-    wanted = set(files)
-    usable = [file for file in compacted if wanted.issuperset(file.parts) and file.location not in suspects]
+    unit_files = set(files)
+    usable_files = [file for file in compacted if unit_files.issuperset(file.parts) and file.location not in suspects]
     # A compacted file has the defaults and column names of the day it was written, which may since have changed.
-    if defaults.typed or defaults.renamed or not (usable and _are_readable(engine, stores, usable)):
-        usable = []
-    replaced = {part for file in usable for part in file.parts}
-    own = [LiveObject.of_unit(record) for record in cold if record.location not in replaced]
-    if damaged := find_damaged(engine, stores, own, suspects):
-        raise describe_damage("read", damaged)
-    files = [*(file.location for file in usable), *(live.location for live in own)]
-    duck.allow(engine, files)
+    if defaults.typed or defaults.renamed or not (usable_files and _are_files_readable(engine, stores, usable_files)):
+        usable_files = []
+    replaced_parts = {part for file in usable_files for part in file.parts}
+    unit_objects = [LiveObject.of_unit(record) for record in cold if record.location not in replaced_parts]
+    if damaged_file := find_damaged_object(engine, stores, unit_objects, suspects):
+        raise describe_damage("read", damaged_file)
+    files = [*(file.location for file in usable_files), *(file.location for file in unit_objects)]
+    duck.allow_files(engine, files)
     return files, defaults
 
 
-def _are_readable(engine: Any, stores: Stores, files: Sequence[CompactedFile]) -> bool:
+def _are_files_readable(engine: Any, stores: Stores, files: Sequence[CompactedFile]) -> bool:
     """Read the files' footers, which DuckDB keeps. Only the parts are authoritative, so a bad file is no error."""
     duck.connect_to_files(engine, stores.objects, [file.location for file in files])
     objects = [LiveObject(file.dataset, None, file.location, file.size_bytes, file.sha256) for file in files]
     try:
-        if find_damaged(engine, stores, objects, ()):
+        if find_damaged_object(engine, stores, objects, ()):
             return False
-        with duck.mapped("read", files[0].dataset):
+        with duck.map_errors("read", files[0].dataset):
             statement = "SELECT sum(num_rows) FROM parquet_file_metadata($1)"
             (count,) = engine.execute(statement, [[file.location for file in files]]).fetchone()
     except errors.TieringError as exc:

@@ -15,9 +15,9 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.model.text import format_bytes
-from tiering.query.engine import literal, quoted
+from tiering.query.engine import quote_identifier, quote_literal
 from tiering.query.plan.nodes import TextOrigin
-from tiering.query.plan.operands import Macro, MacroPurpose, refusal
+from tiering.query.plan.operands import Macro, MacroPurpose, column_error
 from tiering.query.plan.rewrite import INTERVAL_OF_PARTS, INTERVAL_PARTS
 from tiering.query.plan.text_types import DIGITS, ComparisonFamily, decimal_conversion
 from tiering.query.stores import catalog
@@ -27,7 +27,7 @@ from tiering.stores.postgres.connection import Postgres
 RANKED_MAX, RANKED_BYTES_MAX = 1_000_000, 100_000_000
 """The most distinct values, and their total size, that are sent to PostgreSQL to be sorted."""
 
-_OF_INTERVALS = (
+_INTERVAL_MACROS = (
     f"{INTERVAL_PARTS[0]}(x) AS year(x) * 12 + month(x)",
     f"{INTERVAL_PARTS[1]}(x) AS day(x)",
     f"{INTERVAL_PARTS[2]}(x) AS (hour(x) * 60 + minute(x)) * 60000000 + microsecond(x)",
@@ -52,7 +52,11 @@ class Macros:
         # Grouping comes first, because it changes the texts in the views.
         for macro in sorted(macros, key=lambda macro: macro.purpose is not MacroPurpose.GROUPING):
             self._define(macro)
-            if macro.purpose is MacroPurpose.GROUPING and self._respell(macro) and not macro.origin.type.is_number:
+            if (
+                macro.purpose is MacroPurpose.GROUPING
+                and self._unify_spellings(macro)
+                and not macro.origin.type.is_number
+            ):
                 names = ", ".join(macro.origin.names)
                 yield f"Equal values of {names} are spelled in several ways. The result uses one of them."
 
@@ -60,63 +64,65 @@ class Macros:
         origin, kind = macro.origin, macro.origin.type
         body, is_exact = kind.conversion, kind.family is ComparisonFamily.NATIVE
         if kind.family is ComparisonFamily.NUMERIC:
-            texts, values = self._texts(origin)
-            found = self.engine.execute(f"SELECT DISTINCT {DIGITS} FROM ({texts})", values).fetchall()
-            body, is_exact = decimal_conversion([digits for (digits,) in found])
+            texts, values = self._texts_query(origin)
+            rows = self.engine.execute(f"SELECT DISTINCT {DIGITS} FROM ({texts})", values).fetchall()
+            body, is_exact = decimal_conversion([digits for (digits,) in rows])
         if macro.purpose is MacroPurpose.EQUALITY:
-            body = self._spelling(origin)
+            body = self._spelling_expression(origin)
         elif macro.purpose is not MacroPurpose.VALUE and not is_exact:
-            body = self._rank(macro)
+            body = self._rank_expression(macro)
         problem = (
             "is NaN, infinite or wider than 38 digits"
             if kind.family is ComparisonFamily.NUMERIC
             else "is not a plain list"
         )
-        error = refusal(origin, f"has a value that {problem}")
+        error = column_error(origin, f"has a value that {problem}")
         if macro.purpose is MacroPurpose.VALUE:
-            body = body.replace("error(refusal)", f"error({literal(f'{error.cause}. {error.hint}')})")
+            body = body.replace("error(refusal)", f"error({quote_literal(f'{error.cause}. {error.hint}')})")
         self.engine.execute(f"CREATE TEMP MACRO {macro.name}(x VARCHAR) AS {body}")
-        for definition in _OF_INTERVALS if kind.family is ComparisonFamily.INTERVAL else ():
+        for definition in _INTERVAL_MACROS if kind.family is ComparisonFamily.INTERVAL else ():
             self.engine.execute(f"CREATE OR REPLACE TEMP MACRO {definition}")
 
-    def _texts(self, origin: TextOrigin) -> tuple[str, list[Any]]:
+    def _texts_query(self, origin: TextOrigin) -> tuple[str, list[Any]]:
         """Return a query for the texts `x` that an origin can yield, and its parameters."""
         parts, values = ["SELECT unnest(?::VARCHAR[]) AS x"], [sorted(origin.constants)]
         for dataset, column in sorted(origin.columns):
             condition, bounds = self.views[dataset].scan.condition
             parts.append(
-                f"SELECT {quoted(column)} FROM {quoted(dataset)} WHERE {quoted(column)} NOTNULL AND {condition}"
+                f"SELECT {quote_identifier(column)} FROM {quote_identifier(dataset)} WHERE {quote_identifier(column)} NOTNULL AND {condition}"
             )
             values += bounds
         return " UNION ALL ".join(parts), values
 
-    def _spelling(self, origin: TextOrigin) -> str:
+    def _spelling_expression(self, origin: TextOrigin) -> str:
         """Return an expression that spells the constants as the stored values are spelled."""
-        with _asking(origin):
-            spelled = catalog.spellings(self.database, origin.type, sorted(origin.constants))
-        cases = " ".join(f"WHEN {literal(old)} THEN {literal(new)}" for old, new in spelled.items() if old != new)
+        with _explain_comparison_errors(origin):
+            spellings = catalog.canonical_spellings(self.database, origin.type, sorted(origin.constants))
+        cases = " ".join(
+            f"WHEN {quote_literal(old)} THEN {quote_literal(new)}" for old, new in spellings.items() if old != new
+        )
         return f"CASE x {cases} ELSE x END" if cases else "x"
 
-    def _rank(self, macro: Macro) -> str:
+    def _rank_expression(self, macro: Macro) -> str:
         """Return an expression for the rank of the text `x` in PostgreSQL's order."""
-        texts, values = self._texts(macro.origin)
+        texts, values = self._texts_query(macro.origin)
         self.engine.execute(f"CREATE OR REPLACE TEMP TABLE tiering_texts AS SELECT DISTINCT x FROM ({texts})", values)
         count, size = self.engine.execute("SELECT count(*), coalesce(sum(strlen(x)), 0) FROM tiering_texts").fetchone()
         if count > RANKED_MAX or size > RANKED_BYTES_MAX:
             limit = f"{RANKED_MAX:,} values or {format_bytes(RANKED_BYTES_MAX)}"
-            raise refusal(
+            raise column_error(
                 macro.origin, f"has {count:,} distinct values in the time range; at most {limit} are compared"
             )
-        distinct = self.engine.execute("FROM tiering_texts").to_arrow_table().column(0).to_pylist()
-        with _asking(macro.origin):
-            groups = catalog.equal_values(self.database, macro.origin.type, distinct)
-        rank = self._index(f"{macro.name}_first", [group[0] for group in groups])
-        others = {text: number for number, group in enumerate(groups) for text in group[1:]}
-        if not others:
+        distinct_texts = self.engine.execute("FROM tiering_texts").to_arrow_table().column(0).to_pylist()
+        with _explain_comparison_errors(macro.origin):
+            groups = catalog.group_equal_values(self.database, macro.origin.type, distinct_texts)
+        rank = self._index_expression(f"{macro.name}_first", [group[0] for group in groups])
+        other_ranks = {text: number for number, group in enumerate(groups) for text in group[1:]}
+        if not other_ranks:
             return rank
-        return f"coalesce({rank}, {list(others.values())}[{self._index(f'{macro.name}_other', list(others))} + 1])"
+        return f"coalesce({rank}, {list(other_ranks.values())}[{self._index_expression(f'{macro.name}_other', list(other_ranks))} + 1])"
 
-    def _index(self, name: str, texts: Sequence[str]) -> str:
+    def _index_expression(self, name: str, texts: Sequence[str]) -> str:
         """Return an expression for the index of `x` in a list of texts, which takes constant time."""
         if not texts:
             return "NULL::BIGINT"
@@ -125,12 +131,12 @@ class Macros:
         self.engine.unregister("incoming")
         return f"enum_code(TRY_CAST(x AS {name}))::BIGINT"
 
-    def _respell(self, macro: Macro) -> bool:
+    def _unify_spellings(self, macro: Macro) -> bool:
         """Give equal values, such as 1.0 and 1.00, one spelling in the views. Return whether there are any."""
-        texts, values = self._texts(macro.origin)
+        texts, values = self._texts_query(macro.origin)
         table = f"{macro.name}_spellings"
         # A constant of the statement cannot be respelled, so its spelling wins.
-        order = f"list_contains([{', '.join(map(literal, macro.origin.constants))}], x) DESC, length(x), x"
+        order = f"list_contains([{', '.join(map(quote_literal, macro.origin.constants))}], x) DESC, length(x), x"
         (count,) = self.engine.execute(
             f"""CREATE TEMP TABLE {table} AS
                 SELECT x, first(x) OVER (PARTITION BY {macro.name}(x) ORDER BY {order}) AS chosen
@@ -138,17 +144,19 @@ class Macros:
             values,
         ).fetchone()
         for dataset, column in macro.origin.columns if count else ():
-            stored = f"{self.views[dataset].stored}.{quoted(column)}"
-            self.views[dataset].replace(column, f"coalesce((SELECT chosen FROM {table} WHERE x = {stored}), {stored})")
+            stored_value = f"{self.views[dataset].stored_view}.{quote_identifier(column)}"
+            self.views[dataset].replace_column(
+                column, f"coalesce((SELECT chosen FROM {table} WHERE x = {stored_value}), {stored_value})"
+            )
         return bool(count)
 
 
 @contextmanager
-def _asking(origin: TextOrigin) -> Iterator[None]:
+def _explain_comparison_errors(origin: TextOrigin) -> Iterator[None]:
     """Name the columns if PostgreSQL rejects a comparison."""
     try:
         yield
     except (errors.AccessDenied, errors.TransientError):
         raise
     except errors.TieringError as exc:
-        raise refusal(origin, f"cannot be compared: {exc.cause}") from exc
+        raise column_error(origin, f"cannot be compared: {exc.cause}") from exc

@@ -17,41 +17,41 @@ from tiering import errors
 from tiering.model.backup import lsn_number
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import find_replicas, replayed
+from tiering.stores.postgres.standby import find_replicas, replayed_lsn
 
 WAIT_SECONDS_MAX, PAUSE_SECONDS = 0.5, 0.01
 PAGE_BYTES, HEADER_BYTES = 8192, (24, 40)
 
 
 @contextmanager
-def with_replica(stores: Stores) -> Iterator[Stores | None]:
+def open_replica(stores: Stores) -> Iterator[Stores | None]:
     """Yield the stores with a replica as the hot database, or None if there is no replica or it is lagging."""
-    replicas, until = find_replicas(stores.hot)
+    replicas, target_lsn = find_replicas(stores.hot)
     if not replicas:
         yield None
         return
     with closing(random.choice(replicas)) as replica:  # noqa: S311 - not a secret
-        is_current = _has_replayed(replica, last_end(lsn_number(until)))
+        is_current = _has_replayed(replica, last_record_end(lsn_number(target_lsn)))
         yield replace(stores, hot=replica, is_one_database=False) if is_current else None
 
 
-def last_end(position: int) -> int:
+def last_record_end(position: int) -> int:
     """Return the LSN at which the last WAL record ends, given the next one's start. A page header can lie between.
 
     Page headers have 24 bytes, or 40 at the start of a segment. Source: PostgreSQL's xlog_internal.h.
     """
-    within = position % PAGE_BYTES
-    return position - within if within in HEADER_BYTES else position
+    page_offset = position % PAGE_BYTES
+    return position - page_offset if page_offset in HEADER_BYTES else position
 
 
-def _has_replayed(replica: Postgres, until: int) -> bool:
+def _has_replayed(replica: Postgres, target_lsn: int) -> bool:
     """Wait briefly for a replica to replay the WAL up to an LSN, and return whether it has."""
     deadline = time.monotonic() + WAIT_SECONDS_MAX
     try:
-        while (at := replayed(replica)) is not None and at < until:
+        while (replay_lsn := replayed_lsn(replica)) is not None and replay_lsn < target_lsn:
             if time.monotonic() > deadline:
                 return False
             time.sleep(PAUSE_SECONDS)
     except errors.TieringError:
         return False
-    return at is not None
+    return replay_lsn is not None

@@ -11,13 +11,13 @@ from typing import Any
 from tiering import errors
 from tiering.model import Column, Dataset, Kind
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import HALF_TYPED, BoundFilter, DatasetScan
+from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan
 from tiering.query.kinds import scan_class_of
 from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
 
 _NUMBERS = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.DECIMAL)
-_TRUNCATED = (Kind.TIMESTAMP, Kind.DATE)
+_TRUNCATING_KINDS = (Kind.TIMESTAMP, Kind.DATE)
 """The cast of a constant to these can drop a part of it, so their bounds may let more rows pass than the query does."""
 
 
@@ -25,41 +25,41 @@ def plan_scan(
     engine: Any, dataset: Dataset, select: Node, need: DatasetNeed, columns: tuple[Column, ...]
 ) -> DatasetScan:
     """Evaluate the constants of a dataset's filters, and return its scan."""
-    wanted = set(need.columns)
+    used_names = set(need.columns)
     if need.wants_exact:
         # `_exact` covers only fetched columns, so fetch every column that can have such a value.
-        wanted |= {c.name for c in columns if c.kind in HALF_TYPED}
-    if not wanted or any(c.unknown_until for c in columns):
-        wanted.add(dataset.time_column)
-    kept = tuple(c for c in columns if c.name in wanted or c.name in dataset.key)
+        used_names |= {c.name for c in columns if c.kind in KINDS_WITH_SPECIALS}
+    if not used_names or any(c.unknown_until for c in columns):
+        used_names.add(dataset.time_column)
+    scan_columns = tuple(c for c in columns if c.name in used_names or c.name in dataset.key)
     # The rows in which a column's value is unknown must be seen, to warn of them.
     kinds = {c.name: c.kind for c in columns if not c.unknown_until}
-    filters = [one for one in need.filters if one.column in kinds]
-    bounds = [bound for one in filters if (bound := _evaluate(engine, one, kinds[one.column]))]
+    filters = [condition for condition in need.filters if condition.column in kinds]
+    bounds = [bound for condition in filters if (bound := _evaluate_filter(engine, condition, kinds[condition.column]))]
     scan = scan_class_of(dataset)(
         dataset,
-        kept,
+        scan_columns,
         tuple(bound for bound in bounds if bound.column in dataset.key),
         wants_exact=True,
-        only_for_identity=frozenset(dataset.key) - wanted,
+        only_for_identity=frozenset(dataset.key) - used_names,
         value_bounds=tuple(bound for bound in bounds if bound.column not in dataset.key),
     )
-    is_plain = all(c.kind is not Kind.EXACT_TEXT and not c.unknown_until for c in scan.visible)
+    is_plain = all(c.kind is not Kind.EXACT_TEXT and not c.unknown_until for c in scan.visible_columns)
     if need.wants_exact or not is_plain:
         return scan
     summary = scan.find_summary(select)
-    if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATED for bound in bounds):
+    if summary and count_filters(select) == sum(kinds[bound.column] not in _TRUNCATING_KINDS for bound in bounds):
         return replace(scan, summary=summary)
     return scan
 
 
-def _evaluate(engine: Any, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
+def _evaluate_filter(engine: Any, condition: ColumnFilter, kind: Kind) -> BoundFilter | None:
     """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
     values: list[Any] = []
-    is_time = kind in (Kind.TIMESTAMPTZ, *_TRUNCATED)
+    is_time = kind in (Kind.TIMESTAMPTZ, *_TRUNCATING_KINDS)
     form = f"epoch_us(CAST(({{}}) AS {kind}))" if is_time else "({})::UUID::VARCHAR" if kind is Kind.UUID else "({})"
     for node in condition.values:
-        value = _constant(engine, node, form)
+        value = _evaluate_constant(engine, node, form)
         if is_time and isinstance(value, int):
             try:
                 values.append(EPOCH + timedelta(microseconds=value))
@@ -69,7 +69,7 @@ def _evaluate(engine: Any, condition: ColumnFilter, kind: Kind) -> BoundFilter |
             values.append(value)
         else:
             return None
-    is_truncated = kind in _TRUNCATED and condition.operator in ("<", ">")
+    is_truncated = kind in _TRUNCATING_KINDS and condition.operator in ("<", ">")
     return BoundFilter(condition.column, condition.operator + "=" * is_truncated, tuple(values))
 
 
@@ -82,9 +82,9 @@ def _is_comparable(kind: Kind, operator: str, value: object) -> bool:
     return kind in _NUMBERS and type(value) is int and abs(value) < 2**53
 
 
-def _constant(engine: Any, node: Mapping[str, Any], form: str) -> Any:
+def _evaluate_constant(engine: Any, node: Mapping[str, Any], form: str) -> Any:
     try:
-        with duck.mapped("evaluate", "constant"):
+        with duck.map_errors("evaluate", "constant"):
             return engine.execute(f"SELECT {form.format(duck.expression_text(engine, node))}").fetchone()[0]
     except errors.TieringError:
         return None  # running the query will report the error

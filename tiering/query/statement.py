@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model import EXACT_COLUMN
 from tiering.query.engine import DatasetScan
 from tiering.query.export.values import NUMBER_AS_TEXT
@@ -21,9 +21,9 @@ from tiering.query.macros import Macros
 from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_numeric
 from tiering.query.plan.operands import Macro, OperandRewriter
 from tiering.query.plan.rewrite import StatementRewriter
-from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, walk
+from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, walk_tree
 from tiering.query.stores import catalog, duck
-from tiering.query.summaries import over_summaries
+from tiering.query.summaries import rewrite_over_summaries
 from tiering.query.views import DatasetView
 from tiering.stores.opening import Stores
 
@@ -53,66 +53,68 @@ class PreparedStatement:
     warnings: Sequence[str]
 
 
-def prepare(engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[DatasetScan]) -> PreparedStatement:
+def prepare_statement(
+    engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[DatasetScan]
+) -> PreparedStatement:
     """Rewrite a statement that computes with columns that are stored as text, or whose scan has a summary.
 
     Raises:
         BadQuery: an operation on such a column cannot give PostgreSQL's answer.
     """
-    datasets = {scan.dataset.name: _fields(stores, scan, EXACT_COLUMN in text.lower()) for scan in scans}
+    datasets = {scan.dataset.name: _dataset_fields(stores, scan, EXACT_COLUMN in text.lower()) for scan in scans}
     rewriter = StatementRewriter(OperandRewriter(text), partial(duck.expression_text, engine))
-    rewritten, outputs, warnings = select, [], []
-    if any(one.origin for fields in datasets.values() for one in fields):
-        rewritten = deepcopy(select)
-        outputs = rewriter.statement(rewritten, datasets)
+    new_select, outputs, warnings = select, [], []
+    if any(field.origin for fields in datasets.values() for field in fields):
+        new_select = deepcopy(select)
+        outputs = rewriter.rewrite(new_select, datasets)
     if scans and scans[0].summary:
-        rewritten = over_summaries(engine, select, scans[0], scans[0].summary)
+        new_select = rewrite_over_summaries(engine, select, scans[0], scans[0].summary)
     if names := ", ".join(sorted(rewriter.unconverted)):
         warnings.append(f"SUMMARIZE and COLUMNS(…) compare {names} as text. Name a column to compare its values.")
-    if any(is_plain_numeric(node, text) for node in walk(rewritten)):
+    if any(is_plain_numeric(node, text) for node in walk_tree(new_select)):
         warnings.append(
             "A cast to NUMERIC rounds to 3 decimal places in DuckDB. To keep more, write `::numeric(38, 10)`."
         )
-    text = text if rewritten == select else duck.query_text(engine, rewritten)
+    text = text if new_select == select else duck.query_text(engine, new_select)
     return PreparedStatement(text, list(rewriter.operands.macros.values()), outputs, warnings)
 
 
-def _fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[ResultField]:
+def _dataset_fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[ResultField]:
     dataset = scan.dataset.name
     as_text = scan.postgres_text_columns
-    types = catalog.text_types(stores.hot, dataset_named(stores, dataset), as_text) if as_text else {}
+    types = catalog.text_types(stores.hot, require_dataset(stores, dataset), as_text) if as_text else {}
     origins = {name: TextOrigin(kind, frozenset({(dataset, name)})) for name, kind in types.items()}
-    return [ResultField(c.name, origins.get(c.name)) for c in scan.visible] + (
+    return [ResultField(c.name, origins.get(c.name)) for c in scan.visible_columns] + (
         [ResultField(EXACT_COLUMN)] if has_exact else []
     )
 
 
-def run(
+def run_statement(
     engine: Any,
     stores: Stores,
     prepared: PreparedStatement,
-    fetched: Sequence[tuple[DatasetScan, DatasetNeed]],
+    scans: Sequence[tuple[DatasetScan, DatasetNeed]],
     warn: Callable[[str], None],
 ) -> pa.Table:
     """Run a statement on the datasets' views. Raises BadQuery with a hint that fits DuckDB's error."""
-    with _explained(stores), duck.mapped("query", "SQL"):
-        views = {need.dataset: DatasetView(engine, scan, need) for scan, need in fetched}
+    with _add_error_hints(stores), duck.map_errors("query", "SQL"):
+        views = {need.dataset: DatasetView(engine, scan, need) for scan, need in scans}
         warnings = [*prepared.warnings, *Macros(engine, stores.hot, views).define(prepared.macros)]
-        result = _execute(engine, prepared.text, list(views.values()))
+        result = _execute_with_widening(engine, prepared.text, list(views.values()))
         warnings += [warning for view in views.values() for warning in view.missing_values()]
     for warning in warnings:
         warn(warning)
     return _with_numbers_marked(result, prepared.outputs)
 
 
-def _execute(engine: Any, text: str, views: Sequence[DatasetView]) -> pa.Table:
+def _execute_with_widening(engine: Any, text: str, views: Sequence[DatasetView]) -> pa.Table:
     """Execute a statement. After an overflow, repeat it with wider decimals, and then with fewer decimal places.
 
     Starting with 128 bits would slow down every query and change the types in exported files.
     """
     for trims in (False, True):
         try:
-            with duck.mapped("query", "SQL"):
+            with duck.map_errors("query", "SQL"):
                 return engine.execute(text).to_arrow_table()
         except errors.PermanentError as exc:
             if not _OVERFLOW.search(exc.cause):
@@ -123,7 +125,7 @@ def _execute(engine: Any, text: str, views: Sequence[DatasetView]) -> pa.Table:
 
 
 @contextmanager
-def _explained(stores: Stores) -> Iterator[None]:
+def _add_error_hints(stores: Stores) -> Iterator[None]:
     try:
         yield
     except errors.PermanentError as exc:
@@ -136,9 +138,9 @@ def _explained(stores: Stores) -> Iterator[None]:
 
 def _with_numbers_marked(result: pa.Table, outputs: Sequence[ResultField]) -> pa.Table:
     """Mark the text columns that hold numbers, so that an export does not treat them as text."""
-    if len(outputs) != result.num_columns or any(one is UNKNOWN for one in outputs):
+    if len(outputs) != result.num_columns or any(field is UNKNOWN for field in outputs):
         return result
-    for index, one in enumerate(outputs):
-        if one.origin and one.origin.type.is_number:
+    for index, field in enumerate(outputs):
+        if field.origin and field.origin.type.is_number:
             result = result.set_column(index, result.field(index).with_metadata(NUMBER_AS_TEXT), result.column(index))
     return result

@@ -23,21 +23,21 @@ from tiering.model.trading import (
     SYMBOL_COLUMN,
 )
 from tiering.policy.spans import EARLIEST
-from tiering.query.api import UNITS_HEATED_MAX, stored_view
+from tiering.query.api import UNITS_HEATED_MAX, open_stored_view
 from tiering.query.engine import (
-    HALF_TYPED,
+    KINDS_WITH_SPECIALS,
     BoundFilter,
     define_view,
     exact_member,
-    fill,
     fill_superseded,
-    literal,
-    quoted,
+    fill_table,
+    quote_identifier,
+    quote_literal,
 )
 from tiering.query.kinds import DocumentScan, TableScan
 from tiering.query.lake import open_files
 from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
-from tiering.stores.bson.text import id_text
+from tiering.stores.bson.text import format_id
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.opening import Stores
 
@@ -46,8 +46,8 @@ VALUES_AT_ONCE, DOCUMENTS_AT_ONCE = 20_000, 2048
 Span = tuple[datetime, datetime]
 
 _TICK = timedelta(microseconds=1)
-_PUSHED_DOWN = (Kind.TEXT, Kind.INT2, Kind.INT4, Kind.INT8, Kind.UUID)
-_ORDINARY = re.compile(r"-?\d+(\.\d+)?(e[+-]\d+)?|\d{4}-\d\d-\d\d( [\d:.]+(\+00)?)?")
+_PUSHDOWN_KINDS = (Kind.TEXT, Kind.INT2, Kind.INT4, Kind.INT8, Kind.UUID)
+_PLAIN_LITERAL = re.compile(r"-?\d+(\.\d+)?(e[+-]\d+)?|\d{4}-\d\d-\d\d( [\d:.]+(\+00)?)?")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,31 +83,35 @@ class ResultSelection:
 
 def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSelection, now: datetime) -> pa.Table:
     """Read a table's rows from all tiers, each once and in order. The last column is `_exact`. Raises like `query`."""
-    named = {*selection.columns, *dataset.key, *(one.column for one in selection.filters)}
-    columns = {column.name: column for column in read_layout(stores, dataset).live if column.name in named}
-    if len(columns) < len(named) or any(columns[name].pg_type != kind for name, kind in selection.columns.items()):
+    names = {*selection.columns, *dataset.key, *(equality.column for equality in selection.filters)}
+    columns = {column.name: column for column in read_layout(stores, dataset).live if column.name in names}
+    if len(columns) < len(names) or any(columns[name].pg_type != kind for name, kind in selection.columns.items()):
         raise errors.StoreUnavailable("read", dataset.name, "its columns have just changed", "Retry.")
     keys = [
-        BoundFilter(one.column, "=", tuple(one.texts))
-        for one in selection.filters
-        if one.column in dataset.key and one.texts and columns[one.column].kind in _PUSHED_DOWN
+        BoundFilter(equality.column, "=", tuple(equality.texts))
+        for equality in selection.filters
+        if equality.column in dataset.key and equality.texts and columns[equality.column].kind in _PUSHDOWN_KINDS
     ]
-    scan = TableScan(dataset, tuple(columns.values()), (*_within(dataset, span), *keys), wants_exact=True, now=now)
-    with stored_view(stores, scan) as engine:
-        rows = f"{quoted(dataset.name)} AS t WHERE {_is_within(dataset, span)}"
+    scan = TableScan(
+        dataset, tuple(columns.values()), (*_range_bounds(dataset, span), *keys), wants_exact=True, now=now
+    )
+    with open_stored_view(stores, scan) as engine:
+        rows = f"{quote_identifier(dataset.name)} AS t WHERE {_range_condition(dataset, span)}"
         # Literal filters come first, so that fewer values are sifted.
-        for one in sorted(selection.filters, key=lambda one: not _is_literal(columns[one.column], one)):
-            rows += f" AND {_condition(engine, rows, columns[one.column], one)}"
-        order = [quoted(dataset.time_column)]
+        for equality in sorted(
+            selection.filters, key=lambda equality: not _can_use_literals(columns[equality.column], equality)
+        ):
+            rows += f" AND {_filter_condition(engine, rows, columns[equality.column], equality)}"
+        order = [quote_identifier(dataset.time_column)]
         for name, rank in selection.ranks.items():
-            order += _order(engine, rows, columns[name], rank)
-        listed = ", ".join(map(quoted, (*selection.columns, EXACT_COLUMN)))
+            order += _sort_expressions(engine, rows, columns[name], rank)
+        select_list = ", ".join(map(quote_identifier, (*selection.columns, EXACT_COLUMN)))
         direction = " DESC" if selection.newest_first else ""
-        statement = f"SELECT {listed} FROM {rows} ORDER BY {', '.join(key + direction for key in order)}"
+        statement = f"SELECT {select_list} FROM {rows} ORDER BY {', '.join(key + direction for key in order)}"
         return engine.execute(statement + (f" LIMIT {selection.limit}" if selection.limit else "")).to_arrow_table()
 
 
-def _within(dataset: Dataset, span: Span) -> tuple[BoundFilter, BoundFilter]:
+def _range_bounds(dataset: Dataset, span: Span) -> tuple[BoundFilter, BoundFilter]:
     last = max(span[1], EARLIEST + _TICK) - _TICK  # so that the unit that starts at the end is not read
     if is_epoch(dataset):
         first, end = epoch_number(dataset, span[0] + _TICK) - 1, epoch_number(dataset, span[1])
@@ -115,63 +119,65 @@ def _within(dataset: Dataset, span: Span) -> tuple[BoundFilter, BoundFilter]:
     return BoundFilter(dataset.time_column, ">=", (span[0],)), BoundFilter(dataset.time_column, "<=", (last,))
 
 
-def _is_within(dataset: Dataset, span: Span) -> str:
-    time, (begin, end) = quoted(dataset.time_column), (time_literal(dataset, at) for at in span)
+def _range_condition(dataset: Dataset, span: Span) -> str:
+    time, (begin, end) = quote_identifier(dataset.time_column), (time_literal(dataset, at) for at in span)
     return f"{time} >= {begin} AND {time} < {end}"
 
 
-def _is_literal(column: Column, wanted: EqualityFilter) -> bool:
+def _can_use_literals(column: Column, equality: EqualityFilter) -> bool:
     """Return whether DuckDB parses a filter's values without rounding, and compares them as PostgreSQL does."""
-    if wanted.texts is None or column.kind is Kind.BYTES:
+    if equality.texts is None or column.kind is Kind.BYTES:
         return False
     if column.kind is Kind.DECIMAL:
-        whole = f"(0|\\d{{0,{column.precision - column.scale}}})"
-        return all(re.fullmatch(rf"-?{whole}(\.\d{{0,{column.scale}}}0*)?", text) for text in wanted.texts)
-    return column.kind in (*_PUSHED_DOWN, Kind.BOOL) or all(map(_ORDINARY.fullmatch, wanted.texts))
+        whole_digits = f"(0|\\d{{0,{column.precision - column.scale}}})"
+        return all(re.fullmatch(rf"-?{whole_digits}(\.\d{{0,{column.scale}}}0*)?", text) for text in equality.texts)
+    return column.kind in (*_PUSHDOWN_KINDS, Kind.BOOL) or all(map(_PLAIN_LITERAL.fullmatch, equality.texts))
 
 
-def _text(column: Column) -> str:
+def _text_expression(column: Column) -> str:
     """Return the expression of a text that PostgreSQL parses as the column's value."""
-    name = quoted(column.name)
+    name = quote_identifier(column.name)
     if column.kind is Kind.BYTES:
         return f"('\\x' || hex({name}))"
     return (
         f"coalesce(CAST({name} AS VARCHAR), {exact_member(column.name)})"
-        if column.kind in HALF_TYPED
+        if column.kind in KINDS_WITH_SPECIALS
         else f"{name}::VARCHAR"
     )
 
 
-def _distinct(engine: Any, rows: str, column: Column) -> pa.Table:
-    text = _text(column)
+def _distinct_texts(engine: Any, rows: str, column: Column) -> pa.Table:
+    text = _text_expression(column)
     return engine.execute(f"SELECT DISTINCT {text} FROM {rows} AND {text} IS NOT NULL").to_arrow_table()
 
 
-def _condition(engine: Any, rows: str, column: Column, wanted: EqualityFilter) -> str:
-    tests = [f"{_text(column)} IS NULL"] if wanted.accepts_null else []
-    if not _is_literal(column, wanted):
-        batches = _distinct(engine, rows, column).to_batches(VALUES_AT_ONCE)
-        accepted = [text for batch in batches for text in wanted.sift(batch[0].to_pylist())]
+def _filter_condition(engine: Any, rows: str, column: Column, equality: EqualityFilter) -> str:
+    tests = [f"{_text_expression(column)} IS NULL"] if equality.accepts_null else []
+    if not _can_use_literals(column, equality):
+        batches = _distinct_texts(engine, rows, column).to_batches(VALUES_AT_ONCE)
+        accepted_texts = [text for batch in batches for text in equality.sift(batch[0].to_pylist())]
         table = f"accepted {column.field_id}"
-        engine.register(table, pa.table({"text": pa.array(accepted, pa.string())}))
-        tests.append(f"{_text(column)} IN (FROM {quoted(table)})")
-    elif wanted.texts:
-        tests.append(f"{quoted(column.name)} IN ({', '.join(map(literal, wanted.texts))})")
+        engine.register(table, pa.table({"text": pa.array(accepted_texts, pa.string())}))
+        tests.append(f"{_text_expression(column)} IN (FROM {quote_identifier(table)})")
+    elif equality.texts:
+        tests.append(f"{quote_identifier(column.name)} IN ({', '.join(map(quote_literal, equality.texts))})")
     return f"({' OR '.join(tests) or 'false'})"
 
 
-def _order(engine: Any, rows: str, column: Column, rank: Callable[[list[str]], Mapping[str, int]]) -> list[str]:
+def _sort_expressions(
+    engine: Any, rows: str, column: Column, rank: Callable[[list[str]], Mapping[str, int]]
+) -> list[str]:
     """Return the sort expressions of a key column."""
-    name = quoted(column.name)
-    if column.kind in HALF_TYPED:  # -infinity is first; infinity and then NaN are last
+    name = quote_identifier(column.name)
+    if column.kind in KINDS_WITH_SPECIALS:  # -infinity is first; infinity and then NaN are last
         exact = exact_member(column.name)
         return [f"CASE WHEN {exact} IS NULL THEN 0 WHEN {exact} LIKE '-%' THEN -1 ELSE 1 END", name, exact]
     if column.kind is not Kind.EXACT_TEXT:
         return [name]
-    ranks, table = rank(_distinct(engine, rows, column)[0].to_pylist()), f"ranks {column.field_id}"
+    ranks, table = rank(_distinct_texts(engine, rows, column)[0].to_pylist()), f"ranks {column.field_id}"
     arrays = {"stored text": pa.array(ranks, pa.string()), "rank": pa.array(ranks.values(), pa.int64())}
     engine.register(table, pa.table(arrays))
-    return [f'(SELECT r.rank FROM {quoted(table)} AS r WHERE r."stored text" = t.{name})']
+    return [f'(SELECT r.rank FROM {quote_identifier(table)} AS r WHERE r."stored text" = t.{name})']
 
 
 def read_lake_documents(
@@ -189,34 +195,36 @@ def read_lake_documents(
     readable.require_all_readable(stores, cold, now)
     begins = [record.unit.begin for record in cold] if len(cold) <= UNITS_HEATED_MAX else []
     stores.heat.touch(dataset.name, now, begins, texts.get(SYMBOL_COLUMN, ()))
-    wanted = (ID_COLUMN, RAW_COLUMN, dataset.time_column, *texts)
-    columns = tuple(column for column in document_columns(dataset) if column.name in wanted)
-    scan = DocumentScan(dataset, columns, _within(dataset, span), wants_exact=False)
-    tests = [_is_within(dataset, span)]
+    names = (ID_COLUMN, RAW_COLUMN, dataset.time_column, *texts)
+    columns = tuple(column for column in document_columns(dataset) if column.name in names)
+    scan = DocumentScan(dataset, columns, _range_bounds(dataset, span), wants_exact=False)
+    tests = [_range_condition(dataset, span)]
     for name, values in texts.items():
-        tests.append(f"({quoted(name)} IN ({', '.join(map(_any_text, values)) or 'NULL'}) OR {quoted(name)} IS NULL)")
-    is_equal = " AND ".join(f"{quoted(name)} IS NOT NULL" for name in texts) or "true"
-    with stored_view(stores, scan, is_fetched=False) as engine:
+        tests.append(
+            f"({quote_identifier(name)} IN ({', '.join(map(_quote_with_nul, values)) or 'NULL'}) OR {quote_identifier(name)} IS NULL)"
+        )
+    is_equal = " AND ".join(f"{quote_identifier(name)} IS NOT NULL" for name in texts) or "true"
+    with open_stored_view(stores, scan, is_fetched=False) as engine:
         for place in ("late", "hot", "sealed", "warm"):
-            fill(engine, scan, place, (), lambda *_: None)
-        fill_superseded(engine, scan, _superseded(stores, dataset))
+            fill_table(engine, scan, place, (), lambda *_: None)
+        fill_superseded(engine, scan, _superseded_ids(stores, dataset))
         define_view(engine, scan, *open_files(engine, stores, scan, cold))
         result = engine.execute(
-            f"SELECT {RAW_COLUMN}, {is_equal} FROM {quoted(dataset.name)} WHERE {' AND '.join(tests)}"
+            f"SELECT {RAW_COLUMN}, {is_equal} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(tests)}"
         )
         while batch := result.fetchmany(DOCUMENTS_AT_ONCE):
             yield [raw for raw, equal in batch if equal], [raw for raw, equal in batch if not equal]
 
 
-def _superseded(stores: Stores, dataset: Dataset) -> list[tuple[pa.Array, datetime, datetime]]:
+def _superseded_ids(stores: Stores, dataset: Dataset) -> list[tuple[pa.Array, datetime, datetime]]:
     """List the `_id`s of the lake's documents that have a newer version in another unit, with their unit's range."""
     ids: dict[Span, list[str]] = {}
     with stores.warm.transaction("query", dataset.name, read_only=True) as connection:
         for entry in list_superseded(connection, dataset.name):
-            ids.setdefault((entry.begin, entry.end), []).append(id_text(entry.key))
+            ids.setdefault((entry.begin, entry.end), []).append(format_id(entry.key))
     return [(pa.array(keys, pa.string()), *span) for span, keys in ids.items()]
 
 
-def _any_text(value: str) -> str:
+def _quote_with_nul(value: str) -> str:
     """Quote a string that may contain NUL, which MongoDB allows and SQL text does not."""
-    return " || chr(0) || ".join(map(literal, value.split("\0")))
+    return " || chr(0) || ".join(map(quote_literal, value.split("\0")))

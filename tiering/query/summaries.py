@@ -11,15 +11,15 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Kind
-from tiering.query.engine import DatasetScan, Progress, fill, quoted
-from tiering.query.plan.aggregates import AggregateSummary, combining
+from tiering.query.engine import DatasetScan, Progress, fill_table, quote_identifier
+from tiering.query.plan.aggregates import AggregateSummary, combine_partial_aggregates
 from tiering.query.plan.syntax import Node
 from tiering.query.stores import duck
 
 _PLACE, _UNCHECKED = "summary", "aggregates"
 
 
-def summarised(summary: AggregateSummary, rows: sql.Composable) -> sql.Composable:
+def summary_relation(summary: AggregateSummary, rows: sql.Composable) -> sql.Composable:
     """Return the PostgreSQL relation that has the summary's columns for a relation's rows."""
     groups = [
         sql.SQL('{0} COLLATE "C" AS {0}' if column.kind is Kind.TEXT else "{0}").format(sql.Identifier(column.name))
@@ -29,51 +29,55 @@ def summarised(summary: AggregateSummary, rows: sql.Composable) -> sql.Composabl
         sql.SQL("{}({})::{} AS {}").format(
             sql.SQL(measure.function),
             sql.Identifier(measure.column.name) if measure.column else sql.SQL("*"),
-            sql.SQL(summary.result_of(measure).pg_type),
-            sql.Identifier(summary.result_of(measure).name),
+            sql.SQL(summary.result_column(measure).pg_type),
+            sql.Identifier(summary.result_column(measure).name),
         )
         for measure in summary.measures
     ]
-    listed = sql.SQL(", ").join([*groups, *measures])
-    return sql.SQL("(SELECT {} FROM {} GROUP BY {}) AS summary").format(listed, rows, sql.SQL(_positions(summary)))
+    select_list = sql.SQL(", ").join([*groups, *measures])
+    return sql.SQL("(SELECT {} FROM {} GROUP BY {}) AS summary").format(
+        select_list, rows, sql.SQL(_group_positions(summary))
+    )
 
 
-def clear(engine: Any, scan: DatasetScan) -> None:
+def reset_table(engine: Any, scan: DatasetScan) -> None:
     """Create the empty table of PostgreSQL's results, if the scan has a summary."""
     if scan.summary:
-        fill(engine, replace(scan, columns=scan.summary.columns), _PLACE, (), lambda *_: None)
+        fill_table(engine, replace(scan, columns=scan.summary.columns), _PLACE, (), lambda *_: None)
 
 
-def add(engine: Any, scan: DatasetScan, batches: Iterable[pa.RecordBatch], progress: Progress) -> bool:
+def add_results(engine: Any, scan: DatasetScan, batches: Iterable[pa.RecordBatch], progress: Progress) -> bool:
     """Add results and return True, unless one has a value such as NaN. A query must see that row, to warn of it."""
     assert scan.summary, "only then are there results"
-    fill(engine, replace(scan, columns=scan.summary.columns), _UNCHECKED, batches, progress)
-    unchecked = quoted(f"{scan.dataset.name} {_UNCHECKED}")
-    with duck.mapped("fill", unchecked):
-        if engine.execute(f"FROM {unchecked} WHERE {EXACT_COLUMN} IS NOT NULL LIMIT 1").fetchall():
+    fill_table(engine, replace(scan, columns=scan.summary.columns), _UNCHECKED, batches, progress)
+    staging_table = quote_identifier(f"{scan.dataset.name} {_UNCHECKED}")
+    with duck.map_errors("fill", staging_table):
+        if engine.execute(f"FROM {staging_table} WHERE {EXACT_COLUMN} IS NOT NULL LIMIT 1").fetchall():
             return False
-        engine.execute(f"INSERT INTO {_table(scan)} FROM {unchecked}")
+        engine.execute(f"INSERT INTO {_summary_table(scan)} FROM {staging_table}")
     return True
 
 
-def over_summaries(engine: Any, select: Node, scan: DatasetScan, summary: AggregateSummary) -> Node:
+def rewrite_over_summaries(engine: Any, select: Node, scan: DatasetScan, summary: AggregateSummary) -> Node:
     """Rewrite a SELECT to read both the summaries and the dataset's view, which lacks the rows that they cover."""
-    groups = [quoted(column.name) for column in summary.groups]
-    computed, fetched = [*groups], [*groups]
+    groups = [quote_identifier(column.name) for column in summary.groups]
+    duckdb_items, postgres_items = [*groups], [*groups]
     for measure in summary.measures:
-        name = quoted(summary.result_of(measure).name)
-        computed.append(f"{measure.function}({quoted(measure.column.name) if measure.column else '*'}) AS {name}")
-        fetched.append(f"{name}::HUGEINT" if measure.is_integer_sum else name)
-    parts = [f"SELECT {', '.join(computed)} FROM rows GROUP BY {_positions(summary)}"]
-    parts.append(f"SELECT {', '.join(fetched)} FROM {_table(scan)}")
-    source: Node = duck.parse(engine, f"FROM ({' UNION ALL '.join(parts)})")["statements"][0]["node"]["from_table"]
+        name = quote_identifier(summary.result_column(measure).name)
+        duckdb_items.append(
+            f"{measure.function}({quote_identifier(measure.column.name) if measure.column else '*'}) AS {name}"
+        )
+        postgres_items.append(f"{name}::HUGEINT" if measure.is_integer_sum else name)
+    parts = [f"SELECT {', '.join(duckdb_items)} FROM rows GROUP BY {_group_positions(summary)}"]
+    parts.append(f"SELECT {', '.join(postgres_items)} FROM {_summary_table(scan)}")
+    source: Node = duck.parse_sql(engine, f"FROM ({' UNION ALL '.join(parts)})")["statements"][0]["node"]["from_table"]
     source["subquery"]["node"]["left"].update(from_table=select["from_table"], where_clause=select["where_clause"])
-    return combining(select, summary, source, partial(duck.expression_text, engine))
+    return combine_partial_aggregates(select, summary, source, partial(duck.expression_text, engine))
 
 
-def _table(scan: DatasetScan) -> str:
-    return quoted(f"{scan.dataset.name} {_PLACE}")
+def _summary_table(scan: DatasetScan) -> str:
+    return quote_identifier(f"{scan.dataset.name} {_PLACE}")
 
 
-def _positions(summary: AggregateSummary) -> str:
+def _group_positions(summary: AggregateSummary) -> str:
     return ", ".join(str(number + 1) for number in range(len(summary.groups))) or "()"

@@ -8,7 +8,7 @@ from typing import Any
 
 from tiering.model import EXACT_COLUMN, Kind
 from tiering.model.text import plural
-from tiering.query.engine import DatasetScan, literal, quoted
+from tiering.query.engine import DatasetScan, quote_identifier, quote_literal
 from tiering.query.plan.syntax import DatasetNeed
 from tiering.query.plan.text_types import WIDE_DIGITS
 
@@ -23,7 +23,7 @@ class DatasetView:
     _replaced: dict[str, str] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        self.engine.execute(f"ALTER VIEW {quoted(self.scan.dataset.name)} RENAME TO {self.stored}")
+        self.engine.execute(f"ALTER VIEW {quote_identifier(self.scan.dataset.name)} RENAME TO {self.stored_view}")
         self.engine.execute(f"CREATE TEMP SEQUENCE {self.scan.dataset.name}_nulls")
         self._define()
 
@@ -32,60 +32,70 @@ class DatasetView:
         return f"nextval('{self.scan.dataset.name}_nulls')"
 
     @property
-    def stored(self) -> str:
+    def stored_view(self) -> str:
         """The name of the view of the rows as they are stored."""
-        return quoted(f"{self.scan.dataset.name} stored")
+        return quote_identifier(f"{self.scan.dataset.name} stored")
 
-    def replace(self, column: str, expression: str) -> None:
+    def replace_column(self, column: str, expression: str) -> None:
         """Show an expression over the stored row instead of a column."""
         self._replaced[column] = expression
         self._define()
 
     def _define(self) -> None:
-        values = {c.name: self._replaced.get(c.name, quoted(c.name)) for c in self.scan.visible}
+        values = {c.name: self._replaced.get(c.name, quote_identifier(c.name)) for c in self.scan.visible_columns}
         # A sequence counts the NULLs that the statement meets. If there are none, `_exact` is not read, which
         # would cost a request for each lake file. The time column stays plain, so that filters on it reach the files.
-        for column in self._watched() - {self.scan.dataset.time_column}:
+        for column in self._lossy_columns() - {self.scan.dataset.time_column}:
             values[column] = f"coalesce({values[column]}, CASE WHEN {self._count_null} < 0 THEN NULL END)"
-        listed = [f"{value} AS {quoted(column)}" for column, value in values.items()]
-        listed += [EXACT_COLUMN] if self.need.wants_exact else []
-        name = quoted(self.scan.dataset.name)
-        self.engine.execute(f"CREATE OR REPLACE TEMP VIEW {name} AS SELECT {', '.join(listed)} FROM {self.stored}")
+        select_items = [f"{value} AS {quote_identifier(column)}" for column, value in values.items()]
+        select_items += [EXACT_COLUMN] if self.need.wants_exact else []
+        name = quote_identifier(self.scan.dataset.name)
+        self.engine.execute(
+            f"CREATE OR REPLACE TEMP VIEW {name} AS SELECT {', '.join(select_items)} FROM {self.stored_view}"
+        )
 
     def widen_decimals(self, *, trims: bool) -> None:
         """Make the decimals 128 bits wide. If `trims`, also drop the decimal places that are zero in every row."""
-        columns = [c for c in self.scan.visible if c.kind is Kind.DECIMAL]
+        columns = [c for c in self.scan.visible_columns if c.kind is Kind.DECIMAL]
         scales = [c.scale for c in columns]
         if trims and columns:
-            places = (f"max(length(rtrim(split_part({quoted(c.name)}::VARCHAR, '.', 2), '0')))" for c in columns)
+            places = (
+                f"max(length(rtrim(split_part({quote_identifier(c.name)}::VARCHAR, '.', 2), '0')))" for c in columns
+            )
             condition, values = self.scan.condition
-            found = self.engine.execute(f"SELECT {', '.join(places)} FROM {self.stored} WHERE {condition}", values)
-            scales = [scale or 0 for scale in found.fetchone()]
+            result = self.engine.execute(
+                f"SELECT {', '.join(places)} FROM {self.stored_view} WHERE {condition}", values
+            )
+            scales = [scale or 0 for scale in result.fetchone()]
         for c, scale in zip(columns, scales, strict=True):
-            self.replace(c.name, f"CAST({quoted(c.name)} AS DECIMAL({max(c.precision, WIDE_DIGITS)}, {scale}))")
+            self.replace_column(
+                c.name, f"CAST({quote_identifier(c.name)} AS DECIMAL({max(c.precision, WIDE_DIGITS)}, {scale}))"
+            )
 
     def missing_values(self) -> Iterator[str]:
         """After the statement has run, describe the values that it saw as NULL because only `_exact` has them."""
-        dataset, columns = self.scan.dataset, self._watched()
+        dataset, columns = self.scan.dataset, self._lossy_columns()
         has_nulls = self.engine.execute(f"SELECT {self._count_null} > 1").fetchone()[0]
         if not has_nulls and dataset.time_column not in columns:
             return
-        source = self.stored if has_nulls else quoted(f"{dataset.name} late")  # a row with such a time has no unit
+        source = (
+            self.stored_view if has_nulls else quote_identifier(f"{dataset.name} late")
+        )  # a row with such a time has no unit
         condition, values = self.scan.condition
-        found = self.engine.execute(
+        result = self.engine.execute(
             f"""SELECT name, count(*), min({EXACT_COLUMN} ->> name) FROM (
                     SELECT {EXACT_COLUMN}, unnest(json_keys({EXACT_COLUMN})) AS name FROM {source}
                     WHERE {EXACT_COLUMN} IS NOT NULL AND ({condition}) IS NOT FALSE)
-                WHERE name IN ({", ".join(map(literal, columns))}) GROUP BY name ORDER BY name""",
+                WHERE name IN ({", ".join(map(quote_literal, columns))}) GROUP BY name ORDER BY name""",
             values,
         )
-        for name, count, example in found.fetchall():
+        for name, count, example in result.fetchall():
             yield (
                 f"{dataset.name}.{name} has {plural(count, 'value')} that its type in a query cannot hold, such as "
                 f"{str(example)[:40]}. Filters, aggregates and results treat them as NULL; select `_exact` to get them."
             )
 
-    def _watched(self) -> set[str]:
+    def _lossy_columns(self) -> set[str]:
         """Return the statement's columns that can be NULL in place of a value; none if it reads `_exact` itself."""
         if self.need.wants_exact:
             return set()

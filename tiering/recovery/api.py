@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
-from tiering.backup.api import LOGGED, backups_of
+from tiering.backup.api import PITR_STORES, backups_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.vault.encrypted import Vault
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.context import load_policies
 from tiering.lifecycle.compliance.compliance_records import read_backed_up
 from tiering.lifecycle.plan.compliance import ErasureRequest, HoldChange, holds_in_force
@@ -34,7 +34,7 @@ from tiering.recovery.corruption import SearchResult, find_last_good
 from tiering.recovery.drill import RecoveryDrill, run_stages
 from tiering.recovery.evidence import signers_of
 from tiering.recovery.health import inspect_source
-from tiering.recovery.notify import Delivery, Notice, send
+from tiering.recovery.notify import Delivery, Notice, send_notification
 from tiering.recovery.plan import destinations
 from tiering.recovery.plan.report import document_of
 from tiering.recovery.return_to_service import EraseAgain
@@ -42,41 +42,41 @@ from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings, load_recovery_settings, load_settings, load_url, read_policies
 from tiering.stores.keyring import Keyring
 from tiering.stores.mongo.server.connection import with_database
-from tiering.stores.objects.backups import backup_objects
+from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.postgres.connection import Postgres, fetch
 
 
-def kit_of(settings: RecoverySettings) -> DrillKit:
+def build_drill_kit(settings: RecoverySettings) -> DrillKit:
     """Build a drill's kit from the contents of the vault.
 
     Raises:
         NotFound: the vault has no baseline, so database names and objectives are unknown.
         PolicyError: the baseline's policy file has no objectives.
     """
-    vault, file = vault_of(settings), "the vault's policy file"
-    policies = baseline.newest(vault).site.get("policies", "")
+    vault, file = open_vault(settings), "the vault's policy file"
+    policies = baseline.read_newest(vault).site.get("policies", "")
     sources = backed_up_sources(Catalogue(vault), settings.scratch_dir)
     objectives, strategy = parse_objectives(policies, file), parse_strategy(policies, file)
     cadence = {rules.store: min(map(longest_pause, rules.schedules)) for rules in strategy.stores}
     return DrillKit(
-        vault, sources, objectives, cadence, frozenset(cadence.keys() & LOGGED).difference(strategy.archived)
+        vault, sources, objectives, cadence, frozenset(cadence.keys() & PITR_STORES).difference(strategy.archived)
     )
 
 
 def backed_up_sources(catalogue: Catalogue, scratch_dir: Path | None) -> list[StoreBackups]:
     """Return the backups of every source that has any in the vault, except the server of TradingAgents-CN."""
-    sources = {(listed.store, listed.source) for listed in catalogue.listed() if listed.exists}
+    sources = {(listed.store, listed.source) for listed in catalogue.list_backups() if listed.exists}
     return [
         backups_of(catalogue, store, source, scratch_dir) for store, source in sorted(sources) if source != PLATFORM
     ]
 
 
-def drill(
+def run_configured_drill(
     tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, *, is_quick: bool = False
 ) -> DrillReport:
     """Run all stages of a drill; see `open_drill`."""
-    with open_drill(tier, incident, seed, incident_at, check, is_quick=is_quick) as opened:
-        return run_stages(opened)
+    with open_drill(tier, incident, seed, incident_at, check, is_quick=is_quick) as recovery_drill:
+        return run_stages(recovery_drill)
 
 
 @contextmanager
@@ -93,23 +93,25 @@ def open_drill(
         BadArgument: it has no such tier.
     """
     settings = load_recovery_settings()
-    if _has_other_policy(vault_of(settings)):
-        _describe_if_reachable()
+    if _has_other_policy(open_vault(settings)):
+        _try_update_baseline()
     try:
-        kit = kit_of(settings)
+        kit = build_drill_kit(settings)
     except errors.KeyMissing:
-        if Catalogue(vault_of(settings)).readable():  # the key was replaced, and the heartbeat has not caught up
-            _describe_if_reachable()
-        kit = kit_of(settings)
+        if Catalogue(
+            open_vault(settings)
+        ).readable_entries():  # the key was replaced, and the heartbeat has not caught up
+            _try_update_baseline()
+        kit = build_drill_kit(settings)
     is_good = None if check is None else partial(_finds_no_rows, kit.vault, check)
     with ThreadPoolExecutor(1, "describe") as background:
-        recount = cache(partial(_describe_if_reachable, recount=True))
-        kit = replace(kit, await_baseline=background.submit(_describe_if_reachable).result, recount=recount)
-        opened = RecoveryDrill(
+        recount = cache(partial(_try_update_baseline, recount=True))
+        kit = replace(kit, await_baseline=background.submit(_try_update_baseline).result, recount=recount)
+        recovery_drill = RecoveryDrill(
             kit, tier, incident, seed=seed, incident_at=incident_at, check=is_good, is_quick=is_quick
         )
-        with closing(opened):
-            yield opened
+        with closing(recovery_drill):
+            yield recovery_drill
 
 
 def describe_missing_tier(tier: int) -> str:
@@ -128,19 +130,19 @@ def _has_other_policy(vault: Vault) -> bool:
     with suppress(errors.TieringError):
         text = read_policies(load_settings().policies)
         try:
-            return baseline.newest(vault).site.get("policies") != text
+            return baseline.read_newest(vault).site.get("policies") != text
         except errors.NotFound:
-            return bool(Catalogue(vault).readable())  # an empty or mistyped backup location stays untouched
+            return bool(Catalogue(vault).readable_entries())  # an empty or mistyped backup location stays untouched
     return False
 
 
-def _describe_if_reachable(*, recount: bool = False) -> None:
+def _try_update_baseline(*, recount: bool = False) -> None:
     with suppress(errors.TieringError):
-        baseline.describe_primary(recount=recount)
+        baseline.update_baseline(recount=recount)
 
 
 def _finds_no_rows(vault: Vault, statement: str, restored: RestoredStore) -> bool:
-    url = with_database(restored.url, baseline.newest(vault).site["hot_pg"])
+    url = with_database(restored.url, baseline.read_newest(vault).site["hot_pg"])
     with (
         closing(Postgres(url, "restored PostgreSQL")) as database,
         database.transaction("check", "restored PostgreSQL", read_only=True) as connection,
@@ -148,26 +150,26 @@ def _finds_no_rows(vault: Vault, statement: str, restored: RestoredStore) -> boo
         return not fetch(connection, statement)
 
 
-def keep_evidence(report: DrillReport, file: Path | None = None) -> str:
+def store_evidence(report: DrillReport, file: Path | None = None) -> str:
     """Sign a report and store it; return its name in the vault."""
     settings = load_recovery_settings()
-    evidence.keep(vault_of(settings), signers_of(settings)[0], report.drill_id, document_of(report), file)
+    evidence.store_record(open_vault(settings), signers_of(settings)[0], report.drill_id, document_of(report), file)
     return f"{evidence.PREFIX}{report.drill_id}.json"
 
 
 def send_notice(notice: Notice) -> tuple[Delivery, ...]:
     """Send a notification to the configured channels."""
-    return send(load_recovery_settings().notify_urls, notice)
+    return send_notification(load_recovery_settings().notify_urls, notice)
 
 
-def history() -> list[tuple[str, dict[str, Any]]]:
+def read_evidence_history() -> list[tuple[str, dict[str, Any]]]:
     """Verify and return all evidence in the vault."""
-    return evidence.history(vault_of(load_recovery_settings()), trusted_keys())
+    return evidence.read_history(open_vault(load_recovery_settings()), trusted_keys())
 
 
 def trusted_keys() -> list[str]:
     """Return the public keys that verify this installation's evidence."""
-    return [signer.public for signer in signers_of(load_recovery_settings())]
+    return [signer.public_key for signer in signers_of(load_recovery_settings())]
 
 
 def choose_destinations(
@@ -178,18 +180,18 @@ def choose_destinations(
     Raises:
         NotFound: there are no backups.
     """
-    sources = _sources()
+    sources = _open_sources()
     if not sources:
         raise errors.NotFound("recover from", incident, "there are no backups", "Check the backup location and key.")
     recoveries: Mapping[Incident, Recovery] = RECOVERIES
     with suppress(errors.TieringError):  # a recovery needs neither a baseline nor recovery tiers
-        recoveries = kit_of(load_recovery_settings()).objectives.recoveries
+        recoveries = build_drill_kit(load_recovery_settings()).objectives.recoveries
     settings = None
     with suppress(errors.SettingsError):
         settings = load_settings()
-    inspected = [backups for backups in sources if backups.store in stores or not (stores or into)]
+    to_inspect = [backups for backups in sources if backups.store in stores or not (stores or into)]
     with ThreadPoolExecutor(len(sources), "inspect") as pool:  # each unreachable server costs a timeout
-        statuses = list(pool.map(partial(inspect_source, settings), inspected))
+        statuses = list(pool.map(partial(inspect_source, settings), to_inspect))
     parent = str(directory.expanduser().absolute())
     return destinations.choose_destinations(statuses, incident, recoveries[incident], stores, into, parent)
 
@@ -200,37 +202,37 @@ def find_last_good_time(check: str) -> SearchResult:
     Raises:
         NotFound: there is no such time, or PostgreSQL has no backups.
     """
-    backups = next((backups for backups in _sources() if backups.store is StoreName.POSTGRESQL), None)
+    backups = next((backups for backups in _open_sources() if backups.store is StoreName.POSTGRESQL), None)
     if backups is None:
         raise errors.NotFound("search", "last good point", "the check is a PostgreSQL query, and that has no backups")
     vault, window = backups.catalogue.vault, backups.window()
     is_good = partial(_finds_no_rows, vault, check)
-    found = find_last_good(backups, window, window.ends, baseline.newest(vault).site, 0, is_good)
-    if found.at is None:
+    result = find_last_good(backups, window, window.ends, baseline.read_newest(vault).site, 0, is_good)
+    if result.at is None:
         hint = "The corruption is older, or the check is wrong. Give the recovery target in `to`."
-        raise errors.NotFound("search", "last good point", found.text, hint)
-    return found
+        raise errors.NotFound("search", "last good point", result.text, hint)
+    return result
 
 
 def plan_recovery(
     to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = ""
 ) -> recover.RecoveryPlan:
     """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
-    return recover.plan_recovery(_sources(), to, _resolved(into), timeline, cluster)
+    return recover.plan_recovery(_open_sources(), to, _resolve_destinations(into), timeline, cluster)
 
 
 def open_recovery(
     into: Mapping[str, str], plan: recover.RecoveryPlan, approved_by: str, actor: str
 ) -> AbstractContextManager[recover.RecoveryRun]:
     """Begin a recovery from the configured vault; see `recover.open_recovery`."""
-    return recover.open_recovery(_sources(), _resolved(into), plan, approved_by, actor)
+    return recover.open_recovery(_open_sources(), _resolve_destinations(into), plan, approved_by, actor)
 
 
 def finish_recovery(run: recover.RecoveryRun, at: datetime, actor: str, erase_again: EraseAgain) -> RecoveryOutcome:
     """Finish a recovery to `at`. If it cannot reconcile yet, list what the reconcile will apply again."""
     outcome = run.finish(actor, erase_again)
     if outcome.reconciled is None and outcome.notes:
-        return replace(outcome, notes=(*outcome.notes, *_list_later_duties(at)))
+        return replace(outcome, notes=(*outcome.notes, *_later_holds_and_erasures(at)))
     return outcome
 
 
@@ -244,22 +246,26 @@ def run_recovery(
         return finish_recovery(run, plan.at, actor, erase_again)
 
 
-def _list_later_duties(at: datetime) -> list[str]:
+def _later_holds_and_erasures(at: datetime) -> list[str]:
     """Describe the holds and erasures after a recovery target, which the restored stores lack until the reconcile."""
     settings = load_recovery_settings()
-    location = backup_objects(settings), Keyring(settings.backup_key)
+    location = open_backup_location(settings), Keyring(settings.backup_key)
     try:
         holds = holds_in_force(read_backed_up(*location, HoldChange))
-        erasures = {one.opened_at for one in read_backed_up(*location, ErasureRequest) if one.opened_at > at}
+        erasures = {
+            request.opened_at for request in read_backed_up(*location, ErasureRequest) if request.opened_at > at
+        }
     except errors.TieringError as exc:
         return [f"Later holds and erasures could not be listed: {exc}"]
-    later = [one for changes in holds.values() for one in changes if one.placed_at and one.placed_at > at]
-    texts = [f"the hold on {one.dataset}{f'/{one.begin:%F}' if one.begin else ''} ({one.reason})" for one in later]
+    later_holds = [hold for changes in holds.values() for hold in changes if hold.placed_at and hold.placed_at > at]
+    texts = [
+        f"the hold on {hold.dataset}{f'/{hold.begin:%F}' if hold.begin else ''} ({hold.reason})" for hold in later_holds
+    ]
     texts += [f"the erasure of {opened_at.astimezone(UTC):%F %TZ}" for opened_at in sorted(erasures)]
     return [f"The reconcile will apply again: {text}." for text in texts]
 
 
-def _resolved(into: Mapping[str, str]) -> dict[str, str]:
+def _resolve_destinations(into: Mapping[str, str]) -> dict[str, str]:
     """Read each destination of the form `env:NAME` from that variable."""
     return {
         store: load_url(place.removeprefix("env:")).get_secret_value() if place.startswith("env:") else place
@@ -267,6 +273,6 @@ def _resolved(into: Mapping[str, str]) -> dict[str, str]:
     }
 
 
-def _sources() -> list[StoreBackups]:
+def _open_sources() -> list[StoreBackups]:
     settings = load_recovery_settings()
-    return backed_up_sources(Catalogue(vault_of(settings)), settings.scratch_dir)
+    return backed_up_sources(Catalogue(open_vault(settings)), settings.scratch_dir)

@@ -17,11 +17,11 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup.sources import database_of
 from tiering.backup.vault.encrypted import Vault
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.model.backup import StoreName
 from tiering.policy.parser import parse_policies
 from tiering.policy.recovery import find_objectives
-from tiering.policy.usage import files_named
+from tiering.policy.usage import referenced_files
 from tiering.settings import Settings, load_recovery_settings, load_settings, read_policies, read_text
 from tiering.stores.limits import parse_json
 from tiering.stores.opening import Stores, open_stores
@@ -29,9 +29,9 @@ from tiering.stores.servers.schema_shapes import mongo_shape, postgres_shape
 
 PREFIX = "expected/"
 NAME_FORMAT = "%Y%m%dT%H%M%S%fZ"
-WITHOUT = "without"
+ABSENT_STORES_KEY = "without"
 """The key in `site` that names the stores which the platform does not have, separated by spaces."""
-FILE = "file:"
+FILE_KEY_PREFIX = "file:"
 """Followed by a path as the policy file writes it, the key in `site` of the text of that suite or SQL file."""
 
 
@@ -41,7 +41,7 @@ class PrimaryBaseline:
 
     Attributes:
         site: hot_pg, warm_pg, hot_mongo and warm_mongo (database names), lake_bucket, files_bucket, and policies (the
-            text of the policy file); also `WITHOUT` and `FILE`.
+            text of the policy file); also `ABSENT_STORES_KEY` and `FILE_KEY_PREFIX`.
         shapes: the schema objects of each `<store>/<database>`.
         probe_rows: the result of `probes.count_rows`.
     """
@@ -52,7 +52,7 @@ class PrimaryBaseline:
     probe_rows: Mapping[str, int] = field(default_factory=dict)
 
 
-def take(
+def take_baseline(
     stores: Stores, site: Mapping[str, str], now: datetime, known_rows: Mapping[str, int] | None = None
 ) -> PrimaryBaseline:
     """Describe the databases that `site` names. For `known_rows`, see `probes.count_rows`."""
@@ -72,9 +72,9 @@ def take(
     return PrimaryBaseline(now, dict(site), shapes, probe_rows)
 
 
-def keep(vault: Vault, baseline: PrimaryBaseline) -> bool:
+def store_if_changed(vault: Vault, baseline: PrimaryBaseline) -> bool:
     """Store a baseline if it differs from the newest one; return whether it was stored."""
-    last = _first_readable(vault, _names(vault)[-1:])
+    last = _first_readable(vault, _list_baselines(vault)[-1:])
     if last and replace(last, taken_at=baseline.taken_at) == baseline:
         return False
     body: dict[str, object] = {
@@ -87,32 +87,32 @@ def keep(vault: Vault, baseline: PrimaryBaseline) -> bool:
     return True
 
 
-def around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
+def read_around(vault: Vault, at: datetime) -> tuple[PrimaryBaseline | None, PrimaryBaseline | None]:
     """Return the last baseline at or before a time, and the first one after it; None where there is none.
 
     Raises:
         NotFound: the vault has no baseline.
         KeyMissing: none can be decrypted.
     """
-    names = _names(vault)
+    names = _list_baselines(vault)
     if not names:
         hint = "Run `tiering heartbeat` next to the primary; it saves one."
         raise errors.NotFound("read", "expectations", "the vault has no baseline of the primary", hint)
     index = bisect_right(names, at, key=_taken_at)
     before, after = _first_readable(vault, names[:index][-1:]), _first_readable(vault, names[index:])
     if before is None and after is None:
-        before = _first_readable(vault, names[::-1]) or _read(vault, names[-1])
+        before = _first_readable(vault, names[::-1]) or _read_baseline(vault, names[-1])
     return before, after
 
 
-def newest(vault: Vault) -> PrimaryBaseline:
+def read_newest(vault: Vault) -> PrimaryBaseline:
     """Return the newest baseline. Raises NotFound if there is none."""
-    baseline = around(vault, datetime.max.replace(tzinfo=UTC))[0]
+    baseline = read_around(vault, datetime.max.replace(tzinfo=UTC))[0]
     assert baseline is not None
     return baseline
 
 
-def describe_primary(*, recount: bool = False) -> bool:
+def update_baseline(*, recount: bool = False) -> bool:
     """Store the primary's baseline in the vault; return whether it has changed.
 
     With `recount`, the probes that already had their `min_rows` are run again.
@@ -125,27 +125,27 @@ def describe_primary(*, recount: bool = False) -> bool:
         raise errors.SettingsError("describe", "the primary", "TIERING_BACKUP_KEY is not set")
     text = read_policies(settings.policies)
     site = site_of(settings, text)
-    vault = vault_of(load_recovery_settings())
-    last = _first_readable(vault, _names(vault)[-1:])
+    vault = open_vault(load_recovery_settings())
+    last = _first_readable(vault, _list_baselines(vault)[-1:])
     known_rows = last.probe_rows if last else {}
     with open_stores(settings, parse_policies(text, str(settings.policies))) as stores:
-        described = take(stores, site, datetime.now(UTC), None if recount else known_rows)
-    return keep(vault, described)
+        baseline = take_baseline(stores, site, datetime.now(UTC), None if recount else known_rows)
+    return store_if_changed(vault, baseline)
 
 
 def site_of(settings: Settings, policies: str) -> dict[str, str]:
     """Return the database and bucket names that are needed to query restored servers, and the policy's files."""
     site = {"lake_bucket": settings.lake_bucket, "files_bucket": settings.files_bucket, "policies": policies}
-    optional = {
+    optional_stores = {
         StoreName.APPLICATION_DATA: settings.app_data_dir,
         StoreName.MONGODB: settings.hot_mongo_url,
         StoreName.REDIS: settings.redis_url,
     }
-    if without := [store for store, place in optional.items() if place is None]:
-        site[WITHOUT] = " ".join(without)
-    for name in files_named(policies, str(settings.policies)):
+    if absent_stores := [store for store, setting in optional_stores.items() if setting is None]:
+        site[ABSENT_STORES_KEY] = " ".join(absent_stores)
+    for name in referenced_files(policies, str(settings.policies)):
         with suppress(OSError, errors.SettingsError):  # lint reports an unreadable one
-            site[FILE + name] = read_text(settings.policies.parent / name)
+            site[FILE_KEY_PREFIX + name] = read_text(settings.policies.parent / name)
     for key in ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo"):
         url: SecretStr | None = getattr(settings, f"{key}_url")
         if url is not None:
@@ -154,8 +154,8 @@ def site_of(settings: Settings, policies: str) -> dict[str, str]:
     return site
 
 
-def _names(vault: Vault) -> list[str]:
-    return sorted((stat.key for stat in vault.names(PREFIX)), key=_taken_at)
+def _list_baselines(vault: Vault) -> list[str]:
+    return sorted((stat.key for stat in vault.list_objects(PREFIX)), key=_taken_at)
 
 
 def _taken_at(name: str) -> datetime:
@@ -165,11 +165,11 @@ def _taken_at(name: str) -> datetime:
 def _first_readable(vault: Vault, names: list[str]) -> PrimaryBaseline | None:
     for name in names:
         with suppress(errors.KeyMissing):
-            return _read(vault, name)
+            return _read_baseline(vault, name)
     return None
 
 
-def _read(vault: Vault, name: str) -> PrimaryBaseline:
+def _read_baseline(vault: Vault, name: str) -> PrimaryBaseline:
     body = parse_json(vault.read(name), "read", name)
     try:
         taken_at = datetime.fromisoformat(body["taken_at"])

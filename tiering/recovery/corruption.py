@@ -15,7 +15,7 @@ from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.model.recovery import Beat, Window
 from tiering.model.text import plural
-from tiering.recovery.plan.drill import choose, last_good, next_to_try
+from tiering.recovery.plan.drill import last_good_index, next_candidate, seeded_index
 
 Check = Callable[[RestoredStore], bool]
 """Returns whether the data of a restored store is good."""
@@ -50,37 +50,41 @@ def find_last_good(
     """
     with backups.restore_to_scratch(latest) as restored:
         beats = backups.heartbeats(restored, site) or []
-        reach = [beat for beat in beats if window.begins <= beat.at <= latest][-CANDIDATES_MAX:]
-        if not reach:
+        in_window = [beat for beat in beats if window.begins <= beat.at <= latest][-CANDIDATES_MAX:]
+        if not in_window:
             cause = "there is no heartbeat in the recovery window"
             raise errors.NotFound("search", "last good point", cause, "Is `tiering heartbeat` running?")
-        since = None if check else reach[choose(seed, "corruption", len(reach) - 1) + 1 if len(reach) > 1 else 0]
-        verdicts = {len(reach) - 1: _is_good(backups, restored, site, check, since)}
-    while (index := next_to_try(len(reach), verdicts)) is not None:
-        with backups.restore_to_scratch(_just_before_next(reach, index)) as restored:
-            verdicts[index] = _is_good(backups, restored, site, check, since)
-    good = last_good(verdicts)
-    if good == len(reach) - 1:
+        first_bad = (
+            None
+            if check
+            else in_window[seeded_index(seed, "corruption", len(in_window) - 1) + 1 if len(in_window) > 1 else 0]
+        )
+        verdicts = {len(in_window) - 1: _is_data_good(backups, restored, site, check, first_bad)}
+    while (index := next_candidate(len(in_window), verdicts)) is not None:
+        with backups.restore_to_scratch(_time_before_next_beat(in_window, index)) as restored:
+            verdicts[index] = _is_data_good(backups, restored, site, check, first_bad)
+    good_index = last_good_index(verdicts)
+    if good_index == len(in_window) - 1:
         return SearchResult(latest, None, "the latest recovery point is good: the data is not corrupt")
-    candidates = plural(len(reach), "candidate")
-    if good is None:
-        return SearchResult(None, reach[0].at, f"no good recovery point among {candidates}")
-    text = f"last good heartbeat {reach[good].seq} among {candidates}, found with {plural(len(verdicts), 'restore')}"
-    if since is not None:
-        text += f"; corruption was assumed from heartbeat {since.seq} on"
-    return SearchResult(_just_before_next(reach, good), reach[good + 1].at, text)
+    candidates = plural(len(in_window), "candidate")
+    if good_index is None:
+        return SearchResult(None, in_window[0].at, f"no good recovery point among {candidates}")
+    text = f"last good heartbeat {in_window[good_index].seq} among {candidates}, found with {plural(len(verdicts), 'restore')}"
+    if first_bad is not None:
+        text += f"; corruption was assumed from heartbeat {first_bad.seq} on"
+    return SearchResult(_time_before_next_beat(in_window, good_index), in_window[good_index + 1].at, text)
 
 
-def _is_good(
-    backups: StoreBackups, restored: RestoredStore, site: Mapping[str, str], check: Check | None, since: Beat | None
+def _is_data_good(
+    backups: StoreBackups, restored: RestoredStore, site: Mapping[str, str], check: Check | None, first_bad: Beat | None
 ) -> bool:
     if check is not None:
         return check(restored)
     beats = backups.heartbeats(restored, site) or []
-    return not validate_chain(backups.store, beats).problem and since is not None and beats[-1].at < since.at
+    return not validate_chain(backups.store, beats).problem and first_bad is not None and beats[-1].at < first_bad.at
 
 
-def _just_before_next(beats: list[Beat], index: int) -> datetime:
+def _time_before_next_beat(beats: list[Beat], index: int) -> datetime:
     """Return the last time at which this heartbeat was the newest one."""
     if index + 1 == len(beats):
         return beats[index].at

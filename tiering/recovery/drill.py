@@ -39,7 +39,7 @@ from tiering.recovery import baseline
 from tiering.recovery.corruption import Check, find_last_good
 from tiering.recovery.plan import drill
 from tiering.recovery.restored_point import RestoredPoint
-from tiering.recovery.run import DrillKit, DrillRun, code_of
+from tiering.recovery.run import DrillKit, DrillRun, defect_code
 
 GRACE = timedelta(hours=1)
 """How long after its scheduled time a backup counts as stale; it needs time to run."""
@@ -50,7 +50,7 @@ NOT_RESTORED = StageOutcome("not restored", is_skipped=True)
 class RecoveryDrill:
     """The stages of one drill. It owns the scratch servers, and `close` stops them.
 
-    The order is `choose`, for a corruption `search`, then for each recovery point `restore` and `verify` of every
+    The order is `choose_points`, for a corruption `search_last_good`, then for each recovery point `restore` and `verify` of every
     source, which may run in parallel, `compare`, at the latest point `probe`, and `release`; finally `report`.
 
     RTO and RPO are measured from `incident_at`, by default the start of the drill. Without `check`, a corruption is
@@ -76,12 +76,12 @@ class RecoveryDrill:
             raise errors.BadArgument("drill", f"tier {tier}", "the policy file has no such recovery tier", hint)
         began_at, began = datetime.now(UTC), time.monotonic()
         objective = kit.objectives.of(tier)
-        absent = _find_absent(kit)
+        absent = _find_absent_stores(kit)
         scope = drill.scope_of(objective, incident, kit.objectives.recoveries[incident], seed, absent)
-        happened = incident_at or began_at
-        run = DrillRun(kit, objective, incident, scope, seed, happened, happened, began_at, began=began)
-        noted = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
-        run.notes += [f"this platform has no {store}, so none was restored" for store in noted]
+        failed_at = incident_at or began_at
+        run = DrillRun(kit, objective, incident, scope, seed, failed_at, failed_at, began_at, began=began)
+        skipped_stores = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
+        run.notes += [f"this platform has no {store}, so none was restored" for store in skipped_stores]
         run.notes += [f"backup_strategy has no {store}" for store in scope.stores if store not in kit.cadence]
         self.incident = incident
         self._run, self._check, self._is_quick = run, check, is_quick
@@ -91,54 +91,54 @@ class RecoveryDrill:
         self._activity = threading.Condition()
         self._stages_running, self._is_closed = 0, False
 
-    def choose(self) -> DrillPlan:
+    def choose_points(self) -> DrillPlan:
         """Find the recovery window of each source, and choose the recovery points that all of them can reach."""
         run = self._run
-        with self._stage() as defects:
+        with self._enter_stage() as defects:
             with run.phase("choose"):
                 self._windows = _find_windows(run)
             windows = [window for _, window in self._windows]
             self._points = drill.choose_points(windows, run.seed)[: 1 if self._is_quick else None]
             if not self._points:
-                reach = [f"{window.store} is recoverable from {window.begins} to {window.ends}" for window in windows]
-                text = f"the stores have no common recoverable time: {'; '.join(reach) or 'nothing can be restored'}"
+                ranges = [f"{window.store} is recoverable from {window.begins} to {window.ends}" for window in windows]
+                text = f"the stores have no common recoverable time: {'; '.join(ranges) or 'nothing can be restored'}"
                 run.add_defect("no_recovery_point", f"tier {run.objective.tier}", text)
-        return self._plan(defects)
+        return self._build_plan(defects)
 
-    def search(self) -> DrillPlan:
+    def search_last_good(self) -> DrillPlan:
         """Replace the latest recovery point by the last one before the corruption."""
-        with self._stage() as defects:
-            latest = _search(self._run, self._windows, self._points[0].at, self._check)
+        with self._enter_stage() as defects:
+            latest = _find_last_good_time(self._run, self._windows, self._points[0].at, self._check)
         self._points = (RecoveryPoint(Pick.LATEST, latest), *(point for point in self._points[1:] if point.at < latest))
-        return self._plan(defects)
+        return self._build_plan(defects)
 
     def restore(self, point: RecoveryPoint, source: str) -> StageOutcome:
         """Restore one source to a recovery point, on scratch servers that run until `release`."""
         backups = next(backups for backups, _ in self._windows if backups.subject == source)
-        with self._stage() as defects:
-            copy = self._at(point).restore(backups)
+        with self._enter_stage() as defects:
+            copy = self._restored_point(point).restore(backups)
         return StageOutcome(f"restored from backup {copy.backup_id}" if copy else "", tuple(defects))
 
     def verify(self, point: RecoveryPoint, source: str) -> StageOutcome:
         """Verify a restored source with its own checks, the primary's baseline and its heartbeats."""
-        with self._stage() as defects:
-            if source not in self._at(point).copies:
+        with self._enter_stage() as defects:
+            if source not in self._restored_point(point).copies:
                 return NOT_RESTORED
-            self._at(point).verify(source)
+            self._restored_point(point).verify(source)
         return StageOutcome("consistent, and like the primary", tuple(defects))
 
     def compare(self, point: RecoveryPoint) -> StageOutcome:
         """Check that the sources reached the same point, and have the history of the latest restore."""
-        with self._stage() as defects:
-            if not self._at(point).copies:
+        with self._enter_stage() as defects:
+            if not self._restored_point(point).copies:
                 return NOT_RESTORED
-            common = self._at(point).compare(self._restored[Pick.LATEST])
+            common = self._restored_point(point).compare(self._restored[Pick.LATEST])
         return StageOutcome(f"all agree up to heartbeat {common.seq:,}" if common else "", tuple(defects))
 
     def probe(self, component: str) -> StageOutcome:
         """Run a component's probes on the stores at the latest point. The end of its last probe determines its RTO."""
         run = self._run
-        with self._stage() as defects:
+        with self._enter_stage() as defects:
             for probe in (probe for probe in run.scope.probes if probe.component == component):
                 restored = self._matching_lake if StoreName.LAKE in probe.stores else self._restored[Pick.LATEST]
                 restored.probe([probe])
@@ -151,12 +151,12 @@ class RecoveryDrill:
         """Stop the scratch servers of a recovery point, and remove their files."""
         if point.pick is Pick.LATEST and Pick.INVENTORY in self._restored:
             self._restored[Pick.INVENTORY].close()
-        self._at(point).close()
+        self._restored_point(point).close()
 
     def report(self) -> DrillReport:
         """Compare the measurements with the objectives."""
         latest = self._restored.get(Pick.LATEST)
-        return _report(self._run, self._points, latest.common if latest else None)
+        return _build_report(self._run, self._points, latest.common if latest else None)
 
     def close(self) -> None:
         """Wait for the stages that other threads are running, refuse further ones, and stop every scratch server."""
@@ -167,7 +167,7 @@ class RecoveryDrill:
             restored.close()
 
     @contextmanager
-    def _stage(self) -> Iterator[list[Defect]]:
+    def _enter_stage(self) -> Iterator[list[Defect]]:
         with self._activity:
             if self._is_closed:
                 raise errors.PermanentError("drill", f"tier {self._run.objective.tier}", "the drill was stopped")
@@ -180,7 +180,7 @@ class RecoveryDrill:
                 self._stages_running -= 1
                 self._activity.notify_all()
 
-    def _at(self, point: RecoveryPoint) -> RestoredPoint:
+    def _restored_point(self, point: RecoveryPoint) -> RestoredPoint:
         with self._activity:
             if point.pick not in self._restored:
                 self._restored[point.pick] = RestoredPoint(self._run, point)
@@ -195,21 +195,23 @@ class RecoveryDrill:
         run, latest = self._run, self._restored[Pick.LATEST]
         if (lake := latest.find_outdated_lake()) is None:
             return latest
-        needed = {store for probe in run.scope.probes if StoreName.LAKE in probe.stores for store in probe.stores}
-        others = [pair for pair in self._windows if pair[0].store in needed - {StoreName.LAKE}]
+        needed_stores = {
+            store for probe in run.scope.probes if StoreName.LAKE in probe.stores for store in probe.stores
+        }
+        others = [pair for pair in self._windows if pair[0].store in needed_stores - {StoreName.LAKE}]
         windows = [window for _, window in others]
-        changed = f"the lake has changed since its backup of {lake.at:%Y-%m-%d %H:%M:%S}Z"
-        if lake.at < drill.earliest(windows) or drill.find_hole(windows, lake.at):
-            run.notes.append(f"{changed}, which the other stores cannot reach: run `tiering backup lake`")
+        note = f"the lake has changed since its backup of {lake.at:%Y-%m-%d %H:%M:%S}Z"
+        if lake.at < drill.earliest_common_time(windows) or drill.find_hole(windows, lake.at):
+            run.notes.append(f"{note}, which the other stores cannot reach: run `tiering backup lake`")
             return latest
-        run.notes.append(f"{changed}, so it was probed with the other stores as of that time")
-        earlier = self._at(RecoveryPoint(Pick.INVENTORY, lake.at))
+        run.notes.append(f"{note}, so it was probed with the other stores as of that time")
+        earlier = self._restored_point(RecoveryPoint(Pick.INVENTORY, lake.at))
         earlier.copies[f"{lake.store}/{lake.source}"] = lake
         for backups, _ in others:
             earlier.restore(backups)
         return earlier
 
-    def _plan(self, defects: Sequence[Defect]) -> DrillPlan:
+    def _build_plan(self, defects: Sequence[Defect]) -> DrillPlan:
         sources = tuple(backups.subject for backups, _ in self._windows)
         times = ", ".join(f"{point.pick} {point.at:%Y-%m-%d %H:%M:%S}Z" for point in self._points)
         outcome = StageOutcome(f"{plural(len(self._points), 'recovery point')}: {times}", tuple(defects))
@@ -234,14 +236,14 @@ def run_drill(
 
 def run_stages(drill: RecoveryDrill) -> DrillReport:
     """Run all stages of a drill, those of different sources in parallel."""
-    chosen = drill.choose()
-    if chosen.points and drill.incident is Incident.DATA_CORRUPTION:
-        chosen = drill.search()
-    for point in chosen.points:
-        _in_parallel(partial(_restore_and_verify, drill, point), chosen.sources)
+    plan = drill.choose_points()
+    if plan.points and drill.incident is Incident.DATA_CORRUPTION:
+        plan = drill.search_last_good()
+    for point in plan.points:
+        _run_per_source(partial(_restore_and_verify, drill, point), plan.sources)
         drill.compare(point)
         if point.pick is Pick.LATEST:
-            for component in chosen.components:
+            for component in plan.components:
                 drill.probe(component)
         drill.release(point)
     return drill.report()
@@ -252,7 +254,7 @@ def _restore_and_verify(drill: RecoveryDrill, point: RecoveryPoint, source: str)
     drill.verify(point, source)
 
 
-def _in_parallel(action: Callable[[str], None], sources: Sequence[str]) -> None:
+def _run_per_source(action: Callable[[str], None], sources: Sequence[str]) -> None:
     """Run an action for each source in a thread that inherits the context, so that its log lines reach the caller."""
     with ThreadPoolExecutor(len(sources), "drill") as pool:
         for future in [pool.submit(copy_context().run, action, source) for source in sources]:
@@ -262,15 +264,15 @@ def _in_parallel(action: Callable[[str], None], sources: Sequence[str]) -> None:
 # -- choosing ------------------------------------------------------------------------------------------------------
 
 
-def _find_absent(kit: DrillKit) -> frozenset[StoreName]:
+def _find_absent_stores(kit: DrillKit) -> frozenset[StoreName]:
     """Return the stores that the platform does not have, according to its baseline.
 
     A server that has backups counts as present, so that a URL which was unset by mistake cannot make a drill pass.
     """
     with suppress(errors.TieringError):  # a later phase reports the same error
-        without = baseline.newest(kit.vault).site.get(baseline.WITHOUT, "").split()
-        present = {backups.store for backups in kit.sources} - {StoreName.APPLICATION_DATA}
-        return frozenset(store for store in StoreName if store in without and store not in present)
+        absent_names = baseline.read_newest(kit.vault).site.get(baseline.ABSENT_STORES_KEY, "").split()
+        backed_up = {backups.store for backups in kit.sources} - {StoreName.APPLICATION_DATA}
+        return frozenset(store for store in StoreName if store in absent_names and store not in backed_up)
     return frozenset()
 
 
@@ -282,7 +284,7 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
             continue
         subject = f"{backups.store}/{backups.source}"
         try:
-            newest = backups.newest().backup.began_at
+            newest_at = backups.newest_entry().backup.began_at
             window = backups.window()
             if backups.store in run.kit.unarchived:
                 run.ends[subject] = window.ends
@@ -292,12 +294,12 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
             if window.gap:
                 run.add_defect("log_gap", subject, window.gap)
         except errors.TieringError as exc:
-            run.add_defect(code_of(exc), subject, str(exc))
+            run.add_defect(defect_code(exc), subject, str(exc))
             continue
-        every = run.kit.cadence.get(backups.store)
-        late = drill.stale_by(newest, every, run.began_at, GRACE) if every else None
-        if late is not None:
-            text = f"the newest backup is from {newest:%Y-%m-%d %H:%M}Z; the next one is overdue by {late}"
+        interval = run.kit.cadence.get(backups.store)
+        overdue_by = drill.overdue_duration(newest_at, interval, run.began_at, GRACE) if interval else None
+        if overdue_by is not None:
+            text = f"the newest backup is from {newest_at:%Y-%m-%d %H:%M}Z; the next one is overdue by {overdue_by}"
             run.add_defect("stale_backup", subject, text)
     for store in run.scope.stores:
         if not any(backups.store is store for backups in run.kit.sources):
@@ -305,18 +307,18 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
     return pairs
 
 
-def _search(
+def _find_last_good_time(
     run: DrillRun, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None
 ) -> datetime:
     """Find the last recovery target before the corruption; if there is none, return the latest."""
-    chosen = drill.choose_searched([window for _, window in pairs])
-    if chosen is None:
+    search_window = drill.choose_search_window([window for _, window in pairs])
+    if search_window is None:
         run.add_defect("no_recovery_point", "data_corruption", "no store in scope supports point-in-time recovery")
         return latest
     with run.phase("search", "last good point"):
-        backups = next(backups for backups, window in pairs if window is chosen)
-        window = replace(chosen, begins=drill.earliest([window for _, window in pairs]))
-        site = baseline.newest(run.kit.vault).site
+        backups = next(backups for backups, window in pairs if window is search_window)
+        window = replace(search_window, begins=drill.earliest_common_time([window for _, window in pairs]))
+        site = baseline.read_newest(run.kit.vault).site
         result = find_last_good(backups, window, latest, site, run.seed, check)
         run.notes.append(result.text)
         if result.at is None:
@@ -331,16 +333,16 @@ def _search(
 # -- reporting -----------------------------------------------------------------------------------------------------
 
 
-def _report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat | None) -> DrillReport:
-    waited = max(timedelta(0), run.began_at - run.incident_at)
+def _build_report(run: DrillRun, points: Sequence[RecoveryPoint], common: Beat | None) -> DrillReport:
+    delay = max(timedelta(0), run.began_at - run.incident_at)
     measured = []
     for component in run.scope.components:
-        probed = run.answered.get(component)
-        is_back = probed is not None and component not in run.failed
-        rto = waited + run.kit.objectives.detection + timedelta(seconds=probed[0]) if is_back and probed else None
-        text = "; ".join(probed[1]) if probed else "no probe succeeded"
-        rpo = _rpo(run, component) if is_back else None
-        measured.append(Measured(component, is_back, rto, rpo, run.objective.rto, run.objective.rpo, text))
+        answer = run.answered.get(component)
+        is_recovered = answer is not None and component not in run.failed
+        rto = delay + run.kit.objectives.detection + timedelta(seconds=answer[0]) if is_recovered and answer else None
+        text = "; ".join(answer[1]) if answer else "no probe succeeded"
+        rpo = _measure_rpo(run, component) if is_recovered else None
+        measured.append(Measured(component, is_recovered, rto, rpo, run.objective.rto, run.objective.rpo, text))
     _note_snapshots(run)
     return DrillReport(
         drill_id=f"{run.began_at:%Y%m%dT%H%M%S%f}Z-tier{run.objective.tier}-{run.incident}",
@@ -371,7 +373,7 @@ def _note_snapshots(run: DrillRun) -> None:
         )
 
 
-def _rpo(run: DrillRun, component: str) -> timedelta | None:
+def _measure_rpo(run: DrillRun, component: str) -> timedelta | None:
     """Measure the data loss: from the last write that all of the component's stores have to the incident."""
     stores = {store for probe in run.scope.probes if probe.component == component for store in probe.stores}
     records = stores - {StoreName.CONFIGURATION, StoreName.REDIS}

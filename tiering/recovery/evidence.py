@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 
 PREFIX = "evidence/"
 KIND = "tiering drill evidence 1"
-NEWEST = 20
+SEARCHED_RECORDS_MAX = 20
 """The search for the last passed drill reads at most this many records."""
 
 _UNREADABLE = "unreadable "
@@ -52,25 +52,25 @@ class EvidenceSigner:
     _private: Ed25519PrivateKey
 
     @classmethod
-    def of(cls, master: bytes) -> EvidenceSigner:
+    def from_secret(cls, master: bytes) -> EvidenceSigner:
         """Derive the key from 32 secret bytes."""
         return cls(Ed25519PrivateKey.from_private_bytes(HKDF(SHA256(), 32, None, _PURPOSE).derive(master)))
 
     def __repr__(self) -> str:
-        return f"Signer({self.public})"
+        return f"Signer({self.public_key})"
 
     @property
-    def public(self) -> str:
+    def public_key(self) -> str:
         """The public key in base64, which an auditor needs."""
         return b64encode(self._private.public_key().public_bytes_raw()).decode()
 
     def sign(self, document: Mapping[str, Any], previous: str = "") -> dict[str, Any]:
         """Wrap a document in a signed record. `previous` is the SHA-256 of the previous record."""
-        record = {"kind": KIND, "previous": previous, "public_key": self.public, "document": document}
-        return record | {"signature": b64encode(self._private.sign(_canonical(record))).decode()}
+        record = {"kind": KIND, "previous": previous, "public_key": self.public_key, "document": document}
+        return record | {"signature": b64encode(self._private.sign(_canonical_json(record))).decode()}
 
 
-def keep(
+def store_record(
     vault: Vault, signer: EvidenceSigner, name: str, document: Mapping[str, Any], file: Path | None
 ) -> dict[str, Any]:
     """Sign a document and store it in the vault, and optionally in a file with mode 0600.
@@ -78,11 +78,11 @@ def keep(
     Raises:
         AlreadyExists: evidence with this name exists.
     """
-    before = max((stat.key for stat in vault.names(PREFIX)), default="")
+    last_name = max((stat.key for stat in vault.list_objects(PREFIX)), default="")
     previous = ""
-    if before:
-        last = _read(vault, before)
-        previous = _UNREADABLE + before if last is None else hashlib.sha256(last).hexdigest()
+    if last_name:
+        last_data = _read_record(vault, last_name)
+        previous = _UNREADABLE + last_name if last_data is None else hashlib.sha256(last_data).hexdigest()
     data = json.dumps(signer.sign(document, previous), indent=2, ensure_ascii=False).encode()
     vault.put(f"{PREFIX}{name}.json", data)
     if file is not None:
@@ -94,10 +94,10 @@ def keep(
     return record
 
 
-def verify(data: bytes, trusted: Sequence[str]) -> dict[str, Any]:
+def verify_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str, Any]:
     """Verify a record's signature and return its document.
 
-    `trusted` are public keys in base64. The key inside the record is not trusted by itself.
+    `trusted_keys` are public keys in base64. The key inside the record is not trusted by itself.
 
     Raises:
         CorruptCopy: the data is not a record, was modified, or was signed with another key.
@@ -105,22 +105,24 @@ def verify(data: bytes, trusted: Sequence[str]) -> dict[str, Any]:
     hint = "Pass the file that `tiering drill` wrote."
     try:
         record = parse_json(data, "verify", "evidence", hint)
-        signature, public = b64decode(record.pop("signature"), validate=True), record["public_key"]
+        signature, public_key = b64decode(record.pop("signature"), validate=True), record["public_key"]
         document = record["document"]
         if record["kind"] != KIND or not isinstance(document, dict):
             raise KeyError("kind")
     except (ValueError, KeyError, TypeError, AttributeError, NotBase64, errors.CorruptCopy):
-        raise _refuse("it is not an evidence record", hint) from None
-    if public not in trusted:
-        raise _refuse("its key is not among the trusted ones", "Pass the public key with --public-key.")
+        raise _invalid_evidence_error("it is not an evidence record", hint) from None
+    if public_key not in trusted_keys:
+        raise _invalid_evidence_error("its key is not among the trusted ones", "Pass the public key with --public-key.")
     try:
-        Ed25519PublicKey.from_public_bytes(b64decode(public)).verify(signature, _canonical(record))
+        Ed25519PublicKey.from_public_bytes(b64decode(public_key)).verify(signature, _canonical_json(record))
     except (InvalidSignature, ValueError, RecursionError):
-        raise _refuse("the signature does not match", "It was modified; use the copy in the vault.") from None
+        raise _invalid_evidence_error(
+            "the signature does not match", "It was modified; use the copy in the vault."
+        ) from None
     return document
 
 
-def history(vault: Vault, trusted: Sequence[str]) -> list[tuple[str, dict[str, Any]]]:
+def read_history(vault: Vault, trusted_keys: Sequence[str]) -> list[tuple[str, dict[str, Any]]]:
     """Verify the hash chain and every signature of the evidence in the vault; return the records, oldest first.
 
     Raises:
@@ -128,46 +130,50 @@ def history(vault: Vault, trusted: Sequence[str]) -> list[tuple[str, dict[str, A
     """
     records: list[tuple[str, dict[str, Any]]] = []
     links: set[str] | None = {""}
-    for stat in vault.names(PREFIX):
-        if (data := _read(vault, stat.key)) is None:
+    for stat in vault.list_objects(PREFIX):
+        if (data := _read_record(vault, stat.key)) is None:
             if links:
                 log.warning("passing over the reports from %s on whose key is not in TIERING_BACKUP_KEY", stat.key)
             links = None
             continue
-        document = verify(data, trusted)
+        document = verify_record(data, trusted_keys)
         if links is not None and json.loads(data)["previous"] not in links:
-            raise _refuse(f"a record before {stat.key} was removed or replaced")
+            raise _invalid_evidence_error(f"a record before {stat.key} was removed or replaced")
         links = {hashlib.sha256(data).hexdigest(), _UNREADABLE + stat.key}
         records.append((stat.key, document))
     return records
 
 
-def newest_passed(vault: Vault, trusted: Sequence[str]) -> datetime | None:
-    """Return the start of the newest drill that passed; None if none of the last `NEWEST` did.
+def last_passed_at(vault: Vault, trusted_keys: Sequence[str]) -> datetime | None:
+    """Return the start of the newest drill that passed; None if none of the last `SEARCHED_RECORDS_MAX` did.
 
     Raises:
         CorruptCopy: a record was modified.
     """
-    for stat in reversed(deque(vault.names(PREFIX), NEWEST)):
-        if (data := _read(vault, stat.key)) is None:
+    for stat in reversed(deque(vault.list_objects(PREFIX), SEARCHED_RECORDS_MAX)):
+        if (data := _read_record(vault, stat.key)) is None:
             continue
-        document = verify(data, trusted)
+        document = verify_record(data, trusted_keys)
         if document["passed"] and document.get("incident") != RegionIncident.REGION_OUTAGE:  # it restores no backup
             return datetime.fromisoformat(document["began_at"])
     return None
 
 
-def newest_by_tier(vault: Vault, trusted: Sequence[str]) -> dict[int, dict[str, Any]]:
+def newest_by_tier(vault: Vault, trusted_keys: Sequence[str]) -> dict[int, dict[str, Any]]:
     """Return the report of each recovery tier's newest drill, whether or not it passed.
 
     Raises:
         CorruptCopy: a record was modified.
     """
-    names = {int(found[1]): stat.key for stat in vault.names(PREFIX) if (found := re.search(r"-tier(\d+)-", stat.key))}
-    return {tier: verify(data, trusted) for tier, name in names.items() if (data := _read(vault, name))}
+    names = {
+        int(match[1]): stat.key for stat in vault.list_objects(PREFIX) if (match := re.search(r"-tier(\d+)-", stat.key))
+    }
+    return {
+        tier: verify_record(data, trusted_keys) for tier, name in names.items() if (data := _read_record(vault, name))
+    }
 
 
-def _read(vault: Vault, name: str) -> bytes | None:
+def _read_record(vault: Vault, name: str) -> bytes | None:
     """Return a record, or None if its key is missing."""
     try:
         return vault.read(name)
@@ -175,11 +181,11 @@ def _read(vault: Vault, name: str) -> bytes | None:
         return None
 
 
-def _canonical(record: Mapping[str, Any]) -> bytes:
+def _canonical_json(record: Mapping[str, Any]) -> bytes:
     return json.dumps(record, sort_keys=True, separators=(",", ":"), ensure_ascii=False).encode()
 
 
-def _refuse(cause: str, hint: str = "") -> errors.CorruptCopy:
+def _invalid_evidence_error(cause: str, hint: str = "") -> errors.CorruptCopy:
     return errors.CorruptCopy("verify", "evidence", cause, hint)
 
 
@@ -189,13 +195,13 @@ def signers_of(settings: Settings | RecoverySettings) -> list[EvidenceSigner]:
     Raises:
         SettingsError: TIERING_EVIDENCE_KEY is not 32 bytes in base64.
     """
-    masters = Keyring(settings.backup_key or SecretStr("")).every()
+    masters = Keyring(settings.backup_key or SecretStr("")).all_keys()
     if settings.evidence_key is not None:
         try:
-            own = b64decode(settings.evidence_key.get_secret_value(), validate=True)
+            evidence_key = b64decode(settings.evidence_key.get_secret_value(), validate=True)
         except (NotBase64, ValueError):
-            own = b""
-        if len(own) != 32:
+            evidence_key = b""
+        if len(evidence_key) != 32:
             raise errors.SettingsError("read", "TIERING_EVIDENCE_KEY", "it is not 32 bytes in base64")
-        masters = (own, *masters)
-    return [EvidenceSigner.of(master) for master in masters]
+        masters = (evidence_key, *masters)
+    return [EvidenceSigner.from_secret(master) for master in masters]

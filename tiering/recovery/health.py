@@ -7,7 +7,7 @@ from contextlib import closing
 from tiering import errors
 from tiering.backup.interface import StoreBackups
 from tiering.backup.lake.backups import IN_PLACE, buckets_of
-from tiering.backup.lake.take import inventory
+from tiering.backup.lake.take import read_inventory
 from tiering.backup.lake.upload import find_lost_buckets
 from tiering.backup.sources import sources_of
 from tiering.model.backup import StoreName
@@ -43,11 +43,11 @@ def _has_data(settings: Settings, backups: StoreBackups) -> bool:
             ):
                 return bool(fetch(connection, "SELECT to_regnamespace('tiering') IS NOT NULL")[0][0])
         case StoreName.MONGODB | StoreName.REDIS:
-            return bool(backups.occupant(url.get_secret_value()))
+            return bool(backups.describe_contents(url.get_secret_value()))
         case StoreName.LAKE:
-            _, versions = inventory(backups.catalogue.vault, backups.newest().backup)
-            used = {version.bucket for version in versions if version.is_current}
-            return not used.intersection(find_lost_buckets(versions, buckets_of(settings)))
+            _, versions = read_inventory(backups.catalogue.vault, backups.newest_entry().backup)
+            used_buckets = {version.bucket for version in versions if version.is_current}
+            return not used_buckets.intersection(find_lost_buckets(versions, buckets_of(settings)))
         case StoreName.APPLICATION_DATA:
-            return bool(backups.occupant(str(settings.app_data_dir)))
+            return bool(backups.describe_contents(str(settings.app_data_dir)))
     return True  # the configuration, which this process has read

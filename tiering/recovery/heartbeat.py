@@ -23,11 +23,11 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
-from tiering.backup.plan.heartbeat import continue_from, first_beat, next_beat
+from tiering.backup.plan.heartbeat import first_beat, next_beat, plan_resume
 from tiering.context import load_policies
 from tiering.model.recovery import Beat
-from tiering.recovery.baseline import describe_primary
-from tiering.recovery.notify import Notice, send
+from tiering.recovery.baseline import update_baseline
+from tiering.recovery.notify import Notice, send_notification
 from tiering.service import Reporter, Service
 from tiering.settings import load_settings
 from tiering.stores.opening import Stores, open_stores
@@ -36,7 +36,7 @@ from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats
 
 log = logging.getLogger(__name__)
 
-TAIL = 7200
+COMPARED_BEATS = 7200
 """Heartbeats compared at startup. Stores that are more than two hours apart need manual action."""
 
 KEEP_FOR = timedelta(days=2)
@@ -92,8 +92,8 @@ class HeartbeatWriter:
 
     def __enter__(self) -> HeartbeatWriter:
         self._catch_up()
-        self._threads = [threading.Thread(target=self._write, args=(lane,), daemon=True) for lane in self.lanes]
-        self._threads.append(threading.Thread(target=self._beat, daemon=True))
+        self._threads = [threading.Thread(target=self._write_lane, args=(lane,), daemon=True) for lane in self.lanes]
+        self._threads.append(threading.Thread(target=self._generate_beats, daemon=True))
         for thread in self._threads:
             thread.start()
         return self
@@ -109,11 +109,11 @@ class HeartbeatWriter:
         tails: dict[str, list[Beat]] = {}
         for lane in self.lanes:
             try:
-                tails[lane.ledger.name] = lane.ledger.read(TAIL) if lane.ledger.every <= _SECOND else []
+                tails[lane.ledger.name] = lane.ledger.read(COMPARED_BEATS) if lane.ledger.every <= _SECOND else []
             except errors.TransientError as exc:
                 lane.problem = exc.cause
         now = _now()
-        newest, missing, disagreement = continue_from(tails)
+        newest, missing, disagreement = plan_resume(tails)
         if disagreement and not self._new_chain:
             hint = "After restores to different times, run `tiering heartbeat --new-chain`; otherwise find the writer."
             raise errors.VerificationError("continue", "heartbeat", disagreement, hint)
@@ -123,12 +123,14 @@ class HeartbeatWriter:
                 lane.pending.append(self.last)
             return
         self.last = newest
-        every = max(tails.values(), key=lambda beats: (beats[-1].at, beats[-1].seq) if beats else (_EPOCH, 0))
+        newest_tail = max(tails.values(), key=lambda beats: (beats[-1].at, beats[-1].seq) if beats else (_EPOCH, 0))
         for lane in self.lanes:
             # An unreachable store may lack any heartbeat, so it gets all of them and ignores the duplicates.
-            lane.pending.extend(missing.get(lane.ledger.name, every) if lane.ledger.every <= _SECOND else [newest])
+            lane.pending.extend(
+                missing.get(lane.ledger.name, newest_tail) if lane.ledger.every <= _SECOND else [newest]
+            )
 
-    def _beat(self) -> None:
+    def _generate_beats(self) -> None:
         previous = self.last
         while previous is not None and not self._ending.wait(_until_next_second()):
             previous = next_beat(previous, _now())
@@ -138,8 +140,8 @@ class HeartbeatWriter:
                     lane.pending.append(previous)
                     lane.wakes.set()
 
-    def _write(self, lane: HeartbeatLane) -> None:
-        silent_since, has_alarmed, written = _now(), False, 0
+    def _write_lane(self, lane: HeartbeatLane) -> None:
+        silent_since, has_alarmed, beat_count = _now(), False, 0
         while not self._ending.is_set() or (lane.pending and not lane.problem):
             batch = [lane.pending[index] for index in range(min(BATCH, len(lane.pending)))]
             try:
@@ -149,9 +151,9 @@ class HeartbeatWriter:
                     silent_since, has_alarmed = _now(), False
                     for _ in batch:
                         lane.pending.popleft()
-                    written += len(batch)
-                    if written % FORGET_EVERY < len(batch):
-                        lane.ledger.forget(batch[-1].at - KEEP_FOR)
+                    beat_count += len(batch)
+                    if beat_count % FORGET_EVERY < len(batch):
+                        lane.ledger.delete_before(batch[-1].at - KEEP_FOR)
             except errors.TieringError as exc:
                 lane.problem = exc.cause
                 if (_now() - silent_since).total_seconds() > ALARM_SECONDS and not has_alarmed:
@@ -162,24 +164,24 @@ class HeartbeatWriter:
                 lane.wakes.clear()
 
 
-def ledgers_of(stores: Stores) -> list[BeatLedger]:
+def open_beat_ledgers(stores: Stores) -> list[BeatLedger]:
     """Open a heartbeat ledger for every separately backed-up server, and one for the files bucket."""
     ledgers: list[BeatLedger] = []
-    if _server(stores.hot.url) == _server(stores.warm.url):
+    if _server_address(stores.hot.url) == _server_address(stores.warm.url):
         ledgers.append(PostgresBeats("postgresql/main", stores.hot))
     else:
         ledgers += [PostgresBeats("postgresql/hot", stores.hot), PostgresBeats("postgresql/warm", stores.warm)]
     hot, warm = stores.hot_documents, stores.warm_documents
     if hot.url.get_secret_value():
-        is_one = not warm.url.get_secret_value() or _server(hot.url) == _server(warm.url)
-        ledgers.append(MongoBeats("mongodb/main" if is_one else "mongodb/hot", hot))
-        ledgers += [] if is_one else [MongoBeats("mongodb/warm", warm)]
+        is_one_server = not warm.url.get_secret_value() or _server_address(hot.url) == _server_address(warm.url)
+        ledgers.append(MongoBeats("mongodb/main" if is_one_server else "mongodb/hot", hot))
+        ledgers += [] if is_one_server else [MongoBeats("mongodb/warm", warm)]
     if stores.heat.url is not None:
         ledgers.append(RedisBeats("redis/main", stores.heat.url))
     return [*ledgers, ObjectBeats("application_data/main", stores.files)]
 
 
-def _server(url: SecretStr) -> str:
+def _server_address(url: SecretStr) -> str:
     return urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
 
 
@@ -218,7 +220,7 @@ class HeartbeatLock:
         self._held.close()
         hint = "`make up` runs one, and `make status` shows its process. Stop it first to start a new chain."
         with suppress(errors.StoreUnavailable):
-            self._is_held = self._held.enter_context(self._database.exclusive("heartbeat", "the stores", hint))
+            self._is_held = self._held.enter_context(self._database.lock_operation("heartbeat", "the stores", hint))
 
 
 class HeartbeatService(Service):
@@ -233,19 +235,19 @@ class HeartbeatService(Service):
     def run(self, stop: threading.Event) -> None:
         with (
             open_stores(self._settings, load_policies(self._settings.policies)) as stores,
-            HeartbeatLock(stores.hot) as claim,
-            HeartbeatWriter(ledgers_of(stores), self._alarm, new_chain=self._new_chain) as writer,
+            HeartbeatLock(stores.hot) as lock,
+            HeartbeatWriter(open_beat_ledgers(stores), self._alarm, new_chain=self._new_chain) as writer,
         ):
             self._lanes = writer.lanes
             self._report(f"writing heartbeats to {', '.join(lane.ledger.name for lane in writer.lanes)}")
-            left, cycle = self._seconds, 0
-            while left > 0:
-                claim.renew()
+            seconds_left, cycle = self._seconds, 0
+            while seconds_left > 0:
+                lock.renew()
                 if cycle % LOCKS_PER_BASELINE == 0:
                     self._update_baseline()
-                if stop.wait(min(LOCK_SECONDS, left)):
+                if stop.wait(min(LOCK_SECONDS, seconds_left)):
                     break
-                left, cycle = left - LOCK_SECONDS, cycle + 1
+                seconds_left, cycle = seconds_left - LOCK_SECONDS, cycle + 1
 
     @override
     def status(self) -> str:
@@ -262,11 +264,13 @@ class HeartbeatService(Service):
         ]
 
     def _alarm(self, store: str, problem: str) -> None:
-        send(self._settings.notify_urls, Notice(f"{store} does not accept heartbeats", problem, is_good=False))
+        send_notification(
+            self._settings.notify_urls, Notice(f"{store} does not accept heartbeats", problem, is_good=False)
+        )
 
     def _update_baseline(self) -> None:
         try:
-            describe_primary()
+            update_baseline()
         except errors.SettingsError as exc:
             self._report(f"the baseline for drills is not saved: {exc.cause}")
         except errors.TransientError as exc:

@@ -46,39 +46,39 @@ class Delivery:
     problem: str = ""
 
 
-def send(urls: SecretStr | None, notice: Notice) -> tuple[Delivery, ...]:
+def send_notification(urls: SecretStr | None, notice: Notice) -> tuple[Delivery, ...]:
     """Send a notice to every channel.
 
     `urls` are Apprise URLs separated by whitespace, such as `json://host/path`, `mailto://user:password@host?to=…` or
     `slack://…`; see https://appriseit.com/services/.
     """
     log.log(logging.INFO if notice.is_good else logging.ERROR, "%s: %s", notice.title, " ".join(notice.body.split()))
-    each = urls.get_secret_value().split() if urls else []
-    return (Delivery("log"), *send_to(((_kind(url), _open(url)) for url in each), notice))
+    url_list = urls.get_secret_value().split() if urls else []
+    return (Delivery("log"), *send_to_channels(((_url_scheme(url), _open_channel(url)) for url in url_list), notice))
 
 
 def send_to_url(url: SecretStr, notice: Notice) -> Delivery:
     """Send a notice to one channel, and not to the log."""
     text = url.get_secret_value()
-    return send_to([(_kind(text), _open(text))], notice)[0]
+    return send_to_channels([(_url_scheme(text), _open_channel(text))], notice)[0]
 
 
-def send_to(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: Notice) -> tuple[Delivery, ...]:
+def send_to_channels(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: Notice) -> tuple[Delivery, ...]:
     """Send a notice to open channels in parallel, waiting at most `SECONDS_MAX` for each."""
     # Apprise's debug lines contain URLs, and so tokens.
     logging.getLogger("apprise").setLevel(logging.CRITICAL)
-    opened = list(channels)
-    if not opened:
+    channel_list = list(channels)
+    if not channel_list:
         return ()
     kind = apprise.NotifyType.SUCCESS if notice.is_good else apprise.NotifyType.FAILURE
     title, body = one_line(notice.title), lines(resolve_citations(notice.body))
-    pool = ThreadPoolExecutor(len(opened), "notify")
-    sent = [
+    pool = ThreadPoolExecutor(len(channel_list), "notify")
+    futures = [
         pool.submit(channel.notify, body=body, title=title, notify_type=kind) if channel else None
-        for _, channel in opened
+        for _, channel in channel_list
     ]
     deliveries = []
-    for (name, _), future in zip(opened, sent, strict=True):
+    for (name, _), future in zip(channel_list, futures, strict=True):
         if future is None:
             deliveries.append(Delivery(name, "its URL is invalid; see https://appriseit.com/services/"))
             continue
@@ -95,14 +95,14 @@ def send_to(channels: Iterable[tuple[str, apprise.NotifyBase | None]], notice: N
     return tuple(deliveries)
 
 
-def _kind(url: str) -> str:
+def _url_scheme(url: str) -> str:
     try:
         return urlsplit(url).scheme or "unknown"
     except ValueError:
         return "unknown"
 
 
-def _open(url: str) -> apprise.NotifyBase | None:
+def _open_channel(url: str) -> apprise.NotifyBase | None:
     # Force plain text; otherwise values from the data would be interpreted as HTML or chat markup.
-    bounded = url + ("&" if "?" in url else "?") + f"cto={CONNECT_SECONDS}&rto={READ_SECONDS}&format=text"
-    return apprise.Apprise.instantiate(bounded, suppress_exceptions=True)
+    full_url = url + ("&" if "?" in url else "?") + f"cto={CONNECT_SECONDS}&rto={READ_SECONDS}&format=text"
+    return apprise.Apprise.instantiate(full_url, suppress_exceptions=True)

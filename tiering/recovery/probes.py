@@ -43,7 +43,7 @@ log = logging.getLogger(__name__)
 
 COUNT_TIMEOUT = timedelta(seconds=10)
 
-NOWHERE = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
+UNREACHABLE_URL = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
 """The URL of a server that was not restored: connections are refused immediately."""
 
 ROWS_MAX = 10_000
@@ -60,7 +60,7 @@ class RestoredPlatform:
 
 
 @contextmanager
-def open_restored(site: Mapping[str, str], copies: Sequence[RestoredStore]) -> Iterator[Stores]:
+def open_restored_stores(site: Mapping[str, str], copies: Sequence[RestoredStore]) -> Iterator[Stores]:
     """Open restored servers the way the platform opens its own."""
     urls = {f"{copy.store}/{copy.source}": copy.url for copy in copies}
     values: dict[str, Any] = {"s3_url": "http://127.0.0.1:1", "s3_access_key": "none", "s3_secret_key": "none"}
@@ -68,7 +68,7 @@ def open_restored(site: Mapping[str, str], copies: Sequence[RestoredStore]) -> I
     values |= {"hot_mongo_url": None, "warm_mongo_url": None, "redis_url": None}  # and the primary's servers
     for tier in ("hot", "warm"):
         url = urls.get("postgresql/main") or urls.get(f"postgresql/{tier}")
-        values[f"{tier}_pg_url"] = with_database(url, site[f"{tier}_pg"]) if url else NOWHERE
+        values[f"{tier}_pg_url"] = with_database(url, site[f"{tier}_pg"]) if url else UNREACHABLE_URL
         url = urls.get("mongodb/main") or urls.get(f"mongodb/{tier}")
         if url and site.get(f"{tier}_mongo"):
             values[f"{tier}_mongo_url"] = with_database(url, site[f"{tier}_mongo"])
@@ -90,100 +90,108 @@ def run_probe(platform: RestoredPlatform, probe: Probe) -> QueryAnswer:
         TimedOut: the query was stopped.
         TieringError: a server failed, or the result of a built-in probe is wrong.
     """
-    redis = platform.copies[StoreName.REDIS].url if StoreName.REDIS in probe.stores else NOWHERE
+    redis = platform.copies[StoreName.REDIS].url if StoreName.REDIS in probe.stores else UNREACHABLE_URL
     if probe.query is not None:
-        return ask(platform.stores, redis, probe.query, platform.timeout)
+        return run_probe_query(platform.stores, redis, probe.query, platform.timeout)
     if StoreName.REDIS in probe.stores:
         return QueryAnswer(0, probes.write_to_redis(redis))
-    return QueryAnswer(0, _BY_NAME[probe.name](platform))
+    return QueryAnswer(0, _BUILT_IN_PROBES[probe.name](platform))
 
 
-def count_rows(stores: Stores, objectives: Objectives, known: Mapping[str, int] | None) -> dict[str, int]:
+def count_rows(stores: Stores, objectives: Objectives, known_rows: Mapping[str, int] | None) -> dict[str, int]:
     """Run the probes that have `min_rows` on the primary; return their rows, at most `min_rows`, by `key_of_query`.
 
-    To spare the primary, a probe that reached `min_rows` in `known` is not run again, and the others are stopped after
-    `COUNT_TIMEOUT`. Without `known`, all are run with their own timeouts. One that fails is left out.
+    To spare the primary, a probe that reached `min_rows` in `known_rows` is not run again, and the others are stopped after
+    `COUNT_TIMEOUT`. Without `known_rows`, all are run with their own timeouts. One that fails is left out.
     """
     counts: dict[str, int] = {}
     for tier in objectives.tiers:
-        for read in (probe.query for probe in tier.probes if probe.query and probe.query.rows_min):
-            key = key_of_query(read)
-            if (known or {}).get(key) == read.rows_min or _may_thaw(stores, read):
-                counts[key] = read.rows_min
+        for spec in (probe.query for probe in tier.probes if probe.query and probe.query.rows_min):
+            key = key_of_query(spec)
+            if (known_rows or {}).get(key) == spec.rows_min or _reads_deep_archive(stores, spec):
+                counts[key] = spec.rows_min
                 continue
-            limited = read if known is None else replace(read, timeout=COUNT_TIMEOUT)
+            limited = spec if known_rows is None else replace(spec, timeout=COUNT_TIMEOUT)
             try:
-                counts[key] = min(ask(stores, stores.heat.url or NOWHERE, limited, tier.rto).rows, read.rows_min)
+                counts[key] = min(
+                    run_probe_query(stores, stores.heat.url or UNREACHABLE_URL, limited, tier.rto).rows, spec.rows_min
+                )
             except errors.TimedOut:
-                counts[key] = read.rows_min  # a slow query has rows to read, and must not be repeated
+                counts[key] = spec.rows_min  # a slow query has rows to read, and must not be repeated
             except errors.TieringError as exc:
                 log.debug("the rows of a probe were not counted on the primary: %s", exc)
     return counts
 
 
-def _may_thaw(stores: Stores, read: ProbeQuery) -> bool:
+def _reads_deep_archive(stores: Stores, spec: ProbeQuery) -> bool:
     """Return whether a query names a dataset in deep archive: reading it would request a restore, which is charged."""
-    words = set(re.findall(r"\w+", read.text.lower())) if read.store is StoreName.LAKE else set()
-    named = [dataset for dataset in stores.policies.datasets if dataset.name in words]
-    return any(StorageClass.DEEP_ARCHIVE in dict(dataset.storage) for dataset in named)
+    words = set(re.findall(r"\w+", spec.text.lower())) if spec.store is StoreName.LAKE else set()
+    datasets = [dataset for dataset in stores.policies.datasets if dataset.name in words]
+    return any(StorageClass.DEEP_ARCHIVE in dict(dataset.storage) for dataset in datasets)
 
 
-def ask(stores: Stores, redis: SecretStr, read: ProbeQuery, timeout: timedelta, *, is_dry: bool = False) -> QueryAnswer:
+def run_probe_query(
+    stores: Stores, redis: SecretStr, spec: ProbeQuery, timeout: timedelta, *, is_dry: bool = False
+) -> QueryAnswer:
     """Run a query of the policy file. With `is_dry`, only have the server check it. Raises like `run_probe`."""
-    limit, rows_max, is_warm = read.timeout or timeout, max(ROWS_MAX, read.rows_min), read.database == "warm"
-    match read.store:
+    limit, rows_max, is_warm = spec.timeout or timeout, max(ROWS_MAX, spec.rows_min), spec.database == "warm"
+    match spec.store:
         case StoreName.POSTGRESQL:
             database = stores.warm if is_warm else stores.hot
-            return queries.ask_postgres(database, read.text, rows_max, limit, is_dry=is_dry)
+            return queries.query_postgres(database, spec.text, rows_max, limit, is_dry=is_dry)
         case StoreName.MONGODB:
             documents = stores.warm_documents if is_warm else stores.hot_documents
-            return queries.ask_mongo(documents, read.text, rows_max, limit, is_dry=is_dry)
+            return queries.query_mongo(documents, spec.text, rows_max, limit, is_dry=is_dry)
         case StoreName.REDIS:
-            return queries.ask_redis(redis, read.text, limit)
+            return queries.query_redis(redis, spec.text, limit)
     try:
-        table = query(stores, queries.limited(read.text, rows_max), timeout=limit, is_dry=is_dry)
+        table = query(stores, queries.limited_query(spec.text, rows_max), timeout=limit, is_dry=is_dry)
     except BadQuery as exc:
-        raise queries.bad_probe("the lake", exc.cause) from exc
+        raise queries.bad_probe_error("the lake", exc.cause) from exc
     summary = table[queries.SUMMARY][0].as_py() if table.num_rows and queries.SUMMARY in table.column_names else None
     return QueryAnswer(table.num_rows, str(summary or "")[: queries.SUMMARY_LENGTH_MAX])
 
 
-def _postgres(platform: RestoredPlatform) -> str:
+def _probe_postgres(platform: RestoredPlatform) -> str:
     """Commit a transaction, and verify the audit trail's hash chain without its anchors in the lake's bucket."""
-    number = probes.write_to_postgres(platform.stores.hot)
-    links = (chain.ChainLink(*link) for link in audit.links(platform.stores.warm))
-    if broken := next(chain.breaks(links, ()), None):
+    xid = probes.write_to_postgres(platform.stores.hot)
+    links = (chain.ChainLink(*link) for link in audit.read_chain_links(platform.stores.warm))
+    if broken := next(chain.find_breaks(links, ()), None):
         cause = f"the audit trail is broken: {broken.subject}: {broken.text}"
         raise errors.VerificationError("probe", "PostgreSQL", cause)
-    return f"transaction {number} committed, audit trail intact"
+    return f"transaction {xid} committed, audit trail intact"
 
 
-def _due_moves(platform: RestoredPlatform) -> str:
+def _probe_due_moves(platform: RestoredPlatform) -> str:
     stores = platform.stores
-    known = [dataset for dataset in row_datasets(stores.policies) if stores.ledger.knows(dataset.name)]
-    plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in known]
+    datasets = [dataset for dataset in row_datasets(stores.policies) if stores.ledger.has_moves(dataset.name)]
+    plans = [lifecycle.plan_dataset(stores, dataset, platform.copies[StoreName.POSTGRESQL].at) for dataset in datasets]
     units = ", ".join(f"{count} {tier}" for tier, count in probes.units_by_tier(stores.warm).items()) or "no units"
-    return f"{plural(sum(len(plan.moves) for plan in plans), 'move')} due in {plural(len(known), 'dataset')}; {units}"
+    return (
+        f"{plural(sum(len(plan.moves) for plan in plans), 'move')} due in {plural(len(datasets), 'dataset')}; {units}"
+    )
 
 
-def _fsck(platform: RestoredPlatform) -> str:
-    checked = fsck(platform.stores, platform.copies[StoreName.POSTGRESQL].at, deep=True)
+def _probe_lake(platform: RestoredPlatform) -> str:
+    report = fsck(platform.stores, platform.copies[StoreName.POSTGRESQL].at, deep=True)
     expected = (FindingCode.DIVERGED, FindingCode.UNKNOWN_DOCUMENTS)  # of stores that were restored to different points
-    if bad := [finding for finding in checked.findings if not finding.is_note and finding.code not in expected]:
-        raise errors.FingerprintMismatch("check", bad[0].subject, f"{bad[0].text} ({plural(len(bad), 'finding')})")
-    units, objects = plural(checked.units, "unit"), plural(checked.objects, "object")
-    return f"{units} and {objects} verified, {plural(checked.rows, 'row')} read"
+    if findings := [finding for finding in report.findings if not finding.is_note and finding.code not in expected]:
+        raise errors.FingerprintMismatch(
+            "check", findings[0].subject, f"{findings[0].text} ({plural(len(findings), 'finding')})"
+        )
+    units, objects = plural(report.units, "unit"), plural(report.objects, "object")
+    return f"{units} and {objects} verified, {plural(report.rows, 'row')} read"
 
 
-def _files(platform: RestoredPlatform) -> str:
+def _probe_files(platform: RestoredPlatform) -> str:
     facts = platform.copies[StoreName.APPLICATION_DATA].facts
     return f"files: {facts.get('files', 0)}, bytes: {facts.get('bytes', 0)}"
 
 
-_BY_NAME: Mapping[str, Callable[[RestoredPlatform], str]] = {
-    built_in.WRITES_POSTGRES: _postgres,
+_BUILT_IN_PROBES: Mapping[str, Callable[[RestoredPlatform], str]] = {
+    built_in.WRITES_POSTGRES: _probe_postgres,
     built_in.WRITES_MONGO: lambda platform: probes.write_to_mongo(platform.stores.hot_documents),
-    built_in.PLANS_MOVES: _due_moves,
-    built_in.READS_LAKE: _fsck,
-    built_in.READS_FILES: _files,
+    built_in.PLANS_MOVES: _probe_due_moves,
+    built_in.READS_LAKE: _probe_lake,
+    built_in.READS_FILES: _probe_files,
 }

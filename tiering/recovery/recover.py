@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta
 from tiering import errors
 from tiering.backup.interface import RestoreRequest, StoreBackups
 from tiering.backup.lake.backups import IN_PLACE
-from tiering.backup.lease import take
+from tiering.backup.lease import hold_lease
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
@@ -117,12 +117,12 @@ def plan_recovery(
     target = None if to == LATEST else parse_instant(to, f"Write {LATEST}, or {EXAMPLE}.")
     if cluster and not any(name.startswith(StoreName.POSTGRESQL) for name in into):
         raise errors.BadArgument("recover", f"cluster {cluster}", "PostgreSQL is not among the stores")
-    chosen = [
+    pairs = [
         (replace(backups, cluster=replace(backups, cluster=cluster).choose_cluster(target)), place)
-        for backups, place in _chosen(sources, into, timeline)
+        for backups, place in _pair_with_destinations(sources, into, timeline)
     ]
     # A lake that is restored in place follows the catalog, whenever its inventories were taken.
-    windows = [backups.window() for backups, _ in [pair for pair in chosen if pair[1] != IN_PLACE] or chosen]
+    windows = [backups.window() for backups, _ in [pair for pair in pairs if pair[1] != IN_PLACE] or pairs]
     points = choose_points(windows, 0)
     if not points:
         raise errors.BadArgument("recover to", to, "these stores have no common recoverable time")
@@ -131,30 +131,38 @@ def plan_recovery(
     if not oldest <= at <= newest:
         cause = f"these stores are recoverable from {oldest.isoformat()} to {newest.isoformat()}"
         raise errors.BadArgument(
-            "recover to", to, cause + _timelines(windows), "Choose a time in that window, or fewer stores."
+            "recover to", to, cause + _describe_timelines(windows), "Choose a time in that window, or fewer stores."
         )
     if hole := find_hole(windows, at):
         cause = f"the archive has a gap or two timelines from {hole[0].isoformat()} to {hole[1].isoformat()}"
         hint = "Choose a time before or after it, a timeline with --timeline, or fewer stores."
-        raise errors.BadArgument("recover to", to, cause + _timelines(windows), hint)
+        raise errors.BadArgument("recover to", to, cause + _describe_timelines(windows), hint)
     if to == LATEST and any(begins < at < ends for window in windows for begins, ends in window.abandoned):
         cause = (
             f"the last time that these stores can reach, {at.isoformat()}, is not on a current timeline with a backup"
         )
-        raise errors.BadArgument("recover to", to, cause + _timelines(windows), "Name a time, or use --timeline.")
+        raise errors.BadArgument(
+            "recover to", to, cause + _describe_timelines(windows), "Name a time, or use --timeline."
+        )
     steps = tuple(
         RecoveryStep(
             backups.store,
             backups.source,
             backups.redact(place),
-            backups.occupant(place),
-            backups.newest().backup.backup_id,
+            backups.describe_contents(place),
+            backups.newest_entry().backup.backup_id,
             cluster=backups.cluster,
         )
-        for backups, place in chosen
+        for backups, place in pairs
     )
-    dumps = [max(one for one in w.moments if one <= at) for w in windows if w.moments and w.store is StoreName.MONGODB]
-    warnings = [f"MongoDB has no oplog, and returns to its backup of {one:%Y-%m-%d %H:%M:%S}Z." for one in dumps]
+    dumps = [
+        max(dump_at for dump_at in w.moments if dump_at <= at)
+        for w in windows
+        if w.moments and w.store is StoreName.MONGODB
+    ]
+    warnings = [
+        f"MongoDB has no oplog, and returns to its backup of {dump_at:%Y-%m-%d %H:%M:%S}Z." for dump_at in dumps
+    ]
     warnings += _warn_of_inventory(sources, steps, at)
     return RecoveryPlan(at, steps, tuple(warnings), timeline=timeline, is_latest=to == LATEST)
 
@@ -165,8 +173,8 @@ def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[Recovery
     lake = next((backups for backups in sources if backups.store is StoreName.LAKE), None)
     if lake is None or not stores & {StoreName.POSTGRESQL, StoreName.LAKE}:
         return ()
-    taken = [backup.began_at for backup in lake.catalogue.backups(lake.store, lake.source)]
-    newest = max((one for one in taken if one <= at or StoreName.LAKE not in stores), default=None)
+    times = [backup.began_at for backup in lake.catalogue.backups(lake.store, lake.source)]
+    newest = max((time for time in times if time <= at or StoreName.LAKE not in stores), default=None)
     if newest is None or (newest >= at and StoreName.POSTGRESQL in stores):
         return ()
     return (
@@ -182,17 +190,17 @@ class RecoveryRun:
         sources: PostgreSQL is first, because a lake that is restored in place follows its catalog.
     """
 
-    def __init__(self, chosen: Sequence[tuple[StoreBackups, str]], plan: RecoveryPlan, approved_by: str) -> None:
+    def __init__(self, pairs: Sequence[tuple[StoreBackups, str]], plan: RecoveryPlan, approved_by: str) -> None:
         clusters = {f"{step.store}/{step.source}": step.cluster for step in plan.steps}
         self._chosen = {
-            backups.subject: (replace(backups, cluster=clusters[backups.subject]), place) for backups, place in chosen
+            backups.subject: (replace(backups, cluster=clusters[backups.subject]), place) for backups, place in pairs
         }
         self._plan, self._is_approved = plan, bool(approved_by)
         self._recovered: dict[str, Recovered] = {}
         self.sources = tuple(sorted(self._chosen, key=lambda source: not source.startswith(StoreName.POSTGRESQL)))
-        self._live = return_to_service.find_live(chosen)
+        self._live = return_to_service.find_live_destinations(pairs)
         if self._live:
-            self._live.brake(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
+            self._live.pause_lifecycle(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
 
     def restore(self, source: str) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""
@@ -215,7 +223,7 @@ class RecoveryRun:
 
     def finish(self, actor: str, erase_again: return_to_service.EraseAgain) -> RecoveryOutcome:
         """Reconcile the configured stores if they were restored, and say what remains to be done."""
-        return _finish([self._recovered[source] for source in self._chosen], self._live, actor, erase_again)
+        return _finish_recovery([self._recovered[source] for source in self._chosen], self._live, actor, erase_again)
 
 
 @contextmanager
@@ -229,77 +237,79 @@ def open_recovery(
         HeldError: a destination is not empty, and either there is no approval or it was empty when the plan was made.
             Nothing was written.
     """
-    chosen = _chosen(sources, into, plan.timeline)
-    planned = {(step.store, step.source): step for step in plan.steps}
-    with ExitStack() as held:
-        vault, now = chosen[0][0].catalogue.vault, datetime.now(UTC)
+    pairs = _pair_with_destinations(sources, into, plan.timeline)
+    steps = {(step.store, step.source): step for step in plan.steps}
+    with ExitStack() as stack:
+        vault, now = pairs[0][0].catalogue.vault, datetime.now(UTC)
         try:
-            held.enter_context(take(vault, LEASE, actor, now, LEASE_EXPIRES_AFTER, awaits_expiry=True))
+            stack.enter_context(hold_lease(vault, LEASE, actor, now, LEASE_EXPIRES_AFTER, awaits_expiry=True))
         except errors.LeaseHeld:
             raise
         except errors.TieringError as exc:  # a recovery kit may only be allowed to read
             log.warning("make sure that no other recovery is running: its lease cannot be written: %s", exc.cause)
-        for backups, place in chosen:
-            step = planned[backups.store, backups.source]
-            occupant = backups.occupant(place)
-            if occupant and (not approved_by or not step.occupant):
+        for backups, place in pairs:
+            step = steps[backups.store, backups.source]
+            contents = backups.describe_contents(place)
+            if contents and (not approved_by or not step.occupant):
                 hint = f"Approve it with {plan.phrase!r}." if step.occupant else "Run the recovery again."
-                raise errors.HeldError("recover", backups.store, f"{step.place} is not empty: {occupant}", hint)
+                raise errors.HeldError("recover", backups.store, f"{step.place} is not empty: {contents}", hint)
         approval = f"approved by {approved_by}" if approved_by else "needs no approval: all destinations are empty"
         log.warning("recovery to %s %s", plan.moment, approval)
-        yield RecoveryRun(chosen, plan, approved_by)
+        yield RecoveryRun(pairs, plan, approved_by)
 
 
-def _finish(
-    done: list[Recovered],
-    ours: return_to_service.LiveDestinations | None,
+def _finish_recovery(
+    results: list[Recovered],
+    live: return_to_service.LiveDestinations | None,
     actor: str,
     erase_again: return_to_service.EraseAgain,
 ) -> RecoveryOutcome:
     """Reconcile the configured stores if all are restored and running; otherwise say what remains to be done."""
-    touched = ours.stores if ours else frozenset()
-    is_braked = not touched.isdisjoint(return_to_service.RECONCILED)
-    if ours is None or not touched or ours.is_waiting or not all(one.is_good for one in done):
+    live_stores = live.stores if live else frozenset()
+    is_braked = not live_stores.isdisjoint(return_to_service.RECONCILED_STORES)
+    if live is None or not live_stores or live.is_waiting or not all(result.is_good for result in results):
         if is_braked:
-            return RecoveryOutcome(done, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
-        is_relevant = any(one.is_good and one.store in return_to_service.RECONCILED for one in done)
+            return RecoveryOutcome(results, notes=(f"The stores are not reconciled yet: {HELD_BACK}.",))
+        is_relevant = any(result.is_good and result.store in return_to_service.RECONCILED_STORES for result in results)
         return RecoveryOutcome(
-            done, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",) * is_relevant
+            results, notes=(f"If these stores replace the configured ones, {HELD_BACK}.",) * is_relevant
         )
     try:
-        with return_to_service.opened(ours.settings) as stores:
+        with return_to_service.open_configured_stores(live.settings) as stores:
             if is_braked:
-                return RecoveryOutcome(done, return_to_service.resume(stores, datetime.now(UTC), actor, erase_again))
+                return RecoveryOutcome(
+                    results, return_to_service.resume_service(stores, datetime.now(UTC), actor, erase_again)
+                )
             invalidate_cache(stores)
     except errors.TieringError as exc:
-        remains = f"The stores are restored, but {HELD_BACK}" if is_braked else "The cache may have outdated values"
-        return RecoveryOutcome(done, notes=(f"{remains}: {exc}",))
-    return RecoveryOutcome(done)
+        note = f"The stores are restored, but {HELD_BACK}" if is_braked else "The cache may have outdated values"
+        return RecoveryOutcome(results, notes=(f"{note}: {exc}",))
+    return RecoveryOutcome(results)
 
 
-def _timelines(windows: Sequence[Window]) -> str:
+def _describe_timelines(windows: Sequence[Window]) -> str:
     return "".join(f". {window.store}/{window.source}: {window.timelines}" for window in windows if window.timelines)
 
 
-def _chosen(
+def _pair_with_destinations(
     sources: Sequence[StoreBackups], into: Mapping[str, str], timeline: int | None
 ) -> list[tuple[StoreBackups, str]]:
-    known: dict[str, StoreBackups] = {}
+    by_name: dict[str, StoreBackups] = {}
     for source in sources:
         backups = (
             replace(source, timeline=str(timeline)) if timeline and source.store is StoreName.POSTGRESQL else source
         )
-        known |= {str(backups.store): backups, f"{backups.store}/{backups.source}": backups}
+        by_name |= {str(backups.store): backups, f"{backups.store}/{backups.source}": backups}
     if timeline and not any(name.startswith(StoreName.POSTGRESQL) for name in into):
         hint = "For MongoDB, use `tiering restore --timeline`."
         raise errors.BadArgument("recover", f"timeline {timeline}", "PostgreSQL is not among the stores", hint)
     for name, place in into.items():
-        if name not in known or not place:
+        if name not in by_name or not place:
             hint = f"There are backups of {', '.join(sorted({f'{o.store}/{o.source}' for o in sources}))}."
             raise errors.BadArgument("recover", name, "it has no backups, or no destination was given", hint)
-        if not place.startswith(schemes := SCHEMES.get(known[name].store, ("",))):
+        if not place.startswith(schemes := SCHEMES.get(by_name[name].store, ("",))):
             hint = f"Name a running server, as {schemes[0]}… or env:NAME."
             raise errors.BadArgument("recover", name, "its destination is not a URL", hint)
-    if len({known[name].subject for name in into}) < len(into):
+    if len({by_name[name].subject for name in into}) < len(into):
         raise errors.BadArgument("recover", ", ".join(into), "a source has two destinations", "Name each source once.")
-    return [(known[name], place) for name, place in into.items()]
+    return [(by_name[name], place) for name, place in into.items()]

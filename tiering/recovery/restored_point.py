@@ -12,7 +12,7 @@ from typing import cast
 from tiering import errors
 from tiering.backup.interface import RestoredStore, StoreBackups
 from tiering.backup.plan.heartbeat import common_beat, validate_chain
-from tiering.backup.stores.lake import pointers
+from tiering.backup.stores.lake import read_table_pointers
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Beat, Incident, Pick, Probe, RecoveryPoint
 from tiering.model.text import plural
@@ -20,15 +20,15 @@ from tiering.recovery import baseline
 from tiering.recovery.baseline import PrimaryBaseline
 from tiering.recovery.plan.drill import key_of_query, rows_expected
 from tiering.recovery.plan.report import BAD_PROBE
-from tiering.recovery.plan.shapes import compare
-from tiering.recovery.probes import RestoredPlatform, open_restored, run_probe
+from tiering.recovery.plan.shapes import compare_schemas
+from tiering.recovery.probes import RestoredPlatform, open_restored_stores, run_probe
 from tiering.recovery.run import DrillRun
 from tiering.recovery.stores.queries import BadProbe, QueryAnswer
 
 LAG_BEATS = 2
 """How many heartbeats a restore may end before its target: one is being written, and one is being archived."""
 
-LOST = ("lost_table", "lost_role", "lost_grant", "missing_extension")
+LOST_OBJECT_CODES = ("lost_table", "lost_role", "lost_grant", "missing_extension")
 """The defects of a restore that can make a server reject a correct query."""
 
 
@@ -60,11 +60,11 @@ class RestoredPoint:
 
     def restore(self, backups: StoreBackups) -> RestoredStore | None:
         """Restore one source; return None if that fails."""
-        with self._run.phase("restore", backups.subject), ExitStack() as started:
+        with self._run.phase("restore", backups.subject), ExitStack() as stack:
             at = self._run.ends.get(backups.subject, self._point.at)
-            copy = started.enter_context(backups.restore_to_scratch(at))
+            copy = stack.enter_context(backups.restore_to_scratch(at))
             with self._lock:
-                self._servers.push(started.pop_all())
+                self._servers.push(stack.pop_all())
                 self.copies[backups.subject], self._backups[backups.subject] = copy, backups
         return self.copies.get(backups.subject)
 
@@ -72,20 +72,20 @@ class RestoredPoint:
         """Verify a restored source with its own checks, the baseline and its heartbeats."""
         run, backups, copy = self._run, self._backups[source], self.copies[source]
         before, after = self._read_baselines()
-        described = before or after
-        if described is None:
+        nearest = before or after
+        if nearest is None:
             return  # nothing can be queried without the database names
         with run.phase("verify", source):
             for defect in backups.check(copy):
                 run.add_defect(defect.code, defect.subject, defect.text)
-            for name, shape in backups.shapes(copy, described.site).items():
-                known = before.shapes.get(name) if before else None
-                later = after.shapes.get(name) if after else None
-                for defect in compare(source, known, later, shape) if known is not None else ():
+            for name, shape in backups.shapes(copy, nearest.site).items():
+                old_shape = before.shapes.get(name) if before else None
+                new_shape = after.shapes.get(name) if after else None
+                for defect in compare_schemas(source, old_shape, new_shape, shape) if old_shape is not None else ():
                     run.add_defect(defect.code, defect.subject, defect.text)
-            beats = backups.heartbeats(copy, described.site)
+            beats = backups.heartbeats(copy, nearest.site)
             if beats is None:
-                self._note_reach(copy, copy.at)
+                self._record_restored_until(copy, copy.at)
             elif not beats and not self._is_latest and before is None:
                 run.notes.append(f"{source} was backed up before the heartbeat service first ran")
             else:
@@ -94,7 +94,7 @@ class RestoredPoint:
                 if verdict.problem:
                     run.add_defect("broken_chain", source, verdict.problem)
                 if verdict.last is not None:
-                    self._note_reach(copy, verdict.last.at)
+                    self._record_restored_until(copy, verdict.last.at)
 
     def compare(self, latest: RestoredPoint) -> Beat | None:
         """Check the verified sources against the target, each other and the latest restore; return `common`."""
@@ -108,8 +108,8 @@ class RestoredPoint:
             return self.common
         for source, beats in chains.items():
             expected = {beat.seq: beat for beat in latest.chains.get(source, ())}
-            if other := [beat.seq for beat in beats if expected.get(beat.seq, beat) != beat]:
-                run.add_defect("other_history", source, f"heartbeat {other[0]} differs from the latest restore")
+            if mismatches := [beat.seq for beat in beats if expected.get(beat.seq, beat) != beat]:
+                run.add_defect("other_history", source, f"heartbeat {mismatches[0]} differs from the latest restore")
         name, moment = f"{self._point.pick} point", f"{self._point.at:%Y-%m-%d %H:%M:%S}Z"
         if len(run.defects) == self._defects_before:
             run.notes.append(f"the {name}, {moment}, was restored and verified")
@@ -124,7 +124,7 @@ class RestoredPoint:
             if platform is None:
                 self._run.failed.add(probe.component)
             else:
-                _probe(self._run, platform, probe, self._point.pick)
+                _run_and_record_probe(self._run, platform, probe, self._point.pick)
 
     def find_outdated_lake(self) -> RestoredStore | None:
         """Return the restored lake if the restored ledger has commits from after its inventory."""
@@ -134,7 +134,7 @@ class RestoredPoint:
             return None
         catalogue = self._backups[f"{lake.store}/{lake.source}"].catalogue
         with suppress(errors.TieringError):  # the probes report it
-            if pointers(platform.stores.warm) != catalogue.entry(lake.backup_id).backup.facts["pointers"]:
+            if read_table_pointers(platform.stores.warm) != catalogue.entry(lake.backup_id).backup.facts["pointers"]:
                 return lake
         return None
 
@@ -146,13 +146,13 @@ class RestoredPoint:
                 self._baselines = None, None
                 with run.phase("expectations"):
                     run.kit.await_baseline()
-                    self._baselines = baseline.around(run.kit.vault, at)
+                    self._baselines = baseline.read_around(run.kit.vault, at)
                     if self._baselines[0] is None:
                         moment = f"{at:%Y-%m-%d %H:%M:%S}Z"
                         run.notes.append(f"there is no baseline from before {moment}, so schemas were not compared")
             return self._baselines
 
-    def _note_reach(self, copy: RestoredStore, at: datetime) -> None:
+    def _record_restored_until(self, copy: RestoredStore, at: datetime) -> None:
         """Record up to when a store has its data, for the RPO: that of the latest point, and of its oldest source."""
         if self._is_latest:
             with self._run.lock:
@@ -162,7 +162,9 @@ class RestoredPoint:
         if self._platform is None:
             with self._run.phase("open"):
                 copies = [copy for _, copy in sorted(self.copies.items())]
-                stores = self._servers.enter_context(open_restored(baseline.newest(self._run.kit.vault).site, copies))
+                stores = self._servers.enter_context(
+                    open_restored_stores(baseline.read_newest(self._run.kit.vault).site, copies)
+                )
                 by_store = {copy.store: copy for copy in copies}
                 self._platform = RestoredPlatform(stores, by_store, self._run.objective.rto)
         return self._platform
@@ -175,22 +177,22 @@ def _verify_target(
 
     The expected heartbeats are those of the store that reaches furthest.
     """
-    everywhere = {beat.seq: beat for beats in chains.values() for beat in beats}
+    all_beats = {beat.seq: beat for beats in chains.values() for beat in beats}
     for source, beats in chains.items():
         if not beats:
             continue
         copy = copies[source]
         # A Redis snapshot has writes up to the end of its backup; by default, each master waits 5 s before it starts.
         if beats[-1].at > max(at, cast(datetime, copy.facts.get("ended_at", at))):
-            late = (beats[-1].at - at).total_seconds()
-            run.add_defect("overshoot", source, f"it has a write {late:.3f} s after the target {at.isoformat()}")
-        due = max((beat.seq for beat in everywhere.values() if beat.at <= copy.at), default=0)
-        if due - beats[-1].seq > LAG_BEATS and copy.at <= at:
-            text = f"it ends {due - beats[-1].seq} heartbeats before the target {copy.at.isoformat()}"
+            seconds = (beats[-1].at - at).total_seconds()
+            run.add_defect("overshoot", source, f"it has a write {seconds:.3f} s after the target {at.isoformat()}")
+        due_seq = max((beat.seq for beat in all_beats.values() if beat.at <= copy.at), default=0)
+        if due_seq - beats[-1].seq > LAG_BEATS and copy.at <= at:
+            text = f"it ends {due_seq - beats[-1].seq} heartbeats before the target {copy.at.isoformat()}"
             run.add_defect("undershoot", source, text)
 
 
-def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe, pick: Pick) -> None:
+def _run_and_record_probe(run: DrillRun, platform: RestoredPlatform, probe: Probe, pick: Pick) -> None:
     subject, text, seconds = f"{probe.component}: {probe.name}", "", 0.0
     is_timed = run.incident is Incident.PERFORMANCE_DEGRADATION
     with run.phase("ask", subject):
@@ -201,12 +203,14 @@ def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe, pick: Pick) 
                 seconds = time.monotonic() - began
         except BadProbe as exc:
             # A table that the baseline has and the restore lacks is the restore's fault.
-            is_lost = any(defect.code in LOST for defect in run.defects)
+            is_lost = any(defect.code in LOST_OBJECT_CODES for defect in run.defects)
             run.add_defect("failed_verification" if is_lost else BAD_PROBE, subject, exc.cause if is_lost else str(exc))
         except errors.TimedOut as exc:
             run.add_defect("slow_probe", subject, str(exc))
         else:
-            text = _accept(run, probe, answer, min(platform.copies[store].at for store in probe.stores), pick)
+            text = _check_probe_answer(
+                run, probe, answer, min(platform.copies[store].at for store in probe.stores), pick
+            )
     if not text:
         run.failed.add(probe.component)
         return
@@ -216,7 +220,7 @@ def _probe(run: DrillRun, platform: RestoredPlatform, probe: Probe, pick: Pick) 
     run.answered[probe.component] = (run.elapsed(), [*answers, f"{probe.name}: {text} ({seconds:.2f} s)"])
 
 
-def _accept(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime, pick: Pick) -> str:
+def _check_probe_answer(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime, pick: Pick) -> str:
     """Describe a probe's answer on stores that were restored to `at`.
 
     Raises:
@@ -226,13 +230,13 @@ def _accept(run: DrillRun, probe: Probe, answer: QueryAnswer, at: datetime, pick
     if query is None or answer.rows >= query.rows_min:
         return answer.summary or rows
     if pick is Pick.INVENTORY:  # it may be hours old, so a later count alone says nothing about it
-        before, _ = baseline.around(run.kit.vault, at)
+        before, _ = baseline.read_around(run.kit.vault, at)
         if before is None or key_of_query(query) not in before.probe_rows:
             return f"{rows}; the primary's were not counted before the lake's backup"
 
     def read_expected() -> int | None:
-        baselines = (*baseline.around(run.kit.vault, at), baseline.newest(run.kit.vault))
-        return rows_expected([known.probe_rows for known in baselines if known], key_of_query(query))
+        baselines = (*baseline.read_around(run.kit.vault, at), baseline.read_newest(run.kit.vault))
+        return rows_expected([snapshot.probe_rows for snapshot in baselines if snapshot], key_of_query(query))
 
     expected = read_expected()
     if expected is None or answer.rows < expected:

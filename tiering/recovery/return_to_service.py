@@ -19,7 +19,7 @@ from tiering import errors
 from tiering.backup.interface import StoreBackups
 from tiering.backup.lake.backups import IN_PLACE
 from tiering.backup.sources import sources_of
-from tiering.backup.vault.opening import bucket_of
+from tiering.backup.vault.opening import open_bucket
 from tiering.context import load_policies
 from tiering.embedded import Stack, restored
 from tiering.embedded.stack import REGIONS
@@ -27,18 +27,18 @@ from tiering.embedded.state import StackState
 from tiering.lifecycle.integrity import marks
 from tiering.model.backup import StoreName
 from tiering.model.reconcile import Reconciled
-from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, ledgers_of
+from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, open_beat_ledgers
 from tiering.recovery.stores import ledger
 from tiering.settings import Settings, load_settings
-from tiering.stores.mongo.server.connection import places_of
+from tiering.stores.mongo.server.connection import url_addresses
 from tiering.stores.opening import Stores, open_stores
 
 log = logging.getLogger(__name__)
 
 EraseAgain = Callable[..., list[str]]
-"""`erasure.api.reapply`, which this package may not import."""
+"""`erasure.api.reapply_erasures`, which this package may not import."""
 
-RECONCILED = (StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.LAKE)
+RECONCILED_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB, StoreName.LAKE)
 
 
 @dataclass(frozen=True)
@@ -55,11 +55,11 @@ class LiveDestinations:
     stack: Path | None
     is_waiting: bool
 
-    def brake(self, reason: str) -> None:
+    def pause_lifecycle(self, reason: str) -> None:
         """Hold back sweep and expiry before a live store is written. Without the lake, the marks do that later."""
-        if self.stores & set(RECONCILED):
+        if self.stores & set(RECONCILED_STORES):
             try:
-                marks.declare_in(bucket_of(self.settings, self.settings.lake_bucket), reason)
+                marks.declare_in_bucket(open_bucket(self.settings, self.settings.lake_bucket), reason)
             except errors.NotOwner:  # a copy must not overwrite the stores that it shares
                 raise
             except errors.TieringError as exc:
@@ -73,21 +73,23 @@ def start_postgres(directory: Path) -> None:
     stack.restart("postgres")
 
 
-def find_live(chosen: Sequence[tuple[StoreBackups, str]]) -> LiveDestinations | None:
+def find_live_destinations(pairs: Sequence[tuple[StoreBackups, str]]) -> LiveDestinations | None:
     """Compare destinations with the settings; None if there is only a recovery kit."""
     try:
         settings = load_settings()
     except errors.SettingsError:
         return None
-    stores = frozenset(backups.store for backups, place in chosen if _is_live(settings, backups.store, place))
-    directories = [Path(place).resolve() for backups, place in chosen if backups.store is StoreName.POSTGRESQL]
+    stores = frozenset(
+        backups.store for backups, place in pairs if _is_configured_store(settings, backups.store, place)
+    )
+    directories = [Path(place).resolve() for backups, place in pairs if backups.store is StoreName.POSTGRESQL]
     stack = directories[0].parent if StoreName.POSTGRESQL in stores and len(directories) == 1 else None
     if stack and (stack.parent.name == REGIONS or (stack / REGIONS).exists()):
         stack = None  # only the lease says whether this region may start as the primary
     return LiveDestinations(settings, stores, stack, is_waiting=bool(directories) and stack is None)
 
 
-def _is_live(settings: Settings, store: StoreName, place: str) -> bool:
+def _is_configured_store(settings: Settings, store: StoreName, place: str) -> bool:
     urls = sources_of(settings, store).values()
     match store:
         case StoreName.POSTGRESQL:
@@ -95,7 +97,7 @@ def _is_live(settings: Settings, store: StoreName, place: str) -> bool:
             port = StackState(data.parent).known_port("postgres") if data.name == "postgres" else None
             return any(_address(url.get_secret_value()) == f"127.0.0.1:{port}" for url in urls)
         case StoreName.MONGODB:
-            return any(places_of(url) & places_of(SecretStr(place)) for url in urls)
+            return any(url_addresses(url) & url_addresses(SecretStr(place)) for url in urls)
         case StoreName.REDIS:
             return any(_address(url.get_secret_value()) == _address(place) for url in urls)
         case StoreName.LAKE:
@@ -108,13 +110,13 @@ def _address(url: str) -> str:
 
 
 @contextmanager
-def opened(settings: Settings) -> Iterator[Stores]:
+def open_configured_stores(settings: Settings) -> Iterator[Stores]:
     """Open the configured stores with their policy file."""
     with open_stores(settings, load_policies(settings.policies)) as stores:
         yield stores
 
 
-def resume(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled:
+def resume_service(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled:
     """Reconcile restored stores, and start a new heartbeat chain.
 
     Raises:
@@ -134,7 +136,7 @@ def resume(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -
 
 def _start_new_chain(stores: Stores) -> None:
     """Start a new heartbeat chain, because a restored store lacks the end of the old one and would fail its drills."""
-    ledgers = ledgers_of(stores)
+    ledgers = open_beat_ledgers(stores)
     if ledgers[0].read(1):
         with suppress(errors.LeaseHeld), HeartbeatLock(stores.hot), HeartbeatWriter(ledgers, new_chain=True):
             return

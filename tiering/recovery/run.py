@@ -61,8 +61,8 @@ class DrillFindings:
         defect = Defect(code, subject, " ".join(text.split()))
         with self.lock:
             self.defects.append(defect)
-        if (of_stage := _stage_defects.get()) is not None:
-            of_stage.append(defect)
+        if (stage_defects := _stage_defects.get()) is not None:
+            stage_defects.append(defect)
         log.warning("drill: %s: %s: %s", code, subject, text)
 
     @contextmanager
@@ -82,7 +82,7 @@ class DrillFindings:
         try:
             yield
         except errors.TieringError as exc:
-            self.add_defect(code or code_of(exc), subject or name, str(exc))
+            self.add_defect(code or defect_code(exc), subject or name, str(exc))
         finally:
             self.end_phase(name, subject, began)
 
@@ -121,7 +121,7 @@ class DrillRun(DrillFindings):
     ends: dict[str, datetime] = field(default_factory=dict)
 
 
-def code_of(error: errors.TieringError) -> str:
+def defect_code(error: errors.TieringError) -> str:
     """Return the defect code for an error."""
     kinds: tuple[tuple[type[errors.TieringError], str], ...] = (
         (errors.KeyMissing, "wrong_key"),

@@ -16,7 +16,7 @@ from tiering.lifecycle.integrity.damage import check_object, compare_listing, re
 from tiering.lifecycle.plan.fsck import FsckFinding
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
-from tiering.lifecycle.plan.storage_class import known_class
+from tiering.lifecycle.plan.storage_class import nearest_class
 from tiering.model.scrub import BUDGET_GIB, DamagedObject, ScrubReport
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects, prune_checks
 from tiering.stores.opening import Stores
@@ -56,21 +56,23 @@ def scrub(
     if location and not objects:
         raise errors.BadArgument("scrub", location, "no cold unit or compacted file has this location")
     prefixes = [stores.key(location)] if location else sorted({f"lake/{live.dataset}/" for live in objects})
-    listed = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
+    listing = {stores.location(stat.key): stat for prefix in prefixes for stat in stores.objects.list(prefix)}
     suspects, queue = [], []
     for live in objects:
-        if location or live.problem or compare_listing(live, listed.get(live.location)):
+        if location or live.problem or compare_listing(live, listing.get(live.location)):
             suspects.append(live)
-        elif known_class(listed[live.location].storage_class) not in ARCHIVE_CLASSES:
+        elif nearest_class(listing[live.location].storage_class) not in ARCHIVE_CLASSES:
             queue.append(live)
     archived_count = len(objects) - len(suspects) - len(queue)
-    chosen = suspects + queue[: count_within_budget([live.size_bytes for live in queue], budget_gib * (1 << 30))]
-    damaged = _repair(stores, actor, _check(stores, chosen, progress, dry_run=dry_run), dry_run=dry_run)
+    to_check = suspects + queue[: count_within_budget([live.size_bytes for live in queue], budget_gib * (1 << 30))]
+    damaged = _repair_objects(
+        stores, actor, _check_objects(stores, to_check, progress, dry_run=dry_run), dry_run=dry_run
+    )
     if not dry_run:
         with stores.warm.transaction("prune", "the checks of lake objects") as connection:
             prune_checks(connection)
-    read = [live.size_bytes for live in chosen if not compare_listing(live, listed.get(live.location))]
-    return ScrubReport(dry_run, len(objects), len(read), sum(read), archived_count, damaged)
+    read_sizes = [live.size_bytes for live in to_check if not compare_listing(live, listing.get(live.location))]
+    return ScrubReport(dry_run, len(objects), len(read_sizes), sum(read_sizes), archived_count, damaged)
 
 
 def _live_objects(stores: Stores, dataset: str | None) -> list[LiveObject]:
@@ -78,7 +80,7 @@ def _live_objects(stores: Stores, dataset: str | None) -> list[LiveObject]:
         return list_live_objects(connection, dataset)
 
 
-def _check(
+def _check_objects(
     stores: Stores, objects: Sequence[LiveObject], progress: Progress, *, dry_run: bool
 ) -> dict[LiveObject, FsckFinding]:
     """Read the objects, and return the findings for those that no move or erasure has replaced meanwhile."""
@@ -86,19 +88,19 @@ def _check(
     with ThreadPoolExecutor(PARALLEL_READS, "scrub") as readers:
         try:
             results = readers.map(partial(check_object, stores, is_recorded=False), objects)
-            for done, (live, finding) in enumerate(zip(objects, results, strict=True), start=1):
+            for count, (live, finding) in enumerate(zip(objects, results, strict=True), start=1):
                 if not dry_run:
                     record_check(stores, live, finding)
                 if finding:
                     findings[live] = finding
-                progress(live.dataset, done, len(objects))
+                progress(live.dataset, count, len(objects))
         finally:
             readers.shutdown(cancel_futures=True)
     still_live = {live.location for live in _live_objects(stores, None)} if findings else set()
     return {live: finding for live, finding in findings.items() if live.location in still_live}
 
 
-def _repair(
+def _repair_objects(
     stores: Stores, actor: str, findings: dict[LiveObject, FsckFinding], *, dry_run: bool
 ) -> tuple[DamagedObject, ...]:
     repair = ObjectRepair(stores, actor, dry_run)

@@ -17,7 +17,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.model.regions import AbortPlan
-from tiering.regions.candidate import AGAIN_SECONDS, retried
+from tiering.regions.candidate import RETRY_SECONDS, retry_on_conflict
 from tiering.regions.failover import Failover
 from tiering.regions.journal import FailoverJournal
 from tiering.regions.lease import Tenure
@@ -40,7 +40,7 @@ class FailoverAbort:
         Raises:
             HeldError: there is no such failover.
         """
-        journal = self._find()
+        journal = self._find_journal()
         return self._plan(journal, journal.entries())
 
     def run(self, plan: AbortPlan, fences: Sequence[WriteFence], approved_by: str, confirm: str, now: datetime) -> None:
@@ -63,49 +63,49 @@ class FailoverAbort:
             _require_approved(self._plan(journal, journal.entries()), approved_by, confirm)
         tenure = lease.hand_back(plan.epoch, plan.old, now)
         for fence in fences:
-            self._lift(fence, tenure)
+            self._lift_fence(fence, tenure)
         text = f"Approved by {approved_by}. {plan.old} is the primary, epoch {tenure.epoch}."
         self.failover.announce(f"The failover to {plan.to} was aborted", text)
 
-    def _find(self) -> FailoverJournal:
+    def _find_journal(self) -> FailoverJournal:
         """Find the failover: it is about to take the lease, holds it, or has been aborted and given it back."""
-        lease, to = self.failover.lease, self.failover.to
-        epoch, holder = (tenure.epoch, tenure.region) if (tenure := lease.current()) else (0, "")
-        coming, current, past = (FailoverJournal(lease.witness, epoch + step) for step in (1, 0, -1))
-        if coming.read("approved").get("to") == to:
-            return coming
-        if current.read("approved").get("to") == to == holder:
-            return current
-        if past.read("approved").get("to") == to and is_aborted(past.entries()):
-            return past
-        raise errors.HeldError(_OPERATION, to, "none is in progress", "`tiering regions` shows the primary.")
+        lease, target = self.failover.lease, self.failover.to
+        epoch, holder = (tenure.epoch, tenure.region) if (tenure := lease.current_tenure()) else (0, "")
+        next_journal, journal, last_journal = (FailoverJournal(lease.witness, epoch + step) for step in (1, 0, -1))
+        if next_journal.read("approved").get("to") == target:
+            return next_journal
+        if journal.read("approved").get("to") == target == holder:
+            return journal
+        if last_journal.read("approved").get("to") == target and is_aborted(last_journal.entries()):
+            return last_journal
+        raise errors.HeldError(_OPERATION, target, "none is in progress", "`tiering regions` shows the primary.")
 
     def _plan(self, journal: FailoverJournal, entries: list[JournalEntry]) -> AbortPlan:
-        approval, to = journal.read("approved"), self.failover.to
-        picture = self.failover.status(self.failover.policy.names)
-        for region in {to, approval["old"]} - {region.name for region in picture.regions}:
-            raise errors.SettingsError(_OPERATION, to, f"{region} is not configured", f"Create .env.{region}.")
+        approval, target = journal.read("approved"), self.failover.to
+        status = self.failover.status(self.failover.policy.names)
+        for region in {target, approval["old"]} - {region.name for region in status.regions}:
+            raise errors.SettingsError(_OPERATION, target, f"{region} is not configured", f"Create .env.{region}.")
         if not approval.get("has_entries"):  # an earlier release promotes without writing an entry first
             event = PromotionEvent.PROMOTED if journal.read("open") else PromotionEvent.REQUESTED
-            stores = [copy.store for copy in picture.of(to).copies if copy.store.startswith(DATABASES)]
+            stores = [copy.store for copy in status.of(target).copies if copy.store.startswith(DATABASES)]
             entries = [*entries, *(JournalEntry(event, "", store) for store in stores)]
-        return plan_abort(entries, picture, to, approval["old"], journal.epoch)
+        return plan_abort(entries, status, target, approval["old"], journal.epoch)
 
     def _await_fencing(self, plan: AbortPlan) -> None:
         """Treat a region that may have been promoted like a lost primary: revoke its lease and wait."""
         lease = self.failover.lease
-        if (tenure := lease.current()) and tenure.epoch == plan.epoch:
+        if (tenure := lease.current_tenure()) and tenure.epoch == plan.epoch:
             lease.revoke(tenure, plan.old)
             self.failover.report(f"waiting until {plan.to} is fenced or its lease expires")
-        while (tenure := lease.current(plan.old)) and tenure.epoch == plan.epoch and not tenure.is_over:
-            time.sleep(AGAIN_SECONDS)
+        while (tenure := lease.current_tenure(plan.old)) and tenure.epoch == plan.epoch and not tenure.is_over:
+            time.sleep(RETRY_SECONDS)
 
-    def _lift(self, fence: WriteFence, tenure: Tenure) -> None:
+    def _lift_fence(self, fence: WriteFence, tenure: Tenure) -> None:
         def confirm() -> None:
             self.failover.lease.renew(tenure)
 
         if fence.name.startswith(DATABASES):
-            retried(lambda: fence.allow_writes(confirm))
+            retry_on_conflict(lambda: fence.allow_writes(confirm))
         else:
             with suppress(errors.TieringError):  # the cache's pause expires by itself
                 fence.allow_writes(confirm)

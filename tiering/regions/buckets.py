@@ -8,14 +8,14 @@ from dataclasses import dataclass, field
 from tiering.errors import NotFound, SettingsError, TieringError
 from tiering.regions.config import RegionConfiguration, open_bucket
 from tiering.settings import RegionSettings
-from tiering.stores.objects.backups import backup_objects, is_same_location
+from tiering.stores.objects.backups import is_same_location, open_backup_location
 from tiering.stores.objects.directory import BackupDirectory
-from tiering.stores.objects.inventory import Both, paired
-from tiering.stores.objects.ownership import UNKNOWN_OWNER, require_ours
+from tiering.stores.objects.inventory import StatPair, pair_listings
+from tiering.stores.objects.ownership import UNKNOWN_OWNER, require_own_bucket
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import ObjectStat, ObjectStore
 
-OWN = ".tiering-mirror/"
+MIRROR_PREFIX = ".tiering-mirror/"
 """The prefix of the mirror's deletion records in the target bucket. It is never copied."""
 
 _SETTINGS = {"lake": "lake_bucket", "files": "files_bucket", "backups": "backup_bucket"}
@@ -37,12 +37,12 @@ class BucketPair:
     target: S3Objects
     excluded: tuple[str, ...] = ()
 
-    def both(self) -> Iterator[Both]:
+    def list_paired_objects(self) -> Iterator[StatPair]:
         """List both buckets and pair their objects by key."""
-        return paired(self._listed(self.source), self._listed(self.target))
+        return pair_listings(self._list_objects(self.source), self._list_objects(self.target))
 
-    def _listed(self, objects: ObjectStore) -> Iterator[ObjectStat]:
-        return (stat for stat in objects.list() if not stat.key.startswith((OWN, *self.excluded)))
+    def _list_objects(self, objects: ObjectStore) -> Iterator[ObjectStat]:
+        return (stat for stat in objects.list() if not stat.key.startswith((MIRROR_PREFIX, *self.excluded)))
 
 
 @dataclass
@@ -61,39 +61,45 @@ class BucketPairs:
 
 def find_pairs(regions: RegionConfiguration, source: str, target: str) -> BucketPairs:
     """Check each bucket of the target region. A witness without a database needs only those that its file names."""
-    found, there = BucketPairs(), regions.places[target]
-    is_witness = target == regions.policy.witness and not there.hot_pg_url
+    pairs, remote = BucketPairs(), regions.places[target]
+    is_witness = target == regions.policy.witness and not remote.hot_pg_url
     try:
-        for pair in _pairs(regions.places[source], there, target):
-            is_named = _SETTINGS[pair.name] in there.model_fields_set
+        for pair in _pair_buckets(regions.places[source], remote, target):
+            is_named = _SETTINGS[pair.name] in remote.model_fields_set
             try:
-                found.warnings += filter(None, [require_ours(pair.target, _SETTINGS[pair.name], is_named=is_named)])
-                found.usable.append(pair)
+                pairs.warnings += filter(
+                    None, [require_own_bucket(pair.target, _SETTINGS[pair.name], is_named=is_named)]
+                )
+                pairs.usable.append(pair)
             except TieringError as exc:
                 if is_named or not is_witness or not isinstance(exc, NotFound):
-                    found.problems[pair.name] = exc
+                    pairs.problems[pair.name] = exc
                 elif exc.cause == UNKNOWN_OWNER:
-                    found.warnings.append(f"no mirror of the {pair.name}, if you want one there: {exc}")
+                    pairs.warnings.append(f"no mirror of the {pair.name}, if you want one there: {exc}")
     except SettingsError as exc:
-        found.problems["backups"] = exc
-    return found
+        pairs.problems["backups"] = exc
+    return pairs
 
 
-def _pairs(here: RegionSettings, there: RegionSettings, region: str) -> Iterator[BucketPair]:
+def _pair_buckets(origin: RegionSettings, remote: RegionSettings, region: str) -> Iterator[BucketPair]:
     """Pair the buckets of two regions. A backup directory is never a target: it is mounted only in its own region."""
-    if there.s3_url:
-        yield BucketPair("lake", region, open_bucket(here, here.lake_bucket), open_bucket(there, there.lake_bucket))
-        yield BucketPair("files", region, open_bucket(here, here.files_bucket), open_bucket(there, there.files_bucket))
-    if there.s3_url or there.backup_s3_url:
-        source, target = backup_objects(here), backup_objects(there)
+    if remote.s3_url:
+        yield BucketPair(
+            "lake", region, open_bucket(origin, origin.lake_bucket), open_bucket(remote, remote.lake_bucket)
+        )
+        yield BucketPair(
+            "files", region, open_bucket(origin, origin.files_bucket), open_bucket(remote, remote.files_bucket)
+        )
+    if remote.s3_url or remote.backup_s3_url:
+        source, target = open_backup_location(origin), open_backup_location(remote)
         if isinstance(target, S3Objects) and not is_same_location(source, target):
             yield BucketPair("backups", region, source, target, ("lease/",))
 
 
-def why_unmirrored(name: str, here: RegionSettings, there: RegionSettings) -> str:
-    """Say why `there` has no mirror of a bucket; nothing if both regions share backups at a separate endpoint."""
-    if name == "backups" and there.backup_dir:
+def unmirrored_reason(name: str, origin: RegionSettings, remote: RegionSettings) -> str:
+    """Say why `remote` has no mirror of a bucket; nothing if both regions share backups at a separate endpoint."""
+    if name == "backups" and remote.backup_dir:
         return "its backup location is a directory, to which the mirror cannot copy"
-    if name == "backups" and is_same_location(backup_objects(here), backup_objects(there)):
-        return "" if here.backup_s3_url not in (None, here.s3_url) else "its bucket is the primary's"
+    if name == "backups" and is_same_location(open_backup_location(origin), open_backup_location(remote)):
+        return "" if origin.backup_s3_url not in (None, origin.s3_url) else "its bucket is the primary's"
     return "the bucket does not exist, or may be another account's: see `tiering doctor`"

@@ -11,14 +11,14 @@ from functools import partial
 from tiering import errors
 from tiering.model.recovery import Beat
 from tiering.model.regions import RegionPolicy, Role
-from tiering.regions.config import load_places, open_bucket
+from tiering.regions.config import load_all_region_settings, open_bucket
 from tiering.regions.servers import (
-    elasticache_of,
     manual_stores,
     mongo_servers,
+    open_elasticache,
+    open_promoter,
     postgres_fence,
     postgres_servers,
-    promoter_of,
 )
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.regions.stores.redis import RegionRedis
@@ -26,11 +26,11 @@ from tiering.settings import RegionSettings, Settings
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.operators.aws import POLL_SECONDS
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import is_standby, promote, role_of
+from tiering.stores.postgres.standby import is_standby, promote, read_role
 from tiering.stores.servers.heartbeat import BeatLedger, MongoBeats, ObjectBeats, PostgresBeats, RedisBeats
 
-AGAIN_SECONDS = 0.5
-NEWEST = 60
+RETRY_SECONDS = 0.5
+BEATS_TO_READ = 60
 TRIES = 60
 """Attempts at the first write: a Redis Cluster needs some time to agree on its new masters."""
 
@@ -59,47 +59,47 @@ def open_candidate(
     settings: Settings, policy: RegionPolicy, to: str, *, is_planned: bool = False
 ) -> Iterator[Candidate]:
     """Open the stores of the region to promote. `is_planned`: the old primary is up and hands over gracefully."""
-    region = load_places(settings, policy).get(to)
+    region = load_all_region_settings(settings, policy).get(to)
     if region is None:
         raise errors.SettingsError("fail over to", to, "its stores are not configured", f"Create .env.{to}.")
     steps: dict[str, Callable[[], None]] = {}
     is_promoted: dict[str, Callable[[], bool]] = {}
     ledgers: list[BeatLedger] = []
-    with ExitStack() as until_end:
+    with ExitStack() as exit_stack:
         for source, url in postgres_servers(region).items():
-            database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
+            database = exit_stack.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
             steps[name] = partial(_promote_postgres, database, region, source, is_planned)
             is_promoted[name] = partial(lambda server: not is_standby(server), database)
             ledgers.append(PostgresBeats(name, database))
         for source, url in mongo_servers(region).items():
-            members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+            members = exit_stack.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
             steps[name] = members.take_over
-            is_promoted[name] = partial(lambda there: there.most_advanced().is_primary, members)
-            ledgers.append(MongoBeats(name, until_end.enter_context(closing(MongoDatabase(url, name)))))
+            is_promoted[name] = partial(lambda replica_set: replica_set.most_advanced().is_primary, members)
+            ledgers.append(MongoBeats(name, exit_stack.enter_context(closing(MongoDatabase(url, name)))))
         if region.s3_url is not None:
             ledgers.append(ObjectBeats("application_data/main", open_bucket(region, region.files_bucket)))
-        manual = {name: is_promoted[name] for name in manual_stores(region)}
+        manual_checks = {name: is_promoted[name] for name in manual_stores(region)}
         cache = partial(_promote_cache, region, is_planned)
-        yield Candidate(steps, ledgers, partial(_move_redis_elections, region), manual, cache)
+        yield Candidate(steps, ledgers, partial(_move_redis_elections, region), manual_checks, cache)
 
 
 def _promote_postgres(database: Postgres, region: RegionSettings, source: str, is_planned: bool) -> None:
-    promoter = promoter_of(region, source)
+    promoter = open_promoter(region, source)
     promote(database, promoter, is_planned=is_planned)
-    if role_of(database, promoter)[0] is not Role.PRIMARY:  # still fenced from its last tenure as the primary
-        retried(partial(postgres_fence(region, source, database.url).allow_writes, lambda: None))
+    if read_role(database, promoter)[0] is not Role.PRIMARY:  # still fenced from its last tenure as the primary
+        retry_on_conflict(partial(postgres_fence(region, source, database.url).allow_writes, lambda: None))
 
 
 def _promote_cache(region: RegionSettings, is_planned: bool, beat: Beat) -> None:
     if region.redis_url is None:
         return
-    if group := elasticache_of(region):
+    if group := open_elasticache(region):
         group.promote()
     else:
         with closing(RegionRedis(region.redis_url)) as redis:
             _promote_redis(redis, is_planned)
     with closing(RedisBeats("redis/main", region.redis_url)) as ledger:
-        write_and_read(ledger, beat)
+        verify_writable(ledger, beat)
 
 
 def _promote_redis(redis: RegionRedis, is_planned: bool) -> None:
@@ -121,13 +121,13 @@ def _promote_redis(redis: RegionRedis, is_planned: bool) -> None:
 
 
 def _move_redis_elections(region: RegionSettings) -> None:
-    if region.redis_url and not elasticache_of(region):
+    if region.redis_url and not open_elasticache(region):
         with suppress(errors.Unsupported), closing(RegionRedis(region.redis_url)) as redis:
             redis.refresh()
-            redis.elect_here()
+            redis.restrict_failover_to_region()
 
 
-def retried(action: Callable[[], None]) -> None:
+def retry_on_conflict(action: Callable[[], None]) -> None:
     """Repeat an action for as long as an operator is busy with another change, within a limit."""
     for _ in range(TRIES):
         with suppress(errors.CommitConflict):
@@ -136,7 +136,7 @@ def retried(action: Callable[[], None]) -> None:
     return action()
 
 
-def write_and_read(ledger: BeatLedger, beat: Beat) -> None:
+def verify_writable(ledger: BeatLedger, beat: Beat) -> None:
     """Verify that a store accepts writes: start a new heartbeat chain in it and read that back.
 
     Raises:
@@ -145,11 +145,11 @@ def write_and_read(ledger: BeatLedger, beat: Beat) -> None:
     for attempt in range(TRIES):
         try:
             ledger.append([beat])
-            if beat in ledger.read(NEWEST):
+            if beat in ledger.read(BEATS_TO_READ):
                 return
         except errors.TransientError:
             if attempt == TRIES - 1:
                 raise
-        time.sleep(AGAIN_SECONDS)
+        time.sleep(RETRY_SECONDS)
     hint = "Do not send applications to it. Check its server log, then run this again."
     raise errors.VerificationError("write to", ledger.name, "a write could not be read back", hint)

@@ -15,7 +15,7 @@ from tiering.policy.regions import parse_regions
 from tiering.regions.lease import TTL, RegionLease
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import RegionSettings, Settings, load_region_settings, read_policies
-from tiering.stores.objects.backups import backup_objects
+from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.client import TIMEOUT_SECONDS
 from tiering.stores.objects.s3 import S3Objects
 
@@ -54,11 +54,13 @@ def read_regions(settings: Settings) -> RegionConfiguration | None:
     policy = parse_regions(text, file)
     if policy is None:
         return None
-    own = settings.region or policy.primary
-    if own not in policy.names:
+    own_region = settings.region or policy.primary
+    if own_region not in policy.names:
         hint = f"Set TIERING_REGION to one of {', '.join(policy.names)}."
-        raise PolicyError("read policies", f"{file}: regions", f"{own} is not listed", hint)
-    return RegionConfiguration(settings, policy, parse_policies(text, file), own, load_places(settings, policy))
+        raise PolicyError("read policies", f"{file}: regions", f"{own_region} is not listed", hint)
+    return RegionConfiguration(
+        settings, policy, parse_policies(text, file), own_region, load_all_region_settings(settings, policy)
+    )
 
 
 def read_region_policy(file: Path) -> RegionPolicy:
@@ -81,28 +83,28 @@ def find_regions(settings: Settings) -> RegionPolicy | None:
         PolicyError: it is invalid.
     """
     policy = parse_regions(read_policies(settings.policies), str(settings.policies))
-    return policy if policy and len(load_places(settings, policy)) > 1 else None
+    return policy if policy and len(load_all_region_settings(settings, policy)) > 1 else None
 
 
-def load_places(settings: Settings, policy: RegionPolicy) -> dict[str, RegionSettings]:
+def load_all_region_settings(settings: Settings, policy: RegionPolicy) -> dict[str, RegionSettings]:
     """Load the settings of every configured region, in the policy's order."""
-    own = settings.region or policy.primary
-    found = {name: load_region_settings(settings, name, is_own=name == own) for name in policy.names}
-    return {name: place for name, place in found.items() if place is not None}
+    own_region = settings.region or policy.primary
+    regions = {name: load_region_settings(settings, name, is_own=name == own_region) for name in policy.names}
+    return {name: region for name, region in regions.items() if region is not None}
 
 
 def open_lease(
-    policy: RegionPolicy, places: Mapping[str, RegionSettings], ttl: timedelta, timeout_seconds: int = TIMEOUT_SECONDS
+    policy: RegionPolicy, regions: Mapping[str, RegionSettings], ttl: timedelta, timeout_seconds: int = TIMEOUT_SECONDS
 ) -> RegionLease | None:
     """Open the lease; None if the witness is not configured."""
-    witness = places.get(policy.witness)
+    witness = regions.get(policy.witness)
     if witness is None or not witness.s3_url:
         return None
     # Other regions cannot reach a backup directory, so its region keeps a bucket beside its lake for the lease.
     buckets = {
-        name: PlainRecords(backup_objects(place.model_copy(update={"backup_dir": None}), timeout_seconds))
-        for name, place in places.items()
-        if place.hot_pg_url and place.s3_url
+        name: PlainRecords(open_backup_location(region.model_copy(update={"backup_dir": None}), timeout_seconds))
+        for name, region in regions.items()
+        if region.hot_pg_url and region.s3_url
     }
     return RegionLease(PlainRecords(open_bucket(witness, witness.witness_bucket, timeout_seconds)), buckets, ttl)
 

@@ -28,12 +28,12 @@ from tiering.model.recovery import Component, DrillReport, Measured, Phase, Reco
 from tiering.model.regions import Copy, Picture, RegionPolicy, Role
 from tiering.model.text import plural
 from tiering.recovery.run import DrillFindings
-from tiering.regions.buckets import why_unmirrored
+from tiering.regions.buckets import unmirrored_reason
 from tiering.regions.candidate import Candidate
-from tiering.regions.config import find_regions, load_places
+from tiering.regions.config import find_regions, load_all_region_settings
 from tiering.regions.failover import Failover, open_failover
 from tiering.regions.lease import TTL, RegionLease
-from tiering.regions.mirror import BucketMirror, mirrors_of
+from tiering.regions.mirror import BucketMirror, open_mirrors
 from tiering.regions.preflight import find_obstacles
 from tiering.regions.servers import postgres_servers
 from tiering.regions.status import collect_status, open_probes, poll_regions
@@ -47,8 +47,8 @@ from tiering.stores.servers.scratch import ScratchServer
 
 PREFIX = "drill/"
 BUCKETS = ("lake", "files", "backups")
-AGAIN_SECONDS = 1.0
-SHOWN = 10
+POLL_SECONDS = 1.0
+DEFECTS_SHOWN_MAX = 10
 NOT_CLONED = "a clone of PostgreSQL was promoted; the MongoDB and Redis replicas are advancing and were not promoted"
 NOT_ATTEMPTED = StageOutcome("not attempted because of earlier defects", is_skipped=True)
 FILES = "application_data"
@@ -93,8 +93,8 @@ class _PrefixedRecords:
     def read(self, name: str) -> bytes:
         return self.records.read(self.prefix + name)
 
-    def names(self, prefix: str) -> Iterator[ObjectStat]:
-        for stat in self.records.names(self.prefix + prefix):
+    def list_objects(self, prefix: str) -> Iterator[ObjectStat]:
+        for stat in self.records.list_objects(self.prefix + prefix):
             yield replace(stat, key=stat.key.removeprefix(self.prefix))
 
     def discard(self, names: Sequence[str]) -> None:
@@ -106,7 +106,7 @@ class FailoverDrill:
 
     def __init__(self, settings: Settings, drill: _RegionDrill, began_at: datetime) -> None:
         self._settings, self._drill, self._began_at = settings, drill, began_at
-        self._places = load_places(settings, drill.policy)
+        self._places = load_all_region_settings(settings, drill.policy)
         self._run = DrillFindings()
         self._lags: dict[str, timedelta | None] = {}
         self._mirrors: dict[str, BucketMirror] = {}
@@ -128,16 +128,16 @@ class FailoverDrill:
         """Return the names of the mirrored buckets. One that should be mirrored and is not is a defect."""
         run, old, to = self._run, self._drill.old, self._drill.to
         with run.stage() as defects, run.phase("buckets", to, "no_mirror"):
-            self._mirrors = {mirror.pair.name: mirror for mirror in mirrors_of(self._settings, old, to)}
+            self._mirrors = {mirror.pair.name: mirror for mirror in open_mirrors(self._settings, old, to)}
             for name in sorted({*BUCKETS} - self._mirrors.keys()):
-                if text := why_unmirrored(name, self._places[old], self._places[to]):
+                if text := unmirrored_reason(name, self._places[old], self._places[to]):
                     run.add_defect("no_mirror", f"{to}, {name}", text)
         return tuple(self._mirrors), StageOutcome(", ".join(self._mirrors), tuple(defects))
 
     def compare_bucket(self, name: str) -> StageOutcome:
         """Check that the mirror of a bucket has every object."""
         with self._run.stage() as defects, self._run.phase("compare", f"{self._drill.to}, {name}"):
-            _compare(self._run, self._drill, self._mirrors[name])
+            _compare_mirror(self._run, self._drill, self._mirrors[name])
         return StageOutcome("the mirror has every object", tuple(defects))
 
     def check_privileges(self) -> StageOutcome:
@@ -157,13 +157,13 @@ class FailoverDrill:
             run.notes.append("the failover was not attempted because of these defects")
             return NOT_ATTEMPTED
         with run.stage() as defects, run.phase("fail over", drill.to, "failover_failed"):
-            self._took = _fail_over(run, drill, _clones(self._settings, self._places[drill.to]), self._began_at)
+            self._took = _fail_over(run, drill, _open_clones(self._settings, self._places[drill.to]), self._began_at)
             run.notes.append(NOT_CLONED)
         return StageOutcome(NOT_CLONED, tuple(defects))
 
     def report(self) -> DrillReport:
         """Compare the measurements with the policy's limits."""
-        return _report(self._run, self._drill, self._began_at, self._lags, self._took)
+        return _build_report(self._run, self._drill, self._began_at, self._lags, self._took)
 
 
 @contextmanager
@@ -177,9 +177,12 @@ def open_drill(settings: Settings, now: datetime, ttl: timedelta = TTL) -> Itera
     if policy is None:
         yield None
         return
-    old, places = collect_status(settings, policy).primary or policy.primary, load_places(settings, policy)
-    others = (name for name in (*policy.backups, policy.primary) if name != old and name in places)
-    to = next((name for name in others if places[name].hot_pg_url), None)
+    old, regions = (
+        collect_status(settings, policy).primary or policy.primary,
+        load_all_region_settings(settings, policy),
+    )
+    candidates = (name for name in (*policy.backups, policy.primary) if name != old and name in regions)
+    to = next((name for name in candidates if regions[name].hot_pg_url), None)
     if to is None:
         yield None
         return
@@ -209,37 +212,37 @@ def _check_replicas(run: DrillFindings, drill: _RegionDrill) -> dict[str, timede
 
     Only heartbeats are compared, by the primary's clock. A stalled replica is detected when its lag exceeds the limit.
     """
-    picture = drill.status()
-    due = {copy.store: copy.reached for copy in picture.of(drill.old).copies}
+    status = drill.status()
+    baseline = {copy.store: copy.reached for copy in status.of(drill.old).copies}
     lags: dict[str, timedelta | None] = {}
-    if lacking := picture.of(drill.to).why_not:
-        run.add_defect("copy_unfit", drill.to, lacking)
-    for copy in picture.of(drill.to).copies:
-        if problem := _problem(copy, due.get(copy.store)):
+    if obstacle := status.of(drill.to).why_not:
+        run.add_defect("copy_unfit", drill.to, obstacle)
+    for copy in status.of(drill.to).copies:
+        if problem := _replica_defect(copy, baseline.get(copy.store)):
             run.add_defect(*problem)
             lags[copy.store] = None
-    while waiting := [copy for copy in picture.of(drill.to).copies if copy.store not in lags]:
-        for copy in waiting:
+    while pending_copies := [copy for copy in status.of(drill.to).copies if copy.store not in lags]:
+        for copy in pending_copies:
             if copy.lag is None or copy.lag > drill.policy.lag:
                 text = f"its newest heartbeat is from {copy.reached}" if copy.lag else "the primary's heartbeat stopped"
                 run.add_defect("copy_stands_still", f"{drill.to}, {copy.store}", text)
-            elif not _has_followed(copy, due[copy.store]):
+            elif not _has_new_heartbeat(copy, baseline[copy.store]):
                 continue
             lags[copy.store] = copy.lag
-        if len(lags) < len(picture.of(drill.to).copies):
-            time.sleep(AGAIN_SECONDS)
-            picture = drill.status()
+        if len(lags) < len(status.of(drill.to).copies):
+            time.sleep(POLL_SECONDS)
+            status = drill.status()
     return lags
 
 
-def _has_followed(copy: Copy, due: datetime | None) -> bool:
+def _has_new_heartbeat(copy: Copy, baseline: datetime | None) -> bool:
     """Return whether a replica has received a heartbeat written after the drill started."""
-    if copy.reached is None or due is None:
+    if copy.reached is None or baseline is None:
         return False
-    return copy.reached > due or (copy.reached == due and copy.store.partition("/")[0] == FILES)
+    return copy.reached > baseline or (copy.reached == baseline and copy.store.partition("/")[0] == FILES)
 
 
-def _problem(copy: Copy, due: datetime | None) -> tuple[str, str, str] | None:
+def _replica_defect(copy: Copy, baseline: datetime | None) -> tuple[str, str, str] | None:
     """Return the defect that makes waiting for a replica pointless, if there is one."""
     subject = f"{copy.region}, {copy.store}"
     if copy.role is Role.SILENT:
@@ -248,13 +251,13 @@ def _problem(copy: Copy, due: datetime | None) -> tuple[str, str, str] | None:
         return "wrong_region", subject, "it accepts writes: its address is the primary's, or there are two primaries"
     if copy.why_not:
         return "copy_unfit", subject, copy.why_not
-    return None if due else ("copy_unfit", subject, "the primary store has no heartbeat: run `tiering heartbeat`")
+    return None if baseline else ("copy_unfit", subject, "the primary store has no heartbeat: run `tiering heartbeat`")
 
 
 def _check_guard(run: DrillFindings, drill: _RegionDrill) -> None:
     """Check that the witness enforces conditional writes, and that a guard would fence the primary."""
     drill.lease.require_exclusive()
-    tenure = drill.lease.current()
+    tenure = drill.lease.current_tenure()
     if tenure is None:
         run.add_defect("no_guard", drill.old, "it never held the lease, so nothing fences it if it is cut off")
     elif tenure.region != drill.old or tenure.is_revoked or tenure.silent_for > drill.lease.ttl / 3:
@@ -262,24 +265,26 @@ def _check_guard(run: DrillFindings, drill: _RegionDrill) -> None:
         run.add_defect("guard_silent", drill.old, f"{text}{' and is revoked' if tenure.is_revoked else ''}")
 
 
-def _compare(run: DrillFindings, drill: _RegionDrill, mirror: BucketMirror) -> None:
+def _compare_mirror(run: DrillFindings, drill: _RegionDrill, mirror: BucketMirror) -> None:
     """Check that a mirror has every object of its source."""
     pair = mirror.pair
     if is_same_location(pair.source, pair.target):
         run.add_defect("wrong_region", f"{drill.to}, {pair.name}", "its bucket is the primary's")
         return
-    count = archived = 0
-    for found in mirror.compare(datetime.now(UTC) - max(drill.policy.lag, mirror.delay_max)):
-        if found and found.is_archived:
-            archived += 1
+    count = archived_count = 0
+    for difference in mirror.compare(datetime.now(UTC) - max(drill.policy.lag, mirror.delay_max)):
+        if difference and difference.is_archived:
+            archived_count += 1
             continue
-        count += found is not None
-        if found and count <= SHOWN:
-            run.add_defect(f"object_{found.kind}", f"{drill.to}, {pair.name}", found.key)
-    if archived:
-        run.notes.append(f"{pair.name}: {plural(archived, 'object')} in deep archive cannot be copied until restored")
-    if count > SHOWN:
-        run.notes.append(f"{pair.name}: {plural(count - SHOWN, 'more object')} missing or different")
+        count += difference is not None
+        if difference and count <= DEFECTS_SHOWN_MAX:
+            run.add_defect(f"object_{difference.kind}", f"{drill.to}, {pair.name}", difference.key)
+    if archived_count:
+        run.notes.append(
+            f"{pair.name}: {plural(archived_count, 'object')} in deep archive cannot be copied until restored"
+        )
+    if count > DEFECTS_SHOWN_MAX:
+        run.notes.append(f"{pair.name}: {plural(count - DEFECTS_SHOWN_MAX, 'more object')} missing or different")
 
 
 def _fail_over(
@@ -291,50 +296,56 @@ def _fail_over(
     buckets = {name: _PrefixedRecords(records, prefix) for name, records in drill.lease.buckets.items()}
     lease = RegionLease(witness, buckets, drill.lease.ttl)
     failover = Failover(
-        drill.policy, drill.to, lambda _: _without(drill.status(), drill.old), lease, _discard_message, _discard_message
+        drill.policy,
+        drill.to,
+        lambda _: _with_region_lost(drill.status(), drill.old),
+        lease,
+        _discard_message,
+        _discard_message,
     )
     try:
         with clones as candidate:
             lease.take(drill.old, now)
-            done = failover.run(failover.plan(), candidate, "a drill", now)
+            result = failover.run(failover.plan(), candidate, "a drill", now)
     finally:
         for records in (witness, *buckets.values()):
             with suppress(errors.TieringError):  # leftover records are harmless
-                if left := [stat.key for stat in records.names("")]:
-                    records.discard(left)
-    run.phases += [Phase("step", str(step), seconds, round(run.elapsed(), 3)) for step, seconds in done.seconds]
-    return timedelta(seconds=sum(seconds for _, seconds in done.seconds))
+                if leftovers := [stat.key for stat in records.list_objects("")]:
+                    records.discard(leftovers)
+    run.phases += [Phase("step", str(step), seconds, round(run.elapsed(), 3)) for step, seconds in result.seconds]
+    return timedelta(seconds=sum(seconds for _, seconds in result.seconds))
 
 
 def _discard_message(*texts: str) -> None:
     """A drill sends no failover notifications."""
 
 
-def _without(picture: Picture, region: str) -> Picture:
+def _with_region_lost(status: Picture, region: str) -> Picture:
     """Mark all stores of a region as unreachable."""
 
-    def silent(copy: Copy) -> Copy:
+    def mark_silent(copy: Copy) -> Copy:
         return replace(copy, role=Role.SILENT, reached=None, lag=None, why_not="treated as lost")
 
     regions = [
-        replace(one, copies=tuple(map(silent, one.copies))) if one.name == region else one for one in picture.regions
+        replace(entry, copies=tuple(map(mark_silent, entry.copies))) if entry.name == region else entry
+        for entry in status.regions
     ]
-    return replace(picture, primary="", regions=tuple(regions))
+    return replace(status, primary="", regions=tuple(regions))
 
 
-def _report(
+def _build_report(
     run: DrillFindings,
     drill: _RegionDrill,
     began_at: datetime,
     lags: dict[str, timedelta | None],
-    took: timedelta | None,
+    duration: timedelta | None,
 ) -> DrillReport:
-    measured = [
+    measurements = [
         Measured(
             COMPONENTS[store.partition("/")[0]],
-            took is not None,
-            took,
-            None if took is None else lag,
+            duration is not None,
+            duration,
+            None if duration is None else lag,
             drill.policy.failover,
             drill.policy.lag,
             store,
@@ -354,33 +365,35 @@ def _report(
         points=(),
         common_seq=0,
         phases=tuple(run.phases),
-        measured=tuple(measured),
+        measured=tuple(measurements),
         defects=tuple(run.defects),
         notes=tuple(run.notes),
     )
 
 
 @contextmanager
-def _clones(settings: Settings, region: RegionSettings) -> Iterator[Candidate]:
+def _open_clones(settings: Settings, region: RegionSettings) -> Iterator[Candidate]:
     """Clone the region's PostgreSQL standbys. Starting a clone promotes it, with all the WAL that had arrived."""
     steps: dict[str, Callable[[], None]] = {}
     ledgers: list[BeatLedger] = []
     scratch = LocalScratchPostgres(settings.scratch_dir, find_programs)
-    with ExitStack() as until_end:
+    with ExitStack() as exit_stack:
         for source, url in postgres_servers(region).items():
-            data, facts = until_end.enter_context(scratch.directory()) / "data", WalServer(url).facts()
+            data, facts = exit_stack.enter_context(scratch.directory()) / "data", WalServer(url).facts()
             PgTools(find_postgres_bin()).of_version(int(facts["server_version"]), source).clone(url, data)
             server = scratch.start(data, str(facts["superuser"]))
-            steps[f"postgresql/{source}"] = partial(_start, f"postgresql/{source}", url, server, until_end, ledgers)
+            steps[f"postgresql/{source}"] = partial(
+                _start_clone, f"postgresql/{source}", url, server, exit_stack, ledgers
+            )
         yield Candidate(steps, ledgers)
 
 
-def _start(
+def _start_clone(
     name: str,
     url: SecretStr,
     server: AbstractContextManager[ScratchServer],
-    until_end: ExitStack,
+    exit_stack: ExitStack,
     ledgers: list[BeatLedger],
 ) -> None:
-    clone = until_end.enter_context(server).url(database_of(url))
-    ledgers.append(PostgresBeats(name, until_end.enter_context(closing(Postgres(clone, name)))))
+    clone = exit_stack.enter_context(server).url(database_of(url))
+    ledgers.append(PostgresBeats(name, exit_stack.enter_context(closing(Postgres(clone, name)))))

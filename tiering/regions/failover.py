@@ -1,6 +1,6 @@
 """Failover to another region, in the steps LOOK, APPROVED, FENCED, DRAINED, PROMOTED, VERIFIED, OPEN and TOLD.
 
-`Failover` plans it and `FailoverRun` has the steps, which `switch` calls for the command, and `flows/regions.py` as
+`Failover` plans it and `FailoverRun` has the steps, which `run_switch` calls for the command, and `flows/regions.py` as
 tasks. Every step is idempotent, so any process can resume an interrupted failover. Progress that the stores do not show
 is recorded once in the witness bucket, in `journal.py`. No store is promoted until the old primary's lease is over and
 its databases reject writes. Until the first one is, `abort.py` can undo the failover.
@@ -22,17 +22,17 @@ from functools import partial
 from typing import Any
 
 from tiering import errors
-from tiering.backup.lease import BackupLease, take
+from tiering.backup.lease import BackupLease, hold_lease
 from tiering.backup.plan.heartbeat import first_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import Picture, RegionPolicy, Step, Switch, SwitchPlan
-from tiering.recovery.notify import Notice, send
-from tiering.regions.candidate import AGAIN_SECONDS, Candidate, open_candidate, write_and_read
-from tiering.regions.config import load_places, open_lease
+from tiering.recovery.notify import Notice, send_notification
+from tiering.regions.candidate import RETRY_SECONDS, Candidate, open_candidate, verify_writable
+from tiering.regions.config import load_all_region_settings, open_lease
 from tiering.regions.journal import FailoverJournal
 from tiering.regions.lease import TTL, RegionLease, Tenure
 from tiering.regions.plan.abort import JournalEntry, PromotionEvent
-from tiering.regions.plan.failover import plan_failover, still_writing
+from tiering.regions.plan.failover import plan_failover, split_brain_refusals
 from tiering.regions.preflight import complete_plan
 from tiering.regions.reconcile import reconcile_region
 from tiering.regions.status import collect_status
@@ -72,21 +72,21 @@ class Failover:
 
     def plan(self) -> SwitchPlan:
         """Inspect all regions and plan the failover, without changing anything."""
-        began, tenure = time.monotonic(), self.lease.current()
-        is_begun = self.is_taken(tenure)
-        approved = self.approval(tenure) if is_begun and tenure else {}
-        old = str(approved.get("old", "")) or (tenure.region if tenure else self.policy.primary)
+        started_at, tenure = time.monotonic(), self.lease.current_tenure()
+        is_begun = self.is_lease_taken(tenure)
+        approval = self.approval(tenure) if is_begun and tenure else {}
+        old_region = str(approval.get("old", "")) or (tenure.region if tenure else self.policy.primary)
         is_guarded = tenure is not None and not is_begun
-        picture = self.status(self.policy.names)
-        plan = plan_failover(self.policy, picture, self.to, old, is_guarded=is_guarded, is_begun=is_begun)
-        plan = replace(plan, approved_by=self.begun_by(tenure) if tenure else "")
+        status = self.status(self.policy.names)
+        plan = plan_failover(self.policy, status, self.to, old_region, is_guarded=is_guarded, is_begun=is_begun)
+        plan = replace(plan, approved_by=self.unfinished_approver(tenure) if tenure else "")
         plan = plan if is_begun else self.preflight(plan)
-        self.end_step(Step.LOOK, began)
+        self.end_step(Step.LOOK, started_at)
         return plan
 
-    def begun_by(self, tenure: Tenure) -> str:
+    def unfinished_approver(self, tenure: Tenure) -> str:
         """Return who approved an unfinished failover that has already fenced the old region; empty if there is none."""
-        if not self.is_taken(tenure) or FailoverJournal(self.lease.witness, tenure.epoch).read("told"):
+        if not self.is_lease_taken(tenure) or FailoverJournal(self.lease.witness, tenure.epoch).read("told"):
             return ""
         return str(self.approval(tenure).get("by", ""))
 
@@ -114,13 +114,13 @@ class Failover:
         approval = FailoverJournal(self.lease.witness, tenure.epoch).read("approved")
         return approval if approval.get("to") == self.to else {}
 
-    def is_taken(self, tenure: Tenure | None) -> bool:
+    def is_lease_taken(self, tenure: Tenure | None) -> bool:
         """Return whether an earlier run has fenced the old region and taken the lease for the new one."""
         return tenure is not None and tenure.region == self.to and not tenure.is_revoked
 
-    def end_step(self, step: Step, began: float) -> None:
+    def end_step(self, step: Step, started_at: float) -> None:
         """Record and report the duration of a step that began at a time of the monotonic clock."""
-        self.seconds[step] = round(time.monotonic() - began, 2)
+        self.seconds[step] = round(time.monotonic() - started_at, 2)
         self.report(f"{step}: {self.seconds[step]:.1f} s")
 
 
@@ -153,7 +153,7 @@ class FailoverRun:
         self.fence()
         self.drain()
         for stores in self.promotion_rounds:
-            _side_by_side({store: partial(self.promote, store) for store in stores})
+            _run_in_parallel({store: partial(self.promote, store) for store in stores})
         for store in self.stores_to_verify:
             self.verify(store)
         return self.announce()
@@ -167,8 +167,8 @@ class FailoverRun:
         """
         manual = self._candidate.manual
         first, *others = sorted(self._candidate.promote, key=lambda store: store not in manual)
-        alone = [(store,) for store in others if store in manual]
-        return ((first,), *alone, (*(store for store in others if store not in manual), CACHE))
+        manual_rounds = [(store,) for store in others if store in manual]
+        return ((first,), *manual_rounds, (*(store for store in others if store not in manual), CACHE))
 
     @property
     def stores_to_verify(self) -> tuple[str, ...]:
@@ -177,49 +177,53 @@ class FailoverRun:
 
     def approve(self) -> None:
         """Record the approval. Of two concurrent failovers to different regions, the second is refused."""
-        failover, old = self._failover, self._plan.old
-        if self._incumbent and not failover.is_taken(self._lease.current()):
-            _side_by_side(self._incumbent.drain)  # a rehearsal, which also does the slow copying before the fence
-        tenure = self._lease.current()
-        if tenure and not (failover.approval(tenure) if failover.is_taken(tenure) else tenure.region == old):
+        failover, old_region = self._failover, self._plan.old
+        if self._incumbent and not failover.is_lease_taken(self._lease.current_tenure()):
+            _run_in_parallel(self._incumbent.drain)  # a rehearsal, which also does the slow copying before the fence
+        tenure = self._lease.current_tenure()
+        if tenure and not (
+            failover.approval(tenure) if failover.is_lease_taken(tenure) else tenure.region == old_region
+        ):
             raise errors.HeldError("fail over to", self._to, "the lease has changed since the plan", "Run this again.")
         self._journal = FailoverJournal(
-            self._lease.witness, (tenure.epoch if tenure else 0) + (not failover.is_taken(tenure))
+            self._lease.witness, (tenure.epoch if tenure else 0) + (not failover.is_lease_taken(tenure))
         )
-        approval = {"by": self._approved_by, "to": self._to, "old": old, "at": self._now.isoformat()}
-        if (known := self._journal.note("approved", lambda: approval | {"has_entries": True}))["to"] != self._to:
-            hint = f"Resume that failover with `tiering failover --to {known['to']}`, or add --abort."
-            raise errors.HeldError("fail over to", self._to, f"{known['by']} approved {known['to']}", hint)
+        approval = {"by": self._approved_by, "to": self._to, "old": old_region, "at": self._now.isoformat()}
+        if (record := self._journal.record_once("approved", lambda: approval | {"has_entries": True}))[
+            "to"
+        ] != self._to:
+            hint = f"Resume that failover with `tiering failover --to {record['to']}`, or add --abort."
+            raise errors.HeldError("fail over to", self._to, f"{record['by']} approved {record['to']}", hint)
         self._end_step(Step.APPROVED)
 
     def fence(self) -> None:
         """Revoke the old primary's lease, wait until it is over, check that writes have stopped, and take the lease."""
-        with self._abortable():
-            if not self._failover.is_taken(tenure := self._tenure()):
+        with self._suggest_abort_on_error():
+            if not self._failover.is_lease_taken(tenure := self._require_tenure()):
                 if self._incumbent:
                     self._stop_writes(self._incumbent, tenure)
                 else:
                     self._await_fence(tenure)
-                self._tenure()
+                self._require_tenure()
                 self._lease.take(self._to, self._now, self._journal.epoch)
             self._end_step(Step.FENCED)
 
     def drain(self) -> None:
         """In a switchover, wait until the replicas have everything. Record up to when each of them has its data."""
-        with self._abortable():
+        with self._suggest_abort_on_error():
             if self._incumbent and not self._journal.read("drained"):
-                _side_by_side(self._incumbent.drain)
+                _run_in_parallel(self._incumbent.drain)
             at = self._now.isoformat()
-            self._drained = self._journal.note("drained", lambda: {"at": at, "reached": self._reached()})
+            self._drained = self._journal.record_once("drained", lambda: {"at": at, "reached": self._replica_times()})
             self._end_step(Step.DRAINED)
 
     def promote(self, store: str) -> str:
         """Promote one store of `promotion_rounds`. Return a warning if it is the cache, and was not promoted."""
         warning = ""
         if store == CACHE:
-            warning = self._optional(partial(self._candidate.cache, self._first_beat()))
+            warning = self._try_cache_step(partial(self._candidate.cache, self._first_beat()))
         elif store in self.promotion_rounds[0]:
-            with self._abortable():
+            with self._suggest_abort_on_error():
                 self._promote_first(store)
         else:
             self._promote(store)
@@ -228,28 +232,28 @@ class FailoverRun:
 
     def verify(self, store: str) -> None:
         """Check that a store accepts a write, the way that applications reach it."""
-        write_and_read(next(ledger for ledger in self._candidate.ledgers if ledger.name == store), self._first_beat())
+        verify_writable(next(ledger for ledger in self._candidate.ledgers if ledger.name == store), self._first_beat())
         self._end_store(Step.VERIFIED, store, set(self.stores_to_verify))
 
     def announce(self) -> Switch:
         """Record that the new primary is open to applications, and send the notification, once."""
-        failover, journal, old = self._failover, self._journal, self._plan.old
-        journal.note("open", lambda: {"at": datetime.now(UTC).isoformat()})
+        failover, journal, old_region = self._failover, self._journal, self._plan.old
+        journal.record_once("open", lambda: {"at": datetime.now(UTC).isoformat()})
         self._end_step(Step.OPEN)
-        by = str(journal.read("approved")["by"])
+        approver = str(journal.read("approved")["by"])
         if not journal.read("told"):
-            text = (
-                f"Approved by {by}, epoch {journal.epoch}. Programs in that region use .env.{self._to} as their .env."
-            )
-            failover.announce(f"{self._to} has replaced {old}", " ".join([text, *self._warnings]))
-            journal.note("told", lambda: {"at": datetime.now(UTC).isoformat()})
+            text = f"Approved by {approver}, epoch {journal.epoch}. Programs in that region use .env.{self._to} as their .env."
+            failover.announce(f"{self._to} has replaced {old_region}", " ".join([text, *self._warnings]))
+            journal.record_once("told", lambda: {"at": datetime.now(UTC).isoformat()})
         if not self._warnings:
-            self._optional(self._candidate.settle)
+            self._try_cache_step(self._candidate.settle)
         self._end_step(Step.TOLD)
         times = self._drained["reached"]
-        reached = tuple((store, datetime.fromisoformat(at) if at else None) for store, at in times.items())
+        replica_times = tuple((store, datetime.fromisoformat(at) if at else None) for store, at in times.items())
         seconds = tuple(failover.seconds.items())
-        return Switch(self._to, old, journal.epoch, by, reached, seconds, warnings=tuple(self._warnings))
+        return Switch(
+            self._to, old_region, journal.epoch, approver, replica_times, seconds, warnings=tuple(self._warnings)
+        )
 
     def _stop_writes(self, incumbent: IncumbentRegion, tenure: Tenure | None) -> None:
         """Fence an old primary that is up."""
@@ -258,34 +262,34 @@ class FailoverRun:
             self._await_person(task, is_done)
         if tenure is not None and not tenure.is_revoked:
             self._lease.revoke(tenure, self._to)  # first, or its guard would undo the fencing below
-        _side_by_side(incumbent.fence)
+        _run_in_parallel(incumbent.fence)
         if tenure is not None:
             self._lease.confirm_fenced(tenure)
 
     def _await_fence(self, tenure: Tenure | None) -> None:
         """Wait until the guard of an unreachable primary has fenced it, or its lease has expired."""
-        old = self._plan.old
-        while tenure is not None and not (tenure.is_over or self._failover.is_taken(tenure)):
+        old_region = self._plan.old
+        while tenure is not None and not (tenure.is_over or self._failover.is_lease_taken(tenure)):
             if not tenure.is_revoked:
                 self._lease.revoke(tenure, self._to)
                 self._failover.report(f"waiting until {tenure.region} is fenced or its lease expires")
-            time.sleep(AGAIN_SECONDS)
-            tenure = self._tenure()
-        if writing := still_writing(self._failover.status([old]), old):
-            raise errors.HeldError("fence", old, writing[0], "Then run this again.")
+            time.sleep(RETRY_SECONDS)
+            tenure = self._require_tenure()
+        if refusals := split_brain_refusals(self._failover.status([old_region]), old_region):
+            raise errors.HeldError("fence", old_region, refusals[0], "Then run this again.")
 
-    def _tenure(self) -> Tenure | None:
+    def _require_tenure(self) -> Tenure | None:
         """Return the tenure that this failover ends or has begun; raise HeldError if it was aborted or overtaken."""
-        tenure = self._lease.current(self._to)
+        tenure = self._lease.current_tenure(self._to)
         self._journal.require_active()
-        if tenure and tenure.epoch != self._journal.epoch - (not self._failover.is_taken(tenure)):
+        if tenure and tenure.epoch != self._journal.epoch - (not self._failover.is_lease_taken(tenure)):
             raise errors.HeldError("fail over to", self._to, "the lease has changed since the plan", "Run this again.")
         return tenure
 
     def _promote_first(self, store: str) -> None:
         """Promote the first database, and record the request and its result for `abort.py`."""
         run, is_manual = secrets.token_hex(8), store in self._candidate.manual
-        self._tenure()
+        self._require_tenure()
         self._journal.append(JournalEntry(PromotionEvent.ASKED if is_manual else PromotionEvent.REQUESTED, run, store))
         try:
             self._promote(store)
@@ -311,10 +315,10 @@ class FailoverRun:
                 if not is_asked:
                     self._failover.report(f"ACTION: {task} now. The failover continues when that has taken effect.")
                     is_asked = True
-            activity.note_call()  # a flow run's watchdog must not take this wait for a hang
-            time.sleep(AGAIN_SECONDS)
+            activity.record_store_call()  # a flow run's watchdog must not take this wait for a hang
+            time.sleep(RETRY_SECONDS)
 
-    def _optional(self, action: Callable[[], None]) -> str:
+    def _try_cache_step(self, action: Callable[[], None]) -> str:
         try:
             action()
         except errors.TieringError as exc:
@@ -325,7 +329,7 @@ class FailoverRun:
         return ""
 
     @contextmanager
-    def _abortable(self) -> Iterator[None]:
+    def _suggest_abort_on_error(self) -> Iterator[None]:
         try:
             yield
         except (errors.TieringError, KeyboardInterrupt):
@@ -333,12 +337,12 @@ class FailoverRun:
             self._failover.report(f"Writes may be stopped. {hint}")
             raise
 
-    def _reached(self) -> dict[str, str | None]:
+    def _replica_times(self) -> dict[str, str | None]:
         copies = self._failover.status([self._to]).of(self._to).copies
         return {copy.store: copy.reached.isoformat() if copy.reached else None for copy in copies}
 
     def _first_beat(self) -> Beat:
-        return first_beat(f"region-{self._journal.epoch}", _after(self._drained))
+        return first_beat(f"region-{self._journal.epoch}", _new_chain_start(self._drained))
 
     def _end_store(self, step: Step, store: str, stores: set[str]) -> None:
         """End a step when the last of its stores has finished it."""
@@ -348,22 +352,22 @@ class FailoverRun:
                 self._end_step(step)
 
     def _end_step(self, step: Step) -> None:
-        began, self._step_began = self._step_began, time.monotonic()
-        self._failover.end_step(step, began)
+        started_at, self._step_began = self._step_began, time.monotonic()
+        self._failover.end_step(step, started_at)
 
 
-def _side_by_side(actions: Mapping[str, Callable[[], object]]) -> None:
+def _run_in_parallel(actions: Mapping[str, Callable[[], object]]) -> None:
     """Run an action on every store in parallel. All have finished when this returns or raises."""
     if actions:
         with ThreadPoolExecutor(len(actions), "switch") as pool:
-            for done in [pool.submit(action) for action in actions.values()]:
-                done.result()
+            for future in [pool.submit(action) for action in actions.values()]:
+                future.result()
 
 
-def _after(drained: Mapping[str, Any]) -> datetime:
+def _new_chain_start(drain_record: Mapping[str, Any]) -> datetime:
     """Choose the start of the new heartbeat chain: the same in every run, and after all replicated beats."""
-    known = [datetime.fromisoformat(at) for at in (drained["at"], *drained["reached"].values()) if at]
-    return max(known).replace(microsecond=0) + timedelta(seconds=1)
+    times = [datetime.fromisoformat(at) for at in (drain_record["at"], *drain_record["reached"].values()) if at]
+    return max(times).replace(microsecond=0) + timedelta(seconds=1)
 
 
 def open_failover(
@@ -374,20 +378,20 @@ def open_failover(
     Raises:
         SettingsError: the witness is not configured.
     """
-    lease = open_lease(policy, places := load_places(settings, policy), ttl)
+    lease = open_lease(policy, regions := load_all_region_settings(settings, policy), ttl)
     if lease is None:
         hint = f"Set TIERING_S3_* and TIERING_WITNESS_BUCKET in .env.{policy.witness} (docs/guides/regions.md)."
         raise errors.SettingsError("fail over to", to, f"the witness {policy.witness} is not configured", hint)
 
     def announce(title: str, text: str) -> None:
-        send(settings.notify_urls, Notice(title, text, is_good=True))
+        send_notification(settings.notify_urls, Notice(title, text, is_good=True))
         report(f"{title}. {text}")
 
-    status, preflight = partial(collect_status, settings, policy), partial(complete_plan, places, lease)
+    status, preflight = partial(collect_status, settings, policy), partial(complete_plan, regions, lease)
     return Failover(policy, to, status, lease, report, announce, preflight)
 
 
-def switch(settings: Settings, failover: Failover, plan: SwitchPlan, approved_by: str, confirm: str) -> Switch:
+def run_switch(settings: Settings, failover: Failover, plan: SwitchPlan, approved_by: str, confirm: str) -> Switch:
     """Run a plan that was approved with its confirmation phrase. If the old primary is up, this is a switchover.
 
     It ends by reconciling the new primary's stores, while applications are already served.
@@ -397,25 +401,25 @@ def switch(settings: Settings, failover: Failover, plan: SwitchPlan, approved_by
         TransientError: a store is unreachable; running it again resumes the failover.
     """
     with open_switch(settings, failover, plan, approved_by, confirm) as run:
-        done = run.run_steps()
-    reconciled = reconcile_region(settings, failover.policy, failover.to, done.approved_by, failover.report)
-    return replace(done, reconciled=reconciled)
+        result = run.run_steps()
+    reconciled = reconcile_region(settings, failover.policy, failover.to, result.approved_by, failover.report)
+    return replace(result, reconciled=reconciled)
 
 
 @contextmanager
 def open_switch(
     settings: Settings, failover: Failover, plan: SwitchPlan, approved_by: str, confirm: str
 ) -> Iterator[FailoverRun]:
-    """Check the approval of a plan, and open the stores of both regions for its steps. Raises as `switch`."""
+    """Check the approval of a plan, and open the stores of both regions for its steps. Raises as `run_switch`."""
     policy, to = failover.policy, failover.to
     if not plan.refusals and (not approved_by or confirm != plan.phrase):
         warning = "" if plan.is_sure else f" {plan.old} has no guard: make sure that its servers are off and stay off."
         hint = f"Add --approve NAME --confirm {plan.phrase!r}.{warning}"
         raise errors.HeldError("fail over to", to, "it is not approved", hint)
-    with ExitStack() as until_end:
-        candidate = until_end.enter_context(open_candidate(settings, policy, to, is_planned=plan.is_planned))
+    with ExitStack() as exit_stack:
+        candidate = exit_stack.enter_context(open_candidate(settings, policy, to, is_planned=plan.is_planned))
         is_up = plan.is_planned and not plan.refusals
-        incumbent = until_end.enter_context(open_incumbent(settings, policy, plan.old, to)) if is_up else None
+        incumbent = exit_stack.enter_context(open_incumbent(settings, policy, plan.old, to)) if is_up else None
         yield FailoverRun(failover, plan, candidate, approved_by, datetime.now(UTC), incumbent)
 
 
@@ -428,4 +432,4 @@ def exclude_other_runs(failover: Failover, owner: str) -> AbstractContextManager
         LeaseHeld: another run is failing over.
     """
     witness, now = failover.lease.witness, datetime.now(UTC)
-    return take(witness, RUN_LEASE, owner, now, RUN_LEASE_EXPIRES_AFTER, awaits_expiry=True)
+    return hold_lease(witness, RUN_LEASE, owner, now, RUN_LEASE_EXPIRES_AFTER, awaits_expiry=True)

@@ -27,21 +27,21 @@ from functools import partial
 
 from typing_extensions import override
 
-from tiering.backup.stores.postgres.wal import places_of
+from tiering.backup.stores.postgres.wal import addresses_of
 from tiering.errors import LeaseHeld, PolicyError, SettingsError, TieringError
 from tiering.model.regions import Decide
 from tiering.regions.config import RegionConfiguration, read_regions
-from tiering.regions.failover import Failover, open_failover, switch
+from tiering.regions.failover import Failover, open_failover, run_switch
 from tiering.regions.lease import RegionLease, Tenure
 from tiering.regions.plan.failover import automatic_refusals, choose_successor
-from tiering.regions.servers import fences_of
+from tiering.regions.servers import open_fences
 from tiering.regions.stores.fence import WriteFence
 from tiering.service import Reporter, Service
 from tiering.settings import RegionSettings, Settings, load_region_settings, load_settings
 
 RENEW_EVERY, FENCE_AFTER = timedelta(seconds=5), timedelta(seconds=30)
-_AGAIN_SECONDS = 1.0
-_UNTIL = struct.Struct("<d")
+_RETRY_SECONDS = 1.0
+_DEADLINE_FORMAT = struct.Struct("<d")
 
 
 @dataclass(frozen=True)
@@ -84,7 +84,7 @@ class GuardConfig:
         return not problems
 
 
-def seconds_up() -> float:
+def uptime_seconds() -> float:
     """Return the machine's uptime, including the time it was suspended."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -101,7 +101,7 @@ class LeaseGuard:
 
     def __init__(self, config: GuardConfig, set_deadline: Callable[[float], None]) -> None:
         self._config, self._set_deadline = config, set_deadline
-        self._until = seconds_up() + config.fence_after.total_seconds()
+        self._until = uptime_seconds() + config.fence_after.total_seconds()
         self._tenure: Tenure | None = None
         self._is_published = False
         self._lifts = 0
@@ -115,23 +115,23 @@ class LeaseGuard:
 
     def check(self) -> None:
         """Renew the lease once, or fence the region."""
-        began, config = seconds_up(), self._config
+        started_at, config = uptime_seconds(), self._config
         try:
             tenure = self._renew()
         except TieringError as exc:
-            if seconds_up() >= self._until:
-                self._become("fenced", f"fenced because its lease cannot be renewed: {exc}")
+            if uptime_seconds() >= self._until:
+                self._set_state("fenced", f"fenced because its lease cannot be renewed: {exc}")
                 config.fence()
             else:
                 self.state = "unsure"
             return
         if tenure and tenure.region == config.region and not tenure.is_revoked:
-            self._may_write(tenure, began)
+            self._act_as_primary(tenure, started_at)
             return
-        why = f"{tenure.region} holds the lease, epoch {tenure.epoch}" if tenure else "no region holds the lease yet"
+        reason = f"{tenure.region} holds the lease, epoch {tenure.epoch}" if tenure else "no region holds the lease yet"
         if tenure and tenure.is_revoked:
-            why = f"the lease of {tenure.region}, epoch {tenure.epoch}, was revoked"
-        self._become("not the primary", f"not the primary: {why}; its stores reject writes")
+            reason = f"the lease of {tenure.region}, epoch {tenure.epoch}, was revoked"
+        self._set_state("not the primary", f"not the primary: {reason}; its stores reject writes")
         if not config.fence():
             return
         self._set_deadline(math.inf)  # only now: if this process hangs while fencing, the watchdog must finish
@@ -139,54 +139,54 @@ class LeaseGuard:
             with suppress(TieringError):
                 config.lease.confirm_fenced(tenure)
 
-    def _may_write(self, tenure: Tenure, began: float) -> None:
+    def _act_as_primary(self, tenure: Tenure, started_at: float) -> None:
         config = self._config
-        if self.state != "primary" or seconds_up() > self._until - config.fence_after.total_seconds() / 10:
+        if self.state != "primary" or uptime_seconds() > self._until - config.fence_after.total_seconds() / 10:
             self._lifts = 3  # the watchdog may have fenced the region, or may still be fencing it
-        self._extend_deadline(began)  # before unfencing, so that the watchdog fences again if this process hangs
+        self._extend_deadline(started_at)  # before unfencing, so that the watchdog fences again if this process hangs
         if self._lifts:
             self._lifts -= 1
             for fence in config.fences:
                 try:
-                    fence.allow_writes(partial(self._confirm, tenure))
+                    fence.allow_writes(partial(self._confirm_lease, tenure))
                 except TieringError as exc:
                     config.report(f"{config.region}: {exc}")
                     self._lifts += 1
                     return  # retried by the next check
-        self._become("primary", "the primary")
+        self._set_state("primary", "the primary")
 
-    def _confirm(self, tenure: Tenure) -> None:
+    def _confirm_lease(self, tenure: Tenure) -> None:
         """Renew the lease again: this process may have been paused while another region took over."""
-        began = seconds_up()
+        started_at = uptime_seconds()
         self._config.lease.renew(tenure)
-        self._extend_deadline(began)
+        self._extend_deadline(started_at)
 
-    def _extend_deadline(self, began: float) -> None:
-        self._until = began + self._config.fence_after.total_seconds()
+    def _extend_deadline(self, started_at: float) -> None:
+        self._until = started_at + self._config.fence_after.total_seconds()
         self._set_deadline(self._until)
 
     def _renew(self) -> Tenure | None:
         """Renew the lease if this region holds it; return the current tenure."""
         config = self._config
         if self._tenure is None:
-            found = config.lease.current()
-            if found is None and config.is_first:
-                found = config.lease.take(config.region, datetime.now(UTC))
-            if found is None or found.region != config.region or found.is_revoked:
-                return found
-            self._tenure, self._is_published = found, False
+            tenure = config.lease.current_tenure()
+            if tenure is None and config.is_first:
+                tenure = config.lease.take(config.region, datetime.now(UTC))
+            if tenure is None or tenure.region != config.region or tenure.is_revoked:
+                return tenure
+            self._tenure, self._is_published = tenure, False
         try:
             config.lease.renew(self._tenure)
         except LeaseHeld:
             self._tenure = None
-            return config.lease.current()
+            return config.lease.current_tenure()
         if not self._is_published:
             with suppress(TieringError):
                 config.lease.publish_epoch(self._tenure)
                 self._is_published = True
         return self._tenure
 
-    def _become(self, state: str, description: str) -> None:
+    def _set_state(self, state: str, description: str) -> None:
         if self.state != state:
             self._config.report(f"{self._config.region} is {description}")
         self.state = state
@@ -204,33 +204,33 @@ class FencingWatchdog:
         if self.pid == 0:
             os.close(self._pipe)
             try:
-                _watch(config, reader)
+                _run_watchdog(config, reader)
             finally:
                 os._exit(0)
         os.close(reader)
 
-    def set_deadline(self, until: float) -> None:
+    def set_deadline(self, deadline: float) -> None:
         """Set the uptime until which the region may write."""
-        os.write(self._pipe, _UNTIL.pack(until))
+        os.write(self._pipe, _DEADLINE_FORMAT.pack(deadline))
 
     def detach(self) -> None:
         """Leave the watchdog running: it fences at the deadline, unless another guard renews the lease."""
         os.close(self._pipe)
 
 
-def _watch(config: GuardConfig, reader: int) -> None:
+def _run_watchdog(config: GuardConfig, reader: int) -> None:
     os.setsid()  # survive signals to the parent's terminal or process group
-    until, has_parent, is_fenced = seconds_up() + config.fence_after.total_seconds(), True, False
-    while has_parent or until < math.inf:
-        left = None if is_fenced or until == math.inf else max(0.0, until - seconds_up())
-        if has_parent and select.select([reader], [], [], left)[0]:
-            data = os.read(reader, _UNTIL.size * 512)
+    deadline, has_parent, is_fenced = uptime_seconds() + config.fence_after.total_seconds(), True, False
+    while has_parent or deadline < math.inf:
+        seconds_left = None if is_fenced or deadline == math.inf else max(0.0, deadline - uptime_seconds())
+        if has_parent and select.select([reader], [], [], seconds_left)[0]:
+            data = os.read(reader, _DEADLINE_FORMAT.size * 512)
             has_parent = bool(data)
             if data:
-                until, is_fenced = _UNTIL.unpack(data[-_UNTIL.size :])[0], False
+                deadline, is_fenced = _DEADLINE_FORMAT.unpack(data[-_DEADLINE_FORMAT.size :])[0], False
             continue
         if not has_parent:
-            time.sleep(left or 0.0)
+            time.sleep(seconds_left or 0.0)
             if is_fenced or _is_guarded(config):
                 return
         if not is_fenced:
@@ -239,17 +239,17 @@ def _watch(config: GuardConfig, reader: int) -> None:
             )
             is_fenced = config.fence()
             if not is_fenced:
-                time.sleep(_AGAIN_SECONDS)
+                time.sleep(_RETRY_SECONDS)
 
 
 def _is_guarded(config: GuardConfig) -> bool:
     """Return whether another guard of this region is renewing the lease."""
     try:
-        found = config.lease.current()
+        tenure = config.lease.current_tenure()
     except TieringError:
         return False
     return bool(
-        found and found.region == config.region and not found.is_revoked and found.silent_for < config.fence_after
+        tenure and tenure.region == config.region and not tenure.is_revoked and tenure.silent_for < config.fence_after
     )
 
 
@@ -266,7 +266,7 @@ class RegionGuard(Service):
         if regions is None or lease is None:
             hint = "Set regions in the policy file and the witness bucket in .env.<region> (docs/guides/regions.md)."
             raise PolicyError("guard", "regions", "no witness is configured", hint)
-        fences = fences_of(regions.places | {regions.own: _own_settings(regions)}, regions.own)
+        fences = open_fences(regions.places | {regions.own: _own_settings(regions)}, regions.own)
         self._regions = regions
         self._config = GuardConfig(regions.own, regions.own == regions.policy.primary, lease, fences, report)
         self._watchdog = FencingWatchdog(self._config)
@@ -281,7 +281,9 @@ class RegionGuard(Service):
             config.report(f"ALARM: no failover is possible: {exc}")
         if policy.decide is Decide.AUTOMATIC:
             failover = open_failover(settings, policy, config.region, config.report)
-            threading.Thread(target=_stand_by, args=(settings, failover, stop), name="stand by", daemon=True).start()
+            threading.Thread(
+                target=_run_automatic_failover, args=(settings, failover, stop), name="stand by", daemon=True
+            ).start()
         try:
             self._guard.run(stop)
         finally:
@@ -305,39 +307,39 @@ def _own_settings(regions: RegionConfiguration) -> RegionSettings:
     Raises:
         SettingsError: there is no `.env.<this region>`, and a PostgreSQL URL has several hosts.
     """
-    if own := load_region_settings(regions.settings, regions.own, is_own=False):
-        return own
-    own = regions.places[regions.own]
-    if any(len(places_of(url)) > 1 for url in (own.hot_pg_url, own.warm_pg_url) if url):
+    if region := load_region_settings(regions.settings, regions.own, is_own=False):
+        return region
+    region = regions.places[regions.own]
+    if any(len(addresses_of(url)) > 1 for url in (region.hot_pg_url, region.warm_pg_url) if url):
         hint = f"Create .env.{regions.own} with only the servers of this region (docs/guides/regions.md)."
         raise SettingsError("guard", regions.own, "its PostgreSQL URL has several hosts", hint)
-    return own
+    return region
 
 
-def _stand_by(settings: Settings, failover: Failover, stop: threading.Event) -> None:
+def _run_automatic_failover(settings: Settings, failover: Failover, stop: threading.Event) -> None:
     """Run automatic failover (`decide: automatic`) until stopped. Each reason that prevents it is logged once."""
-    reported = ""
+    last_obstacle = ""
     while not stop.wait(RENEW_EVERY.total_seconds()):
         try:
-            why_not = take_over_if_due(settings, failover)
+            obstacle = take_over_if_due(settings, failover)
         except TieringError as exc:
-            why_not = str(exc)
-        if why_not and why_not != reported:
-            failover.report(f"no automatic failover to {failover.to}: {why_not}")
-        reported = why_not
+            obstacle = str(exc)
+        if obstacle and obstacle != last_obstacle:
+            failover.report(f"no automatic failover to {failover.to}: {obstacle}")
+        last_obstacle = obstacle
 
 
 def take_over_if_due(settings: Settings, failover: Failover) -> str:
     """Fail over if the primary's lease has expired, or resume an automatic failover. Return what prevents it."""
-    approver, tenure = f"the guard of {failover.to}", failover.lease.current(failover.to)
+    approver, tenure = f"the guard of {failover.to}", failover.lease.current_tenure(failover.to)
     if tenure is None:
         return ""
     is_next = choose_successor(failover.policy, tenure.region) == failover.to
-    is_begun = failover.begun_by(tenure) == approver
+    is_begun = failover.unfinished_approver(tenure) == approver
     if not is_begun and not (is_next and tenure.silent_for >= failover.lease.ttl):
         return ""
     silent_since, plan = datetime.now(UTC) - tenure.silent_for, failover.plan()
     if not is_begun and (reasons := automatic_refusals(failover.policy, plan, silent_since)):
         return "; ".join(reasons)
-    switch(settings, failover, plan, approver, plan.phrase)
+    run_switch(settings, failover, plan, approver, plan.phrase)
     return ""

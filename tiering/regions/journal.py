@@ -23,10 +23,10 @@ class FailoverJournal:
     witness: RecordStore
     epoch: int
 
-    def note(self, name: str, content: Callable[[], dict[str, Any]]) -> dict[str, Any]:
+    def record_once(self, name: str, content: Callable[[], dict[str, Any]]) -> dict[str, Any]:
         """Write a record unless it exists; return the stored one."""
-        if known := self.read(name):
-            return known
+        if record := self.read(name):
+            return record
         with suppress(errors.AlreadyExists):  # the first writer wins
             self.witness.put(self._key(name), json.dumps(content()).encode())
         return self.read(name)
@@ -34,21 +34,21 @@ class FailoverJournal:
     def read(self, name: str) -> dict[str, Any]:
         """Read a record; empty if there is none."""
         try:
-            found = parse_json(self.witness.read(self._key(name)), "read", self._key(name))
+            record = parse_json(self.witness.read(self._key(name)), "read", self._key(name))
         except errors.NotFound:
             return {}
-        return found if isinstance(found, dict) else {}
+        return record if isinstance(record, dict) else {}
 
     def entries(self) -> list[JournalEntry]:
         """Read the entries in order."""
         entries: list[JournalEntry] = []
-        while found := self.read(f"entry-{len(entries)}"):
-            entries.append(JournalEntry(PromotionEvent(found["event"]), found["run"], found["store"]))
+        while record := self.read(f"entry-{len(entries)}"):
+            entries.append(JournalEntry(PromotionEvent(record["event"]), record["run"], record["store"]))
         return entries
 
-    def append_after(self, seen: Sequence[JournalEntry], entry: JournalEntry) -> bool:
-        """Append an entry, unless another was appended after `seen`; return whether it was."""
-        return self.note(f"entry-{len(seen)}", lambda: asdict(entry)) == asdict(entry)
+    def append_after(self, known_entries: Sequence[JournalEntry], entry: JournalEntry) -> bool:
+        """Append an entry, unless another was appended after `known_entries`; return whether it was."""
+        return self.record_once(f"entry-{len(known_entries)}", lambda: asdict(entry)) == asdict(entry)
 
     def append(self, entry: JournalEntry) -> None:
         """Append an entry; raise HeldError if the failover was aborted."""
@@ -58,9 +58,9 @@ class FailoverJournal:
     def require_active(self) -> list[JournalEntry]:
         """Return the entries; raise HeldError if the failover was aborted."""
         if is_aborted(entries := self.entries()):
-            to = self.read("approved")["to"]
-            hint = f"Run `tiering failover --to {to} --abort` to finish that and lift any remaining fence."
-            raise errors.HeldError("fail over to", to, "it was aborted", hint)
+            target = self.read("approved")["to"]
+            hint = f"Run `tiering failover --to {target} --abort` to finish that and lift any remaining fence."
+            raise errors.HeldError("fail over to", target, "it was aborted", hint)
         return entries
 
     def _key(self, name: str) -> str:

@@ -74,7 +74,7 @@ class RegionLease:
     buckets: Mapping[str, RecordStore]
     ttl: timedelta = TTL
 
-    def current(self, region: str = "") -> Tenure | None:
+    def current_tenure(self, region: str = "") -> Tenure | None:
         """Return the latest tenure; None if the lease was never taken.
 
         Args:
@@ -83,13 +83,13 @@ class RegionLease:
         Raises:
             NotFound: the record of the holder was deleted.
         """
-        epochs = _epochs(self.witness)
-        epoch, objects = epochs.newest()
+        epochs = _epoch_log(self.witness)
+        epoch, objects = epochs.newest_epoch()
         if not objects:
             return None
-        state, record = epochs.state(epoch), epochs.read(epoch, HELD)
-        silent_for, is_revoked = state.silent_for() or timedelta(0), CLOSED in state.objects
-        if region and (in_region := self._bucket(region).state(epoch).silent_for()) is not None:
+        state, record = epochs.read_state(epoch), epochs.read(epoch, HELD)
+        silent_for, is_revoked = state.time_since_renewal() or timedelta(0), CLOSED in state.objects
+        if region and (in_region := self._region_epochs(region).read_state(epoch).time_since_renewal()) is not None:
             silent_for = min(silent_for, in_region)
         is_over = is_revoked and (_FENCED in state.objects or silent_for >= self.ttl)
         since = datetime.fromisoformat(str(record["since"]))
@@ -97,8 +97,8 @@ class RegionLease:
 
     def primary(self) -> str | None:
         """Return the region that may write; empty while the lease is revoked, None if it was never taken."""
-        epochs = _epochs(self.witness)
-        epoch, objects = epochs.newest()
+        epochs = _epoch_log(self.witness)
+        epoch, objects = epochs.newest_epoch()
         if not objects:
             return None
         return "" if CLOSED in objects else str(epochs.read(epoch, HELD)["owner"])
@@ -110,25 +110,27 @@ class RegionLease:
             LeaseHeld: another region holds it, or may still act as if it did.
             VerificationError: the witness has lost its records, so there could be two primaries.
         """
-        own, last, token = self._bucket(region), self.current(), secrets.token_hex(8)
-        if last and last.region == region and not last.is_revoked:
-            self.renew(last)
-            return last
-        if (known := own.newest()[0]) > (last.epoch if last else 0):
+        own_epochs, tenure, token = self._region_epochs(region), self.current_tenure(), secrets.token_hex(8)
+        if tenure and tenure.region == region and not tenure.is_revoked:
+            self.renew(tenure)
+            return tenure
+        if (known_epoch := own_epochs.newest_epoch()[0]) > (tenure.epoch if tenure else 0):
             hint = "Run the primary's guard, which restores the records."
-            raise VerificationError("take", SUBJECT, f"the witness has no record of epoch {known}", hint)
-        if last:
-            if last.is_revoked:
-                own.close(last.epoch, token)  # before reading, so that no later renewal in this bucket counts
-                last = self.current(region) or last
-            if not last.is_over:
-                until = f", expiring in {(self.ttl - last.silent_for).total_seconds():.0f} s" * last.is_revoked
-                cause = f"{last.region} has been the primary since {last.since:%Y-%m-%d %H:%M}Z, epoch {last.epoch}"
-                raise own.refusal(cause + until)
-        epoch = _epochs(self.witness).enter(epoch or (last.epoch if last else 0) + 1, region, now, token)
+            raise VerificationError("take", SUBJECT, f"the witness has no record of epoch {known_epoch}", hint)
+        if tenure:
+            if tenure.is_revoked:
+                own_epochs.close(tenure.epoch, token)  # before reading, so that no later renewal in this bucket counts
+                tenure = self.current_tenure(region) or tenure
+            if not tenure.is_over:
+                until = f", expiring in {(self.ttl - tenure.silent_for).total_seconds():.0f} s" * tenure.is_revoked
+                cause = (
+                    f"{tenure.region} has been the primary since {tenure.since:%Y-%m-%d %H:%M}Z, epoch {tenure.epoch}"
+                )
+                raise own_epochs.lease_held_error(cause + until)
+        epoch = _epoch_log(self.witness).acquire_epoch(epoch or (tenure.epoch if tenure else 0) + 1, region, now, token)
         return Tenure(epoch, region, now, token, is_revoked=False, is_over=False, silent_for=timedelta(0))
 
-    def hand_back(self, aborted: int, region: str, now: datetime) -> Tenure:
+    def hand_back(self, aborted_epoch: int, region: str, now: datetime) -> Tenure:
         """Give a region the epoch after that of an aborted failover, which that failover can then no longer take.
 
         There is no wait, so no other region may be writable. Idempotent.
@@ -136,18 +138,18 @@ class RegionLease:
         Raises:
             LeaseHeld: another failover has taken or revoked the lease.
         """
-        epochs, token, last = _epochs(self.witness), secrets.token_hex(8), self.current()
-        if last is None or last.epoch <= aborted:
+        epochs, token, tenure = _epoch_log(self.witness), secrets.token_hex(8), self.current_tenure()
+        if tenure is None or tenure.epoch <= aborted_epoch:
             for name, records in self.buckets.items():
-                if last and name != last.region:
+                if tenure and name != tenure.region:
                     with suppress(TieringError):  # a guard that is cut off from the witness renews here
-                        _epochs(records).close(last.epoch, token)
+                        _epoch_log(records).close(tenure.epoch, token)
             with suppress(LeaseHeld):  # checked below: a concurrent abort may have done the same
-                epochs.enter(aborted + 1, region, now, token)
-            last = self.current()
-        if last is None or (last.epoch, last.region, last.is_revoked) != (aborted + 1, region, False):
-            raise epochs.refusal("another failover has started")
-        return last
+                epochs.acquire_epoch(aborted_epoch + 1, region, now, token)
+            tenure = self.current_tenure()
+        if tenure is None or (tenure.epoch, tenure.region, tenure.is_revoked) != (aborted_epoch + 1, region, False):
+            raise epochs.lease_held_error("another failover has started")
+        return tenure
 
     def require_exclusive(self) -> None:
         """Check that the witness refuses to overwrite an object. Some servers accept If-None-Match and ignore it.
@@ -170,23 +172,23 @@ class RegionLease:
 
     def require_writable(self, region: str) -> None:
         """Check that a region could take the lease: its own bucket accepts and lists the lease's records."""
-        self._bucket(region).state(0)
+        self._region_epochs(region).read_state(0)
 
     def revoke(self, tenure: Tenure, successor: str) -> None:
         """Prevent further renewals of a tenure. Its region fences itself as soon as it notices.
 
         Args:
-            tenure: as returned by `current`.
+            tenure: as returned by `current_tenure`.
             successor: the next primary, which may be the same region.
         """
-        own = self._bucket(successor)
+        own_epochs = self._region_epochs(successor)
         # The witness first: if it is unreachable, the primary must keep its renewals in the successor's bucket.
-        for epochs in (_epochs(self.witness), own):
+        for epochs in (_epoch_log(self.witness), own_epochs):
             epochs.close(tenure.epoch, secrets.token_hex(8))
 
     def confirm_fenced(self, tenure: Tenure) -> None:
         """Record that the holder of a revoked tenure has stopped writing, so the successor need not wait."""
-        _epochs(self.witness).put_own(tenure.epoch, _FENCED, b"{}", "")
+        _epoch_log(self.witness).put_once(tenure.epoch, _FENCED, b"{}", "")
 
     def renew(self, tenure: Tenure) -> bool:
         """Renew the lease. The renewal counts from the time before this call.
@@ -199,7 +201,7 @@ class RegionLease:
             TieringError: the witness and at least one other region are unreachable.
         """
         try:
-            if _renew(_epochs(self.witness), tenure.epoch):
+            if _renew_epoch(_epoch_log(self.witness), tenure.epoch):
                 return True
             error: TieringError = NotFound("renew", SUBJECT, f"the witness has no record of epoch {tenure.epoch}")
         except LeaseHeld:
@@ -209,7 +211,7 @@ class RegionLease:
         self._renew_in_others(tenure, error)
         if isinstance(error, NotFound):
             with suppress(TieringError):  # no other region knows a later epoch, so restore the lost record
-                _epochs(self.witness).enter(tenure.epoch, tenure.region, tenure.since, tenure.token)
+                _epoch_log(self.witness).acquire_epoch(tenure.epoch, tenure.region, tenure.since, tenure.token)
         return False
 
     def publish_epoch(self, tenure: Tenure) -> None:
@@ -220,22 +222,22 @@ class RegionLease:
         """
         for region, records in self.buckets.items():
             if region != tenure.region:
-                _epochs(records).put_own(tenure.epoch, HELD, b"{}", "")
+                _epoch_log(records).put_once(tenure.epoch, HELD, b"{}", "")
 
     def _renew_in_others(self, tenure: Tenure, error: TieringError) -> None:
-        others = {name: records for name, records in self.buckets.items() if name != tenure.region}
-        if not others:
+        other_buckets = {name: records for name, records in self.buckets.items() if name != tenure.region}
+        if not other_buckets:
             raise error
 
         def renew(records: RecordStore) -> TieringError | None:
             try:
-                _renew(_epochs(records), tenure.epoch)
+                _renew_epoch(_epoch_log(records), tenure.epoch)
             except TieringError as exc:
                 return exc
             return None
 
-        with ThreadPoolExecutor(len(others), "region-lease") as pool:
-            failures = dict(zip(others, pool.map(renew, others.values()), strict=True))
+        with ThreadPoolExecutor(len(other_buckets), "region-lease") as pool:
+            failures = dict(zip(other_buckets, pool.map(renew, other_buckets.values()), strict=True))
         for name, failure in failures.items():
             if isinstance(failure, LeaseHeld):
                 raise failure
@@ -243,24 +245,24 @@ class RegionLease:
                 cause = f"the witness is unreachable ({error.cause}), and so is {name} ({failure.cause})"
                 raise StoreUnavailable("renew", SUBJECT, cause, "Check the network between the regions.") from failure
 
-    def _bucket(self, region: str) -> EpochLog:
+    def _region_epochs(self, region: str) -> EpochLog:
         if region not in self.buckets:
             hint = f"These have a database and an object store: {', '.join(self.buckets)}."
             raise BadArgument("find", region, "no such region", hint)
-        return _epochs(self.buckets[region])
+        return _epoch_log(self.buckets[region])
 
 
-def _renew(epochs: EpochLog, epoch: int) -> bool:
+def _renew_epoch(epochs: EpochLog, epoch: int) -> bool:
     """Write a renewal, then check that the epoch is still open. Return False if this bucket has no record of it."""
-    epochs.beat(epoch, name := secrets.token_hex(8))
-    newest, objects = epochs.newest()
+    epochs.write_renewal(epoch, name := secrets.token_hex(8))
+    newest, objects = epochs.newest_epoch()
     if newest > epoch or CLOSED in objects:
-        raise epochs.refusal(f"epoch {epoch} is over")
-    if mine := objects.get(BEAT + name):
-        beats = {one.removeprefix(BEAT): at for one, at in objects.items() if one.startswith(BEAT)}
-        epochs.forget_beats(epoch, [one for one, at in beats.items() if at < mine])
+        raise epochs.lease_held_error(f"epoch {epoch} is over")
+    if renewed_at := objects.get(BEAT + name):
+        beats = {key.removeprefix(BEAT): at for key, at in objects.items() if key.startswith(BEAT)}
+        epochs.delete_renewals(epoch, [key for key, at in beats.items() if at < renewed_at])
     return HELD in objects
 
 
-def _epochs(records: RecordStore) -> EpochLog:
+def _epoch_log(records: RecordStore) -> EpochLog:
     return EpochLog(records, SUBJECT, _HINT)

@@ -37,8 +37,8 @@ from tiering.errors import (
 from tiering.lifecycle.compliance.compliance_records import BucketRecords
 from tiering.lifecycle.plan import compliance
 from tiering.lifecycle.stores import mark_holders
-from tiering.policy.spans import subtract
-from tiering.regions.buckets import OWN, BucketPair, find_pairs
+from tiering.policy.spans import subtract_span
+from tiering.regions.buckets import MIRROR_PREFIX, BucketPair, find_pairs
 from tiering.regions.config import RegionConfiguration, read_regions
 from tiering.regions.plan import listing_interval
 from tiering.regions.stores.witness import PlainRecords
@@ -46,7 +46,14 @@ from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.client import is_aws
 from tiering.stores.objects.directory import BackupDirectory
-from tiering.stores.objects.inventory import LANES, Both, MirrorDifference, compare, has, has_same_hash
+from tiering.stores.objects.inventory import (
+    LANES,
+    MirrorDifference,
+    StatPair,
+    compare_objects,
+    has_same_hash,
+    object_exists,
+)
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 from tiering.stores.ports import ObjectStat
@@ -55,7 +62,7 @@ from tiering.stores.servers.heartbeat import ObjectBeats
 
 log = logging.getLogger(__name__)
 
-_NOTES = f"{OWN}gone-"
+_DELETIONS_PREFIX = f"{MIRROR_PREFIX}gone-"
 _BOOKKEEPING = (compliance.PREFIX, mark_holders.PREFIX, OWNER_PREFIX)
 """Objects that are written again into a bucket that was lost, and so do not show that it is intact."""
 
@@ -63,7 +70,7 @@ _TAIL_KEYS = 32
 """Polls overlap by this many keys, because parallel uploads of WAL appear out of order."""
 
 _DAY_SECONDS = 86_400
-_NOTED_AT_ONCE, _NOTES_PER_WINDOW = 1_000, 100
+_KEYS_PER_RECORD, _NOTES_PER_WINDOW = 1_000, 100
 _MEMORY_BYTES = 4 << 20
 _PROBLEMS_MAX = 20
 
@@ -102,9 +109,9 @@ class MirrorCounters:
             self.deleted += deleted
             self.failed += bool(problem)
         if problem:
-            self.note(problem)
+            self.record_problem(problem)
 
-    def note(self, problem: str) -> None:
+    def record_problem(self, problem: str) -> None:
         """Keep the text of a problem."""
         with self._lock:
             self.problems = [*self.problems, problem][-_PROBLEMS_MAX:]
@@ -151,40 +158,44 @@ class BucketMirror:
     def run(self, stop: threading.Event, on_error: Callable[[str], None]) -> None:
         """Mirror continuously until stopped."""
         while not stop.is_set():
-            before, began = self.done.problems, time.time()
+            old_problems, started_at = self.done.problems, time.time()
             try:
-                pause = self.step(began, stop) - max(began, time.time())
+                pause = self.step(started_at, stop) - max(started_at, time.time())
             except TieringError as exc:
                 on_error(str(exc))
                 pause = min(self._interval, listing_interval.MINUTE / 6)
-            for problem in sorted({*self.done.problems} - {*before}):
+            for problem in sorted({*self.done.problems} - {*old_problems}):
                 on_error(problem)
             stop.wait(pause)
 
     def step(self, now: float, stop: threading.Event | None = None) -> float:
         """Do what is due at a Unix time, and return the time of the next step."""
-        soon = min(self._interval, listing_interval.MINUTE)
-        may_run = self._may_run(now, soon)
+        short_delay = min(self._interval, listing_interval.MINUTE)
+        may_run = self._may_run(now, short_delay)
         if not may_run or now < self._stepped_at:  # or the clock was set back
             self._compare_at, self._tails = 0.0, {}
         self._stepped_at = now
         if not may_run:
-            return now + soon
+            return now + short_delay
         if now >= self._compare_at:
-            began = time.monotonic()
+            started_at = time.monotonic()
             try:
-                listed, took = self.catch_up(stop, now), time.monotonic() - began
+                object_count, duration = self.catch_up(stop, now), time.monotonic() - started_at
             except TieringError as exc:
-                is_passing = isinstance(exc, TransientError)
-                self._compare_at = now + (soon if is_passing else listing_interval.rest_after(0, 0, self._interval))
+                is_transient = isinstance(exc, TransientError)
+                self._compare_at = now + (
+                    short_delay if is_transient else listing_interval.comparison_pause(0, 0, self._interval)
+                )
                 raise
-            self._compare_at = now + took + listing_interval.rest_after(listed, took, self._interval)
+            self._compare_at = (
+                now + duration + listing_interval.comparison_pause(object_count, duration, self._interval)
+            )
         for folder, tail in self._tails.items():
             if now >= tail.due_at:
-                self._follow(folder, tail, now, stop)
+                self._copy_appended(folder, tail, now, stop)
         if self._is_hurried:
-            self._compare_at, self._is_hurried = min(self._compare_at, now + soon), False
-        return min(self._compare_at, now + soon, *(tail.due_at for tail in self._tails.values()))
+            self._compare_at, self._is_hurried = min(self._compare_at, now + short_delay), False
+        return min(self._compare_at, now + short_delay, *(tail.due_at for tail in self._tails.values()))
 
     def catch_up(self, stop: threading.Event | None = None, now: float | None = None) -> int:
         """Compare the full listings, copy what the target lacks, and apply deletions. Return the objects listed.
@@ -195,93 +206,105 @@ class BucketMirror:
         now = now or time.time()
         if now >= self._retry_at:
             self._skipped, self._retry_at = set(), now + _DAY_SECONDS
-        gone, erased, missing = list[ObjectStat](), list[str](), set[str]()
-        count, listed, archived = 0, 0, set(self._archived)
+        deletions, erased_keys, missing_keys = list[ObjectStat](), list[str](), set[str]()
+        count, object_count, archived_keys = 0, 0, set(self._archived)
         self._erased = self._erasures.erased_objects()
-        for here, there in self._copying_high_water_last(stop):
-            listed += bool(here) + bool(there)
-            if here:
-                count += not here.key.startswith(_BOOKKEEPING)
-                missing |= set() if there else {here.key} & archived
-                if folder := _growing_folder(self.pair.name, here.key):
-                    self._tails.setdefault(folder, _FolderTail()).add(here.key, min(now, here.modified_at.timestamp()))
-            elif there and not there.key.startswith(compliance.PREFIX):
-                erased += [there.key] if there.key in self._erased else []
-                gone += [] if hash(there.key) in self._load_noted() or hash(there) in self._skipped else [there]
+        for origin, copy in self._copy_marks_last(stop):
+            object_count += bool(origin) + bool(copy)
+            if origin:
+                count += not origin.key.startswith(_BOOKKEEPING)
+                missing_keys |= set() if copy else {origin.key} & archived_keys
+                if folder := _growing_folder(self.pair.name, origin.key):
+                    self._tails.setdefault(folder, _FolderTail()).add(
+                        origin.key, min(now, origin.modified_at.timestamp())
+                    )
+            elif copy and not copy.key.startswith(compliance.PREFIX):
+                erased_keys += [copy.key] if copy.key in self._erased else []
+                deletions += (
+                    [] if hash(copy.key) in self._load_recorded_deletions() or hash(copy) in self._skipped else [copy]
+                )
         if stop and stop.is_set():
-            return listed
-        self._archived -= archived - missing
+            return object_count
+        self._archived -= archived_keys - missing_keys
         self.done.archived = len(self._archived)
         for folder, tail in self._tails.items():
-            self._schedule(folder, tail, now)
+            self._schedule_poll(folder, tail, now)
         if count:  # an empty source is more likely misconfigured or lost than emptied on purpose
-            self._follow_erasures(erased)
-            if gone and now >= self._note_at:
-                self._note_gone(gone)
+            self._apply_erasures(erased_keys)
+            if deletions and now >= self._note_at:
+                self._record_deletions(deletions)
                 self._note_at = now + self._undo_window.total_seconds() / _NOTES_PER_WINDOW
-            self._follow_deletions(max(now, time.time()))
+            self._apply_deletions(max(now, time.time()))
         self.done.rounds += 1
-        return listed
+        return object_count
 
-    def _follow(self, folder: str, tail: _FolderTail, now: float, stop: threading.Event | None) -> None:
+    def _copy_appended(self, folder: str, tail: _FolderTail, now: float, stop: threading.Event | None) -> None:
         """Copy the objects that were appended to a folder."""
-        known, last = set(tail.keys), tail.keys[-1]
-        new = ((stat, None) for stat in self.pair.source.list(folder, after=tail.keys[0]) if stat.key not in known)
-        for here, _ in self._copying(new, stop):
-            assert here is not None
-            tail.add(here.key, min(now, here.modified_at.timestamp()) if folder == HEARTBEATS else now)
-        if last.rpartition("/")[0] != tail.keys[-1].rpartition("/")[0]:
+        known_keys, last_key = set(tail.keys), tail.keys[-1]
+        new_pairs = (
+            (stat, None) for stat in self.pair.source.list(folder, after=tail.keys[0]) if stat.key not in known_keys
+        )
+        for origin, _ in self._copy_outdated(new_pairs, stop):
+            assert origin is not None
+            tail.add(origin.key, min(now, origin.modified_at.timestamp()) if folder == HEARTBEATS else now)
+        if last_key.rpartition("/")[0] != tail.keys[-1].rpartition("/")[0]:
             self._is_hurried = True  # a new timeline, whose history file is in another folder
-        self._schedule(folder, tail, now)
+        self._schedule_poll(folder, tail, now)
 
-    def _schedule(self, folder: str, tail: _FolderTail, now: float) -> None:
+    def _schedule_poll(self, folder: str, tail: _FolderTail, now: float) -> None:
         period = ObjectBeats.every.total_seconds() if folder == HEARTBEATS else 0.0
-        tail.due_at = now + listing_interval.poll_after(now - tail.active_at, period, self._interval)
+        tail.due_at = now + listing_interval.poll_pause(now - tail.active_at, period, self._interval)
 
     def compare(self, settled_before: datetime, *, read: bool = False) -> Iterator[MirrorDifference | None]:
         """Compare every object; yield None for one that is equal or whose deletion awaits the undo window."""
-        return compare(self.pair.source, self.pair.target, self.pair.both(), settled_before, read=read)
+        return compare_objects(
+            self.pair.source, self.pair.target, self.pair.list_paired_objects(), settled_before, read=read
+        )
 
-    def _copying_high_water_last(self, stop: threading.Event | None) -> Iterator[Both]:
+    def _copy_marks_last(self, stop: threading.Event | None) -> Iterator[StatPair]:
         """Copy a full listing. A high-water mark stands for all earlier objects, so it is copied only after them."""
-        failed_before, last = self.done.failed, []
+        failed_before, marks = self.done.failed, []
 
-        def others() -> Iterator[Both]:
-            for here, there in self.pair.both():
-                if here and here.key.startswith(mark_holders.PREFIX):
-                    last.append((here, there))
+        def other_pairs() -> Iterator[StatPair]:
+            for origin, copy in self.pair.list_paired_objects():
+                if origin and origin.key.startswith(mark_holders.PREFIX):
+                    marks.append((origin, copy))
                 else:
-                    yield here, there
+                    yield origin, copy
 
-        yield from self._copying(others(), stop)
-        yield from self._copying(last, stop) if self.done.failed == failed_before else last
+        yield from self._copy_outdated(other_pairs(), stop)
+        yield from self._copy_outdated(marks, stop) if self.done.failed == failed_before else marks
 
-    def _copying(self, both: Iterable[Both], stop: threading.Event | None) -> Iterator[Both]:
+    def _copy_outdated(self, pairs: Iterable[StatPair], stop: threading.Event | None) -> Iterator[StatPair]:
         """Yield the pairs, copying in the background what is missing or outdated in the target."""
-        free = threading.Semaphore(2 * LANES)
+        slots = threading.Semaphore(2 * LANES)
         can_replace = isinstance(self.pair.source, S3Objects)  # a directory's files are written once
-        with ThreadPoolExecutor(LANES, "mirror") as lanes:
-            for here, there in both:
+        with ThreadPoolExecutor(LANES, "mirror") as pool:
+            for origin, copy in pairs:
                 if stop and stop.is_set():
                     return
-                is_due = here and (not there or (can_replace and _is_outdated(here, there)))
-                if here and is_due and here.key not in self._erased and hash(here) not in self._skipped:
-                    free.acquire()
-                    lanes.submit(self._copy, here, there, free)
-                yield here, there
+                is_due = origin and (not copy or (can_replace and _is_outdated(origin, copy)))
+                if origin and is_due and origin.key not in self._erased and hash(origin) not in self._skipped:
+                    slots.acquire()
+                    pool.submit(self._copy, origin, copy, slots)
+                yield origin, copy
 
-    def _copy(self, here: ObjectStat, there: ObjectStat | None, free: threading.Semaphore) -> None:
+    def _copy(self, origin: ObjectStat, copy: ObjectStat | None, slots: threading.Semaphore) -> None:
         try:
-            if there and (not _is_replaced(here, there) or has_same_hash(self.pair.source, self.pair.target, here.key)):
-                self._change_class(here)
+            if copy and (
+                not _is_replaced(origin, copy) or has_same_hash(self.pair.source, self.pair.target, origin.key)
+            ):
+                self._change_class(origin)
             else:
-                self.done.add(copied_bytes=self._transfer(here.key, there is not None))
-                self._archived.discard(here.key)
+                self.done.add(copied_bytes=self._transfer(origin.key, copy is not None))
+                self._archived.discard(origin.key)
         except InDeepArchive:
-            self._skipped.add(hash(here))
-            if here.key not in self._archived:
-                self._archived.add(here.key)
-                self.done.note(f"{here.key} is in deep archive: restore it, then run `tiering mirror --once`")
+            self._skipped.add(hash(origin))
+            if origin.key not in self._archived:
+                self._archived.add(origin.key)
+                self.done.record_problem(
+                    f"{origin.key} is in deep archive: restore it, then run `tiering mirror --once`"
+                )
         except (AlreadyExists, NotFound) as exc:  # already copied, or deleted since the listing
             log.debug("not copied: %s", exc)
         except TieringError as exc:
@@ -289,19 +312,19 @@ class BucketMirror:
             if isinstance(exc, TransientError):
                 self._is_hurried = True
         finally:
-            free.release()
+            slots.release()
 
-    def _change_class(self, here: ObjectStat) -> None:
+    def _change_class(self, origin: ObjectStat) -> None:
         """Give an object's copy its storage class, inside the target. Where that fails, the copy is still good."""
         target = self.pair.target
         try:
-            if (there := target.stat(here.key)).storage_class != here.storage_class:
-                target.change_class(here.key, here.storage_class, there.etag)
+            if (copy := target.stat(origin.key)).storage_class != origin.storage_class:
+                target.change_class(origin.key, origin.storage_class, copy.etag)
         except InDeepArchive:
-            target.request_restore(here.key, days=3)
+            target.request_restore(origin.key, days=3)
         except (PermanentError, CommitConflict) as exc:
-            self.done.note(f"copies cannot be moved to {here.storage_class}: {exc.cause}")
-        self._skipped.add(hash(here))
+            self.done.record_problem(f"copies cannot be moved to {origin.storage_class}: {exc.cause}")
+        self._skipped.add(hash(origin))
 
     def _transfer(self, key: str, over: bool) -> int:
         source, target = self.pair.source, self.pair.target
@@ -311,67 +334,74 @@ class BucketMirror:
         with tempfile.SpooledTemporaryFile(_MEMORY_BYTES, dir=scratch_dir) as file:
             return source.copy_to(target, key, cast(IO[bytes], file), over=over)
 
-    def _load_noted(self) -> set[int]:
+    def _load_recorded_deletions(self) -> set[int]:
         """Return the keys whose deletion is recorded, as hashes to save memory."""
         if self._noted is None:
-            notes = list(self._records.names(_NOTES))
-            self._noted = {hash(key) for note in notes for key in self._read(note.key)}
+            notes = list(self._records.list_objects(_DELETIONS_PREFIX))
+            self._noted = {hash(key) for note in notes for key in self._read_deletion_record(note.key)}
         return self._noted
 
-    def _note_gone(self, stats: list[ObjectStat]) -> None:
+    def _record_deletions(self, stats: list[ObjectStat]) -> None:
         """Record deletions in the source. Objects that the mirror did not copy stay: they may have no other copy."""
 
-        def is_gone(stat: ObjectStat) -> bool:
+        def was_deleted(stat: ObjectStat) -> bool:
             with suppress(NotFound):
                 if self.pair.target.is_mirrored(stat.key):
-                    return not has(self.pair.source, stat.key)
+                    return not object_exists(self.pair.source, stat.key)
                 self._skipped.add(hash(stat))
             return False
 
-        with ThreadPoolExecutor(LANES, "mirror") as lanes:
-            keys = [stat.key for stat, gone in zip(stats, lanes.map(is_gone, stats), strict=True) if gone]
-        for begin in range(0, len(keys), _NOTED_AT_ONCE):
-            some = keys[begin : begin + _NOTED_AT_ONCE]
-            self._records.put(f"{_NOTES}{secrets.token_hex(8)}", json.dumps(some).encode())
-            self._load_noted().update(map(hash, some))
+        with ThreadPoolExecutor(LANES, "mirror") as pool:
+            keys = [
+                stat.key for stat, is_deleted in zip(stats, pool.map(was_deleted, stats), strict=True) if is_deleted
+            ]
+        for begin in range(0, len(keys), _KEYS_PER_RECORD):
+            batch = keys[begin : begin + _KEYS_PER_RECORD]
+            self._records.put(f"{_DELETIONS_PREFIX}{secrets.token_hex(8)}", json.dumps(batch).encode())
+            self._load_recorded_deletions().update(map(hash, batch))
 
-    def _follow_deletions(self, now: float) -> None:
+    def _apply_deletions(self, now: float) -> None:
         """Delete what has been missing in the source for the whole undo window. Locked objects are recorded again."""
-        over = datetime.fromtimestamp(now, UTC) - self._undo_window
-        for note in [note for note in self._records.names(_NOTES) if note.modified_at <= over]:
-            keys = self._read(note.key)
-            gone = [key for key in keys if not has(self.pair.source, key)]
+        cutoff = datetime.fromtimestamp(now, UTC) - self._undo_window
+        for note in [note for note in self._records.list_objects(_DELETIONS_PREFIX) if note.modified_at <= cutoff]:
+            keys = self._read_deletion_record(note.key)
+            deleted_keys = [key for key in keys if not object_exists(self.pair.source, key)]
             try:
-                self.pair.target.delete(gone)
-                self.done.add(deleted=len(gone))
+                self.pair.target.delete(deleted_keys)
+                self.done.add(deleted=len(deleted_keys))
             except ObjectLocked as exc:
                 log.info("kept: %s", exc)
             self.pair.target.delete([note.key])
-            self._load_noted().difference_update(map(hash, keys))
+            self._load_recorded_deletions().difference_update(map(hash, keys))
 
-    def _follow_erasures(self, keys: list[str]) -> None:
+    def _apply_erasures(self, keys: list[str]) -> None:
         """Delete erased objects whose successors have arrived. Without one, the undo window applies as usual."""
         source, target = self.pair.source, self.pair.target
-        due = [key for key in keys if not has(source, key) and (not (new := self._erased[key]) or has(target, new))]
+        due_keys = [
+            key
+            for key in keys
+            if not object_exists(source, key)
+            and (not (successor := self._erased[key]) or object_exists(target, successor))
+        ]
         try:
-            target.delete(due)
-            self.done.add(deleted=len(due))
+            target.delete(due_keys)
+            self.done.add(deleted=len(due_keys))
         except ObjectLocked as exc:
             log.info("kept: %s", exc)
 
-    def _read(self, name: str) -> list[str]:
+    def _read_deletion_record(self, name: str) -> list[str]:
         return [str(key) for key in parse_json(fetch_bytes(self.pair.target, name), "read", name)]
 
 
-def _is_replaced(here: ObjectStat, there: ObjectStat) -> bool:
+def _is_replaced(origin: ObjectStat, copy: ObjectStat) -> bool:
     """Return whether an object was overwritten in the source after it was copied."""
-    return (here.size, here.etag) != (there.size, there.etag) and here.modified_at > there.modified_at
+    return (origin.size, origin.etag) != (copy.size, copy.etag) and origin.modified_at > copy.modified_at
 
 
-def _is_outdated(here: ObjectStat, there: ObjectStat) -> bool:
+def _is_outdated(origin: ObjectStat, copy: ObjectStat) -> bool:
     """Return whether an object or its class has changed. A class that the target's lifecycle rules chose stays."""
-    is_ours = there.storage_class == "STANDARD" or here.modified_at >= there.modified_at
-    return _is_replaced(here, there) or (here.storage_class != there.storage_class and is_ours)
+    is_ours = copy.storage_class == "STANDARD" or origin.modified_at >= copy.modified_at
+    return _is_replaced(origin, copy) or (origin.storage_class != copy.storage_class and is_ours)
 
 
 def _growing_folder(bucket: str, key: str) -> str:
@@ -381,7 +411,7 @@ def _growing_folder(bucket: str, key: str) -> str:
     return HEARTBEATS if bucket == "files" and key.startswith(HEARTBEATS) else ""
 
 
-def mirrors_of(settings: Settings, source: str, target: str) -> list[BucketMirror]:
+def open_mirrors(settings: Settings, source: str, target: str) -> list[BucketMirror]:
     """Open the mirrors of one region's buckets in another region.
 
     Raises:
@@ -390,10 +420,10 @@ def mirrors_of(settings: Settings, source: str, target: str) -> list[BucketMirro
     regions = read_regions(settings)
     if regions is None or source == target or not {source, target} <= regions.places.keys():
         return []
-    found = find_pairs(regions, source, target)
-    for error in found.problems.values():
+    pairs = find_pairs(regions, source, target)
+    for error in pairs.problems.values():
         raise error
-    return [open_mirror(regions, pair) for pair in found.usable]
+    return [open_mirror(regions, pair) for pair in pairs.usable]
 
 
 def open_mirror(
@@ -401,10 +431,12 @@ def open_mirror(
 ) -> BucketMirror:
     """Open a mirror with the policy's undo window, and by default a long interval if either bucket is on AWS."""
     now, settings = datetime.now(UTC), regions.settings
-    is_billed = any(isinstance(one, S3Objects) and is_aws(one.endpoint_url) for one in (pair.source, pair.target))
+    is_billed = any(
+        isinstance(bucket, S3Objects) and is_aws(bucket.endpoint_url) for bucket in (pair.source, pair.target)
+    )
     interval = settings.mirror_interval_seconds or (
         listing_interval.BILLED_INTERVAL if is_billed else listing_interval.FREE_INTERVAL
     )
     return BucketMirror(
-        pair, now - subtract(now, regions.policies.undo_window), settings.scratch_dir, may_run, interval
+        pair, now - subtract_span(now, regions.policies.undo_window), settings.scratch_dir, may_run, interval
     )

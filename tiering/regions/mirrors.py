@@ -14,8 +14,8 @@ from datetime import UTC, datetime
 
 from typing_extensions import override
 
-from tiering.context import opened
-from tiering.erasure.stores.ledger import unfinished
+from tiering.context import open_current_stores
+from tiering.erasure.stores.ledger import list_unfinished_certificates
 from tiering.errors import NotFound, PolicyError, TieringError, TransientError
 from tiering.model.text import plural
 from tiering.regions.buckets import BucketPair, find_pairs
@@ -49,7 +49,7 @@ class PrimaryCheck:
         return self._primary == self._own
 
 
-def _guarded(regions: RegionConfiguration, pair: BucketPair) -> BucketPair:
+def _with_owner_guard(regions: RegionConfiguration, pair: BucketPair) -> BucketPair:
     """Let only the owner of a bucket write to its mirror, and not if the mirror is another installation's bucket."""
     name = {"lake": LAKE, "files": FILES, "backups": VAULT}[pair.name]
     return replace(pair, target=replace(pair.target, guard=standalone_guard(regions.settings, name, pair.target)))
@@ -91,7 +91,7 @@ class MirrorService(Service):
         for worker in workers:
             worker.join()
 
-    def once(self) -> None:
+    def run_once(self) -> None:
         """Bring every mirror up to date once."""
         for mirror in self.mirrors:
             mirror.catch_up()
@@ -102,8 +102,12 @@ class MirrorService(Service):
         if not (self._is_primary and self._is_primary(time.time(), RELOAD_SECONDS)):
             return
         try:
-            with opened() as stores:
-                if any(one["store"] == "region" for item in unfinished(stores.warm) for one in item["outstanding"]):
+            with open_current_stores() as stores:
+                if any(
+                    task["store"] == "region"
+                    for item in list_unfinished_certificates(stores.warm)
+                    for task in item["outstanding"]
+                ):
                     from tiering.erasure.api import finish_regions  # deferred: it loads Arrow and Iceberg
 
                     for sentence in finish_regions(stores, datetime.now(UTC), "mirror"):
@@ -116,20 +120,23 @@ class MirrorService(Service):
     def compare(self, *, read: bool) -> Iterator[tuple[BucketPair, MirrorDifference | None]]:
         """Compare every object of every mirror with its source."""
         for mirror in self.mirrors:
-            for found in mirror.compare(datetime.now(UTC) - max(self._lag, mirror.delay_max), read=read):
-                yield mirror.pair, found
+            for difference in mirror.compare(datetime.now(UTC) - max(self._lag, mirror.delay_max), read=read):
+                yield mirror.pair, difference
 
     @override
     def status(self) -> str:
-        done = [mirror.done for mirror in self.mirrors]
-        copied, problems = sum(one.copied for one in done), sum(one.failed for one in done) + len(self.unmirrored)
-        return f"{plural(len(done), 'mirror')}, {plural(copied, 'object')} copied, {plural(problems, 'problem')}"
+        counters = [mirror.done for mirror in self.mirrors]
+        copied, problems = (
+            sum(tally.copied for tally in counters),
+            sum(tally.failed for tally in counters) + len(self.unmirrored),
+        )
+        return f"{plural(len(counters), 'mirror')}, {plural(copied, 'object')} copied, {plural(problems, 'problem')}"
 
     @override
     def result(self) -> dict[str, object]:
-        return {"mirrors": self.rows()}
+        return {"mirrors": self.counter_rows()}
 
-    def rows(self) -> list[dict[str, object]]:
+    def counter_rows(self) -> list[dict[str, object]]:
         """Return the counters of each mirror."""
         names = ("copied", "copied_bytes", "deleted", "failed", "archived")
         return [
@@ -151,14 +158,14 @@ class MirrorService(Service):
         if regions is None:
             return
         self._lag, self.unmirrored = regions.policy.lag, []
-        running = {(mirror.pair.region, mirror.pair.name) for mirror in self.mirrors}
+        open_pairs = {(mirror.pair.region, mirror.pair.name) for mirror in self.mirrors}
         for region in (name for name in regions.places if name != regions.own):
-            found = find_pairs(regions, regions.own, region)
-            for pair in (pair for pair in found.usable if (region, pair.name) not in running):
+            pairs = find_pairs(regions, regions.own, region)
+            for pair in (pair for pair in pairs.usable if (region, pair.name) not in open_pairs):
                 self._is_primary = self._is_primary or PrimaryCheck(regions)
-                self.mirrors.append(open_mirror(regions, _guarded(regions, pair), self._is_primary))
-            self.unmirrored += found.problems.values()
-            for text in (*(f"no mirror of the {name}: {exc}" for name, exc in found.problems.items()), *found.warnings):
+                self.mirrors.append(open_mirror(regions, _with_owner_guard(regions, pair), self._is_primary))
+            self.unmirrored += pairs.problems.values()
+            for text in (*(f"no mirror of the {name}: {exc}" for name, exc in pairs.problems.items()), *pairs.warnings):
                 self._report_once(f"{region}: {text}")
 
     def _report_once(self, text: str) -> None:

@@ -16,14 +16,14 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.model.regions import SwitchPlan
-from tiering.regions.buckets import OWN
+from tiering.regions.buckets import MIRROR_PREFIX
 from tiering.regions.config import open_bucket
 from tiering.regions.lease import RegionLease
-from tiering.regions.servers import manual_stores, mongo_servers, postgres_fence, postgres_servers, promoter_of
-from tiering.regions.stores.mongo import RegionMembers, why_denied
+from tiering.regions.servers import manual_stores, mongo_servers, open_promoter, postgres_fence, postgres_servers
+from tiering.regions.stores.mongo import RegionMembers, denial_reason
 from tiering.regions.stores.witness import PlainRecords
 from tiering.settings import RegionSettings
-from tiering.stores.objects.ownership import require_ours
+from tiering.stores.objects.ownership import require_own_bucket
 from tiering.stores.postgres.connection import Postgres, fetch
 from tiering.stores.postgres.standby import flush_wal, is_standby
 
@@ -34,28 +34,31 @@ _TARGET = """SELECT quote_ident(current_user), has_table_privilege(to_regclass('
                     current_setting('default_transaction_read_only')::boolean"""
 
 
-def complete_plan(places: Mapping[str, RegionSettings], lease: RegionLease, plan: SwitchPlan) -> SwitchPlan:
+def complete_plan(regions: Mapping[str, RegionSettings], lease: RegionLease, plan: SwitchPlan) -> SwitchPlan:
     """Add what a person has to do, and the obstacles, to the plan of a failover that has not taken the lease."""
     if plan.refusals:
         return plan
-    if plan.old in places and manual_stores(places[plan.old]):
+    if plan.old in regions and manual_stores(regions[plan.old]):
         plan = replace(plan, is_guarded=False)  # its guard cannot fence those
-    found = find_obstacles(places, lease, plan.old, plan.to, is_planned=plan.is_planned)
-    return replace(plan, refusals=tuple(map(": ".join, found)), manual=manual_stores(places[plan.to]))
+    obstacles = find_obstacles(regions, lease, plan.old, plan.to, is_planned=plan.is_planned)
+    return replace(plan, refusals=tuple(map(": ".join, obstacles)), manual=manual_stores(regions[plan.to]))
 
 
 def find_obstacles(
-    places: Mapping[str, RegionSettings], lease: RegionLease, old: str, to: str, *, is_planned: bool
+    regions: Mapping[str, RegionSettings], lease: RegionLease, old: str, to: str, *, is_planned: bool
 ) -> list[tuple[str, str]]:
     """List what would stop a failover after the fence, as subject and cause. `is_planned` includes the old region."""
-    checks: list[_Check] = [("the witness", lease.require_exclusive), *_of_target(places[to], to, lease, is_planned)]
+    checks: list[_Check] = [
+        ("the witness", lease.require_exclusive),
+        *_target_checks(regions[to], to, lease, is_planned),
+    ]
     if is_planned:
-        checks += _of_incumbent(places[old], old, places[to])
+        checks += _incumbent_checks(regions[old], old, regions[to])
     with ThreadPoolExecutor(len(checks), "preflight") as pool:
-        return [(subject, cause) for subject, cause in pool.map(_run, checks) if cause]
+        return [(subject, cause) for subject, cause in pool.map(_run_check, checks) if cause]
 
 
-def _run(check: _Check) -> tuple[str, str | None]:
+def _run_check(check: _Check) -> tuple[str, str | None]:
     subject, find_cause = check
     try:
         return subject, find_cause()
@@ -63,17 +66,17 @@ def _run(check: _Check) -> tuple[str, str | None]:
         return subject, f"{exc.cause}. {exc.hint}".rstrip(". ")
 
 
-def _of_target(region: RegionSettings, name: str, lease: RegionLease, is_planned: bool) -> Iterator[_Check]:
+def _target_checks(region: RegionSettings, name: str, lease: RegionLease, is_planned: bool) -> Iterator[_Check]:
     yield f"{name}, backup bucket", partial(lease.require_writable, name)
     if region.s3_url:
-        yield f"{name}, files bucket", partial(_write_file, region)
+        yield f"{name}, files bucket", partial(_check_files_writable, region)
     for source, url in postgres_servers(region).items():
         yield f"{name}, postgresql/{source}", partial(_check_standby, region, source, url, is_planned)
     for source, url in mongo_servers(region).items():
         yield f"{name}, mongodb/{source}", partial(_check_secondary, url, is_planned)
 
 
-def _of_incumbent(region: RegionSettings, name: str, target: RegionSettings) -> Iterator[_Check]:
+def _incumbent_checks(region: RegionSettings, name: str, target: RegionSettings) -> Iterator[_Check]:
     if region.s3_url and target.s3_url:
         yield "the lake's mirror", partial(_check_lake, target)
     for source, url in postgres_servers(region).items():
@@ -84,13 +87,13 @@ def _of_incumbent(region: RegionSettings, name: str, target: RegionSettings) -> 
 
 def _check_lake(region: RegionSettings) -> None:
     is_named = "lake_bucket" in region.model_fields_set
-    require_ours(open_bucket(region, region.lake_bucket), "lake_bucket", is_named=is_named)
+    require_own_bucket(open_bucket(region, region.lake_bucket), "lake_bucket", is_named=is_named)
 
 
-def _write_file(region: RegionSettings) -> None:
+def _check_files_writable(region: RegionSettings) -> None:
     records = PlainRecords(open_bucket(region, region.files_bucket))
-    records.put(f"{OWN}probe", b"")
-    records.discard([f"{OWN}probe"])
+    records.put(f"{MIRROR_PREFIX}probe", b"")
+    records.discard([f"{MIRROR_PREFIX}probe"])
 
 
 def _check_standby(region: RegionSettings, source: str, url: SecretStr, is_planned: bool) -> str:
@@ -99,21 +102,21 @@ def _check_standby(region: RegionSettings, source: str, url: SecretStr, is_plann
             [(user, may_insert, is_fenced)] = fetch(connection, _TARGET)
         if may_insert is False:
             return f"{user} could not verify it: GRANT INSERT ON tiering.heartbeat TO {user}"
-        if is_fenced and (cause := postgres_fence(region, source, url).why_not()):
+        if is_fenced and (cause := postgres_fence(region, source, url).fencing_obstacle()):
             return f"it has a fence that could not be lifted: {cause}"
-        promoter = promoter_of(region, source)
-        return promoter.why_not(is_planned=True) if promoter and is_planned and is_standby(database) else ""
+        promoter = open_promoter(region, source)
+        return promoter.promotion_obstacle(is_planned=True) if promoter and is_planned and is_standby(database) else ""
 
 
 def _check_secondary(url: SecretStr, is_planned: bool) -> str:
     with closing(RegionMembers(url, "MongoDB")) as members:
         member = members.most_advanced()
-        if is_planned and not members.has_others(member):
+        if is_planned and not members.has_remote_members(member):
             return (
                 "its replica set has no member elsewhere: list only a region's own members in its URL."
                 " For the embedded stack, run `tiering stack up --regions 2`"
             )
-        return why_denied(member, {"insert"}, "verify it: grant the role readWrite")
+        return denial_reason(member, {"insert"}, "verify it: grant the role readWrite")
 
 
 def _check_primary(region: RegionSettings, source: str, url: SecretStr, target: RegionSettings) -> str:
@@ -122,9 +125,9 @@ def _check_primary(region: RegionSettings, source: str, url: SecretStr, target: 
     with closing(Postgres(url, source)) as database:
         if is_standby(database):
             return "it is a standby: resume or abort the failover to its region first"
-        if (promoter := promoter_of(target, source)) is None or promoter.streams_log:
+        if (promoter := open_promoter(target, source)) is None or promoter.streams_log:
             flush_wal(database)
-    return postgres_fence(region, source, url).why_not()
+    return postgres_fence(region, source, url).fencing_obstacle()
 
 
 def _check_members(region: RegionSettings, source: str, url: SecretStr, target: RegionSettings) -> str:
@@ -134,4 +137,4 @@ def _check_members(region: RegionSettings, source: str, url: SecretStr, target: 
         is_manual = "mongodb" in target.manual_promotion
         return "" if is_manual else "it is not fenced, so TIERING_MANUAL_PROMOTION must name it in both regions"
     with closing(RegionMembers(url, source)) as members:
-        return members.why_not()
+        return members.fencing_obstacle()

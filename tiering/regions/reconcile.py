@@ -12,7 +12,7 @@ from tiering.context import load_policies
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model.reconcile import Reconciled
 from tiering.model.regions import RegionPolicy
-from tiering.regions.config import load_places
+from tiering.regions.config import load_all_region_settings
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.opening import open_region_lake, open_stores
 from tiering.stores.owner.take_over import take_over
@@ -25,30 +25,30 @@ def reconcile_region(
 ) -> Reconciled | None:
     """Reconcile a region's stores, from wherever this runs. On failure, report why, set the brake and return None."""
     # Imported here, so that the failover itself does not wait for Arrow and Iceberg to load.
-    from tiering.erasure.api import reapply
+    from tiering.erasure.api import reapply_erasures
     from tiering.lifecycle.integrity import marks
     from tiering.recovery.reconcile import reconcile
 
-    places = load_places(settings, policy)
-    place = places.pop(region)
-    if not (place.hot_pg_url and place.s3_url):
+    regions = load_all_region_settings(settings, policy)
+    target = regions.pop(region)
+    if not (target.hot_pg_url and target.s3_url):
         return None
-    own = {name: getattr(place, name) for name in RegionSettings.model_fields}
-    own |= {"warm_pg_url": place.warm_pg_url or place.hot_pg_url, "region": region}
+    overrides = {name: getattr(target, name) for name in RegionSettings.model_fields}
+    overrides |= {"warm_pg_url": target.warm_pg_url or target.hot_pg_url, "region": region}
     timeout = OLD_REGION_TIMEOUT_SECONDS
-    buckets = {name: lake.with_timeout(timeout) for name, one in places.items() if (lake := open_region_lake(one))}
-    mirrors = {name: bucket for name, bucket in buckets.items() if places[name].hot_pg_url}
-    with open_stores(settings.model_copy(update=own), load_policies(settings.policies)) as opened:
-        stores = replace(opened, open_mirrors=lambda: mirrors, open_regions=lambda: buckets)
+    buckets = {name: lake.with_timeout(timeout) for name, other in regions.items() if (lake := open_region_lake(other))}
+    mirrors = {name: bucket for name, bucket in buckets.items() if regions[name].hot_pg_url}
+    with open_stores(settings.model_copy(update=overrides), load_policies(settings.policies)) as base_stores:
+        stores = replace(base_stores, open_mirrors=lambda: mirrors, open_regions=lambda: buckets)
         try:
             take_over(stores.ownership, actor, needs_every_store=False)
             with suppress(errors.NotFound):  # no ledger is installed
                 invalidate_cache(stores)  # this region's cache may have missed writes, or not be a replica at all
-            done = reconcile(stores, datetime.now(UTC), actor, reapply)
+            result = reconcile(stores, datetime.now(UTC), actor, reapply_erasures)
         except errors.TieringError as exc:
             with suppress(errors.TieringError):
-                marks.declare(stores, f"{region} has become the primary")
+                marks.declare_divergence(stores, f"{region} has become the primary")
             report(f"Not reconciled: {exc} Moves and the sweep wait until `tiering reconcile` has run in {region}.")
             return None
-    report(f"reconciled: {done.summary}")
-    return done
+    report(f"reconciled: {result.summary}")
+    return result

@@ -9,15 +9,15 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.sources import servers_of
-from tiering.backup.stores.postgres.wal import places_of as postgres_places
+from tiering.backup.stores.postgres.wal import addresses_of as postgres_places
 from tiering.model.operators import OperatorKind, parse_operator
 from tiering.regions.stores.fence import ManualFence, OperatedFence, PostgresFence, RedisFence, WriteFence
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import RegionSettings
-from tiering.stores.mongo.server.connection import places_of as mongo_places
+from tiering.stores.mongo.server.connection import url_addresses as mongo_places
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.opening import open_postgres_operator
-from tiering.stores.operators.patroni import patroni_of
+from tiering.stores.operators.patroni import open_patroni
 from tiering.stores.operators.port import PostgresOperator, Promoter, not_promoted_on
 
 
@@ -37,10 +37,10 @@ def manual_stores(region: RegionSettings) -> tuple[str, ...]:
     return tuple(f"{kind}/{source}" for kind in servers if kind in region.manual_promotion for source in servers[kind])
 
 
-def promoter_of(region: RegionSettings, source: str) -> Promoter | None:
+def open_promoter(region: RegionSettings, source: str) -> Promoter | None:
     """Open the operator that must promote a PostgreSQL server; None if the server is promoted directly."""
     try:
-        promoter: Promoter | None = patroni_of(region, source) or _operator_of(region, source)
+        promoter: Promoter | None = open_patroni(region, source) or _open_operator(region, source)
     except errors.SettingsError as exc:
         promoter = _OutOfReach(exc)
     return (
@@ -54,7 +54,7 @@ class _ManualPromoter(Promoter):
 
     streams_log: bool
 
-    def why_not(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
         return ""
 
     def promote(self, *, is_planned: bool = False) -> None:
@@ -68,7 +68,7 @@ class _OutOfReach(Promoter):
     error: errors.SettingsError
     streams_log: bool = True
 
-    def why_not(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
         return str(self.error)
 
     def promote(self, *, is_planned: bool = False) -> None:
@@ -78,7 +78,7 @@ class _OutOfReach(Promoter):
 
 def postgres_fence(region: RegionSettings, source: str, url: SecretStr) -> WriteFence:
     """Open the fence of one of a region's PostgreSQL servers."""
-    name, operator = f"postgresql/{source}", _operator_of(region, source)
+    name, operator = f"postgresql/{source}", _open_operator(region, source)
     if operator:
         return OperatedFence(name, url, operator)
     return ManualFence(name, url) if name in manual_stores(region) else PostgresFence(name, url)
@@ -92,26 +92,26 @@ def database_fences(region: RegionSettings) -> list[WriteFence]:
     return fences
 
 
-def fences_of(places: Mapping[str, RegionSettings], name: str) -> list[WriteFence]:
+def open_fences(regions: Mapping[str, RegionSettings], name: str) -> list[WriteFence]:
     """Open the fences of a region's databases, and then that of its cache."""
-    region, is_shared = places[name], any(place.redis_url for other, place in places.items() if other != name)
+    region, is_shared = regions[name], any(peer.redis_url for other, peer in regions.items() if other != name)
     return database_fences(region) + ([redis_fence(region, region.redis_url, is_shared)] if region.redis_url else [])
 
 
 def redis_fence(region: RegionSettings, url: SecretStr, is_shared: bool = True) -> WriteFence:
     """Open the fence of a region's Redis. `is_shared`: another region has Redis too."""
-    if group := elasticache_of(region):
-        return RedisFence("redis/main", url, group.is_copy)
+    if group := open_elasticache(region):
+        return RedisFence("redis/main", url, group.is_secondary)
     return RedisFence("redis/main", url, is_shared=is_shared)
 
 
-def elasticache_of(region: RegionSettings) -> ElastiCache | None:
+def open_elasticache(region: RegionSettings) -> ElastiCache | None:
     """Open a region's member of an ElastiCache Global Datastore; None if the regions share one Redis Cluster."""
     name = parse_operator(region.redis_operator) if region.redis_operator else None
     return ElastiCache(name) if name and name.kind is OperatorKind.ELASTICACHE else None
 
 
-def _operator_of(region: RegionSettings, source: str) -> PostgresOperator | None:
+def _open_operator(region: RegionSettings, source: str) -> PostgresOperator | None:
     text = region.warm_pg_operator if source == "warm" else region.hot_pg_operator
     if not text:
         return None

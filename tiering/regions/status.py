@@ -15,19 +15,19 @@ from tiering import errors
 from tiering.model.regions import Picture, RegionPolicy, Role
 from tiering.model.watched import Sample, Series
 from tiering.policy.regions import parse_regions
-from tiering.regions.config import load_places, open_bucket
+from tiering.regions.config import load_all_region_settings, open_bucket
 from tiering.regions.plan.status import StoreObservation, evaluate_regions
-from tiering.regions.servers import elasticache_of, mongo_servers, postgres_servers, promoter_of
-from tiering.regions.stores.mongo import RegionMembers, why_not_elected
+from tiering.regions.servers import mongo_servers, open_elasticache, open_promoter, postgres_servers
+from tiering.regions.stores.mongo import RegionMembers, election_obstacle
 from tiering.regions.stores.redis import RegionRedis, RegionRedisBeats
 from tiering.settings import RegionSettings, Settings, read_policies
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.port import Promoter
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import role_of
+from tiering.stores.postgres.standby import read_role
 from tiering.stores.servers.heartbeat import MongoBeats, ObjectBeats, PostgresBeats
 
 BEATS = 60
@@ -42,33 +42,33 @@ Probes = Mapping[str, Callable[[], StoreObservation | None]]
 def collect_status(settings: Settings, policy: RegionPolicy, only: Sequence[str] = ()) -> Picture:
     """Collect the status of all regions, or of those in `only`."""
     with open_probes(settings, policy) as probes:
-        wanted = {name: there for name, there in probes.items() if not only or name in only}
-        return poll_regions(policy, wanted, datetime.now(UTC))
+        selection = {name: stores for name, stores in probes.items() if not only or name in only}
+        return poll_regions(policy, selection, datetime.now(UTC))
 
 
 @contextmanager
 def open_probes(settings: Settings, policy: RegionPolicy) -> Iterator[dict[str, Probes]]:
     """Open the probes of every configured region, and close their connections on exit."""
-    with ExitStack() as until_end:
+    with ExitStack() as exit_stack:
         yield {
-            name: _probes(region, until_end) if name != policy.witness or region.hot_pg_url else {}
-            for name, region in load_places(settings, policy).items()
+            name: _region_probes(region, exit_stack) if name != policy.witness or region.hot_pg_url else {}
+            for name, region in load_all_region_settings(settings, policy).items()
         }
 
 
 def poll_regions(policy: RegionPolicy, probes: Mapping[str, Probes], now: datetime) -> Picture:
     """Run all probes in parallel and evaluate the results. A store that times out counts as unreachable."""
-    polls = {region: [_Poll(store, probe) for store, probe in there.items()] for region, there in probes.items()}
-    seen = {region: [found for poll in polls[region] if (found := poll.result())] for region in polls}
-    return evaluate_regions(policy, seen, now)
+    polls = {region: [_Poll(store, probe) for store, probe in stores.items()] for region, stores in probes.items()}
+    observations = {region: [result for poll in polls[region] if (result := poll.result())] for region in polls}
+    return evaluate_regions(policy, observations, now)
 
 
 class _Poll(threading.Thread):
     def __init__(self, store: str, probe: Callable[[], StoreObservation | None]) -> None:
         super().__init__(name=f"inspect {store}", daemon=True)
         self._store, self._probe = store, probe
-        silent = StoreObservation(store, Role.SILENT, problem=f"no response in {TIMEOUT_SECONDS:.0f} s")
-        self._found: StoreObservation | None = silent
+        no_response = StoreObservation(store, Role.SILENT, problem=f"no response in {TIMEOUT_SECONDS:.0f} s")
+        self._found: StoreObservation | None = no_response
         self.start()
 
     def run(self) -> None:
@@ -82,17 +82,17 @@ class _Poll(threading.Thread):
         return self._found
 
 
-def _probes(region: RegionSettings, until_end: ExitStack) -> Probes:
+def _region_probes(region: RegionSettings, exit_stack: ExitStack) -> Probes:
     probes: dict[str, Callable[[], StoreObservation | None]] = {}
     for source, url in postgres_servers(region).items():
-        database = until_end.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
-        probes[name] = partial(_inspect_postgres, name, database, promoter_of(region, source))
+        database = exit_stack.enter_context(closing(Postgres(url, name := f"postgresql/{source}")))
+        probes[name] = partial(_inspect_postgres, name, database, open_promoter(region, source))
     for source, url in mongo_servers(region).items():
-        members = until_end.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
+        members = exit_stack.enter_context(closing(RegionMembers(url, name := f"mongodb/{source}")))
         probes[name] = partial(inspect_mongo, name, members, is_manual="mongodb" in region.manual_promotion)
-    if region.redis_url and (not region.redis_operator or elasticache_of(region)):  # Opstree's cannot span regions
-        redis = until_end.enter_context(closing(RegionRedis(region.redis_url)))
-        probes["redis/main"] = partial(_inspect_redis, "redis/main", redis, elasticache_of(region))
+    if region.redis_url and (not region.redis_operator or open_elasticache(region)):  # Opstree's cannot span regions
+        redis = exit_stack.enter_context(closing(RegionRedis(region.redis_url)))
+        probes["redis/main"] = partial(_inspect_redis, "redis/main", redis, open_elasticache(region))
     if region.s3_url is not None:
         files = ObjectBeats("application_data/main", open_bucket(region, region.files_bucket))
         probes[files.name] = lambda: StoreObservation(files.name, None, files.read(BEATS), files.every)
@@ -101,7 +101,7 @@ def _probes(region: RegionSettings, until_end: ExitStack) -> Probes:
 
 def _inspect_postgres(name: str, database: Postgres, promoter: Promoter | None) -> StoreObservation:
     ledger = PostgresBeats(name, database)
-    role, clock, problem = role_of(database, promoter)
+    role, clock, problem = read_role(database, promoter)
     return StoreObservation(name, role, ledger.read(BEATS), ledger.every, clock, problem)
 
 
@@ -113,8 +113,8 @@ def inspect_mongo(name: str, members: RegionMembers, *, is_manual: bool = False)
             name, Role.COPY, problem="it is not a secondary: in initial sync, recovering or removed"
         )
     role = Role.PRIMARY if member.is_primary else Role.COPY
-    problem = "" if member.is_primary or is_manual else why_not_elected(member)
-    if member.is_primary and not members.has_others(member) and _was_fed_by_follower(member.server):
+    problem = "" if member.is_primary or is_manual else election_obstacle(member)
+    if member.is_primary and not members.has_remote_members(member) and _was_fed_by_follower(member.server):
         role, problem = Role.COPY, "it is an earlier release's copy: run `tiering stack up --regions 2`"
     with closing(MongoDatabase(member.url, name)) as documents:
         ledger = MongoBeats(name, documents)
@@ -123,8 +123,11 @@ def inspect_mongo(name: str, members: RegionMembers, *, is_manual: bool = False)
 
 def _was_fed_by_follower(server: MongoServer) -> bool:
     """Recognize a copy that an earlier release filled from the oplog: until promoted, it has no unique indexes."""
-    with mapped("inspect", server.name):
-        return server.database(RECOVERY)["follower"].find_one({"state": {"$ne": "promoted"}}, {"_id": 1}) is not None
+    with map_errors("inspect", server.name):
+        return (
+            server.database(RECOVERY_DATABASE)["follower"].find_one({"state": {"$ne": "promoted"}}, {"_id": 1})
+            is not None
+        )
 
 
 def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> StoreObservation | None:
@@ -132,30 +135,30 @@ def _inspect_redis(name: str, redis: RegionRedis, group: ElastiCache | None) -> 
         redis.refresh()
     except errors.Unsupported:
         return None
-    role, problem = (Role.COPY, group.why_not()) if group and group.is_copy() else redis.role()
+    role, problem = (Role.COPY, group.promotion_obstacle()) if group and group.is_secondary() else redis.role()
     ledger = RegionRedisBeats(name, redis)
     return StoreObservation(name, role, ledger.read(BEATS), ledger.every, None, problem)
 
 
-def open_lag_collector(settings: Settings, until_end: ExitStack) -> Callable[[], Sample] | None:
+def open_lag_collector(settings: Settings, exit_stack: ExitStack) -> Callable[[], Sample] | None:
     """Open the monitor's collector of replication lag; None if fewer than two regions have stores."""
     policy = parse_regions(read_policies(settings.policies), str(settings.policies))
     if policy is None:
         return None
-    probes = until_end.enter_context(open_probes(settings, policy))
-    if sum(bool(there) for there in probes.values()) < 2:
+    probes = exit_stack.enter_context(open_probes(settings, policy))
+    if sum(bool(stores) for stores in probes.values()) < 2:
         return None
-    known: dict[Series, tuple[timedelta, datetime]] = {}
-    return lambda: lags_of(poll_regions(policy, probes, datetime.now(UTC)), known)
+    last_lags: dict[Series, tuple[timedelta, datetime]] = {}
+    return lambda: lag_metrics(poll_regions(policy, probes, datetime.now(UTC)), last_lags)
 
 
-def lags_of(picture: Picture, known: dict[Series, tuple[timedelta, datetime]]) -> Sample:
-    """Convert a status to lag metrics. `known` keeps each last lag and its time: an unreachable replica's lag grows."""
-    for copy in (copy for region in picture.regions if region.name != picture.primary for copy in region.copies):
+def lag_metrics(status: Picture, last_lags: dict[Series, tuple[timedelta, datetime]]) -> Sample:
+    """Convert a status to lag metrics. `last_lags` keeps each last lag and its time: an unreachable replica's lag grows."""
+    for copy in (copy for region in status.regions if region.name != status.primary for copy in region.copies):
         series = Series("region_lag", f"{copy.region}, {copy.store}")
         if copy.lag is not None:
-            known[series] = copy.lag, picture.at
-        elif copy.role is Role.SILENT and picture.primary:
-            lag, at = known.setdefault(series, (timedelta(0), picture.at))
-            known[series] = lag + picture.at - at, picture.at
-    return Sample({series: lag.total_seconds() for series, (lag, at) in known.items() if at == picture.at})
+            last_lags[series] = copy.lag, status.at
+        elif copy.role is Role.SILENT and status.primary:
+            lag, at = last_lags.setdefault(series, (timedelta(0), status.at))
+            last_lags[series] = lag + status.at - at, status.at
+    return Sample({series: lag.total_seconds() for series, (lag, at) in last_lags.items() if at == status.at})

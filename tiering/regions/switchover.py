@@ -11,25 +11,25 @@ from typing import TypeVar
 
 from tiering import errors
 from tiering.model.regions import RegionPolicy
-from tiering.regions.config import load_places
-from tiering.regions.mirror import BucketMirror, mirrors_of
+from tiering.regions.config import load_all_region_settings
+from tiering.regions.mirror import BucketMirror, open_mirrors
 from tiering.regions.servers import (
-    elasticache_of,
     mongo_servers,
+    open_elasticache,
+    open_promoter,
     postgres_fence,
     postgres_servers,
-    promoter_of,
     redis_fence,
 )
 from tiering.regions.stores.fence import ManualFence, WriteFence
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres
-from tiering.stores.postgres.standby import flush_wal, replayed
+from tiering.stores.postgres.standby import flush_wal, replayed_lsn
 
 At = TypeVar("At")
 
-AGAIN_SECONDS, STALL_SECONDS = 0.05, 60.0
+POLL_SECONDS, STALL_SECONDS = 0.05, 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,30 +50,36 @@ class IncumbentRegion:
 @contextmanager
 def open_incumbent(settings: Settings, policy: RegionPolicy, old: str, to: str) -> Iterator[IncumbentRegion]:
     """Open the stores of the primary region for a switchover that `preflight.py` has checked."""
-    places = load_places(settings, policy)
-    here, there = places[old], places[to]
+    regions = load_all_region_settings(settings, policy)
+    primary, target = regions[old], regions[to]
     fence: dict[str, Callable[[], None]] = {}
     drain: dict[str, Callable[[], None]] = {}
     manual: dict[str, Callable[[], bool]] = {}
-    with ExitStack() as until_end:
-        replicas = postgres_servers(there)
-        for source, url in postgres_servers(here).items():
-            standby = until_end.enter_context(closing(Postgres(replicas[source], name := f"postgresql/{source}")))
-            fence[name] = (one := postgres_fence(here, source, url)).block_writes
-            if isinstance(one, ManualFence):
-                manual[name] = one.is_set
-            if (promoter := promoter_of(there, source)) is None or promoter.streams_log:
+    with ExitStack() as exit_stack:
+        replicas = postgres_servers(target)
+        for source, url in postgres_servers(primary).items():
+            standby = exit_stack.enter_context(closing(Postgres(replicas[source], name := f"postgresql/{source}")))
+            fence[name] = (write_fence := postgres_fence(primary, source, url)).block_writes
+            if isinstance(write_fence, ManualFence):
+                manual[name] = write_fence.is_set
+            if (promoter := open_promoter(target, source)) is None or promoter.streams_log:
                 drain[name] = partial(_drain_postgres, Postgres(url, name), standby)
-        if here.redis_url and elasticache_of(here):  # in a shared cluster, CLUSTER FAILOVER stops the writes itself
-            fence["redis/main"] = partial(_fence_cache, redis_fence(here, here.redis_url))
-        replicas = mongo_servers(there)
-        for source, url in mongo_servers(here).items():
+        if primary.redis_url and open_elasticache(
+            primary
+        ):  # in a shared cluster, CLUSTER FAILOVER stops the writes itself
+            fence["redis/main"] = partial(_fence_cache, redis_fence(primary, primary.redis_url))
+        replicas = mongo_servers(target)
+        for source, url in mongo_servers(primary).items():
             name = f"mongodb/{source}"
-            ours, theirs = (until_end.enter_context(closing(RegionMembers(u, name))) for u in (url, replicas[source]))
-            drain[name] = partial(drain_members, ours, theirs)
-            if "mongodb" not in here.manual_promotion:
-                fence[name] = ours.block_writes
-        drain |= {f"bucket {one.pair.name}": partial(_drain_bucket, one) for one in mirrors_of(settings, old, to)}
+            old_members, new_members = (
+                exit_stack.enter_context(closing(RegionMembers(u, name))) for u in (url, replicas[source])
+            )
+            drain[name] = partial(drain_members, old_members, new_members)
+            if "mongodb" not in primary.manual_promotion:
+                fence[name] = old_members.block_writes
+        drain |= {
+            f"bucket {mirror.pair.name}": partial(_drain_bucket, mirror) for mirror in open_mirrors(settings, old, to)
+        }
         yield IncumbentRegion(fence, drain, manual)
 
 
@@ -94,13 +100,13 @@ def _drain_postgres(old: Postgres, standby: Postgres) -> None:
     """Wait until a standby has replayed every commit of its primary."""
     with closing(old):  # the fence would terminate an idle session
         end = flush_wal(old)
-    _await_replica(standby.name, lambda: replayed(standby), lambda at: at is None or at >= end)
+    _await_replica(standby.name, lambda: replayed_lsn(standby), lambda at: at is None or at >= end)
 
 
 def drain_members(old: RegionMembers, new: RegionMembers) -> None:
     """Wait until a member in the new region has applied the whole oplog of the fenced members."""
-    end = old.most_advanced().reached
-    _await_replica(new.name, lambda: new.most_advanced().reached, lambda at: at >= end)
+    end = old.most_advanced().applied_position
+    _await_replica(new.name, lambda: new.most_advanced().applied_position, lambda at: at >= end)
 
 
 def _await_replica(name: str, position: Callable[[], At], has_caught_up: Callable[[At], bool]) -> None:
@@ -109,11 +115,11 @@ def _await_replica(name: str, position: Callable[[], At], has_caught_up: Callabl
     Raises:
         StoreUnavailable: it has stalled.
     """
-    before, since = None, time.monotonic()
-    while not has_caught_up(now := position()):
-        if now != before:
-            before, since = now, time.monotonic()
-        elif time.monotonic() - since > STALL_SECONDS:
+    last_position, advanced_at = None, time.monotonic()
+    while not has_caught_up(new_position := position()):
+        if new_position != last_position:
+            last_position, advanced_at = new_position, time.monotonic()
+        elif time.monotonic() - advanced_at > STALL_SECONDS:
             cause = f"its replica has made no progress for {STALL_SECONDS:.0f} s"
             raise errors.StoreUnavailable("switch", name, cause, "Check the replica's server log, then run this again.")
-        time.sleep(AGAIN_SECONDS)
+        time.sleep(POLL_SECONDS)

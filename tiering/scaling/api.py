@@ -17,17 +17,17 @@ Report = Callable[[str], None]
 NOT_SCALABLE = (errors.SettingsError, errors.Unsupported)
 
 
-def inspect(store: ScaledStore, now: datetime) -> ScalingStatus:
+def inspect_store(store: ScaledStore, now: datetime) -> ScalingStatus:
     """Measure and decide without changing anything."""
     return store.evaluate(now)[0]
 
 
-def step(store: ScaledStore, now: datetime, report: Report = lambda _: None) -> ScalingStatus:
+def autoscale_once(store: ScaledStore, now: datetime, report: Report = lambda _: None) -> ScalingStatus:
     """Measure, decide, apply the decision and save the history."""
-    if store.nodes.blocker() and not store.samples_while_blocked:
-        return inspect(store, now)
+    if store.nodes.blocking_reason() and not store.samples_while_blocked:
+        return inspect_store(store, now)
     with store.nodes.lock():
-        _settle(store.nodes, report)
+        _finish_interrupted_resize(store.nodes, report)
         status, history = store.evaluate(now)
         decision = status.decision
         if decision.action is not Action.STAY and _resize(store.nodes, decision.nodes, report, f": {decision.reason}"):
@@ -47,18 +47,18 @@ def scale_to(store: ScaledStore, count: int, now: datetime, report: Report = lam
         cause = f"the policy allows {store.nodes_min} to {store.policy.nodes_max}"
         hint = "See auto_scaling in the policy file."
         raise errors.BadArgument("scale", f"{store.name} to {plural(count, store.noun)}", cause, hint)
-    if cause := store.nodes.blocker():
+    if cause := store.nodes.blocking_reason():
         hint = "Nothing was changed. See the limits in docs/guides/scaling.md."
         raise errors.Unsupported("scale", store.name, cause, hint)
     with store.nodes.lock():
-        before = store.nodes.count()
-        _settle(store.nodes, report)
+        old_count = store.nodes.count()
+        _finish_interrupted_resize(store.nodes, report)
         if _resize(store.nodes, count, report):
             store.save(ScalingHistory(now))
-    return before
+    return old_count
 
 
-def on_both(
+def run_on_both_stores(
     settings: Settings, operation: Callable[[ScaledStore], ScalingStatus], report: Report
 ) -> tuple[ScalingStatus | None, ScalingStatus | None]:
     """Run an operation on Redis and on PostgreSQL. A store that cannot be scaled from here gives None.
@@ -89,16 +89,16 @@ def on_both(
     return redis, None
 
 
-def _settle(nodes: NodeScaler, report: Report) -> None:
-    if not (nodes.blocker() or nodes.is_settled()):
+def _finish_interrupted_resize(nodes: NodeScaler, report: Report) -> None:
+    if not (nodes.blocking_reason() or nodes.is_settled()):
         report("completing an interrupted change")
         nodes.settle()
 
 
 def _resize(nodes: NodeScaler, count: int, report: Report, reason: str = "") -> bool:
     """Resize, and return whether the count changed."""
-    before = nodes.count()
-    if count != before:
-        report(f"{before} → {plural(count, 'node')}{reason}")
+    old_count = nodes.count()
+    if count != old_count:
+        report(f"{old_count} → {plural(count, 'node')}{reason}")
         nodes.resize(count)
-    return count != before
+    return count != old_count

@@ -21,7 +21,7 @@ from tiering.embedded.replicas import REPLICAS_MAX
 from tiering.embedded.stack import REGIONS
 from tiering.embedded.state import write_private
 from tiering.model.scaling import Action, Decision, Sample, Scaled, ScalingState
-from tiering.scaling.plan.decide import GAP_MAX, decide
+from tiering.scaling.plan.decide import GAP_MAX, decide_scaling
 from tiering.scaling.store import (
     NodeScaler,
     OperatedNodes,
@@ -35,7 +35,7 @@ from tiering.settings import Settings
 from tiering.stores.operators.opening import open_postgres_operator
 from tiering.stores.operators.port import PostgresOperator
 from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.postgres.standby import directory_of
+from tiering.stores.postgres.standby import data_directory
 
 HISTORY_NAME = "scaling-postgres.json"
 MEASURE_SECONDS = 1.0
@@ -99,7 +99,7 @@ class PostgresStore(ScaledStore):
         state = ScalingState(
             count, None if is_short else history.changed_at, busy_reason(self.nodes), self.nodes.may_scale_in
         )
-        decision = decide(history.samples, self.policy, state, now)
+        decision = decide_scaling(history.samples, self.policy, state, now)
         return replace(decision, nodes=self.nodes_min) if is_short and decision.action is Action.OUT else decision
 
     @override
@@ -112,7 +112,7 @@ class EmbeddedReplicas(NodeScaler):
 
     def __init__(self, url: SecretStr) -> None:
         with closing(Postgres(url, "postgresql/main")) as database:
-            data = directory_of(database)
+            data = data_directory(database)
         if data is None or data.name != "postgres" or not os.access(data.parent / "stack.json", os.W_OK):
             hint = "Set TIERING_HOT_PG_OPERATOR, or add replicas with your installation's own tools."
             raise errors.Unsupported("scale", "PostgreSQL", "it is not part of an embedded stack on this machine", hint)
@@ -122,11 +122,11 @@ class EmbeddedReplicas(NodeScaler):
 
     @override
     def lock(self) -> AbstractContextManager[None]:
-        return self._stack.state.locked("scaling-postgres")
+        return self._stack.state.hold_lock("scaling-postgres")
 
     @override
-    def blocker(self) -> str:
-        if paused := [name for name in self._stack.state.paused() if name in self._stack.servers()]:
+    def blocking_reason(self) -> str:
+        if paused := [name for name in self._stack.state.paused_servers() if name in self._stack.servers()]:
             return f"{paused[0]} was stopped with `tiering stack stop`"
         # After a region failover, the replicas would still follow the former primary.
         is_replicated = self._stack.regions() or self._stack.directory.parent.name == REGIONS
@@ -164,12 +164,12 @@ class EmbeddedReplicas(NodeScaler):
             time.sleep(MEASURE_SECONDS)
             earlier, self._reading = self._reading, self._read_cpu()
         use = tuple(cpu_use(earlier, self._reading, os.cpu_count() or 1))
-        return use, sum(one.used for one in use)
+        return use, sum(reader.used for reader in use)
 
     def _read_cpu(self) -> CpuReading:
-        names = [replica.name for replica in self._stack.replicas.wanted()] or [self._stack.postgres.name]
+        names = [replica.name for replica in self._stack.replicas.list_configured()] or [self._stack.postgres.name]
         servers = {name: process for name in names if (process := self._stack.state.process(name))}
-        seconds = {f"{name} {one.pid}/{one.started}": measure_work([one.pid])[0] for name, one in servers.items()}
+        seconds = {f"{name} {proc.pid}/{proc.started}": measure_work([proc.pid])[0] for name, proc in servers.items()}
         return CpuReading(time.monotonic(), seconds)
 
     def load(self) -> str:
@@ -191,7 +191,7 @@ class OperatedReplicas(OperatedNodes):
     def measure(self, now: datetime) -> tuple[tuple[CpuUse, ...], float | None]:
         """Return each reader's CPU use, and the mean (None without metrics): each reader has its own CPUs."""
         use = tuple(CpuUse(*reader) for reader in self._measure_readers(now).items())
-        return use, fmean(one.used for one in use) if use else None
+        return use, fmean(reader.used for reader in use) if use else None
 
     def load(self) -> str:
         """Return the saved history as JSON, or an empty string."""

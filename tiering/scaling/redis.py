@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.model.hash_slots import SLOTS
 from tiering.model.scaling import Sample, Scaled, ScalingState
-from tiering.scaling.plan.decide import decide
+from tiering.scaling.plan.decide import decide_scaling
 from tiering.scaling.plan.slots import plan_slots
 from tiering.scaling.store import (
     NodeScaler,
@@ -61,13 +61,13 @@ class RedisStore(ScaledStore):
     @override
     def evaluate(self, now: datetime) -> tuple[ScalingStatus, ScalingHistory]:
         count, use = self.nodes.count(), measure_memory(self._url, read_topology(self._url))
-        limit = sum(one.bytes_max for one in use)
-        used, taken = sum(one.used_bytes for one in use) / limit, sum(one.taken_bytes for one in use) / limit
+        limit = sum(node.bytes_max for node in use)
+        used, taken = sum(node.used_bytes for node in use) / limit, sum(node.taken_bytes for node in use) / limit
         history = ScalingHistory.from_json(read_key(self._url, HISTORY_KEY), now).with_sample(Sample(now, used, count))
-        syncing = [one.master for one in use if one.is_being_copied]
+        syncing = [node.master for node in use if node.is_being_copied]
         busy = f"a full sync of {syncing[0]} is running" if syncing else busy_reason(self.nodes)
         state = ScalingState(count, history.changed_at, busy, self.nodes.may_scale_in)
-        decision = decide(history.samples, self.policy, state, now)
+        decision = decide_scaling(history.samples, self.policy, state, now)
         status = RedisStatus(self.policy, self._is_automatic, count, use, used, history.changed_at, decision, taken)
         return status, history
 
@@ -84,11 +84,11 @@ class EmbeddedMasters(NodeScaler):
 
     @override
     def lock(self) -> AbstractContextManager[None]:
-        return self._stack.state.locked("scaling")
+        return self._stack.state.hold_lock("scaling")
 
     @override
-    def blocker(self) -> str:
-        if paused := [name for name in self._stack.state.paused() if name in self._stack.servers()]:
+    def blocking_reason(self) -> str:
+        if paused := [name for name in self._stack.state.paused_servers() if name in self._stack.servers()]:
             return f"{paused[0]} was stopped with `tiering stack stop`"
         # The other region would have no replica of a new master.
         return "another region has a replica of each master" if self._stack.regions() else ""

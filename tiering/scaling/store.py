@@ -55,7 +55,7 @@ class ScalingHistory:
 
     def to_json(self, **extra: object) -> str:
         """Serialize the history, with optional extra keys."""
-        samples = [(one.at.isoformat(), round(one.use, 4), one.nodes) for one in self.samples]
+        samples = [(sample.at.isoformat(), round(sample.use, 4), sample.nodes) for sample in self.samples]
         return json.dumps({"changed_at": self.changed_at.isoformat(), "samples": samples, **extra})
 
     @staticmethod
@@ -77,7 +77,7 @@ class NodeScaler(Protocol):
     def lock(self) -> AbstractContextManager[None]:
         """Exclude concurrent changes."""
 
-    def blocker(self) -> str:
+    def blocking_reason(self) -> str:
         """Return why the store can be neither resized nor settled now, or an empty string."""
 
     def count(self) -> int:
@@ -124,14 +124,14 @@ class OperatedNodes(NodeScaler):
 
     def __init__(self, operator: Resizer) -> None:
         self._operator, self.may_scale_in = operator, operator.may_scale_in
-        self._count, self._blocker = operator.count(), operator.why_busy()
+        self._count, self._blocker = operator.node_count(), operator.busy_reason()
 
     @override
     def lock(self) -> AbstractContextManager[None]:
         return nullcontext()
 
     @override
-    def blocker(self) -> str:
+    def blocking_reason(self) -> str:
         return self._blocker
 
     @override
@@ -153,10 +153,10 @@ class OperatedNodes(NodeScaler):
 
 def busy_reason(nodes: NodeScaler) -> str:
     """Return why no scaling step can start now, or an empty string."""
-    return nodes.blocker() or ("" if nodes.is_settled() else "the last change has not finished")
+    return nodes.blocking_reason() or ("" if nodes.is_settled() else "the last change has not finished")
 
 
 def read_policy(settings: Settings, scaled: Scaled) -> tuple[ScalingPolicy, bool]:
     """Return a store's scaling policy and True or, if the policy file has none, the default and False."""
-    found = parse_scaling(read_policies(settings.policies), str(settings.policies)).get(scaled)
-    return found or DEFAULTS[scaled], found is not None
+    policy = parse_scaling(read_policies(settings.policies), str(settings.policies)).get(scaled)
+    return policy or DEFAULTS[scaled], policy is not None

@@ -30,23 +30,23 @@ class RunActivity:
     is_stopped: bool = False
 
 
-current: ContextVar[RunActivity | None] = ContextVar("activity", default=None)
+current_activity: ContextVar[RunActivity | None] = ContextVar("activity", default=None)
 """The activity of the run whose step this thread is running. The threads that a step starts do not inherit it."""
 
-watched: set[RunActivity] = set()
+watched_activities: set[RunActivity] = set()
 """The activities of the runs that are being watched now."""
 
 
-def note_call() -> None:
+def record_store_call() -> None:
     """Record that a call to a store has succeeded. If the thread's run is unknown, it counts for all that it may be."""
-    if (own := current.get()) is not None:
-        own.calls += 1
+    if (thread_activity := current_activity.get()) is not None:
+        thread_activity.calls += 1
         return
-    for activity in tuple(watched):
+    for activity in tuple(watched_activities):
         if threading.current_thread() not in activity.other_threads:
             activity.calls += 1
 
 
 def ignore_this_thread() -> None:
     """Do not count this thread's calls: it makes them on a timer, also while the run hangs."""
-    current.set(RunActivity())
+    current_activity.set(RunActivity())

@@ -25,7 +25,7 @@ from tiering.stores.limits import parse_json
 from tiering.stores.ports import ObjectStat
 
 LEASES = "lease/"
-HELD, CLOSED, BEAT, _KNOCK = "held", "closed", "beat-", "knock-"
+HELD, CLOSED, BEAT, _PROBE = "held", "closed", "beat-", "knock-"
 
 
 class RecordStore(Protocol):
@@ -41,7 +41,7 @@ class RecordStore(Protocol):
     def read(self, name: str) -> bytes:
         """Return an object's bytes."""
 
-    def names(self, prefix: str) -> Iterator[ObjectStat]:
+    def list_objects(self, prefix: str) -> Iterator[ObjectStat]:
         """List the objects whose names start with `prefix`."""
 
     def discard(self, names: Sequence[str]) -> None:
@@ -60,7 +60,7 @@ class EpochState:
     objects: dict[str, datetime]
     now: datetime
 
-    def silent_for(self) -> timedelta | None:
+    def time_since_renewal(self) -> timedelta | None:
         """Return the time since the lease was last taken or renewed; None if it never was.
 
         A renewal after the closing does not count: the holder checks after each one and finds the epoch closed.
@@ -81,76 +81,78 @@ class EpochLog:
     subject: str
     hint: str
 
-    def place(self, epoch: int) -> str:
+    def epoch_prefix(self, epoch: int) -> str:
         """Return the key prefix of an epoch."""
         return f"{LEASES}{self.subject}/{epoch:010d}/"
 
-    def newest(self) -> tuple[int, dict[str, datetime]]:
+    def newest_epoch(self) -> tuple[int, dict[str, datetime]]:
         """Return the newest epoch and the write times of its objects, by name; (0, {}) if there is none."""
         epochs: dict[int, dict[str, datetime]] = {}
-        for stat in self.records.names(f"{LEASES}{self.subject}/"):
+        for stat in self.records.list_objects(f"{LEASES}{self.subject}/"):
             _, epoch, name = stat.key.rsplit("/", 2)
             epochs.setdefault(int(epoch), {})[name] = stat.modified_at
         newest = max(epochs, default=0)
         return newest, epochs.get(newest, {})
 
-    def state(self, epoch: int) -> EpochState:
+    def read_state(self, epoch: int) -> EpochState:
         """Read an epoch's objects and the bucket's clock."""
-        knock = f"{self.place(epoch)}{_KNOCK}{secrets.token_hex(8)}"
-        self.records.put(knock, b"")
+        probe_key = f"{self.epoch_prefix(epoch)}{_PROBE}{secrets.token_hex(8)}"
+        self.records.put(probe_key, b"")
         # List after the knock: if this process is paused in between, the holder appears more recent, never older.
-        written = {stat.key: stat.modified_at for stat in self.records.names(self.place(epoch))}
-        self.records.discard([knock])
-        named = {key.rpartition("/")[2]: at for key, at in written.items()}
-        return EpochState({name: at for name, at in named.items() if not name.startswith(_KNOCK)}, written[knock])
+        write_times = {stat.key: stat.modified_at for stat in self.records.list_objects(self.epoch_prefix(epoch))}
+        self.records.discard([probe_key])
+        by_name = {key.rpartition("/")[2]: at for key, at in write_times.items()}
+        return EpochState(
+            {name: at for name, at in by_name.items() if not name.startswith(_PROBE)}, write_times[probe_key]
+        )
 
-    def enter(self, epoch: int, owner: str, since: datetime, token: str, process: str = "") -> int:
+    def acquire_epoch(self, epoch: int, owner: str, since: datetime, token: str, process: str = "") -> int:
         """Become the holder of an epoch. `process` lets a successor on the same machine see that the holder has died.
 
         Raises:
             LeaseHeld: another process holds it.
         """
         record = json.dumps({"owner": owner, "since": since.isoformat(), "token": token, "process": process}).encode()
-        if not self.put_own(epoch, HELD, record, token):
-            raise self.refusal("another process took it at the same time")
+        if not self.put_once(epoch, HELD, record, token):
+            raise self.lease_held_error("another process took it at the same time")
         # After a stale listing, this epoch may be one that has since been closed and deleted.
-        if self.newest()[0] != epoch:
+        if self.newest_epoch()[0] != epoch:
             self.close(epoch, token)
-            raise self.refusal("another process took it in the meantime")
+            raise self.lease_held_error("another process took it in the meantime")
         return epoch
 
     def close(self, epoch: int, token: str) -> bool:
         """Close an epoch; return False if another process closed it."""
-        return self.put_own(epoch, CLOSED, json.dumps({"token": token}).encode(), token)
+        return self.put_once(epoch, CLOSED, json.dumps({"token": token}).encode(), token)
 
-    def put_own(self, epoch: int, name: str, data: bytes, token: str) -> bool:
+    def put_once(self, epoch: int, name: str, data: bytes, token: str) -> bool:
         """Write an object once; return whether we wrote it, possibly in an attempt whose response was lost."""
         try:
-            self.records.put(self.place(epoch) + name, data)
+            self.records.put(self.epoch_prefix(epoch) + name, data)
             return True
         except AlreadyExists:
             return bool(token) and self.read(epoch, name).get("token") == token
 
     def read(self, epoch: int, name: str) -> dict[str, object]:
         """Return one of an epoch's records."""
-        whole = self.place(epoch) + name
-        record = parse_json(self.records.read(whole), "lease", whole)
+        key = self.epoch_prefix(epoch) + name
+        record = parse_json(self.records.read(key), "lease", key)
         return record if isinstance(record, dict) else {}
 
-    def beat(self, epoch: int, name: str) -> None:
+    def write_renewal(self, epoch: int, name: str) -> None:
         """Write a renewal.
 
         Raises:
             AlreadyExists: the name is taken.
         """
-        self.records.put(f"{self.place(epoch)}{BEAT}{name}", b"")
+        self.records.put(f"{self.epoch_prefix(epoch)}{BEAT}{name}", b"")
 
-    def forget_beats(self, epoch: int, names: Iterable[str]) -> None:
+    def delete_renewals(self, epoch: int, names: Iterable[str]) -> None:
         """Delete renewals that a newer one has superseded."""
-        if spent := [f"{self.place(epoch)}{BEAT}{name}" for name in names]:
-            self.records.discard(spent)
+        if old_keys := [f"{self.epoch_prefix(epoch)}{BEAT}{name}" for name in names]:
+            self.records.discard(old_keys)
 
-    def refusal(self, cause: str) -> LeaseHeld:
+    def lease_held_error(self, cause: str) -> LeaseHeld:
         """Create the error for a process that cannot have the lease."""
         return LeaseHeld("lease", self.subject, cause, self.hint)
 
@@ -159,9 +161,13 @@ def past_epoch_names(records: RecordStore, before: datetime) -> list[str]:
     """List the objects of superseded epochs that ended before `before`; they can be deleted."""
     newest: dict[str, int] = {}
     objects: list[tuple[str, int, ObjectStat]] = []
-    for stat in records.names(LEASES):
+    for stat in records.list_objects(LEASES):
         subject, epoch, _ = stat.key.rsplit("/", 2)
         newest[subject] = max(newest.get(subject, 0), int(epoch))
         objects.append((subject, int(epoch), stat))
-    late = {(subject, epoch) for subject, epoch, stat in objects if stat.modified_at >= before}
-    return [stat.key for subject, epoch, stat in objects if epoch < newest[subject] and (subject, epoch) not in late]
+    recent_epochs = {(subject, epoch) for subject, epoch, stat in objects if stat.modified_at >= before}
+    return [
+        stat.key
+        for subject, epoch, stat in objects
+        if epoch < newest[subject] and (subject, epoch) not in recent_epochs
+    ]

@@ -30,9 +30,9 @@ class Keyring:
 
     keys: SecretStr
 
-    def newest(self) -> tuple[bytes, bytes]:
+    def newest_key(self) -> tuple[bytes, bytes]:
         """Return the id and the bytes of the key that encrypts; raise SettingsError if a key is malformed or absent."""
-        return next(iter(self._parsed().items()))
+        return next(iter(self._keys_by_id().items()))
 
     def find(self, key_id: bytes, name: str) -> bytes:
         """Return the key with which an object was encrypted.
@@ -40,7 +40,7 @@ class Keyring:
         Raises:
             KeyMissing: it is not in the keyring. The message shows key ids, never keys.
         """
-        key = self._parsed().get(key_id)
+        key = self._keys_by_id().get(key_id)
         if key is None:
             known_ids = ", ".join(self.ids())
             cause = f"it was encrypted with key {key_id.hex()}, but the configured keys are {known_ids}"
@@ -48,13 +48,13 @@ class Keyring:
             raise KeyMissing("decrypt", name, cause, hint)
         return key
 
-    def every(self) -> tuple[bytes, ...]:
+    def all_keys(self) -> tuple[bytes, ...]:
         """Return the bytes of every key, the newest first."""
-        return tuple(self._parsed().values())
+        return tuple(self._keys_by_id().values())
 
     def encrypt(self, data: bytes, name: str) -> bytes:
         """Encrypt a small record with AES-SIV. The result is deterministic, so that all writers produce one object."""
-        key_id, key = self.newest()
+        key_id, key = self.newest_key()
         return key_id + _record_cipher(key).encrypt(data, [name.encode()])
 
     def decrypt(self, body: bytes, name: str) -> bytes:
@@ -71,18 +71,18 @@ class Keyring:
 
     def ids(self) -> tuple[str, ...]:
         """Return the id of every key, the newest first. Ids are not secret."""
-        return tuple(key_id.hex() for key_id in self._parsed())
+        return tuple(key_id.hex() for key_id in self._keys_by_id())
 
-    def _parsed(self) -> dict[bytes, bytes]:
+    def _keys_by_id(self) -> dict[bytes, bytes]:
         return _parse_keys(self.keys.get_secret_value())
 
 
 @lru_cache
 def _parse_keys(text: str) -> dict[bytes, bytes]:
     keys: dict[bytes, bytes] = {}
-    for word in filter(None, (word.strip() for word in text.split(","))):
+    for encoded_key in filter(None, (encoded_key.strip() for encoded_key in text.split(","))):
         try:
-            key = b64decode(word, validate=True)
+            key = b64decode(encoded_key, validate=True)
         except (NotBase64, ValueError):
             key = b""
         if len(key) != KEY_BYTES:

@@ -32,45 +32,47 @@ NESTED_MAX = 4_000_000
 """Maximum lists and maps in a msgpack value. An empty one takes one byte encoded and 64 in memory."""
 
 
-class _Fetched(Protocol):
+class _ObjectSource(Protocol):
     def fetch(self, key: str, file: IO[bytes]) -> None: ...
 
 
-class _Bounded:
+class _BoundedFile:
     """An output file with a size limit."""
 
-    def __init__(self, file: IO[bytes], subject: str, most: int) -> None:
-        self._file, self._subject, self._most, self._size = file, subject, most, 0
+    def __init__(self, file: IO[bytes], subject: str, limit: int) -> None:
+        self._file, self._subject, self._most, self._size = file, subject, limit, 0
 
     def write(self, data: Any) -> int:
         """Write to the file; CorruptCopy if that would exceed the limit."""
         self._size += memoryview(data).nbytes
         if self._size > self._most:
-            raise over_limit("fetch", self._subject, "bytes or more", self._size, self._most)
+            raise over_limit_error("fetch", self._subject, "bytes or more", self._size, self._most)
         return self._file.write(data)
 
 
-def over_limit(operation: str, subject: str, what: str, declared: int, most: int, hint: str = "") -> CorruptCopy:
+def over_limit_error(
+    operation: str, subject: str, quantity: str, declared: int, limit: int, hint: str = ""
+) -> CorruptCopy:
     """Return the error for a declared size or count that exceeds its limit."""
-    cause = f"it declares {declared:,} {what}, above the limit of {most:,}: it is damaged or forged"
+    cause = f"it declares {declared:,} {quantity}, above the limit of {limit:,}: it is damaged or forged"
     return CorruptCopy(operation, subject, cause, hint or "Use another copy. See docs/reference/limits.md.")
 
 
-def fetch_bytes(objects: _Fetched, key: str, most: int = STORED_BYTES_MAX) -> bytes:
-    """Read an object into memory; CorruptCopy if it is larger than `most`."""
+def fetch_bytes(objects: _ObjectSource, key: str, limit: int = STORED_BYTES_MAX) -> bytes:
+    """Read an object into memory; CorruptCopy if it is larger than `limit`."""
     file = io.BytesIO()
-    fetch_into(objects, key, file, most)
+    fetch_into(objects, key, file, limit)
     return file.getvalue()
 
 
-def fetch_into(objects: _Fetched, key: str, file: IO[bytes], most: int) -> None:
-    """Read an object into a file; CorruptCopy if it is larger than `most`."""
-    objects.fetch(key, cast(IO[bytes], _Bounded(file, key, most)))
+def fetch_into(objects: _ObjectSource, key: str, file: IO[bytes], limit: int) -> None:
+    """Read an object into a file; CorruptCopy if it is larger than `limit`."""
+    objects.fetch(key, cast(IO[bytes], _BoundedFile(file, key, limit)))
 
 
-def plain_limit(stored_bytes: int, ratio: int, least: int = PLAIN_BYTES_MAX) -> int:
-    """Return the maximum decompressed size: at least `least`, and beyond that proportional to the stored size."""
-    return max(least, min(ratio * stored_bytes, STORED_BYTES_MAX))
+def decompressed_limit(stored_bytes: int, ratio: int, minimum: int = PLAIN_BYTES_MAX) -> int:
+    """Return the maximum decompressed size: at least `minimum`, and beyond that proportional to the stored size."""
+    return max(minimum, min(ratio * stored_bytes, STORED_BYTES_MAX))
 
 
 def parse_json(data: bytes, operation: str, subject: str, hint: str = "") -> Any:
@@ -80,40 +82,40 @@ def parse_json(data: bytes, operation: str, subject: str, hint: str = "") -> Any
         CorruptCopy: it is invalid, is nested too deeply, or has too many values for its size.
     """
     count = sum(data.count(mark) for mark in (b",", b"[", b"{"))
-    most = max(JSON_VALUES_MAX, len(data) // JSON_BYTES_PER_VALUE)
-    if count > most:
-        raise over_limit(operation, subject, "values", count, most, hint)
+    limit = max(JSON_VALUES_MAX, len(data) // JSON_BYTES_PER_VALUE)
+    if count > limit:
+        raise over_limit_error(operation, subject, "values", count, limit, hint)
     try:
         return json.loads(data)
     except (ValueError, RecursionError) as exc:
         raise CorruptCopy(operation, subject, f"it is not valid JSON: {exc}", hint) from exc
 
 
-def gunzip(data: bytes, most: int, subject: str, hint: str = "") -> bytes:
+def gunzip(data: bytes, limit: int, subject: str, hint: str = "") -> bytes:
     """Decompress the output of `gzip.compress`.
 
     Raises:
-        CorruptCopy: the data is not valid gzip, or expands to more than `most` bytes.
+        CorruptCopy: the data is not valid gzip, or expands to more than `limit` bytes.
     """
-    inflating, plain = zlib.decompressobj(16 + zlib.MAX_WBITS), io.BytesIO()
+    decompressor, output = zlib.decompressobj(16 + zlib.MAX_WBITS), io.BytesIO()
     for begin in range(0, len(data), _CHUNK_BYTES):
         try:
-            plain.write(inflating.decompress(data[begin : begin + _CHUNK_BYTES]))
+            output.write(decompressor.decompress(data[begin : begin + _CHUNK_BYTES]))
         except zlib.error as exc:
             raise CorruptCopy("decompress", subject, str(exc), hint) from exc
-        if plain.tell() > most:
-            raise over_limit("decompress", subject, "bytes or more", plain.tell(), most, hint)
-    if not inflating.eof or inflating.unused_data:
-        cause = "it has trailing bytes" if inflating.eof else "it is truncated"
+        if output.tell() > limit:
+            raise over_limit_error("decompress", subject, "bytes or more", output.tell(), limit, hint)
+    if not decompressor.eof or decompressor.unused_data:
+        cause = "it has trailing bytes" if decompressor.eof else "it is truncated"
         raise CorruptCopy("decompress", subject, cause, hint)
-    return plain.getvalue()
+    return output.getvalue()
 
 
 _CONTAINERS = bytes(range(0x80, 0xA0))
 """Type bytes of msgpack's fixmap and fixarray. Source: https://github.com/msgpack/msgpack/blob/master/spec.md"""
 
 
-def check_nested(encoded: bytes) -> None:
+def check_msgpack_nesting(encoded: bytes) -> None:
     """Reject a msgpack value that may consist of many empty lists. msgpack itself checks the length of long ones.
 
     Raises:

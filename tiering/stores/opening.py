@@ -15,8 +15,8 @@ from tiering.settings import RegionSettings, Settings, load_region_settings
 from tiering.stores.ledger.schema import LedgerDatabase
 from tiering.stores.ledger.units import Ledger
 from tiering.stores.mongo.opening import open_documents
-from tiering.stores.objects.backups import backup_objects
-from tiering.stores.objects.ownership import require_ours
+from tiering.stores.objects.backups import open_backup_location
+from tiering.stores.objects.ownership import require_own_bucket
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.guard import Ownership
 from tiering.stores.owner.holders import open_holders
@@ -100,13 +100,13 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
     warm = LedgerDatabase(settings.warm_pg_url, migrates=migrates)
     hot = warm if settings.is_one_database else Postgres(settings.hot_pg_url, "hot PostgreSQL")
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
-    with ExitStack() as closing:
+    with ExitStack() as exit_stack:
         for store in (hot, warm, heat):
-            closing.callback(store.close)
+            exit_stack.callback(store.close)
 
         @cache
         def open_guarded_documents() -> tuple[MongoDatabase, MongoDatabase]:
-            hot_documents, warm_documents = open_documents(settings, closing)
+            hot_documents, warm_documents = open_documents(settings, exit_stack)
             hot_documents.guard, warm_documents.guard = ownership.guard(HOT_MONGO), ownership.guard(WARM_MONGO)
             return hot_documents, warm_documents
 
@@ -120,7 +120,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             from tiering.stores.lake.tables import IcebergLake
 
             lake = IcebergLake(settings.warm_pg_url, objects)
-            closing.callback(lake.close)
+            exit_stack.callback(lake.close)
             return lake
 
         yield Stores(
@@ -151,8 +151,8 @@ def _open_backups(settings: Settings, guard: BeforeWrite, timeout_seconds: int) 
     if not settings.backup_key:
         return None
     keys = Keyring(settings.backup_key)
-    keys.newest()
-    return replace(backup_objects(settings, timeout_seconds), guard=guard), keys
+    keys.newest_key()
+    return replace(open_backup_location(settings, timeout_seconds), guard=guard), keys
 
 
 def _open_mirrors(
@@ -162,21 +162,21 @@ def _open_mirrors(
     regions, mirrors = policies.regions, {}
     for name in regions.names if regions else ():
         is_own = regions is not None and name == (settings.region or regions.primary)
-        place = None if is_own else load_region_settings(settings, name, is_own=False)
-        if place and (place.hot_pg_url or not needs_database) and (lake := open_region_lake(place)):
+        region = None if is_own else load_region_settings(settings, name, is_own=False)
+        if region and (region.hot_pg_url or not needs_database) and (lake := open_region_lake(region)):
             mirrors[name] = replace(lake, guard=guard)
     return mirrors
 
 
-def open_region_lake(place: RegionSettings) -> S3Objects | None:
+def open_region_lake(region: RegionSettings) -> S3Objects | None:
     """Open a region's lake bucket. A witness that names none has one only if the default name is its own."""
-    if not place.s3_url:
+    if not region.s3_url:
         return None
-    keys = place.s3_access_key, place.s3_secret_key, place.s3_region
-    lake = S3Objects(place.s3_url, place.lake_bucket, *keys, owner=place.s3_owner)
-    if not place.hot_pg_url and "lake_bucket" not in place.model_fields_set:
+    keys = region.s3_access_key, region.s3_secret_key, region.s3_region
+    lake = S3Objects(region.s3_url, region.lake_bucket, *keys, owner=region.s3_owner)
+    if not region.hot_pg_url and "lake_bucket" not in region.model_fields_set:
         try:
-            require_ours(lake.with_timeout(5), "lake_bucket", is_named=False)
+            require_own_bucket(lake.with_timeout(5), "lake_bucket", is_named=False)
         except errors.TieringError as exc:  # an erasure must still learn that the region is unreachable
             return None if isinstance(exc, errors.NotFound) else lake
     return lake

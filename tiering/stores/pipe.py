@@ -20,15 +20,15 @@ def read_ahead(*sources: Iterable[T]) -> Generator[T, None, None]:
     Each source's batches keep their order; the sources are interleaved.
     """
     with ThreadPoolExecutor(len(sources), thread_name_prefix="read") as pool:
-        coming = [(lane, pool.submit(next, lane, None)) for lane in map(iter, sources)]
-        while coming:
-            lane, future = coming.pop(0)
+        prefetches = [(iterator, pool.submit(next, iterator, None)) for iterator in map(iter, sources)]
+        while prefetches:
+            iterator, future = prefetches.pop(0)
             if (batch := future.result()) is not None:
-                coming.append((lane, pool.submit(next, lane, None)))
+                prefetches.append((iterator, pool.submit(next, iterator, None)))
                 yield batch
 
 
-def map_behind(process: Callable[[T], Result], batches: Iterable[T], lanes: int = 1) -> Iterator[Result]:
+def map_in_background(process: Callable[[T], Result], batches: Iterable[T], lanes: int = 1) -> Iterator[Result]:
     """Process `lanes` batches at a time on background threads while the next is produced; yield the results in order.
 
     No call is in flight once the generator has exited, for any reason, so the caller can then remove or repeat a copy.
@@ -37,7 +37,7 @@ def map_behind(process: Callable[[T], Result], batches: Iterable[T], lanes: int 
         in_flight: deque[Future[Result]] = deque()
         for batch in batches:
             # Wait first, so that no call starts after a failure has been seen.
-            done = [in_flight.popleft().result()] if len(in_flight) == lanes else []
+            results = [in_flight.popleft().result()] if len(in_flight) == lanes else []
             in_flight.append(pool.submit(process, batch))
-            yield from done
+            yield from results
         yield from (future.result() for future in in_flight)

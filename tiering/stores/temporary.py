@@ -20,9 +20,9 @@ def temporary_directory(prefix: str, parent: Path | None = None) -> Iterator[str
 
     Each use needs its own prefix.
     """
-    with find_abandoned(prefix, parent) as abandoned:
-        for left in abandoned:
-            shutil.rmtree(left, ignore_errors=True)
+    with find_abandoned(prefix, parent) as leftovers:
+        for leftover in leftovers:
+            shutil.rmtree(leftover, ignore_errors=True)
     with locked_directory(prefix, parent) as directory:
         yield str(directory)
 
@@ -33,11 +33,11 @@ def locked_directory(prefix: str, parent: Path | None) -> Iterator[Path]:
 
     A lock on the directory shows that its process is alive: the kernel releases it however the process exits.
     """
-    created = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
-    with _opened(created) as descriptor:
+    new_directory = Path(tempfile.mkdtemp(prefix=prefix, dir=parent))
+    with _open_directory(new_directory) as descriptor:
         with suppress(OSError):  # on a file system without locks, no other process can lock and remove it either
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        directory = created.rename(f"{created}{SUFFIX}")  # only now can `find_abandoned` see it
+        directory = new_directory.rename(f"{new_directory}{SUFFIX}")  # only now can `find_abandoned` see it
         try:
             yield directory
         finally:
@@ -48,17 +48,17 @@ def locked_directory(prefix: str, parent: Path | None) -> Iterator[Path]:
 def find_abandoned(prefix: str, parent: Path | None) -> Iterator[list[Path]]:
     """Yield the directories of `locked_directory` whose processes have died, and hold their locks meanwhile."""
     with ExitStack() as locks:
-        abandoned = []
-        for left in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*{SUFFIX}"):
+        leftovers = []
+        for leftover in Path(parent or tempfile.gettempdir()).glob(f"{prefix}*{SUFFIX}"):
             with suppress(OSError):  # locked, already removed, or another user's
-                fcntl.flock(locks.enter_context(_opened(left)), fcntl.LOCK_EX | fcntl.LOCK_NB)
-                if left.exists():  # its process may have removed it, and so released the lock, since we opened it
-                    abandoned.append(left)
-        yield abandoned
+                fcntl.flock(locks.enter_context(_open_directory(leftover)), fcntl.LOCK_EX | fcntl.LOCK_NB)
+                if leftover.exists():  # its process may have removed it, and so released the lock, since we opened it
+                    leftovers.append(leftover)
+        yield leftovers
 
 
 @contextmanager
-def _opened(directory: Path) -> Iterator[int]:
+def _open_directory(directory: Path) -> Iterator[int]:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         yield descriptor

@@ -13,7 +13,7 @@ from tiering.access.plan.calendars import sessions_for
 from tiering.access.plan.freshness import (
     JITTER,
     ExchangePhase,
-    jittered,
+    apply_jitter,
     realised_volatility,
     session_seconds,
     time_to_live,
@@ -128,7 +128,7 @@ def test_realised_volatility_of_known_prices() -> None:
 
 @given(seconds=st.floats(0.001, 1e6), dice=st.floats(0, 1, exclude_max=True))
 def test_jitter_only_shortens(seconds: float, dice: float) -> None:
-    assert seconds * (1 - JITTER) <= jittered(seconds, dice) <= seconds
+    assert seconds * (1 - JITTER) <= apply_jitter(seconds, dice) <= seconds
 
 
 @settings(deadline=None, max_examples=200)

@@ -20,7 +20,7 @@ def live(habits: ReadHabits, seed: int, days: int, slots: int = SLOTS) -> None:
             key, reader = dice.integers(2, KEYS, count), dice.integers(READERS, size=count)
             if slot == 60:
                 key, reader = np.append(key, [0, 1]), np.append(reader, [0, 0])
-            habits.note(slot, key, reader)
+            habits.record_slot(slot, key, reader)
         if day < days - 1:
             habits.end_day(True)
 
@@ -58,7 +58,7 @@ def test_features_have_no_side_effects_and_restored_state_is_equivalent() -> Non
         live(habits, seed=2, days=4)
         habits.end_day(True)
     one.features(60, True, LIFE)
-    restored = ReadHabits.restored({name: array.copy() for name, array in one.arrays().items()})
+    restored = ReadHabits.from_arrays({name: array.copy() for name, array in one.arrays().items()})
     for habits in (restored, other):
         live(habits, seed=3, days=1, slots=70)
     assert (restored.features(70, True, LIFE) == other.features(70, True, LIFE)).all()

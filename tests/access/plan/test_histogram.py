@@ -5,7 +5,7 @@ import random
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from tiering.access.plan.histogram import count_slower, quantile, step_of
+from tiering.access.plan.histogram import bucket_of, count_slower, quantile
 
 
 @seed(20261221)
@@ -13,7 +13,7 @@ from tiering.access.plan.histogram import count_slower, quantile, step_of
 def test_percentile_is_accurate_to_five_percent(times, share):
     counts = {}
     for seconds in times:
-        counts[step_of(seconds)] = counts.get(step_of(seconds), 0) + 1
+        counts[bucket_of(seconds)] = counts.get(bucket_of(seconds), 0) + 1
     least = sorted(times)[max(0, -(-len(times) * share // 1).__int__() - 1)]
     found = quantile(counts, share)
     assert found is not None
@@ -25,6 +25,6 @@ def test_one_second_is_the_exact_slow_threshold():
     times = [dice.expovariate(1) for _ in range(10_000)] + [1.0, 0.9999999]
     counts = {}
     for seconds in times:
-        counts[step_of(seconds)] = counts.get(step_of(seconds), 0) + 1
+        counts[bucket_of(seconds)] = counts.get(bucket_of(seconds), 0) + 1
     assert count_slower(counts, 1.0) == sum(seconds >= 1 for seconds in times)
     assert quantile({}, 0.95) is None

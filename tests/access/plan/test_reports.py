@@ -3,8 +3,8 @@
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from tiering.access.plan.histogram import step_of
-from tiering.access.plan.reports import ClientReport, parse_report, sum_up
+from tiering.access.plan.histogram import bucket_of
+from tiering.access.plan.reports import ClientReport, aggregate_reports, parse_report
 from tiering.model.watched import Series
 
 JSON = st.recursive(
@@ -35,25 +35,25 @@ def test_malformed_report_parses_to_none(text, value):
 
 
 def test_reports_of_two_clients_are_aggregated():
-    slow, fast = step_of(1.5), step_of(0.01)
+    slow, fast = bucket_of(1.5), bucket_of(0.01)
     one = ClientReport({"hit": 60, "database": 20}, {}, {"warm": {fast: 10}, "database hot PostgreSQL": {fast: 30}})
     two = ClientReport(
         {"cache": 10, "timeout": 10}, {"warm": 5}, {"warm": {slow: 10}, "database hot PostgreSQL": {slow: 12}}
     )
     old = ClientReport({"database": 100}, {}, {})
-    found = sum_up([(0.0, old), (250.0, old), (990.0, one), (999.0, two)], 1000.0)
+    found = aggregate_reports([(0.0, old), (250.0, old), (990.0, one), (999.0, two)], 1000.0)
     assert found[Series("cache_hit_ratio")] == 0.7
     assert found[Series("throughput_requests_per_second")] == 120 / 60
     assert found[Series("error_rate")] == 15 / 120
     assert found[Series("slow_query_count")] == 12
     assert 1.4 < found[Series("query_execution_time_p95", "hot PostgreSQL")] < 1.6
-    assert not {"cache_hit_ratio", "error_rate"} & {series.name for series in sum_up([], 1000.0)}, (
+    assert not {"cache_hit_ratio", "error_rate"} & {series.name for series in aggregate_reports([], 1000.0)}, (
         "no ratios without calls"
     )
 
 
 def test_single_slow_query_is_counted_but_gives_no_percentile():
-    report = ClientReport(times={"database warm PostgreSQL": {step_of(1.5): 1, step_of(0.01): 3}})
-    found = sum_up([(999.0, report)], 1000.0)
+    report = ClientReport(times={"database warm PostgreSQL": {bucket_of(1.5): 1, bucket_of(0.01): 3}})
+    found = aggregate_reports([(999.0, report)], 1000.0)
     assert found[Series("slow_query_count")] == 1
     assert Series("query_execution_time_p95", "warm PostgreSQL") not in found

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.access.plan.sessions import RANGES, group_ranges, plan_rebalance, range_of, tags, user_key
+from tiering.access.plan.sessions import RANGES, group_ranges, hash_tags, plan_rebalance, range_of, user_key
 from tiering.access.stores.cache.servers import slot_of as slot_of_key
 from tiering.model.hash_slots import SLOTS, slot_of
 
@@ -18,12 +18,12 @@ MASTERS = ("a", "b", "c")
 
 def test_the_mapping_never_changes() -> None:
     """Running systems depend on it to find their sessions."""
-    assert (tags()[0], tags()[1], tags()[255]) == ("021", "05x", "01b")
+    assert (hash_tags()[0], hash_tags()[1], hash_tags()[255]) == ("021", "05x", "01b")
     assert user_key("session", "u-4711") == "session:{007}:u-4711"
 
 
 def test_every_range_has_its_slot_in_order() -> None:
-    slots = [slot_of(tag) for tag in tags()]
+    slots = [slot_of(tag) for tag in hash_tags()]
     assert [slot * RANGES // SLOTS for slot in slots] == list(range(RANGES))
     assert slot_of_key(user_key("prefs", "u-1")) == slots[range_of("u-1")]
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tiering.access.plan.trends import PriceHour, SentimentHour, correlated, price_by_hour, sentiment_by_hour
+from tiering.access.plan.trends import PriceHour, SentimentHour, correlate_hours, price_by_hour, sentiment_by_hour
 
 NINE = datetime(2024, 6, 19, 9, tzinfo=UTC)
 
@@ -42,7 +42,7 @@ def test_pearson_correlation() -> None:
     def hours(*pairs: tuple[float | None, float | None]) -> list[PriceHour]:
         return [PriceHour(NINE, Decimal(1), change, score, 1) for score, change in pairs]
 
-    assert correlated(hours((1, 0.1), (2, 0.2), (3, 0.3))) == pytest.approx(1)
-    assert correlated(hours((1, 0.3), (None, 9), (2, 0.2), (5, None), (3, 0.1))) == pytest.approx(-1)
-    assert correlated(hours((1, 0.1), (2, 0.2))) is None
-    assert correlated(hours((1, 0.1), (1, 0.2), (1, 0.3))) is None
+    assert correlate_hours(hours((1, 0.1), (2, 0.2), (3, 0.3))) == pytest.approx(1)
+    assert correlate_hours(hours((1, 0.3), (None, 9), (2, 0.2), (5, None), (3, 0.1))) == pytest.approx(-1)
+    assert correlate_hours(hours((1, 0.1), (2, 0.2))) is None
+    assert correlate_hours(hours((1, 0.1), (1, 0.2), (1, 0.3))) is None

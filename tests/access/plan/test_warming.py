@@ -16,15 +16,15 @@ from tiering.access.plan.warming import (
     Mode,
     WarmingCandidate,
     WarmingChoice,
-    choose,
-    closed,
-    days_of,
+    choose_candidates,
+    closed_reason,
+    days_to_warm,
     free_bytes,
     mean_sizes,
     mode_at,
     next_round,
     popular_symbols,
-    probability_of,
+    read_probability,
     wanted_keys,
 )
 
@@ -50,11 +50,11 @@ def at(text: str) -> datetime:
     ],
 )
 def test_non_trading_day_is_reported(market: str, local: str, reason: str) -> None:
-    assert closed(market, sessions_for(market, at(local)), at(local)) == reason
+    assert closed_reason(market, sessions_for(market, at(local)), at(local)) == reason
 
 
 def test_a_market_without_a_calendar_is_always_open() -> None:
-    assert closed("CRYPTO", None, at("2024-06-15T08:00+00:00")) == ""
+    assert closed_reason("CRYPTO", None, at("2024-06-15T08:00+00:00")) == ""
 
 
 @pytest.mark.parametrize(
@@ -80,17 +80,20 @@ def test_mode_follows_the_exchanges_local_time(market: str, utc: str, mode: Mode
 def test_a_calendar_that_has_ended_is_reported_and_no_trading_day_is_guessed() -> None:
     monday, known = at("2127-01-06T08:00+08:00"), at("2024-06-17T08:00+08:00")
     sessions = sessions_for("CN", monday)
-    assert "calendar of CN does not cover 2127-01-06" in sessions.gap(monday)
-    assert days_of(Mode.PRE_MARKET, "CN", sessions, monday) == (date(2127, 1, 6),)
-    assert closed("CN", sessions, monday) == ""
-    assert sessions_for("CN", known).gap(known) == ""
+    assert "calendar of CN does not cover 2127-01-06" in sessions.coverage_warning(monday)
+    assert days_to_warm(Mode.PRE_MARKET, "CN", sessions, monday) == (date(2127, 1, 6),)
+    assert closed_reason("CN", sessions, monday) == ""
+    assert sessions_for("CN", known).coverage_warning(known) == ""
 
 
 def test_previous_day_is_a_trading_day() -> None:
     monday, after_week = at("2024-06-17T08:00+08:00"), at("2024-10-08T08:00+08:00")
-    assert days_of(Mode.PRE_MARKET, "CN", sessions_for("CN", monday), monday) == (date(2024, 6, 14), date(2024, 6, 17))
-    assert days_of(Mode.PRE_MARKET, "CN", sessions_for("CN", after_week), after_week)[0] == date(2024, 9, 30)
-    assert days_of(Mode.POPULAR, "CN", sessions_for("CN", monday), monday) == (date(2024, 6, 17),)
+    assert days_to_warm(Mode.PRE_MARKET, "CN", sessions_for("CN", monday), monday) == (
+        date(2024, 6, 14),
+        date(2024, 6, 17),
+    )
+    assert days_to_warm(Mode.PRE_MARKET, "CN", sessions_for("CN", after_week), after_week)[0] == date(2024, 9, 30)
+    assert days_to_warm(Mode.POPULAR, "CN", sessions_for("CN", monday), monday) == (date(2024, 6, 17),)
 
 
 INTEREST = MarketInterest(
@@ -116,7 +119,7 @@ def test_each_mode_wants_its_own_keys() -> None:
     def of(mode: Mode) -> set[tuple[str, ...]]:
         return {
             (one.kind, *one.parts)
-            for one in wanted_keys(mode, "CN", days[-len(days_of(mode, "CN", None, NOW)) :], INTEREST)
+            for one in wanted_keys(mode, "CN", days[-len(days_to_warm(mode, "CN", None, NOW)) :], INTEREST)
         }
 
     before = of(Mode.PRE_MARKET)
@@ -142,10 +145,10 @@ def test_a_report_names_no_user() -> None:
 
 
 def test_key_value_is_the_probability_of_a_read_within_its_ttl() -> None:
-    assert probability_of(0, 300) == 0
-    assert probability_of(96, 300) == pytest.approx(0.632, abs=0.001)  # one in five minutes of an eight-hour day
-    assert probability_of(1e9, 300) == 1
-    assert probability_of(1, 86400) == probability_of(1, 8 * 3600)  # there are no reads at night
+    assert read_probability(0, 300) == 0
+    assert read_probability(96, 300) == pytest.approx(0.632, abs=0.001)  # one in five minutes of an eight-hour day
+    assert read_probability(1e9, 300) == 1
+    assert read_probability(1, 86400) == read_probability(1, 8 * 3600)  # there are no reads at night
 
 
 def test_free_bytes_reserves_a_tenth_and_counts_half_of_idle_memory() -> None:
@@ -160,13 +163,15 @@ def test_best_hits_per_byte_come_first_and_a_renewal_adds_nothing() -> None:
     small = WarmingCandidate("quote:A", "quote", 0.5, "", "r1")
     there = WarmingCandidate("quote:B", "quote", 0.1, "", "r1", size_bytes=400)
     other = WarmingCandidate("quote:C", "quote", 0.4, "", "r2")
-    taken, left = choose([big, small, there, other], {"r1": 500, "r2": 100}, 1000, {"ohlcv": 600, "quote": 400})
+    taken, left = choose_candidates(
+        [big, small, there, other], {"r1": 500, "r2": 100}, 1000, {"ohlcv": 600, "quote": 400}
+    )
     assert [one.candidate.key for one in taken] == ["quote:A", "quote:B"]
     assert {one.candidate.key: one.left_out for one in left} == {
         "quote:C": "no free memory on r2",
         "ohlcv:A": "no free memory on r1",
     }
-    taken, left = choose([big, small], {"r1": UNLIMITED}, 999, {"ohlcv": 600, "quote": 400})
+    taken, left = choose_candidates([big, small], {"r1": UNLIMITED}, 999, {"ohlcv": 600, "quote": 400})
     assert [one.left_out for one in left] == ["the run's budget is used up"]
 
 
@@ -196,7 +201,7 @@ def test_budget_holds_and_no_better_key_is_skipped_despite_wrong_estimates() -> 
         measured: dict[str, list[int]] = {}
         loaded: list[WarmingCandidate] = []
         while True:
-            taken, others = choose(todo.values(), capacity, left, mean_sizes(measured))
+            taken, others = choose_candidates(todo.values(), capacity, left, mean_sizes(measured))
             some = next_round(taken, left, mean_sizes(measured), 20)
             if not some:
                 break

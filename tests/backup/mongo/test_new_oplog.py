@@ -18,17 +18,17 @@ from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.oplog import needs_backup
-from tiering.backup.mongo.restore import restore
+from tiering.backup.mongo.restore import restore_server
 from tiering.backup.mongo.service import OplogArchiveService
-from tiering.backup.mongo.take import backup
-from tiering.backup.retention import retain
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.mongo.take import take_backup
+from tiering.backup.retention import expire_backups
+from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
 from tiering.model.backup import BackupKind, BackupState, BackupStrategy, StoreStrategy
 from tiering.recovery.plan.drill import choose_points
 from tiering.recovery.recover import plan_recovery
-from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
-from tiering.stores.mongo.server.dump import clear
+from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
+from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import OplogPosition
 
 pytestmark = pytest.mark.slow
@@ -36,12 +36,12 @@ pytestmark = pytest.mark.slow
 
 def assert_restorable_but_for_the_gap(catalogue, into, before, lost):
     for entry in catalogue.entries(MONGODB):  # retention removes nothing until a backup is proven
-        catalogue.mark(entry.backup, BackupState.PROVEN, now(), {})
+        catalogue.mark_state(entry.backup, BackupState.PROVEN, now(), {})
     rules = StoreStrategy(MONGODB, (), {BackupKind.FULL: timedelta(days=30)}, timedelta(days=7))
-    assert not retain(catalogue, BackupStrategy((rules,)), now(), "test", apply=True)[0].plan.refused
+    assert not expire_backups(catalogue, BackupStrategy((rules,)), now(), "test", apply=True)[0].plan.refused
 
     def restored(target):
-        restore(catalogue, target, into, now=now(), is_approved=True)
+        restore_server(catalogue, target, into, now=now(), is_approved=True)
         with MongoServer(into) as server:
             return set(server.collection(ORDERS).distinct("_id"))
 
@@ -63,7 +63,7 @@ def assert_restorable_but_for_the_gap(catalogue, into, before, lost):
 
 
 def test_archiver_continues_when_its_url_points_to_a_new_replica_set(fresh_settings, urls, tmp_path, monkeypatch):
-    catalogue, messages, stop = Catalogue(vault_of(fresh_settings)), [], threading.Event()
+    catalogue, messages, stop = Catalogue(open_vault(fresh_settings)), [], threading.Event()
     with Stack(tmp_path / "old", {"mongo"}) as old, ThreadPoolExecutor() as pool, ExitStack() as until_end:
         url = SecretStr(old.mongo.url("trading"))
         settings = fresh_settings.model_copy(update={"hot_mongo_url": url, "warm_mongo_url": url})
@@ -90,7 +90,7 @@ def test_archiver_continues_when_its_url_points_to_a_new_replica_set(fresh_setti
         wait_until(lambda: len(catalogue.entries(MONGODB)) == 2, "the archiver retries its full backup")
         write_archived(catalogue, url, "after")
         with pytest.raises(errors.NotFound, match="another replica set"):
-            restore(catalogue, "latest", urls[1], now=now(), is_approved=True)
+            restore_server(catalogue, "latest", urls[1], now=now(), is_approved=True)
         MongoBackups(catalogue).make_primary(url)
     service.result()
     assert sum("ALARM" in message for message in messages) == 1, messages
@@ -101,8 +101,8 @@ def test_copy_with_the_same_incarnation_also_leaves_a_gap(urls, catalogue):
     old_url, new_url = urls
     for url in urls:
         with MongoServer(url) as server:
-            clear(server)
-    backup(catalogue, old_url, "main", now())
+            drop_user_databases(server)
+    take_backup(catalogue, old_url, "main", now())
     with Archiver(catalogue, old_url) as archiver:
         before = write_archived(catalogue, old_url, "before")
         write_archived(catalogue, old_url, "last archived")
@@ -110,7 +110,7 @@ def test_copy_with_the_same_incarnation_also_leaves_a_gap(urls, catalogue):
     wait_until(
         lambda: now().timestamp() > OplogPosition.parse(archiver.told[-1].through).seconds + 1, "the next second"
     )
-    copy(old_url, new_url, [ORDERS, f"{RECOVERY}.incarnation"])
+    copy(old_url, new_url, [ORDERS, f"{RECOVERY_DATABASE}.incarnation"])
     lost = write(new_url, "not archived")
     with Archiver(catalogue, new_url) as archiver:
         wait_until(lambda: archiver.has(lost[0]))
@@ -118,7 +118,7 @@ def test_copy_with_the_same_incarnation_also_leaves_a_gap(urls, catalogue):
         # A later entry, so that the backup ends after the refused point.
         with MongoServer(new_url) as server:
             server.database("trading").create_collection("later")
-        backup(catalogue, new_url, "main", now())
+        take_backup(catalogue, new_url, "main", now())
         write_archived(catalogue, new_url, "after")
     assert not needs_backup(catalogue, archiver.told[-1])
     assert_restorable_but_for_the_gap(catalogue, old_url, before, lost)

@@ -15,11 +15,11 @@ import pytest
 
 from tests.backup.mongo.changes import contents
 from tiering.backup.mongo.backups import MongoBackups
-from tiering.backup.mongo.restore import restore
+from tiering.backup.mongo.restore import restore_server
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.dump import clear
-from tiering.stores.mongo.server.entries import joined, merged, parse
+from tiering.stores.mongo.server.dump import drop_user_databases
+from tiering.stores.mongo.server.entries import join_entries, merge_entries, parse_entry
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
@@ -69,7 +69,7 @@ def like(found, expected):
 def test_every_recorded_point_is_restored(points, catalogue, urls):
     first = catalogue.entries(StoreName.MONGODB)[0].backup
     for point in points.values():
-        restore(catalogue, point["at"], urls[1], now=NOW, is_approved=True, backup_id=first.backup_id)
+        restore_server(catalogue, point["at"], urls[1], now=NOW, is_approved=True, backup_id=first.backup_id)
         assert_holds(urls[1], point)
 
 
@@ -77,7 +77,7 @@ def test_every_backup_is_verified_by_a_test_restore(points, catalogue, urls):
     for entry in catalogue.entries(StoreName.MONGODB):
         assert "embedded" in entry.backup.facts
         with MongoServer(urls[1]) as server:
-            clear(server)
+            drop_user_databases(server)
         MongoBackups(catalogue).verify(entry.backup, NOW)
         MongoBackups(catalogue, scratch_server=lambda _: nullcontext(urls[1])).prove(entry.backup, NOW)
         assert_holds(urls[1], points["alter"])
@@ -89,13 +89,15 @@ def test_a_transaction_that_was_archived_after_later_entries_is_replayed_in_orde
     """SecantusDB could log a transaction late; the archiver stored it as a range inside one that it had written."""
     first, late = catalogue.entries(StoreName.MONGODB)[0].backup, 0
     for span in catalogue.logs(StoreName.MONGODB, "main"):
-        entries = merged([catalogue.vault.read(span.stored.name)])
-        inner = [at for at, raw in entries if parse(raw).transaction and entries[0][0] < at < entries[-1][0]]
+        entries = merge_entries([catalogue.vault.read(span.stored.name)])
+        inner = [at for at, raw in entries if parse_entry(raw).transaction and entries[0][0] < at < entries[-1][0]]
         if inner:
             at, late, place = inner[0], late + 1, (StoreName.MONGODB, "main", span.incarnation, 0)
             catalogue.vault.discard([span.stored.name])
-            catalogue.put_log(*place, span.begins, span.ends, joined([one for one in entries if one[0] != at]))
-            catalogue.put_log(*place, str(at), str(at.following), joined([one for one in entries if one[0] == at]))
+            catalogue.put_log(*place, span.begins, span.ends, join_entries([one for one in entries if one[0] != at]))
+            catalogue.put_log(
+                *place, str(at), str(at.following), join_entries([one for one in entries if one[0] == at])
+            )
     assert late
-    restore(catalogue, points["contend"]["at"], urls[1], now=NOW, is_approved=True, backup_id=first.backup_id)
+    restore_server(catalogue, points["contend"]["at"], urls[1], now=NOW, is_approved=True, backup_id=first.backup_id)
     assert_holds(urls[1], points["contend"])

@@ -22,13 +22,13 @@ from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.service import OplogArchiveService
 from tiering.backup.mongo.standalone import GATEWAY
 from tiering.cli.commands import run
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.model.backup import BackupKind, BackupState
-from tiering.originals.store import writing
+from tiering.originals.store import lock_originals
 from tiering.recovery.api import backed_up_sources
 from tiering.recovery.recover import plan_recovery
-from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
-from tiering.stores.mongo.server.dump import BATCH_DOCUMENTS, clear
+from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
+from tiering.stores.mongo.server.dump import BATCH_DOCUMENTS, drop_user_databases
 
 
 def now():
@@ -44,8 +44,8 @@ def url(tmp_path_factory):
 @pytest.fixture
 def database(url):
     with MongoServer(url) as server:
-        clear(server)
-        server.client.drop_database(RECOVERY)
+        drop_user_databases(server)
+        server.client.drop_database(RECOVERY_DATABASE)
         yield server.client.get_default_database()
 
 
@@ -54,7 +54,7 @@ def backups(catalogue, urls):
     @contextmanager
     def emptied(_):
         with MongoServer(urls[1]) as server:
-            clear(server)
+            drop_user_databases(server)
         yield urls[1]
 
     return MongoBackups(catalogue, scratch_server=emptied)
@@ -116,7 +116,9 @@ def test_platform_is_backed_up_by_a_reader_and_restored(database, url, configure
     assert taken["state"] == "PROVEN"
     assert "no PITR" in taken["consistency"]
     assert taken["consistency"] in " ".join(said.err.split())
-    assert backed_up_sources(api.opened()[1], None) == [], "drills and recoveries leave the platform alone"
+    assert backed_up_sources(api.open_configured_catalogue()[1], None) == [], (
+        "drills and recoveries leave the platform alone"
+    )
 
     expected = contents(database)
     database.client.drop_database(database)
@@ -171,7 +173,7 @@ def test_nothing_is_trimmed_during_a_backup(database, backups, configured, fresh
 
     def try_to_trim(_, namespace):
         order.append(namespace)
-        with opened() as stores, pytest.raises(errors.LeaseHeld), writing(stores):
+        with open_current_stores() as stores, pytest.raises(errors.LeaseHeld), lock_originals(stores):
             pass
 
     backups.take(fresh_settings, url, BackupKind.FULL, now(), try_to_trim)

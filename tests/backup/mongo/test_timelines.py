@@ -15,10 +15,10 @@ from tiering import errors
 from tiering.backup.interface import RestoreRequest
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.oplog import needs_backup
-from tiering.backup.mongo.take import backup
+from tiering.backup.mongo.take import take_backup
 from tiering.recovery.recover import plan_recovery
-from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
-from tiering.stores.mongo.server.dump import clear
+from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
+from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import OplogPosition
 
 pytestmark = pytest.mark.slow
@@ -29,8 +29,8 @@ def servers(urls):
     def reset():
         for url in urls:
             with MongoServer(url) as server:
-                clear(server)
-                server.client.drop_database(RECOVERY)
+                drop_user_databases(server)
+                server.client.drop_database(RECOVERY_DATABASE)
 
     reset()
     yield urls
@@ -54,7 +54,7 @@ def insert(catalogue, url, identity):
 def test_a_second_restore_reaches_the_abandoned_timeline_and_latest_is_the_current_one(catalogue, servers):
     (primary, other), backups = servers, MongoBackups(catalogue)
     write(primary, 0)
-    first = backup(catalogue, primary, "main", now())
+    first = take_backup(catalogue, primary, "main", now())
     with Archiver(catalogue, primary) as archiver:
         too_early, wanted, _ = (insert(catalogue, primary, number) for number in (1, 2, 3))
         assert restore(backups, too_early, primary, is_side_copy=True) == {0, 1}
@@ -63,7 +63,7 @@ def test_a_second_restore_reaches_the_abandoned_timeline_and_latest_is_the_curre
         with pytest.raises(errors.BadArgument, match="not on a current timeline"):
             plan_recovery([backups], "latest", {"mongodb": other.get_secret_value()})
         insert(catalogue, primary, 11)
-        second = backup(catalogue, primary, "main", now())
+        second = take_backup(catalogue, primary, "main", now())
         insert(catalogue, primary, 12)
 
     assert restore(backups, "latest", other) == {0, 1, 10, 11, 12}
@@ -78,14 +78,14 @@ def test_a_second_restore_reaches_the_abandoned_timeline_and_latest_is_the_curre
 def test_a_side_copy_is_backed_up_only_once_it_is_declared_the_primary(catalogue, servers):
     (primary, copy), backups = servers, MongoBackups(catalogue)
     write(primary, 1)
-    backup(catalogue, primary, "main", now())
+    take_backup(catalogue, primary, "main", now())
     restore(backups, "latest", copy, is_side_copy=True)
     write(copy, "stray")
     with pytest.raises(errors.PermanentError, match="side copy"):
-        backup(catalogue, copy, "main", now())
+        take_backup(catalogue, copy, "main", now())
 
     backups.make_primary(copy)
-    taken = backup(catalogue, copy, "main", now())
+    taken = take_backup(catalogue, copy, "main", now())
     assert backups.timelines().current.name == taken.incarnation
     with Archiver(catalogue, primary):  # it was a mistake: the primary is still there
         for number in (2, 3):
@@ -96,9 +96,9 @@ def test_a_side_copy_is_backed_up_only_once_it_is_declared_the_primary(catalogue
 def test_latest_follows_another_replica_set_only_once_it_is_declared_the_primary(catalogue, servers):
     (primary, other), backups = servers, MongoBackups(catalogue)
     write(primary, "production")
-    first = backup(catalogue, primary, "main", now())
+    first = take_backup(catalogue, primary, "main", now())
     write(other, "staging")
-    second = backup(catalogue, other, "main", now())
+    second = take_backup(catalogue, other, "main", now())
 
     with pytest.raises(errors.NotFound, match=f"timeline {second.incarnation} is of another replica set"):
         restore(backups, "latest", primary)
@@ -112,15 +112,15 @@ def test_latest_follows_another_replica_set_only_once_it_is_declared_the_primary
 def test_the_oplog_does_not_continue_a_backup_whose_last_writes_the_server_has_lost(catalogue, servers):
     """As after a forced failover to a member that had the archived entries, but not the backed-up ones."""
     (primary, former), backups = servers, MongoBackups(catalogue)
-    backup(catalogue, primary, "main", now())
+    take_backup(catalogue, primary, "main", now())
     with Archiver(catalogue, primary) as archiver:
         insert(catalogue, primary, 1)
     wait_until(
         lambda: now().timestamp() > OplogPosition.parse(archiver.told[-1].through).seconds + 1, "the next second"
     )
-    copy_collections(primary, former, [ORDERS, f"{RECOVERY}.incarnation"])
+    copy_collections(primary, former, [ORDERS, f"{RECOVERY_DATABASE}.incarnation"])
     write(former, "lost")
-    ends = OplogPosition.parse(backup(catalogue, former, "main", now()).ends)
+    ends = OplogPosition.parse(take_backup(catalogue, former, "main", now()).ends)
     wait_until(lambda: now().timestamp() > ends.seconds + 1, "the next second")
     write(primary, 2)
     with Archiver(catalogue, primary) as archiver:

@@ -34,7 +34,7 @@ def clusters_of(other):
 )
 def test_latest_is_the_primary_or_is_refused(other, state):
     clusters = clusters_of(other)
-    assert clusters.state_of(clusters.named("2")) == state
+    assert clusters.state_of(clusters.by_system_id("2")) == state
     if state == "unconfirmed":
         with pytest.raises(NotFound, match=r"(?s)cluster 2 \(PostgreSQL 15\) covers.*--cluster"):
             clusters.choose(None)

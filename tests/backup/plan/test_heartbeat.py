@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.backup.plan.heartbeat import common_beat, continue_from, first_beat, next_beat, validate_chain
+from tiering.backup.plan.heartbeat import common_beat, first_beat, next_beat, plan_resume, validate_chain
 from tiering.model.recovery import Beat
 
 START = datetime(2026, 11, 23, 8, 0, tzinfo=UTC)
@@ -70,11 +70,11 @@ def test_stores_of_two_histories_have_no_common_beat() -> None:
 @given(st.integers(1, 30), st.integers(0, 30))
 def test_service_catches_all_stores_up_before_it_resumes(has: int, behind: int) -> None:
     beats = chain_of(has + behind)
-    newest, missing, problem = continue_from({"a": beats, "b": beats[:has]})
+    newest, missing, problem = plan_resume({"a": beats, "b": beats[:has]})
     assert (newest, problem, missing) == (beats[-1], "", {"a": [], "b": beats[has:]})
 
 
 def test_service_does_not_resume_from_conflicting_or_empty_stores() -> None:
     beats = chain_of(5)
-    assert continue_from({"a": beats, "b": [*beats[:4], replace(beats[4], digest="ab" * 32)]})[2]
-    assert continue_from({"a": [], "b": []}) == (None, {"a": [], "b": []}, "")
+    assert plan_resume({"a": beats, "b": [*beats[:4], replace(beats[4], digest="ab" * 32)]})[2]
+    assert plan_resume({"a": [], "b": []}) == (None, {"a": [], "b": []}, "")

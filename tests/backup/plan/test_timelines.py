@@ -51,7 +51,7 @@ def test_every_time_gives_the_state_that_the_primary_had_or_is_refused():
         assert commits[timelines.choose(None).name] == states[max(states)]
         for second in range(10, max(states) + 1, 5):
             expected = states[second - second % 10]
-            is_hole = any(begins < at(second) < ends for begins, ends in timelines.holes())
+            is_hole = any(begins < at(second) < ends for begins, ends in timelines.unrecoverable_intervals())
             for name in ("", *commits):
                 try:
                     history = commits[timelines.choose(at(second), name).name]
@@ -77,7 +77,11 @@ def test_a_promoted_standby_takes_over_without_a_gap_even_if_its_clock_is_behind
     for begins, ends in ((40, 90), (20, 25)):
         promoted = line(2, begins, ends, 1, 30, continues=True, is_promotion=True)
         timelines = Timelines("postgresql/main", [line(1, 0, 30), promoted])
-        assert (timelines.current, timelines.holes(), timelines.abandoned(promoted)) == (promoted, (), ())
+        assert (timelines.current, timelines.unrecoverable_intervals(), timelines.abandoned_intervals(promoted)) == (
+            promoted,
+            (),
+            (),
+        )
 
 
 @pytest.mark.parametrize(

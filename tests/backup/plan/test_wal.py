@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from tests.backup.plan.entries import NOON, entry, lsn
 from tests.support.growth import calls
 from tiering.backup.plan import wal as recovery
-from tiering.backup.plan.wal import END, RecoveryTarget, TargetKind, WalRange, merge_spans, parse_target
+from tiering.backup.plan.wal import LSN_MAX, RecoveryTarget, TargetKind, WalRange, merge_spans, parse_target
 from tiering.errors import NotFound, PermanentError
 from tiering.model.backup import (
     BackupState,
@@ -77,13 +77,13 @@ def test_inclusiveness_and_timeline_are_kept_and_shown() -> None:
 # -- timelines -------------------------------------------------------------------------------------------------------
 
 HISTORIES = {2: "1\t0/20\tno recovery target specified\n", 3: "1\t0/20\tbefore\n\n2\t0/30\tat # restore point\n"}
-FIRST = (WalRange(1, 0, END),)
+FIRST = (WalRange(1, 0, LSN_MAX),)
 
 
 def test_history_file_parses_to_a_contiguous_path() -> None:
-    assert recovery.parse_history(1, "") == (WalRange(1, 0, END),)
+    assert recovery.parse_history(1, "") == (WalRange(1, 0, LSN_MAX),)
     path = recovery.parse_history(3, HISTORIES[3])
-    assert path == (WalRange(1, 0, 0x20), WalRange(2, 0x20, 0x30), WalRange(3, 0x30, END))
+    assert path == (WalRange(1, 0, 0x20), WalRange(2, 0x20, 0x30), WalRange(3, 0x30, LSN_MAX))
 
 
 def test_newest_timeline_is_the_default() -> None:
@@ -134,7 +134,7 @@ def test_coverage_and_gaps_match_the_archived_positions(spans: list[tuple[int, i
 def test_streaming_resumes_without_leaving_a_gap(spans: list[tuple[int, int]], restart: int) -> None:
     """The archive and the resumed stream together have no gap after the slot's restart LSN."""
     pieces = [piece(low, low + size) for low, size in spans]
-    begins = recovery.resume_at(pieces, WalRange(1, 0, END), restart, SEGMENT)
+    begins = recovery.resume_lsn(pieces, WalRange(1, 0, LSN_MAX), restart, SEGMENT)
     assert begins <= max(restart, max((lsn_number(one.ends) for one in pieces), default=0))
     assert begins % SEGMENT == 0 or begins in {lsn_number(one.ends) for one in pieces}
     if spans and min(low for low, _ in spans) <= restart:
@@ -142,14 +142,14 @@ def test_streaming_resumes_without_leaving_a_gap(spans: list[tuple[int, int]], r
 
 
 def test_new_timeline_is_streamed_from_the_start_of_its_first_segment() -> None:
-    assert recovery.resume_at([], WalRange(2, 0x25, END), 0x90, SEGMENT) == 0x20
-    assert recovery.resume_at([], WalRange(1, 0, END), 0x95, SEGMENT) == 0x90
+    assert recovery.resume_lsn([], WalRange(2, 0x25, LSN_MAX), 0x90, SEGMENT) == 0x20
+    assert recovery.resume_lsn([], WalRange(1, 0, LSN_MAX), 0x95, SEGMENT) == 0x90
 
 
 def test_latest_is_refused_after_a_gap() -> None:
-    recovery.refuse_holes((), RecoveryTarget(TargetKind.LATEST))
+    recovery.require_no_gaps((), RecoveryTarget(TargetKind.LATEST))
     with pytest.raises(NotFound, match=r"gap from 0/10 to 0/18.*up to the gap.*`0/10`"):
-        recovery.refuse_holes((WalRange(1, 0x10, 0x18),), RecoveryTarget(TargetKind.LATEST))
+        recovery.require_no_gaps((WalRange(1, 0x10, 0x18),), RecoveryTarget(TargetKind.LATEST))
 
 
 # -- bases -----------------------------------------------------------------------------------------------------------
@@ -172,10 +172,10 @@ def test_usable_bases_are_complete_not_failed_and_on_the_path() -> None:
     named = [base.backup_id for base in recovery.usable_bases(entries, path, "7", "b1")]
     assert named == ["c", "b1", "b", "a1", "a"], "a named backup and its chain may be FAILED"
     assert "unsure" in [base.backup_id for base in recovery.usable_bases(entries, path, "7", "unsure")]
-    links = recovery.links_of(entries[1].backup, entries)
+    links = recovery.backup_chain(entries[1].backup, entries)
     assert [one.backup_id for one in links] == ["a", "a1"]
     with pytest.raises(NotFound, match="its parent b is missing"):
-        recovery.links_of(entries[3].backup, [entries[3]])
+        recovery.backup_chain(entries[3].backup, [entries[3]])
 
 
 def test_backup_that_ends_after_the_target_is_excluded() -> None:
@@ -187,13 +187,13 @@ def test_backup_that_ends_after_the_target_is_excluded() -> None:
 
 def test_refusals_report_what_is_recoverable() -> None:
     time = RecoveryTarget(TargetKind.TIME, NOON)
-    assert "tiering backup postgresql" in str(recovery.refuse_early([], time))
+    assert "tiering backup postgresql" in str(recovery.target_too_early_error([], time))
     base = entry("a", 0, 4, hours=1).backup
-    assert "before the oldest backup a, which ends at 0/4" in str(recovery.refuse_early([base], time))
+    assert "before the oldest backup a, which ends at 0/4" in str(recovery.target_too_early_error([base], time))
     assert "not in the WAL that was archived" in str(
-        recovery.refuse_early([base], RecoveryTarget(TargetKind.XID, None, "7"))
+        recovery.target_too_early_error([base], RecoveryTarget(TargetKind.XID, None, "7"))
     )
-    late = str(recovery.refuse_late(time, 0x40, NOON))
+    late = str(recovery.target_too_late_error(time, 0x40, NOON))
     assert "ends at 0/40" in late
     assert "2026-11-23 12:00:00" in late
 
@@ -221,7 +221,7 @@ def test_archive_is_evaluated_from_its_newest_full_backup() -> None:
 @given(STRETCHES)
 def test_superseded_ranges_are_redundant(spans: list[tuple[int, int]]) -> None:
     pieces = [piece(low, low + size) for low, size in spans]
-    gone = recovery.superseded(pieces)
+    gone = recovery.superseded_ranges(pieces)
     left = list(pieces)
     for one in gone:
         left.remove(one)
@@ -232,7 +232,7 @@ def test_superseded_ranges_are_redundant(spans: list[tuple[int, int]]) -> None:
 
 
 def test_superseded_compares_only_within_a_timeline_and_incarnation() -> None:
-    assert recovery.superseded([piece(0, 9), piece(2, 4, 2), piece(2, 4, 1, "8")]) == []
+    assert recovery.superseded_ranges([piece(0, 9), piece(2, 4, 2), piece(2, 4, 1, "8")]) == []
 
 
 def test_merges_cross_no_segment_and_have_no_gap() -> None:
@@ -280,7 +280,7 @@ def _streamed(choice: random.Random) -> list[LogRange]:
 @given(STRETCHES, st.integers(2, 5))
 def test_run_to_merge_is_contiguous_and_bounded(stretches: list[tuple[int, int]], count: int) -> None:
     ranges = [piece(begins, begins + length) for begins, length in set(stretches)]
-    run = recovery.choose_run(ranges, count, 24)
+    run = recovery.choose_merge_run(ranges, count, 24)
     assert not run or len(run) >= count
     assert sum(one.stored.stored_bytes for one in run) <= 24
     reach = lsn_number(run[0].begins) if run else 0
@@ -303,6 +303,6 @@ def test_small_ranges_are_merged_up_to_a_gap_or_a_large_range() -> None:
     first, late, second, third = piece(0, 3), piece(1, 2), piece(3, 5), piece(5, 8)
     long, behind, after_hole = piece(8, 30), piece(30, 31), piece(40, 42)
     ranges = [after_hole, behind, long, third, second, late, first]
-    assert recovery.choose_run(ranges, 4, 40) == (first, late, second, third)
-    assert recovery.choose_run(ranges, 5, 40) == ()
-    assert recovery.choose_run([after_hole, behind], 1, 40) == (behind,)
+    assert recovery.choose_merge_run(ranges, 4, 40) == (first, late, second, third)
+    assert recovery.choose_merge_run(ranges, 5, 40) == ()
+    assert recovery.choose_merge_run([after_hole, behind], 1, 40) == (behind,)

@@ -261,7 +261,7 @@ def open_ground(
     own = settings.model_copy(update={"s3_url": settings.s3_url.replace("127.0.0.1", "localhost")})
     with open_stores(own, policies) as stores:
         install.install_schemas(stores)
-        dataset = lifecycle.dataset_named(stores, DATASET)
+        dataset = lifecycle.require_dataset(stores, DATASET)
         install.install_dataset(stores, dataset)
         groups = [(YOUNG, young), (OLD, old), (ANCIENT, ancient)]
         days = [[MIDNIGHT - timedelta(days=first + i) for i in range(n)] for first, n in groups]

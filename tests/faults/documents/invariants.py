@@ -17,7 +17,7 @@ from bson.raw_bson import RawBSONDocument
 from tests.faults.documents.journal import Version, identity, written
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
-from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier
 from tiering.query.api import query
@@ -90,7 +90,7 @@ class Inspector:
 
     def _rows_of(self, unit: UnitRecord) -> list[bytes]:
         if unit.location not in self._objects:
-            with fetched(self.ground.stores, unit) as file:
+            with open_lake_file(self.ground.stores, unit) as file:
                 self._objects[unit.location] = pq.read_table(file, columns=["_raw"])["_raw"].to_pylist()
         return self._objects[unit.location]
 

@@ -32,7 +32,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Dataset, Policies, Span, State, Tier, Transition
 from tiering.policy.parser import parse_policies
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.settings import Settings
 from tiering.stores.ledger.objects import ObjectRecord, list_objects, put_objects
 from tiering.stores.opening import Stores, open_stores
@@ -176,7 +176,7 @@ def open_ground(stack: Stack, directory: Path, seed: int, kills: Mapping[str, in
     own = settings.model_copy(update={"s3_url": settings.s3_url.replace("127.0.0.1", "localhost")})
     with open_stores(own, policies) as stores:
         install.install_schemas(stores)
-        dataset = lifecycle.dataset_named(stores, DATASET)
+        dataset = lifecycle.require_dataset(stores, DATASET)
         ground = FileFaultTarget(stack, settings, policies, stores, dataset, directory)
         due = min(kills.get(Transition.ARCHIVE, 0) * 3 // 2 + 4, ENDED_MONTHS - DUE_MONTHS - 4)
         ended = (kills.get(Transition.EXPIRE, 0) + kills.get(SWEEP, 0)) * 3 // 2 + 4
@@ -209,7 +209,7 @@ def _create(stack: Stack, name: str) -> Settings:
 def _seed(ground: FileFaultTarget, months: list[int]) -> None:
     """Write objects, and have the ledger know them as of months ago: nobody can give an object a date."""
     for month in months:
-        begin = unit_of(NOW - month * MONTH, ground.dataset.unit)[0]
+        begin = unit_bounds(NOW - month * MONTH, ground.dataset.unit)[0]
         for number in range(PER_UNIT):
             key = f"charts/{month:03}-{number}"
             ground.write(key)

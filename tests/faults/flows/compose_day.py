@@ -74,7 +74,7 @@ class ComposeCampaign:
     def timetable(self, is_sample: bool) -> list[tuple[datetime, str, dict]]:
         """List the runs that Prefect's scheduler would create, from the schedules on the server."""
         flows, found = {flow["id"]: flow["name"] for flow in self.api.read_all("flows")}, []
-        for deployment in self.api.read_ours():
+        for deployment in self.api.read_own_deployments():
             name, runs = f"{flows[deployment['flow_id']]}/{deployment['name']}", []
             for schedule in deployment["schedules"]:
                 times = CronSchedule(**schedule["schedule"])._get_dates_generator(n=1440, start=SUNDAY)

@@ -37,7 +37,7 @@ from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, spawn, stop
+from tiering.embedded.processes import ServerCommand, spawn, stop_process
 from tiering.prefect_api import PrefectServer
 
 POLICY = """\
@@ -113,7 +113,7 @@ class SharedPrefectCampaign:
         try:
             yield
         finally:
-            stop(process, signal.SIGTERM, 15.0)
+            stop_process(process, signal.SIGTERM, 15.0)
 
     def carry_out(self, seed: int, is_sample: bool) -> None:
         listen = f"127.0.0.1:{choose_port(set())}"
@@ -148,7 +148,7 @@ class SharedPrefectCampaign:
         """List the runs that Prefect's scheduler would create for the day, from the schedules on the server."""
         api, found = self.shared.api, []
         flows = {flow["id"]: flow["name"] for flow in api.read_all("flows")}
-        for deployment in api.read_ours():
+        for deployment in api.read_own_deployments():
             name = f"{flows[deployment['flow_id']]}/{deployment['name']}"
             self.problems += [f"{name} is deployed"] if UNUSED.search(name) else []
             for schedule in deployment["schedules"]:

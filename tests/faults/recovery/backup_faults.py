@@ -40,7 +40,7 @@ from tests.faults.scenarios import TESTS
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.setups.postgres_backup import KEY, OTHER_KEY
 from tiering import errors
-from tiering.backup.catalogue import RECORDS, UPLOADED, Catalogue
+from tiering.backup.catalogue import RECORDS_PREFIX, UPLOADED, Catalogue
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup
 from tiering.stores.ports import ObjectStore
@@ -328,7 +328,7 @@ def record_cut(play: Play) -> str:
 def record_of(play: Play, bucket: Path) -> Path:
     """Return the file of a backup's record."""
     one = play.backup
-    file = bucket / RECORDS / one.store / one.source / one.backup_id / UPLOADED
+    file = bucket / RECORDS_PREFIX / one.store / one.source / one.backup_id / UPLOADED
     file.chmod(0o600)
     return file
 

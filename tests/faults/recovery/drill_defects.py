@@ -19,9 +19,9 @@ from redis.exceptions import RedisError
 
 from tests.support.setups.drill import DrillPlatform
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.chunks import place_of
+from tiering.backup.chunks import chunk_prefix
 from tiering.backup.plan.heartbeat import first_beat, next_beat
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.model.backup import StoreName, encode_position
 from tiering.model.recovery import Incident
 from tiering.recovery import api, baseline
@@ -88,7 +88,7 @@ class Planting:
 
     def rewrite(self, key: str, change: Callable[[dict[str, Any]], None]) -> None:
         """Change an encrypted catalogue record, using the key."""
-        vault = vault_of(self.settings)
+        vault = open_vault(self.settings)
         record = json.loads(vault.read(key))
         change(record)
         self.drop(key)
@@ -138,7 +138,7 @@ def _needed_log(p: Planting, store: StoreName) -> list[str]:
 
     During a merge a range is stored twice, and damage to only the redundant object is no defect.
     """
-    catalogue = Catalogue(vault_of(p.settings))
+    catalogue = Catalogue(open_vault(p.settings))
     backup_ends = max(encode_position(entry.backup.ends) for entry in catalogue.entries(store, "main"))
     log = catalogue.logs(store, "main")
     spans = {one.stored.name: (encode_position(one.begins), encode_position(one.ends)) for one in log}
@@ -207,7 +207,7 @@ def stale_backup(p: Planting) -> None:
 def wrong_key(p: Planting) -> None:
     other = SecretStr(base64.b64encode(secrets.token_bytes(32)).decode())
     settings = p.settings.model_copy(update={"backup_key": other})
-    vault = vault_of(settings)
+    vault = open_vault(settings)
     p.kit = lambda kit: replace(kit, sources=api.backed_up_sources(Catalogue(vault), None), vault=kit.vault)
 
 
@@ -229,7 +229,7 @@ def slow_copy(p: Planting) -> None:
 
 
 def never_described(p: Planting) -> None:
-    kit = api.kit_of(p.settings)
+    kit = api.build_drill_kit(p.settings)
     p.drop(*p.keys(baseline.PREFIX))
     p.prepared = kit
 
@@ -238,15 +238,15 @@ def _missing_thing(thing: str) -> Callable[[Planting], None]:
     """What a primary had and a restore has not: the description says so, the backup lacks it."""
 
     def plant(p: Planting) -> None:
-        vault = vault_of(p.settings)
-        last = baseline.newest(vault)
+        vault = open_vault(p.settings)
+        last = baseline.read_newest(vault)
         shapes = {name: dict(shape) for name, shape in last.shapes.items()}
         kind = "mongodb" if thing.startswith(("collection", "ttl")) else "postgresql"
         for name in shapes:
             if name.startswith(kind):
                 shapes[name][thing] = "as it was"
         p.drop(*p.keys(baseline.PREFIX))
-        baseline.keep(vault, replace(last, shapes=shapes))
+        baseline.store_if_changed(vault, replace(last, shapes=shapes))
 
     return plant
 
@@ -261,18 +261,18 @@ def role_lost(p: Planting) -> None:
 
 def rows_lost(p: Planting) -> None:
     """The baseline says that every probe had a row on the primary, and the backup has no index bars."""
-    vault = vault_of(p.settings)
-    last = baseline.newest(vault)
+    vault = open_vault(p.settings)
+    last = baseline.read_newest(vault)
     p.drop(*p.keys(baseline.PREFIX))
-    baseline.keep(vault, replace(last, probe_rows=dict.fromkeys(last.probe_rows, 1)))
+    baseline.store_if_changed(vault, replace(last, probe_rows=dict.fromkeys(last.probe_rows, 1)))
 
 
 def rows_never_counted(p: Planting) -> None:
     """A probe finds no rows, and the baseline, like that of an earlier release, does not say what the primary had."""
-    vault = vault_of(p.settings)
-    last = baseline.newest(vault)
+    vault = open_vault(p.settings)
+    last = baseline.read_newest(vault)
     p.drop(*p.keys(baseline.PREFIX))
-    baseline.keep(vault, replace(last, probe_rows={}))
+    baseline.store_if_changed(vault, replace(last, probe_rows={}))
 
 
 def chain_broken(p: Planting) -> None:
@@ -361,12 +361,12 @@ def redis_keys_lost(p: Planting) -> None:
 def redis_empty(p: Planting) -> None:
     """The snapshots load, and hold nothing: taken from masters that had started empty."""
     others = [key for key in p.keys(f"catalogue/{REDIS}/") if key.endswith("UPLOADED")]
-    moment = json.loads(vault_of(p.settings).read(others[0]))["facts"]["moment"]
+    moment = json.loads(open_vault(p.settings).read(others[0]))["facts"]["moment"]
     p.drop(*others)
     for number in range(1, 4):
         with suppress(RedisError), p.world.stack.redis.connect(f"redis-{number}") as node:
             node.execute_command("FLUSHALL")
-    p.world.back_up_redis(Catalogue(vault_of(p.settings)))
+    p.world.back_up_redis(Catalogue(open_vault(p.settings)))
     # The copy's log is older than this set: unless it says that it is as old, there is no moment of both at all.
     for key in p.keys(f"catalogue/{REDIS}/"):
         if key.endswith("UPLOADED"):
@@ -375,7 +375,7 @@ def redis_empty(p: Planting) -> None:
 
 def _chunks(p: Planting, store: StoreName) -> list[str]:
     """The objects that hold what snapshots of a store consist of."""
-    return p.keys(place_of(store, "main"))
+    return p.keys(chunk_prefix(store, "main"))
 
 
 def archive_flipped(p: Planting) -> None:

@@ -24,7 +24,7 @@ from tests.support.setups.drill import DrillPlatform, open_drill_world
 from tiering.embedded import Stack
 from tiering.model.recovery import DrillReport, Incident
 from tiering.recovery.drill import run_drill
-from tiering.recovery.plan.report import codes_of
+from tiering.recovery.plan.report import failure_codes
 
 CASES = [(tier, incident) for tier in (1, 2, 3) for incident in Incident]
 _numbers = count(1)
@@ -62,7 +62,10 @@ def copied_bucket(world: DrillPlatform) -> Iterator[str]:
     name = f"planted-{next(_numbers)}-{secrets.token_hex(3)}"
     client.create_bucket(Bucket=name)
     done: set[str] = set()
-    while missing := {stat.key for stat in world.catalogue.vault.names("") if not stat.key.startswith("lease/")} - done:
+    while (
+        missing := {stat.key for stat in world.catalogue.vault.list_objects("") if not stat.key.startswith("lease/")}
+        - done
+    ):
         for key in sorted(missing):
             # What was merged into another object since it was listed is gone; the next listing has the other.
             with suppress(client.exceptions.NoSuchKey):
@@ -76,7 +79,7 @@ def copied_bucket(world: DrillPlatform) -> Iterator[str]:
 
 def check_planted(defect: Defect, report: DrillReport) -> str:
     """Return why a drill did not find its defect; empty if it did."""
-    codes = codes_of(report)
+    codes = failure_codes(report)
     if report.passed:
         return f"{defect.name}: the drill passed"
     if not set(codes) & set(defect.codes):
@@ -131,9 +134,9 @@ def _cases(world: DrillPlatform, cases: Sequence[tuple[int, Incident]], seed: in
         report = run_case(world, tier, incident, seed)
         took = (report.ended_at - report.began_at).total_seconds()
         seconds += [took] if (tier, incident) == CASES[0] else []
-        say(f"tier {tier} {incident}: {'passed' if report.passed else codes_of(report)} in {took:.0f} s")
+        say(f"tier {tier} {incident}: {'passed' if report.passed else failure_codes(report)} in {took:.0f} s")
         if not report.passed:
-            failed.append(f"tier {tier} {incident}: {', '.join(codes_of(report))}")
+            failed.append(f"tier {tier} {incident}: {', '.join(failure_codes(report))}")
     return {
         "name": "recovery.drill", "seed": seed, "cases": len(cases), "passed": len(cases) - len(failed),
         "tier1_seconds": seconds[0], "failed": failed, "ok": not failed,
@@ -145,7 +148,7 @@ def _planted(world: DrillPlatform, defects: Sequence[Defect], seed: int, say: Sa
     for defect in defects:
         report = run_planted(world, defect, seed)
         problem = check_planted(defect, report)
-        say(f"{defect.name}: {'MISSED: ' + problem if problem else ', '.join(codes_of(report))}")
+        say(f"{defect.name}: {'MISSED: ' + problem if problem else ', '.join(failure_codes(report))}")
         missed += [problem] if problem else []
     return {
         "name": "recovery.planted", "seed": seed, "defects": len(defects), "found": len(defects) - len(missed),

@@ -27,7 +27,7 @@ from tiering.backup.stores.mongo import replay as mongo_replay
 from tiering.embedded import Stack
 from tiering.model.backup import Backup
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.dump import clear
+from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import OplogPosition
 
 Client = MongoClient[dict[str, Any]]
@@ -78,7 +78,7 @@ class Archiver:
         return bool(self.told) and max(OplogPosition.parse(one.through) for one in self.told) > position
 
     def _run(self) -> None:
-        oplog.stream(
+        oplog.stream_oplog(
             self.catalogue,
             self.url,
             self.source,
@@ -86,7 +86,7 @@ class Archiver:
             stop=self._stop,
             on_archived=self.told.append,
             on_gap=self.gaps.append,
-            on_trouble=lambda exc: self.troubles.append(str(exc)),
+            on_error=lambda exc: self.troubles.append(str(exc)),
         )
 
 
@@ -97,7 +97,7 @@ def record(catalogue: Catalogue, stack: Stack, seed: int, changes: int) -> tuple
     backups: list[Backup] = []
 
     def back_up() -> None:
-        backups.append(backup_mongo.backup(catalogue, url, "main", datetime.now(UTC)))
+        backups.append(backup_mongo.take_backup(catalogue, url, "main", datetime.now(UTC)))
 
     with Archiver(catalogue, url) as archiver, Load(url.get_secret_value(), random.Random(seed)) as load:
         client: Client = MongoClient(url.get_secret_value())
@@ -144,7 +144,7 @@ def check(
     client: Client = MongoClient(url.get_secret_value())
     for moment in dice.sample(chosen, min(full, len(chosen))):
         for position, expected in ((moment.first.preceding, moment.before), (moment.last, moment.after)):
-            restore_mongo.restore(catalogue, str(position), url, now=datetime.now(UTC), is_approved=True)
+            restore_mongo.restore_server(catalogue, str(position), url, now=datetime.now(UTC), is_approved=True)
             outcome.full_restores += 1
             outcome.wrong += [f"full {position}: {one}" for one in differences(expected, state_of(client))]
     _bring_forward(catalogue, backup, chosen, url, client, outcome)
@@ -155,14 +155,14 @@ def check(
 def _bring_forward(
     catalogue: Catalogue, backup: Backup, chosen: list[Moment], url: SecretStr, client: Client, outcome: Outcome
 ) -> None:
-    plan = restore_mongo.prepare(
+    plan = restore_mongo.plan_restore(
         catalogue, restore_mongo.OplogTarget(position=chosen[-1].last), "main", backup.backup_id
     )
     with MongoServer(url) as server:
-        clear(server)
+        drop_user_databases(server)
         replay = mongo_replay.OplogReplay(server)
         restore_mongo.load_backup(catalogue, backup, replay, lambda *_: None)
-        waiting = [entry for entries in restore_mongo.read_log(catalogue, plan) for entry in entries]
+        waiting = [entry for entries in restore_mongo.read_oplog(catalogue, plan) for entry in entries]
         for moment in chosen:
             for position, expected in ((moment.first.preceding, moment.before), (moment.last, moment.after)):
                 count = sum(1 for at, _ in waiting if at <= position)

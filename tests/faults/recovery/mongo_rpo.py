@@ -25,7 +25,7 @@ from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.embedded import Stack
 from tiering.embedded.scratch.servers import scratch_mongo
-from tiering.stores.mongo.server.entries import OplogPosition, touched
+from tiering.stores.mongo.server.entries import OplogPosition, affected_documents
 
 Client = MongoClient[dict[str, Any]]
 NAMESPACE = "trading.orders"
@@ -89,7 +89,7 @@ def run(catalogue: Catalogue, directory: Path, seed: int, kills: int, restore_ev
 def _round(catalogue: Catalogue, directory: Path, source: str, seconds: float, losses: Losses) -> None:
     with Stack(directory, services={"mongo"}) as stack:
         url = SecretStr(stack.mongo.url("admin"))
-        backup_mongo.backup(catalogue, url, source, datetime.now(UTC))
+        backup_mongo.take_backup(catalogue, url, source, datetime.now(UTC))
         with Archiver(catalogue, url, source) as archiver:
             writer = _Writer(url)
             thread = threading.Thread(target=writer.run)
@@ -104,8 +104,8 @@ def _round(catalogue: Catalogue, directory: Path, source: str, seconds: float, l
             stack.kill("mongo")
             thread.join()
     shutil.rmtree(directory)
-    plan = restore_mongo.prepare(catalogue, restore_mongo.OplogTarget(), source)
-    found = touched(raw for entries in restore_mongo.read_log(catalogue, plan) for _, raw in entries)
+    plan = restore_mongo.plan_restore(catalogue, restore_mongo.OplogTarget(), source)
+    found = affected_documents(raw for entries in restore_mongo.read_oplog(catalogue, plan) for _, raw in entries)
     kept = {int.from_bytes(identity[1:], "little") for namespace, identity in found if namespace == NAMESPACE}
     lost = [at for number, at in writer.acknowledged.items() if number not in kept and at < killed]
     losses.kills += 1
@@ -120,7 +120,7 @@ def _round(catalogue: Catalogue, directory: Path, source: str, seconds: float, l
 def _restore(catalogue: Catalogue, source: str, losses: Losses) -> None:
     """Restore what is left, and look for a hole in it: writes came one after another."""
     with scratch_mongo() as url:
-        restore_mongo.restore(catalogue, "latest", url, now=datetime.now(UTC), source=source)
+        restore_mongo.restore_server(catalogue, "latest", url, now=datetime.now(UTC), source=source)
         client: Client = MongoClient(url.get_secret_value())
         database, _, name = NAMESPACE.partition(".")
         numbers = sorted(document["_id"] for document in client[database][name].find({}, {"_id": 1}))

@@ -34,8 +34,8 @@ from tests.support.setups.postgres_backup import MEMORY, SOURCE, ArchivedPostgre
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind, parse_target
-from tiering.backup.postgres.clusters import scan_of
-from tiering.backup.postgres.restore import ResolvedTarget, RestoredDirectory, resolve
+from tiering.backup.postgres.clusters import open_wal_scan
+from tiering.backup.postgres.restore import ResolvedTarget, RestoredDirectory, resolve_target
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.embedded import Stack
 from tiering.embedded.s3 import BUCKETS, REGION
@@ -127,8 +127,8 @@ def check_moments(world: ArchivedPostgres, chosen: list[tuple[RecoveryTarget, in
     together: dict[str, list[tuple[ResolvedTarget, RecoveryTarget, int]]] = {}
     for target, last in chosen:
         try:
-            with world.scratch.directory() as near, scan_of(world.catalogue, SOURCE, world.tools, near) as scan:
-                moment = resolve(world.catalogue, scan, target, SOURCE)
+            with world.scratch.directory() as near, open_wal_scan(world.catalogue, SOURCE, world.tools, near) as scan:
+                moment = resolve_target(world.catalogue, scan, target, SOURCE)
         except errors.TieringError as exc:
             outcome.wrong.append(f"{target}: {exc}")
             continue
@@ -162,7 +162,7 @@ def write_history(world: ArchivedPostgres, choice: random.Random) -> tuple[list[
                     names[f"point {len(names)}"] = len(entries) - 1
                     world.execute(f"SELECT pg_create_restore_point('point {len(names) - 1}')")
                 if choice.random() < 0.05:
-                    WalServer(world.url).switch()
+                    WalServer(world.url).switch_segment()
                 if len(entries) // (ROWS_PER_ROUND // 3) > len(world.catalogue.entries()) - 1:
                     world.backup(BackupKind.INCREMENTAL)
         finally:

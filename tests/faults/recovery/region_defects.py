@@ -16,7 +16,7 @@ from tests.support.wait import wait_until
 from tiering.regions.config import read_region_policy
 from tiering.regions.failover import open_failover
 from tiering.regions.lease import RegionLease
-from tiering.regions.mirror import mirrors_of
+from tiering.regions.mirror import open_mirrors
 
 DRILL_LIFE = timedelta(seconds=12)
 """The lease duration. Bucket timestamps have one-second resolution, and renewals may be late on a busy machine."""
@@ -48,7 +48,7 @@ def guarded(world: TwoRegions) -> Iterator[None]:
         while not stop.wait(1):
             lease.renew(tenure)
 
-    files, *others = sorted(mirrors_of(world.settings, EAST, WEST), key=lambda mirror: mirror.pair.name != "files")
+    files, *others = sorted(open_mirrors(world.settings, EAST, WEST), key=lambda mirror: mirror.pair.name != "files")
     for mirror in (files, *others):
         mirror.catch_up()
     threads = [threading.Thread(target=renew), threading.Thread(target=files.run, args=(stop, print))]
@@ -72,7 +72,7 @@ def nobody_guards(world: TwoRegions) -> Iterator[None]:
 def lease_not_renewed(world: TwoRegions) -> Iterator[None]:
     lease = lease_of(world)
     lease.take(EAST, datetime.now(UTC))
-    wait_until(lambda: (found := lease.current()) and found.silent_for > DRILL_LIFE / 3, "the lease is old")
+    wait_until(lambda: (found := lease.current_tenure()) and found.silent_for > DRILL_LIFE / 3, "the lease is old")
     yield
 
 

@@ -280,7 +280,7 @@ def _wholes(world: BackedUpServers, starts: Starts, until_end: ExitStack) -> lis
         found.append(
             Whole(
                 "the lake",
-                lambda: restore_lake.restore(world.catalogue(), lake.warm, target),
+                lambda: restore_lake.restore_in_place(world.catalogue(), lake.warm, target),
                 lambda: not list(target.list()),
                 lambda: target.delete([stat.key for stat in target.list()]),
             )
@@ -296,12 +296,12 @@ def _postgres(world: BackedUpServers, starts: Starts) -> None:
 
 
 def _redis(world: BackedUpServers, backup: Backup, starts: Starts) -> None:
-    with restore_redis.load(world.catalogue(), backup, starts.redis, MEMORY) as copy:
+    with restore_redis.open_loaded_backup(world.catalogue(), backup, starts.redis, MEMORY) as copy:
         assert copy.keys
 
 
 def _mongo(world: BackedUpServers, into: SecretStr) -> None:
-    restore_mongo.restore(world.catalogue(), restore_mongo.LATEST, into, now=datetime.now(UTC), source=SOURCE)
+    restore_mongo.restore_server(world.catalogue(), restore_mongo.LATEST, into, now=datetime.now(UTC), source=SOURCE)
 
 
 def _databases(client: MongoClient[dict[str, object]]) -> list[str]:

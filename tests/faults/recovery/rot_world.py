@@ -36,7 +36,7 @@ from tiering.backup.lake import take as backup_lake
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.postgres import restore as restore_postgres
-from tiering.backup.postgres.wal.archive import LogArchive, newest_of
+from tiering.backup.postgres.wal.archive import LogArchive, newest_backup
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
@@ -54,7 +54,7 @@ from tiering.recovery import baseline, evidence
 from tiering.stores.objects.s3 import S3Objects
 
 KEY = SecretStr(b64encode(bytes(range(32))).decode())
-SIGNER = evidence.EvidenceSigner.of(bytes(range(32)))
+SIGNER = evidence.EvidenceSigner.from_secret(bytes(range(32)))
 RECORDS = "catalogue: "
 KEYS, DOCUMENTS, FILES = 300, 400, 12
 
@@ -131,8 +131,8 @@ class BackedUpServers:
         steps += [Step(f"checks in the {RECORDS}{one.backup_id}", partial(self._checks, one)) for one in self.backups]
         steps += [Step(f"{one.store} {one.backup_id}", self._reads_of(one)) for one in self.backups]
         steps += [Step(f"log of timeline {number}", partial(self._log, number)) for number in self._timelines()]
-        steps.append(Step("expected", lambda: baseline.around(self.vault, self.taken_at)))
-        steps.append(Step("evidence", lambda: evidence.history(self.vault, [SIGNER.public])))
+        steps.append(Step("expected", lambda: baseline.read_around(self.vault, self.taken_at)))
+        steps.append(Step("evidence", lambda: evidence.read_history(self.vault, [SIGNER.public_key])))
         return [self.watched(step) for step in steps]
 
     def watched(self, step: Step) -> Step:
@@ -160,33 +160,33 @@ class BackedUpServers:
     def _log(self, timeline: int) -> None:
         catalogue = self.catalogue()
         logs = [one for one in catalogue.logs(StoreName.POSTGRESQL, SOURCE) if one.timeline == timeline]
-        newest = newest_of(catalogue, SOURCE)
+        newest = newest_backup(catalogue, SOURCE)
         size = int(str(newest.facts["wal_segment_bytes"]))
         archive = LogArchive(catalogue, SOURCE, newest.incarnation, size, timeline)
         for begins in sorted({lsn_number(one.begins) // size * size for one in logs}):
-            archive.segment(begins)
+            archive.read_segment(begins)
         assert archive.histories is not None
 
     def _postgres(self, backup: Backup) -> None:
         restore_postgres.verify_backup(self.catalogue(), backup)
 
     def _mongo(self, backup: Backup) -> None:
-        restore_mongo.prepare(self.catalogue(), restore_mongo.OplogTarget(), backup.source, backup.backup_id)
+        restore_mongo.plan_restore(self.catalogue(), restore_mongo.OplogTarget(), backup.source, backup.backup_id)
 
     def _redis(self, backup: Backup) -> None:
-        with suppress(Started), restore_redis.load(self.catalogue(), backup, _started, MEMORY):
+        with suppress(Started), restore_redis.open_loaded_backup(self.catalogue(), backup, _started, MEMORY):
             raise AssertionError("unreachable")
 
     def _files(self, backup: Backup) -> None:
         with tempfile.TemporaryDirectory(dir=MEMORY) as home:
-            restore_files.restore(self.vault, backup, Path(home) / "restored", outside_links=True)
-            restore_files.check(backup, Path(home) / "restored")
+            restore_files.restore_snapshot(self.vault, backup, Path(home) / "restored", outside_links=True)
+            restore_files.check_restored_files(backup, Path(home) / "restored")
 
     def _lake(self, backup: Backup) -> None:
-        table, versions = backup_lake.inventory(self.vault, backup)
+        table, versions = backup_lake.read_inventory(self.vault, backup)
         for version in versions:
             if version.sha256:
-                restore_lake.bytes_of(self.vault, table, version)
+                restore_lake.read_version(self.vault, table, version)
 
     def _reads_of(self, backup: Backup) -> Callable[[], None]:
         readers = {
@@ -272,7 +272,7 @@ def _fill_mongo(world: BackedUpServers, url: SecretStr) -> None:
         posts = client["rot"]["posts"]
         posts.insert_many({"_id": number, "text": f"post {number}" * 20} for number in range(DOCUMENTS))
         wait_until(lambda: archiver.told, what="the archiver has begun")
-        world.backups.append(backup_mongo.backup(catalogue, url, SOURCE, datetime.now(UTC)))
+        world.backups.append(backup_mongo.take_backup(catalogue, url, SOURCE, datetime.now(UTC)))
         for number in range(3):
             seen = len(archiver.told)
             posts.insert_many({"_id": DOCUMENTS * (number + 1) + n} for n in range(DOCUMENTS))
@@ -285,8 +285,8 @@ def _fill_redis(world: BackedUpServers, url: SecretStr, choice: random.Random) -
     for number in range(KEYS):
         client.set(f"rot:{number}", choice.randbytes(choice.randrange(500)))
     catalogue = world.catalogue()
-    world.backups.append(backup_redis.backup(catalogue, url, SOURCE, datetime.now(UTC)))
-    world.backups.append(backup_redis.backup(catalogue, url, SOURCE, datetime.now(UTC), kind=BackupKind.AOF))
+    world.backups.append(backup_redis.take_backup(catalogue, url, SOURCE, datetime.now(UTC)))
+    world.backups.append(backup_redis.take_backup(catalogue, url, SOURCE, datetime.now(UTC), kind=BackupKind.AOF))
     for number in range(KEYS):
         client.delete(f"rot:{number}")
 
@@ -301,7 +301,7 @@ def _fill_files(world: BackedUpServers, directory: Path, choice: random.Random) 
         (StoreName.APPLICATION_DATA, SnapshotSources({"charts": tree})),
         (StoreName.CONFIGURATION, SnapshotSources(texts=texts)),
     ):
-        backup = backup_files.backup(world.catalogue(), store, sources, datetime.now(UTC))
+        backup = backup_files.take_snapshot(world.catalogue(), store, sources, datetime.now(UTC))
         assert backup is not None
         world.backups.append(backup)
 
@@ -314,8 +314,8 @@ def _fill_lake(world: BackedUpServers, lake: InstalledTable) -> None:
     stores = lake.stores
     buckets = {"lake": stores.objects, "files": stores.files}
     names = {"lake": stores.objects.bucket, "files": stores.files.bucket}
-    pointed = partial(lake_walk.pointers, stores.warm)
-    found = backup_lake.backup(world.catalogue(), buckets, pointed, datetime.now(UTC), names=names)
+    pointed = partial(lake_walk.read_table_pointers, stores.warm)
+    found = backup_lake.take_inventory(world.catalogue(), buckets, pointed, datetime.now(UTC), names=names)
     world.backups.append(found)
 
 
@@ -324,10 +324,10 @@ def _fill_records(world: BackedUpServers) -> None:
     catalogue, vault = world.catalogue(), world.vault
     for backup in world.backups:
         for state in (BackupState.VERIFIED, BackupState.FAILED, BackupState.PROVEN):
-            catalogue.mark(backup, state, datetime.now(UTC), {"bytes": backup.size_bytes}, "of the past")
+            catalogue.mark_state(backup, state, datetime.now(UTC), {"bytes": backup.size_bytes}, "of the past")
     world.taken_at = datetime.now(UTC)
-    baseline.keep(
+    baseline.store_if_changed(
         vault, baseline.PrimaryBaseline(world.taken_at, {"hot_pg": "trading"}, {"postgresql/trading": {"table a": "b"}})
     )
     for number in range(2):
-        evidence.keep(vault, SIGNER, f"drill-{number}", {"passed": True, "rto_s": 41.2}, None)
+        evidence.store_record(vault, SIGNER, f"drill-{number}", {"passed": True, "rto_s": 41.2}, None)

@@ -38,7 +38,7 @@ from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres import restore as restore_postgres
 from tiering.backup.postgres import take as backup_postgres
-from tiering.backup.postgres.restore import check_reached
+from tiering.backup.postgres.restore import check_target_reached
 from tiering.backup.redis import restore as restore_redis
 from tiering.backup.redis import take as backup_redis
 from tiering.backup.stores.postgres.programs import PgTools
@@ -89,7 +89,7 @@ class PostgresSubject(Subject):
     kind: BackupKind = BackupKind.FULL
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        return backup_postgres.backup(catalogue, self.url, SOURCE, self.kind, now)
+        return backup_postgres.take_backup(catalogue, self.url, SOURCE, self.kind, now)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         timeline = int(str(backup.facts["timeline"]))
@@ -100,11 +100,11 @@ class PostgresSubject(Subject):
         """Restore to a target and read the journal."""
         scratch = LocalScratchPostgres(near or MEMORY)
         with scratch.directory() as private:
-            restored = restore_postgres.restore(
+            restored = restore_postgres.restore_directory(
                 catalogue, target, private / "data", SOURCE, PgTools(self.programs), backup_id=backup_id
             )
             with scratch.start(restored.directory, "tiering") as server:
-                check_reached(restored, server)
+                check_target_reached(restored, server)
                 return rows_of(server.url(DATABASE))
 
 
@@ -128,7 +128,7 @@ class MongoSubject(Subject):
     into: SecretStr
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        return backup_mongo.backup(catalogue, self.url, SOURCE, now)
+        return backup_mongo.take_backup(catalogue, self.url, SOURCE, now)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         return self.bring(catalogue, backup.ends, backup)
@@ -136,7 +136,7 @@ class MongoSubject(Subject):
     def bring(self, catalogue: Catalogue, target: str, backup: Backup) -> Contents:
         """Restore to a target on the scratch server and read it."""
         now = datetime.now(UTC)
-        restore_mongo.restore(
+        restore_mongo.restore_server(
             catalogue, target, self.into, now=now, source=SOURCE, is_approved=True, backup_id=backup.backup_id
         )
         return documents_of(self.into)
@@ -162,10 +162,10 @@ class RedisSubject(Subject):
     kind: BackupKind = BackupKind.FULL
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        return backup_redis.backup(catalogue, self.url, SOURCE, now, kind=self.kind)
+        return backup_redis.take_backup(catalogue, self.url, SOURCE, now, kind=self.kind)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
-        with restore_redis.load(catalogue, backup, scratch_redis, near or MEMORY) as copy:
+        with restore_redis.open_loaded_backup(catalogue, backup, scratch_redis, near or MEMORY) as copy:
             return keys_of(copy.urls[0])
 
 
@@ -174,13 +174,15 @@ class FilesSubject(Subject):
     """A directory of application data."""
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        found = backup_files.backup(catalogue, StoreName.APPLICATION_DATA, SnapshotSources({"": self.place}), now)
+        found = backup_files.take_snapshot(
+            catalogue, StoreName.APPLICATION_DATA, SnapshotSources({"": self.place}), now
+        )
         assert found is not None
         return found
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
         with tempfile.TemporaryDirectory(dir=near or MEMORY) as home:
-            restore_files.restore(catalogue.vault, backup, Path(home) / "restored")
+            restore_files.restore_snapshot(catalogue.vault, backup, Path(home) / "restored")
             return files_of(Path(home) / "restored")
 
 
@@ -189,11 +191,11 @@ class LakeSubject(Subject):
     """An inventory of a bucket, its copies read back."""
 
     def backup(self, catalogue: Catalogue, now: datetime) -> Backup:
-        return backup_lake.backup(catalogue, {"lake": DirectoryObjects(self.place)}, dict, now)
+        return backup_lake.take_inventory(catalogue, {"lake": DirectoryObjects(self.place)}, dict, now)
 
     def restore(self, catalogue: Catalogue, backup: Backup, near: Path | None = None) -> Contents:
-        table, versions = backup_lake.inventory(catalogue.vault, backup)
-        return {one.key: restore_lake.bytes_of(catalogue.vault, table, one) for one in versions}
+        table, versions = backup_lake.read_inventory(catalogue.vault, backup)
+        return {one.key: restore_lake.read_version(catalogue.vault, table, one) for one in versions}
 
 
 def rows_of(url: SecretStr) -> Contents:

@@ -44,9 +44,9 @@ from tiering.embedded.processes import find_descendants, spawn
 from tiering.embedded.regions.link import RegionLink
 from tiering.regions.config import read_regions
 from tiering.regions.embedded import require_primary
-from tiering.regions.failover import open_failover, switch
+from tiering.regions.failover import open_failover, run_switch
 from tiering.regions.guard import FencingWatchdog, GuardConfig, LeaseGuard
-from tiering.regions.loss import count_lost
+from tiering.regions.loss import count_lost_rows
 from tiering.regions.status import open_probes, poll_regions
 from tiering.regions.stores.fence import PostgresFence
 from tiering.settings import load_settings
@@ -180,7 +180,7 @@ class Campaign:
             failover = open_failover(settings, POLICY, to, lambda _: None, self.life)
             failover = replace(failover, status=lambda _: poll_regions(POLICY, {to: places[to]}, datetime.now(UTC)))
             plan = failover.plan()
-            return switch(settings, failover, plan, "the campaign", plan.phrase).epoch
+            return run_switch(settings, failover, plan, "the campaign", plan.phrase).epoch
 
     def judge_failover(self, here: Writer, there: Writer, epoch: int, is_synchronous: bool) -> None:
         old, new = self.pair.stacks[self.pair.leader], self.pair.stacks[self.pair.follower]
@@ -194,7 +194,7 @@ class Campaign:
         missed, opened_at = len(here.lost_in(new)), min(there.journal.values())
         kept = old.directory / f"postgres.before-epoch-{epoch}"
         reported = sum(
-            one.inserted for one in count_lost(PgTools(find_postgres_bin()), kept, [new.settings().hot_pg_url])
+            one.inserted for one in count_lost_rows(PgTools(find_postgres_bin()), kept, [new.settings().hot_pg_url])
         )
         self.pair.forget_the_replaced()
         self.counts.update(

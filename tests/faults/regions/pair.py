@@ -24,7 +24,7 @@ from tiering.embedded.regions.link import RegionLink
 from tiering.embedded.stack import REGIONS, SERVICES
 from tiering.model.regions import Role
 from tiering.policy.parser import parse_policies
-from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.regions.embedded import start_embedded_regions
 from tiering.regions.status import collect_status
 from tiering.settings import load_settings
@@ -42,7 +42,10 @@ class AlternatingRegions:
         file.write_text(f"{RULES}\nregions: {{primary: {EAST}, backups: [{WEST}], witness: {POLICY.witness}}}\n")
         east.write_env(self.env, {"TIERING_REGIONS_DIR": str(directory), "TIERING_POLICIES": str(file)})
         execute(east, "CREATE TABLE public.orders (n int PRIMARY KEY)")
-        with open_stores(east.settings(), parse_policies(RULES, "")) as stores, HeartbeatWriter(ledgers_of(stores)):
+        with (
+            open_stores(east.settings(), parse_policies(RULES, "")) as stores,
+            HeartbeatWriter(open_beat_ledgers(stores)),
+        ):
             start_embedded_regions(east, POLICY, self.env)
         self.stacks = {EAST: east, WEST: Stack(east.directory / REGIONS / WEST, services)}
         self.leader, self.follower = EAST, WEST

@@ -15,7 +15,7 @@ from tests.faults.rows import OUT, merge
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.two_regions import POLICY
 from tiering.model.regions import Step
-from tiering.regions.failover import open_failover, switch
+from tiering.regions.failover import open_failover, run_switch
 
 WITHOUT_WRITES = (Step.FENCED, Step.DRAINED, Step.PROMOTED, Step.VERIFIED)
 
@@ -28,7 +28,7 @@ def switch_once(pair: AlternatingRegions) -> tuple[float, int, int]:
     failover = open_failover(pair.settings, POLICY, pair.follower, lambda _: None)
     plan = failover.plan()
     assert plan.is_planned, plan.outlook
-    seconds = dict(switch(pair.settings, failover, plan, "the campaign", plan.phrase).seconds)
+    seconds = dict(run_switch(pair.settings, failover, plan, "the campaign", plan.phrase).seconds)
     lost = sum(len(writer.lost_in(pair.stacks[pair.follower])) for writer in writers)
     print(f"{plan.phrase}: {lost} lost; {', '.join(f'{step} {took} s' for step, took in seconds.items())}", flush=True)
     return sum(seconds[step] for step in WITHOUT_WRITES), sum(len(writer.journal) for writer in writers), lost

@@ -232,7 +232,7 @@ def open_ground(
     with open_stores(own, policies) as stores:
         install.install_tables(stores)
         writers_url = surround(settings)
-        dataset = lifecycle.dataset_named(stores, shape.dataset)
+        dataset = lifecycle.require_dataset(stores, shape.dataset)
         install.install_dataset(stores, dataset)
         days = [
             [MIDNIGHT - timedelta(days=first + i) for i in range(n)]

@@ -16,7 +16,7 @@ from tests.faults.tables.grounds import TableFaultTarget
 from tests.faults.tables.journal import Key
 from tests.faults.verdict import Verdict
 from tiering.errors import NotFound
-from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span
@@ -67,7 +67,7 @@ class Inspector:
                 layers.append(fetch(connection, select))
         with stores.warm.transaction("look", "warm", read_only=True) as connection:
             layers.append(fetch(connection, select))
-            units = ledger.units(connection, self.ground.dataset.name)
+            units = ledger.read_units(connection, self.ground.dataset.name)
             self._compare_partitions(connection, units, verdict)
         cold = [unit for unit in units if unit.tier == "cold"]
         layers.append([row for unit in cold for row in self._rows_of(unit)])
@@ -104,7 +104,7 @@ class Inspector:
     def _rows_of(self, unit: UnitRecord) -> Rows:
         if unit.location not in self._objects:
             rows: Rows = []
-            with fetched(self.ground.stores, unit) as file:
+            with open_lake_file(self.ground.stores, unit) as file:
                 for batch in parquet.read_parquet_batches(file, self._columns):  # type: ignore[arg-type]
                     rows += [tuple(_plain(row[name]) for name in self.shape.columns) for row in batch.to_pylist()]
             self._objects[unit.location] = rows
@@ -121,7 +121,7 @@ class Inspector:
         attached = {
             name
             for parent in (f"warm.{self.shape.dataset}", f"warm.{self.shape.dataset}_packed")
-            for name in partitions.children(connection, parent)
+            for name in partitions.child_tables(connection, parent)
         }
         said = {unit.location for unit in units if unit.tier == "warm"}
         verdict.broken += [f"{name} is attached, not in the ledger" for name in sorted(attached - said)]
@@ -155,7 +155,7 @@ class Inspector:
                 )
             verdict.broken += [f"left over: {name}" for (name,) in left]
         with stores.hot.transaction("look", "hot") as connection:
-            sealed = partitions.children(connection, f"hot.{self.shape.dataset}_sealed")
+            sealed = partitions.child_tables(connection, f"hot.{self.shape.dataset}_sealed")
             verdict.broken += [f"still sealed: {name}" for name in sealed]
             ((late,),) = fetch(connection, f"SELECT count(*) FROM hot.{self.shape.dataset}_late")
             verdict.broken += [f"{late} rows still late"] if late else []

@@ -14,7 +14,7 @@ from prefect.client.orchestration import get_client
 from prefect.settings import PREFECT_API_URL, temporary_settings
 
 from deployments.runtime.events import emit_alert_events
-from flows.regions import ALONE, failback, failover, region_drill, replication
+from flows.regions import ONE_REGION_MESSAGE, failback, failover, region_drill, replication
 from tasks.drill import APPROVAL_ATTEMPTS
 from tests.faults.recovery.region_defects import guarded
 from tests.flows.late_approval import approve_late
@@ -24,7 +24,7 @@ from tests.support.setups.two_regions import open_regions
 from tiering.embedded import Stack
 from tiering.model.regions import Step
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import evaluate
+from tiering.monitor.plan.alerts import evaluate_rules
 from tiering.monitor.plan.notices import Notification
 from tiering.regions.candidate import open_candidate
 from tiering.regions.config import read_region_policy
@@ -66,7 +66,7 @@ def lost(own: Settings, stack: Stack, monkeypatch: pytest.MonkeyPatch, tmp_path:
 def test_flows_do_nothing_with_a_single_region(own: Settings) -> None:
     for run in (replication, partial(failover, WEST), failback, region_drill):
         state = run(return_state=True)
-        assert (state.is_completed(), state.name, state.message) == (True, "Skipped", ALONE)
+        assert (state.is_completed(), state.name, state.message) == (True, "Skipped", ONE_REGION_MESSAGE)
 
 
 def test_the_drill_of_two_regions_has_a_task_for_each_stage(prefect: None, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,15 +85,15 @@ def test_failover_waits_for_the_confirmation_phrase(lost: Settings) -> None:
     one = open_failover(lost, read_region_policy(lost.policies), WEST, print)
 
     def answer_wrongly(phrase: str) -> str:
-        assert one.lease.current() is None
+        assert one.lease.current_tenure() is None
         return "yes"
 
     state = answered(lambda: failover(WEST, return_state=True), *[answer_wrongly] * APPROVAL_ATTEMPTS)
     assert state.is_cancelled(), state.message
-    assert one.lease.current() is None
+    assert one.lease.current_tenure() is None
     state = answered(lambda: failover(WEST, return_state=True), lambda phrase: phrase)
     assert state.message == f"{WEST} has replaced {EAST}, approved by Ada; reconciled: the stores agree"
-    assert getattr(one.lease.current(), "region", "") == WEST
+    assert getattr(one.lease.current_tenure(), "region", "") == WEST
     assert state.result().epoch == 1
     graph = upstream_tasks(state, 12)
     assert graph["promote postgresql/main"] == ["let replicas catch up"]
@@ -110,7 +110,7 @@ def test_a_second_failover_is_refused_while_one_runs(lost: Settings) -> None:
         state = answered(lambda: failover(WEST, return_state=True), lambda phrase: phrase)
     assert state.is_failed()
     assert "the first run has held it" in (state.message or "")
-    assert first.lease.current() is None
+    assert first.lease.current_tenure() is None
 
 
 def test_failover_needs_no_prefect_server_after_the_approval(
@@ -156,9 +156,9 @@ def test_killed_failover_resumes_without_a_second_approval(lost: Settings) -> No
 
 def test_lag_alert_fires_and_starts_the_replication_flow(prefect: None) -> None:
     copy = f"{WEST}, redis/main"
-    assert not evaluate({}, {Series("region_lag", copy): 9.0}, 0.0)
-    assert evaluate({}, {Series("region_lag", copy): 12.0}, 0.0).keys() == {("RegionBehind", copy)}
-    standings = evaluate({}, {Series("region_lag", copy): 31.0}, 0.0)
+    assert not evaluate_rules({}, {Series("region_lag", copy): 9.0}, 0.0)
+    assert evaluate_rules({}, {Series("region_lag", copy): 12.0}, 0.0).keys() == {("RegionBehind", copy)}
+    standings = evaluate_rules({}, {Series("region_lag", copy): 31.0}, 0.0)
     assert standings.keys() == {("RegionBehind", copy), ("RegionFarBehind", copy)}
     assert all(one.is_firing for one in standings.values())
     deployment = str(replication.to_deployment("all").apply())

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.builders import dataset
-from tiering.ingest.files.api import prepare_all
+from tiering.ingest.files.api import validate_files
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation, ParseProblems, parse_notation
 from tiering.ingest.files.plan.zones import require_zone
@@ -36,7 +36,7 @@ def prepared(path: Path, *options: str, zone: str = "", notation: Notation | Non
     """Return the validated tables of a file. `options` are values for --set, and `more` other column options."""
     column_options = ColumnOptions(dict(option.split("=", 1) for option in options), **more)  # type: ignore[misc]
     notation = notation or parse_notation("", "", require_zone(zone) if zone else None, False)
-    (tables,) = prepare_all([path], TARGET, column_options, notation)
+    (tables,) = validate_files([path], TARGET, column_options, notation)
     return tables
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from tests.ingest.files.parsing import TARGET, read
 from tiering import errors
-from tiering.ingest.files.api import prepare
+from tiering.ingest.files.api import validate_file
 from tiering.ingest.files.formats import find_files
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation
@@ -62,7 +62,7 @@ def test_raw_copy_is_used_only_if_postgresql_parses_the_file_identically(
 ) -> None:
     path = tmp_path / "bars.csv"
     path.write_text(content)
-    (ready,) = prepare(path, TARGET, ColumnOptions({}), Notation())
+    (ready,) = validate_file(path, TARGET, ColumnOptions({}), Notation())
     stream = ready.reader.sheet.plain(ready.reader.layout.skipped) if ready.summary.is_plain else None
     assert (stream is not None) == is_sent
     if stream:

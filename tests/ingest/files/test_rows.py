@@ -16,7 +16,7 @@ from tests.ingest.files.parsing import HEADER
 from tests.support.servers.older_postgres import older_postgres
 from tests.support.setups.table_dataset import InstalledTable, days_ago, open_world
 from tiering import errors
-from tiering.ingest.files.api import load, load_file, prepare, target_of
+from tiering.ingest.files.api import describe_target, load, load_file, validate_file
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation
 from tiering.settings import Settings
@@ -62,7 +62,7 @@ def test_no_digit_is_rounded_away_on_postgresql_15(fresh_settings: Settings, tmp
 
 def test_partition_creation_reports_progress(world: InstalledTable, tmp_path: Path) -> None:
     path, reported = write(tmp_path, HEADER + GOOD.replace("06-19", "01-02") + GOOD.replace("06-19", "01-03")), []
-    ready = prepare(path, target_of(world.stores, "market_bars"), ColumnOptions({}), Notation())
+    ready = validate_file(path, describe_target(world.stores, "market_bars"), ColumnOptions({}), Notation())
     for _ in range(2):
         load(world.stores, ready, on_partition=reported.append)
     assert reported == ["partition 1 of 2", "partition 2 of 2"]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.ingest.files.parsing import PRICES, TARGET, read
 from tiering import errors
-from tiering.ingest.files.api import prepare, prepare_all
+from tiering.ingest.files.api import validate_file, validate_files
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation, parse_notation
 
@@ -99,7 +99,7 @@ def test_unknown_column_beside_complete_prices_is_skipped(tmp_path: Path) -> Non
 
 def test_worksheet_of_notes_is_skipped_and_reported() -> None:
     assert_bars("with_notes.xlsx", (*CN, "source=x"), DAYS)
-    (table,) = prepare(SAMPLES / "with_notes.xlsx", TARGET, ColumnOptions(CN_SOURCE), Notation())
+    (table,) = validate_file(SAMPLES / "with_notes.xlsx", TARGET, ColumnOptions(CN_SOURCE), Notation())
     assert table.reader.sheet.notes == ("Read me",)
 
 
@@ -146,7 +146,7 @@ def test_fractional_volume_requires_the_round_option() -> None:
 
 def test_negative_adjusted_prices_are_reported(tmp_path: Path) -> None:
 
-    (table,) = prepare(SAMPLES / "qfq.csv", TARGET, ColumnOptions({}), Notation())
+    (table,) = validate_file(SAMPLES / "qfq.csv", TARGET, ColumnOptions({}), Notation())
     assert table.summary.rows == 12
     assert table.summary.violations == {"open, high, low and close are above zero and finite": (6, [2, 4, 6, 8, 10])}
 
@@ -215,7 +215,7 @@ def test_ambiguous_volume_unit_is_rejected(tmp_path: Path) -> None:
     path.write_text("日期,开盘,收盘,最高,最低,成交量\n2024-01-02,10.11,10.32,10.45,10.02,12345\n")
     with pytest.raises(errors.SchemaMismatch, match=r"成交量 could be in shares or in lots.*成交量=volume\*100"):
         read(path, *CN, "source=x")
-    (tables,) = prepare_all([path], TARGET, ColumnOptions(CN_SOURCE, {"成交量": "volume*100"}), Notation())
+    (tables,) = validate_files([path], TARGET, ColumnOptions(CN_SOURCE, {"成交量": "volume*100"}), Notation())
     assert tables[0].summary.preview[0]["volume"] == "1234500"
 
 

@@ -17,7 +17,7 @@ from tests.ingest.files.parsing import PRICES, prepared, read
 from tests.support.seeds import choose_seed
 from tiering import errors
 from tiering.ingest.files import text
-from tiering.ingest.files.api import prepare
+from tiering.ingest.files.api import validate_file
 from tiering.ingest.files.formats import open_sheets
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation
@@ -223,7 +223,9 @@ def test_other_datasets_take_spaced_names_units_and_nested_values(tmp_path):
     (tmp_path / "a.json").write_text(json.dumps([row, row]) + json.dumps([row]))
     pq.write_table(pa.Table.from_pylist([row | {"raw": {"n": 14}}]), tmp_path / "b.parquet")
     for name, raws in (("a.json", [row["raw"]] * 3), ("b.parquet", [{"n": 14}])):
-        (table,) = prepare(tmp_path / name, LoadTarget("statements", "ts", columns), ColumnOptions({}), Notation())
+        (table,) = validate_file(
+            tmp_path / name, LoadTarget("statements", "ts", columns), ColumnOptions({}), Notation()
+        )
         found = [
             (one["line_number"], Decimal(one["net_income"]), json.loads(one["raw"])) for one in table.summary.preview
         ]

@@ -136,7 +136,9 @@ def test_times_as_numbers_are_read_right_or_refused(chance):
         except ParseError:
             assert max(minutes) < 60 or step == 60
             continue
-        assert [clocks.since_midnight(one, chosen) for one in numbers] == [timedelta(minutes=one) for one in minutes]
+        assert [clocks.parse_clock_number(one, chosen) for one in numbers] == [
+            timedelta(minutes=one) for one in minutes
+        ]
         read_right += 1
     assert read_right > 200
 

@@ -12,7 +12,7 @@ from pymongo import MongoClient
 
 from tests.support.commands import environment
 from tiering.ingest.platform.plan.values import parse_export_times
-from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 
 SAMPLES = sorted((Path(__file__).parent / "samples").glob("*.json"))
 
@@ -25,10 +25,10 @@ def source(stack, fresh_settings, monkeypatch, tmp_path):
     url, file = fresh_settings.hot_mongo_url.get_secret_value(), tmp_path / "platform.env"
     file.write_text(f"MONGODB_CONNECTION_STRING={url}\n")
     with closing(MongoClient(url)) as client:
-        client.drop_database(HOME)
+        client.drop_database(MAIN_DATABASE)
         for sample in SAMPLES:
             for name, documents in json.loads(sample.read_text())["data"].items():
                 parsed = [parse_export_times(name, one) | {"_id": ObjectId(one["_id"])} for one in documents]
-                client[HOME][name].insert_many(parsed)
-        yield client[HOME], str(file)
-        client.drop_database(HOME)
+                client[MAIN_DATABASE][name].insert_many(parsed)
+        yield client[MAIN_DATABASE], str(file)
+        client.drop_database(MAIN_DATABASE)

@@ -56,7 +56,7 @@ def test_copy_converts_every_collection_exactly_once(adoption: Adoption) -> None
 
     # A later copy adds the new rows, even to units that have left the hot tier.
     for name in ("index_bars", "news"):
-        dataset = lifecycle.dataset_named(stores, name)
+        dataset = lifecycle.require_dataset(stores, name)
         install.prepare_units(stores, dataset, LATE.replace(year=2027))
         plan = lifecycle.plan_dataset(stores, dataset, LATE.replace(year=2027))
         for move_id in lifecycle.begin_moves(stores, plan):

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.setups.adoption import Adoption, quiet
 from tests.support.setups.platform_database import LATE
-from tiering.erasure.api import erase, plan_erasure
+from tiering.erasure.api import erase_person, plan_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.ingest.platform import api as ops
 
@@ -28,7 +28,7 @@ def test_copy_follow_and_verify_skip_erased_people(adoption: Adoption) -> None:
     assert datasets_with(trader) >= {"user_configurations", "positions", "user_activity"}
     assert datasets_with(author) >= {"social_posts", "analysis_sessions"}
     for person in (trader, author):
-        erase(stores, person, "request 17", "test", ERASED_AT)
+        erase_person(stores, person, "request 17", "test", ERASED_AT)
 
     assert ops.follow_once(stores, platform, quiet).written == 0
     assert sum(one.written for one in ops.copy(stores, platform, quiet)[0]) == 0

@@ -18,7 +18,7 @@ from tiering.cli.commands import run
 from tiering.errors import BadArgument
 from tiering.ingest.platform import api as ops
 from tiering.ingest.platform.detect import collection_named
-from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 
 
 def as_text(value: Any) -> Any:
@@ -33,7 +33,7 @@ def as_text(value: Any) -> Any:
 
 
 def every_collection(adoption: Adoption) -> dict[str, list[dict[str, Any]]]:
-    databases = [adoption.client[name] for name in (HOME, adoption.other)]
+    databases = [adoption.client[name] for name in (MAIN_DATABASE, adoption.other)]
     named = ((one, name) for one in databases for name in one.list_collection_names())
     return {name: list(one[name].find()) for one, name in named if not name.startswith("system.")}
 

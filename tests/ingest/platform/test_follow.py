@@ -24,11 +24,11 @@ from tiering.ingest.platform import api as ops
 from tiering.ingest.platform.api import ROUNDS_PER_COMPARISON, follow_once
 from tiering.ingest.platform.plan.routes import DATASETS
 from tiering.ingest.platform.stores import ledger
-from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.monitor.data import collect_data
-from tiering.monitor.plan.alerts import evaluate, firing
+from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
 from tiering.originals.stores.ledger import followed_until
 from tiering.query.api import query
 from tiering.stores.opening import open_stores
@@ -56,7 +56,7 @@ def assert_in_sync(adoption: Adoption) -> None:
 
 def write_more(adoption: Adoption) -> None:
     """Simulate platform activity: a new bar, an updated bar, a duplicated article, a task update and two trades."""
-    database, home, other = adoption.database, adoption.client[HOME], adoption.client[adoption.other]
+    database, home, other = adoption.database, adoption.client[MAIN_DATABASE], adoption.client[adoption.other]
     database.add_bar("600519", "2025-12-21", "baostock", NOW)
     adoption.expected.bars["600519", "1d", "2025-12-21", "baostock"] = ("10.50000000", "2000", "21000.00")
     home["stock_daily_quotes"].update_one(
@@ -84,7 +84,7 @@ def test_each_round_copies_the_new_writes(adoption: Adoption) -> None:
     assert written(adoption) == {}
 
     write_more(adoption)
-    adoption.client[HOME]["stock_daily_quotes"].delete_many({"created_at": EARLY, "trade_date": "2025-06-05"})
+    adoption.client[MAIN_DATABASE]["stock_daily_quotes"].delete_many({"created_at": EARLY, "trade_date": "2025-06-05"})
     done = follow_once(adoption.stores, adoption.platform, quiet)
     assert {one.dataset: one.written for one in done.datasets if one.written} == TRADED | {
         "index_bars": 2,
@@ -126,7 +126,7 @@ def test_a_policy_without_originals_is_followed_as_before(adoption: Adoption, ca
     adoption.stores = replace(stores, policies=older)
     assert written(adoption) == adoption.expected.counts | adoption.expected.states
     assert "Copy the dataset `originals`" in caplog.text
-    adoption.client[HOME]["stock_daily_quotes"].delete_many({"created_at": EARLY, "trade_date": "2025-06-05"})
+    adoption.client[MAIN_DATABASE]["stock_daily_quotes"].delete_many({"created_at": EARLY, "trade_date": "2025-06-05"})
     assert follow_once(adoption.stores, adoption.platform, quiet).deleted == {"stock_daily_quotes": 6}
     kept = follow_once(stores, adoption.platform, quiet).originals
     assert kept.new == sum(one.documents for one in adoption.platform.collections())
@@ -134,7 +134,7 @@ def test_a_policy_without_originals_is_followed_as_before(adoption: Adoption, ca
 
 def test_alerts_fire_for_lag_and_for_stale_bars(adoption: Adoption) -> None:
     def alerts(at: datetime) -> set[str]:
-        return {name for name, _ in firing(evaluate({}, collect_data(adoption.stores, at).values, 0))}
+        return {name for name, _ in firing_keys(evaluate_rules({}, collect_data(adoption.stores, at).values, 0))}
 
     tuesday = datetime(2025, 7, 15, 1, tzinfo=UTC)  # before the open; the newest bar is Friday's
     written(adoption)
@@ -150,7 +150,7 @@ def test_a_change_reaches_units_that_have_left_the_hot_tier(adoption: Adoption) 
     follow_once(stores, adoption.platform, quiet)
 
     def move(name: str) -> None:
-        dataset = lifecycle.dataset_named(stores, name)
+        dataset = lifecycle.require_dataset(stores, name)
         install.prepare_units(stores, dataset, LATE.replace(year=2027))
         plan = lifecycle.plan_dataset(stores, dataset, LATE.replace(year=2027))
         for move_id in lifecycle.begin_moves(stores, plan):
@@ -171,13 +171,13 @@ def test_full_comparison_finds_a_change_without_a_timestamp(adoption: Adoption) 
     follow_once(stores, adoption.platform, quiet)
     write_more(adoption)  # advances the watermarks past the document inserted below
     follow_once(stores, adoption.platform, quiet)
-    adoption.client[HOME]["stock_financial_data"].insert_one(
+    adoption.client[MAIN_DATABASE]["stock_financial_data"].insert_one(
         {"_id": "text", "code": "600519", "report_period": "20250630", "data_source": "akshare"}
     )
     assert written(adoption) == {}
     turn = len(DATASETS) + DATASETS.index("financial_statements")
-    state = replace(ledger.followed(stores, address), rounds=turn * ROUNDS_PER_COMPARISON)
-    ledger.put_followed(stores, address, state)
+    state = replace(ledger.read_progress(stores, address), rounds=turn * ROUNDS_PER_COMPARISON)
+    ledger.put_progress(stores, address, state)
     assert written(adoption) == {"financial_statements": 1}
 
 
@@ -199,7 +199,9 @@ def test_follow_command_reports_its_lag_and_stops_on_sigint(
     assert json.loads(capsys.readouterr().out)["number"] == 2
 
     def interrupt() -> None:
-        wait_until(lambda: ledger.followed(adoption.stores, adoption.platform.address).rounds == 3, "a third round")
+        wait_until(
+            lambda: ledger.read_progress(adoption.stores, adoption.platform.address).rounds == 3, "a third round"
+        )
         os.kill(os.getpid(), signal.SIGINT)
 
     person = threading.Thread(target=interrupt)

@@ -18,7 +18,7 @@ from tests.support.setups.platform_database import HOURS, LATE
 from tests.support.setups.table_dataset import POLICIES
 from tiering.access import INFERENCE, SESSION, open_sync_access
 from tiering.ingest.platform import api
-from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 
 PAGE = (Path(__file__).parents[3] / "docs/guides/platform.md").read_text()
 AT = datetime(2025, 12, 3, 2, 15, tzinfo=UTC)
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.slow
 
 def add_cases(adoption):
     """Add a share that only AKShare has, statements whose newest is not the latest, scored posts and a new user."""
-    home = adoption.client[HOME]
+    home = adoption.client[MAIN_DATABASE]
     adoption.database.add_bar("000004", "2025-06-03", "akshare", LATE)
     statements = (("tushare", "20241231", "20250429"), ("tushare", "20250331", "20250429"), ("akshare", "20251231", ""))
     home.stock_financial_data.insert_many(

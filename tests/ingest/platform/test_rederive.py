@@ -15,7 +15,7 @@ from tests.support.move_units import cool
 from tests.support.setups.platform_database import LATE, PlatformDatabase, identity
 from tests.upgrade.releases import check_out
 from tiering.cli.commands import run
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.query.api import query
 from tiering.stores.postgres.connection import execute, fetch
 
@@ -29,7 +29,7 @@ FROM_A_FILE = (
 
 
 def everything():
-    with opened() as stores:
+    with open_current_stores() as stores:
         found = {name: query(stores, f"SELECT {what} FROM {name}").to_pylist() for name, what in SELECTED.items()}
         with stores.hot.transaction("read", "positions") as connection:
             found["positions"] = fetch(connection, "TABLE hot.positions")
@@ -37,7 +37,7 @@ def everything():
 
 
 def add_from_a_file():
-    with opened() as stores, stores.hot.transaction("write", "a bar") as connection:
+    with open_current_stores() as stores, stores.hot.transaction("write", "a bar") as connection:
         execute(connection, FROM_A_FILE)
 
 
@@ -58,7 +58,7 @@ def test_wrong_values_and_keys_are_corrected_in_the_lake(source, fresh_two_datab
     add_from_a_file()
     add_bar("00700", "2025-06-03", "baostock", LATE, market="HK")
     assert run(["install"]) == 0
-    with opened() as stores:
+    with open_current_stores() as stores:
         for name in SELECTED:
             cool(stores, name)
 
@@ -73,7 +73,7 @@ def test_wrong_values_and_keys_are_corrected_in_the_lake(source, fresh_two_datab
     assert rederive() == planned == {"index_bars": 5, "financial_statements": 1, "news": 1, "positions": 1}
     assert rederive() == {}
     assert run(["adopt", "verify", file]) == 0
-    with opened() as stores:
+    with open_current_stores() as stores:
         for name in SELECTED:
             cool(stores, name)
     corrected = everything()

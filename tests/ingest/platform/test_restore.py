@@ -20,11 +20,11 @@ from tests.support.setups.gateway import GatewayWithTwin
 from tests.support.setups.platform_database import LATE, PASSWORD, PlatformDatabase
 from tiering import errors
 from tiering.cli.commands import run
-from tiering.erasure.api import erase
+from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.gateway import api as gateway
 from tiering.ingest.platform import api
-from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.originals.confidential import PREFIX
 from tiering.originals.retention import discard_unused
 from tiering.originals.store import Originals
@@ -53,7 +53,7 @@ class RestorablePlatform(GatewayWithTwin):
         unknown = [{"_id": one, "note": PASSWORD, "pattern": Regex("a", "i"), "zero": -0.0} for one in odd]
         other["it's 新"].insert_many(unknown, bypass_document_validation=True)
         self.platform = self.enter_context(closing(PlatformServer(self.settings.platform_url, [OTHER])))
-        api.make_ready(self.stores)
+        api.install_targets(self.stores)
 
     def follow(self) -> api.FollowRound:
         return api.follow_once(self.stores, self.platform, quiet)
@@ -67,11 +67,11 @@ class RestorablePlatform(GatewayWithTwin):
         return sum(one.trimmed for one in gateway.trim(self.stores, self.settings, [], NOW, quiet))
 
     def contents(self):
-        return contents(self.server, HOME, OTHER)
+        return contents(self.server, MAIN_DATABASE, OTHER)
 
     def lose(self) -> None:
         self.stop()
-        for name in (HOME, OTHER, "tiering_gateway", "tiering_recovery"):
+        for name in (MAIN_DATABASE, OTHER, "tiering_gateway", "tiering_recovery"):
             self.server.drop_database(name)
 
     def restore(self, progress=quiet) -> dict[str, int]:
@@ -179,7 +179,7 @@ def test_either_side_can_go_back_in_time(site):
     assert site.differences() == {"originals": 4}
     api.copy(site.stores, site.platform, quiet)
     site.lose()
-    assert site.restore() == {f"{HOME}.{BARS}": 4}
+    assert site.restore() == {f"{MAIN_DATABASE}.{BARS}": 4}
 
 
 @pytest.mark.slow
@@ -187,13 +187,13 @@ def test_an_erasure_outlives_follow_and_restore(site):
     site.follow()
     cool(site.stores)
     store, name = Originals(site.stores), site.database.trader
-    assert erase(site.stores, DataSubject(name), "request 1", "test", NOW)["complete"]
+    assert erase_person(site.stores, DataSubject(name), "request 1", "test", NOW)["complete"]
     site.follow()
     assert site.differences() == {}
 
     def in_vault():
         vault = store.confidential.vault
-        return any(b"li@example.org" in vault.read(one.key) for one in vault.names(PREFIX))
+        return any(b"li@example.org" in vault.read(one.key) for one in vault.list_objects(PREFIX))
 
     assert (discard_unused(store, timedelta(days=30), NOW), in_vault()) == (0, True)
     assert (discard_unused(store, timedelta(days=30), NOW + timedelta(days=30)), in_vault()) == (1, False)
@@ -230,7 +230,9 @@ def test_without_a_backup_key_secrets_are_stored_nowhere_and_reported(site, capl
 
 @pytest.mark.slow
 def test_a_login_that_cannot_see_stubs_follows_only_until_the_first_trim(site):
-    site.server.admin.command("createUser", "reader", pwd="p", roles=[{"role": "read", "db": d} for d in (HOME, OTHER)])
+    site.server.admin.command(
+        "createUser", "reader", pwd="p", roles=[{"role": "read", "db": d} for d in (MAIN_DATABASE, OTHER)]
+    )
     url = SecretStr(f"mongodb://reader:p@{site.platform.address}/?authSource=admin")
     site.platform = site.enter_context(closing(PlatformServer(url, [OTHER])))
     assert site.follow().originals.new > 500

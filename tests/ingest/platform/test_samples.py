@@ -15,7 +15,7 @@ from tests.support.setups.platform_database import HOURS
 from tests.support.setups.table_dataset import POLICIES
 from tiering.access import open_sync_access
 from tiering.cli.commands import run
-from tiering.context import opened
+from tiering.context import open_current_stores
 from tiering.ingest.platform.checks import check
 from tiering.ingest.platform.stores.mongo import platform_of
 from tiering.query.api import query
@@ -27,7 +27,7 @@ BEGIN, END = datetime(2024, 1, 1, tzinfo=UTC), datetime(2027, 1, 1, tzinfo=UTC)
 
 
 def rows(select):
-    with opened() as stores:
+    with open_current_stores() as stores:
         return sorted(tuple(row.values()) for row in query(stores, select).to_pylist())
 
 
@@ -91,7 +91,7 @@ def test_verify_checks_values_without_the_conversion(source, capsys):
     hot.news.update_one({"symbol": "00700"}, {"$set": {"symbol": "000700"}})
     hot.research_reports.update_many({}, [{"$set": {"created_at": {"$subtract": ["$created_at", shift]}}}])
     scaled = "UPDATE hot.index_bars SET volume = volume * 100, amount = amount * 1000 WHERE source = 'tushare'"
-    with opened() as stores, closing(platform_of(file)) as platform:
+    with open_current_stores() as stores, closing(platform_of(file)) as platform:
         with stores.hot.transaction("spoil", "bars") as connection:
             execute(connection, scaled)
         findings = check(stores, platform, lambda *_: None)

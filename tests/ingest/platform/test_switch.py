@@ -10,8 +10,8 @@ from tests.support.setups.adoption import Adoption, assert_migrated, quiet
 from tests.support.setups.platform_database import LATE
 from tiering.errors import PermanentError
 from tiering.ingest.platform import api as ops
-from tiering.ingest.platform.api import follow_once, go_back, switch
-from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ingest.platform.api import follow_once, switch, undo_switchover
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 from tiering.stores.postgres.connection import execute, fetch
 
 pytestmark = pytest.mark.slow
@@ -20,7 +20,7 @@ AT = LATE.replace(year=2026)
 
 
 def test_switchover_is_refused_while_the_platform_writes(adoption: Adoption) -> None:
-    quotes = adoption.client[HOME]["market_quotes"]
+    quotes = adoption.client[MAIN_DATABASE]["market_quotes"]
 
     def write(_count: int, name: str) -> None:
         if name == "stock_news":  # write during the read, as a running platform does
@@ -55,9 +55,9 @@ def test_newer_rows_survive_after_the_switchover(adoption: Adoption) -> None:
     with pytest.raises(PermanentError, match="stock_daily_quotes changed after the switchover"):
         switch(stores, platform, AT, quiet)
 
-    assert go_back(stores, platform) == (done, {"audit_log": 1})
+    assert undo_switchover(stores, platform) == (done, {"audit_log": 1})
     with pytest.raises(PermanentError, match="there has been no switchover"):
-        go_back(stores, platform)
+        undo_switchover(stores, platform)
     ops.copy(stores, platform, quiet)
     assert _newest_close(adoption) == 10.5, "the platform is authoritative again"
 
@@ -65,7 +65,7 @@ def test_newer_rows_survive_after_the_switchover(adoption: Adoption) -> None:
 def test_going_back_does_not_count_the_platforms_own_later_dates(adoption: Adoption) -> None:
     done, _ = switch(adoption.stores, adoption.platform, LATE, quiet)
     assert done.ahead["audit_log"] > 0
-    assert go_back(adoption.stores, adoption.platform) == (done, {})
+    assert undo_switchover(adoption.stores, adoption.platform) == (done, {})
 
 
 def _newest_close(adoption: Adoption) -> float:

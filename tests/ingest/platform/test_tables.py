@@ -8,8 +8,8 @@ from datetime import date, timedelta
 import pytest
 
 from tiering.ingest.platform.plan import records
-from tiering.ingest.platform.tables import PART_CHARACTERS, compared, load_wanted
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.ingest.platform.tables import PART_CHARACTERS, load_differences, open_comparison
+from tiering.lifecycle.planning.survey import require_dataset
 
 pytestmark = pytest.mark.slow
 
@@ -25,20 +25,20 @@ def statement(day, company, revenue):
         "code": f"{company:06}", "report_period": "20231231", "report_type": "quarterly", "data_source": "tushare",
         "ann_date": f"{announced:%Y%m%d}", "revenue": revenue, "notes": NOTES,
     }  # fmt: skip
-    return records.statement(document).values
+    return records.convert_statement(document).values
 
 
 def test_long_rows_in_any_order_are_loaded_once_and_compared_in_every_part(adoption):
     stores, dice = adoption.stores, random.Random(SEED)
-    dataset = dataset_named(stores, "financial_statements")
+    dataset = require_dataset(stores, "financial_statements")
     keys = [(day, company) for day in range(DAYS) for company in range(COMPANIES)]
     rows = [("later", statement(*key, 2)) for key in keys] + [("earlier", statement(*key, 1)) for key in keys[::3]]
     dice.shuffle(rows)
-    with compared(stores, dataset, rows) as comparison:
-        assert load_wanted(comparison, stores, dataset, is_replacing=True) == comparison.rows == len(keys)
+    with open_comparison(stores, dataset, rows) as comparison:
+        assert load_differences(comparison, stores, dataset, is_replacing=True) == comparison.rows == len(keys)
 
     changed = [("later", statement(day, company, 2 if company else 3)) for day, company in keys]
     changed.append(("later", statement(DAYS - 1, COMPANIES, 2)))
-    with compared(stores, dataset, changed) as comparison:
+    with open_comparison(stores, dataset, changed) as comparison:
         differences = [comparison.differences() for _ in comparison.parts()]
     assert differences == [(0, 3), (0, 3), (1, 2)]

@@ -15,7 +15,7 @@ from tests.support.setups.platform_database import AGGREGATED, HOURS, identity
 from tiering import errors
 from tiering.ingest.files.plan.bar_units import decide_batches
 from tiering.ingest.platform.plan import records, users
-from tiering.ingest.platform.plan.bars import bar, bars_in
+from tiering.ingest.platform.plan.bars import bars_in, convert_bar
 from tiering.ingest.platform.plan.values import Unusable
 
 AT = datetime(2026, 3, 2, 9, tzinfo=UTC)
@@ -59,7 +59,7 @@ def converted(documents):
     batches, found = decide_batches(lambda: bars_in(documents)), []
     for document in documents:
         try:
-            row = bar(document, batches).values
+            row = convert_bar(document, batches).values
             found.append((row["volume"], row["amount"] and Decimal(row["amount"]), row["source"]))
         except Unusable:
             found.append(None)
@@ -133,14 +133,14 @@ def saved(**fields):
 @pytest.mark.parametrize(
     ("convert", "fields", "is_local"),
     [
-        (records.article, {"data_source": "akshare"}, True),
-        (records.article, AGGREGATED | {"summary": ""}, True),  # AKShare's, saved by the news sync
-        (records.article, AGGREGATED | {"url": ""}, True),  # Tushare's
-        (records.article, AGGREGATED, False),
-        (records.article, AGGREGATED | {"content": "文" * 300, "summary": "文" * 200 + "..."}, False),
-        (records.article, {"data_source": "market_news"}, False),
-        (records.post, {"data_source": "api", "crawler_version": "1.0"}, False),
-        (records.post, {"data_source": "crawler_weibo", "crawler_version": "1.0"}, True),
+        (records.convert_article, {"data_source": "akshare"}, True),
+        (records.convert_article, AGGREGATED | {"summary": ""}, True),  # AKShare's, saved by the news sync
+        (records.convert_article, AGGREGATED | {"url": ""}, True),  # Tushare's
+        (records.convert_article, AGGREGATED, False),
+        (records.convert_article, AGGREGATED | {"content": "文" * 300, "summary": "文" * 200 + "..."}, False),
+        (records.convert_article, {"data_source": "market_news"}, False),
+        (records.convert_post, {"data_source": "api", "crawler_version": "1.0"}, False),
+        (records.convert_post, {"data_source": "crawler_weibo", "crawler_version": "1.0"}, True),
     ],
 )
 def test_every_path_gives_the_same_time(convert, fields, is_local, age_hours):
@@ -150,12 +150,12 @@ def test_every_path_gives_the_same_time(convert, fields, is_local, age_hours):
 
 def test_clock_time_in_place_of_a_missing_one_is_utc():
     at = AT - timedelta(milliseconds=250)
-    assert records.article(saved(data_source="akshare", publish_time=at)).values["publish_time"] == at
+    assert records.convert_article(saved(data_source="akshare", publish_time=at)).values["publish_time"] == at
 
 
 def test_article_of_unknown_origin_is_set_aside():
     with pytest.raises(Unusable, match="uncertain time zone"):
-        records.article(saved(data_source="multi_source", publish_time=AT - HOURS))
+        records.convert_article(saved(data_source="multi_source", publish_time=AT - HOURS))
 
 
 @pytest.mark.parametrize("label", [{}, {"market": "CN"}, {"market_type": "A股"}])
@@ -172,21 +172,31 @@ def test_article_of_unknown_origin_is_set_aside():
 )
 def test_hong_kong_codes_are_kept_in_every_collection(code, symbol, label):
     document = saved(**label, symbol=code, publish_time=AT, report_period="20251231", quantity=1, avg_cost=1)
-    converters = records.article, records.post, records.task, records.report, records.statement
-    assert {convert(document).values["symbol"] for convert in (*converters, users.position, users.order)} == {symbol}
+    converters = (
+        records.convert_article,
+        records.convert_post,
+        records.convert_task,
+        records.convert_report,
+        records.convert_statement,
+    )
+    assert {
+        convert(document).values["symbol"] for convert in (*converters, users.convert_position, users.convert_order)
+    } == {symbol}
     listed = saved(favorites=[label | {"stock_code": code}])
-    assert users.favourites(listed).values["settings"]["watchlist"] == [symbol]
-    row = bar(quote("akshare", 1, 20.0, 1e6, 2e7, code), {}).values
+    assert users.convert_favourites(listed).values["settings"]["watchlist"] == [symbol]
+    row = convert_bar(quote("akshare", 1, 20.0, 1e6, 2e7, code), {}).values
     assert (row["symbol"], row["market"]) == (symbol, "HK" if len(symbol) == 5 else "CN")
 
 
 def test_fields_are_kept_or_reported():
-    (tag,) = users.tag(saved(name="长期")).values["settings"]["tags"]
+    (tag,) = users.convert_tag(saved(name="长期")).values["settings"]["tags"]
     assert (tag["_id"], tag["created_at"]) == (str(identity(AT, 1)), "2026-03-02T09:00:00Z")
-    assert "available_qty" in users.position(saved(code="600901", quantity=1, avg_cost=1, available_qty=0)).omitted
-    assert bar(quote("baostock", 1, 20.0, 1e6, 2e7) | {"isST": 0.0}, {}).omitted == ("isST",)
+    assert (
+        "available_qty" in users.convert_position(saved(code="600901", quantity=1, avg_cost=1, available_qty=0)).omitted
+    )
+    assert convert_bar(quote("baostock", 1, 20.0, 1e6, 2e7) | {"isST": 0.0}, {}).omitted == ("isST",)
 
 
 @pytest.mark.parametrize("status", ["success", "failed", "missed", "running"])
 def test_only_a_completed_job_is_a_success(status):
-    assert records.job(saved(status=status, timestamp=AT)).values["success"] is (status == "success")
+    assert records.convert_job(saved(status=status, timestamp=AT)).values["success"] is (status == "success")

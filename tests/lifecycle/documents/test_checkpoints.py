@@ -65,7 +65,7 @@ def test_score_out_of_range_quarantines_only_its_unit(fresh_settings: Settings) 
         }
         (stopped,) = [r for r in receipts if r.state is State.QUARANTINED]
         assert stopped.problem.startswith("sentiment_in_range: 1 violation")
-        lifecycle.release(world.stores, stopped.unit, "test", "another scale")
+        lifecycle.release_unit(world.stores, stopped.unit, "test", "another scale")
         assert [r.state for r in world.run(Transition.HOT_TO_WARM)] == [State.COMMITTED]
         # Text in a numeric field is type drift: it is counted but never stops a move.
         assert world.left(world.hot) == 0

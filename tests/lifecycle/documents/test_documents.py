@@ -16,11 +16,11 @@ from tests.support.setups.document_dataset import InstalledCollection, open_docu
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.lifecycle.planning.survey import survey
+from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.sweep import sweep
 from tiering.model import Span, State, Tier, Transition
-from tiering.policy.spans import add, unit_of
+from tiering.policy.spans import add_span, unit_bounds
 from tiering.settings import Settings
 from tiering.stores.ledger.move_details import MoveDetails
 
@@ -126,16 +126,16 @@ def test_next_run_retires_the_source_after_a_crash(world: InstalledCollection) -
     (move_id,) = world.begin(Transition.HOT_TO_WARM)
     for step in STEPS:
         lifecycle.run_moves(world.stores, [move_id], NOW, "test", [step])
-    record = world.stores.ledger.move(move_id)
+    record = world.stores.ledger.read_move(move_id)
     with world.stores.ledger.lease(move_id, "test") as leased:
         world.stores.ledger.advance_and_commit(leased, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
     world.insert(articles[:50])
     assert record.state is State.COMMITTED
     assert world.seen() == raw(articles)
-    assert lifecycle.finish_open(world.stores, world.dataset, NOW, "next") == 1
+    assert lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "next") == 1
     assert world.left(world.hot) == 0
     assert world.seen() == raw(articles)
-    assert lifecycle.finish_open(world.stores, world.dataset, NOW, "next") == 0
+    assert lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "next") == 0
 
 
 @pytest.mark.slow
@@ -154,11 +154,11 @@ def test_expired_documents_are_hidden_immediately_and_destroyed_after_the_undo_w
     world.run(Transition.EXPIRE)
     assert raw(late).keys().isdisjoint(world.seen())
     assert world.left(world.warm) == 100
-    unusual_expiry.accept(world.stores, world.dataset, "test")  # the documents arrived past their retention
-    sweep(world.stores, add(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
+    unusual_expiry.accept_expiries(world.stores, world.dataset, "test")  # the documents arrived past their retention
+    sweep(world.stores, add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
     assert world.left(world.warm) == 50, "the held unit's documents remain"
     world.stores.ledger.lift_hold("news", days_ago(5 * 365 + 11), "settled", "counsel")  # it also kept the unit's trash
-    sweep(world.stores, add(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
+    sweep(world.stores, add_span(NOW, world.stores.policies.undo_window) + timedelta(minutes=1), "test")
     names = world.stores.hot_documents.collections()
     assert not [name for name in names if name.startswith("trash_")]
 
@@ -224,6 +224,6 @@ def test_long_history_is_counted_exactly_for_any_unit_length(fresh_settings: Set
     times = [days_ago(dice.choice((40, 900))) + timedelta(seconds=dice.randrange(35 * 86_400)) for _ in range(300)]
     with open_documents(fresh_settings, unit=unit) as world:
         world.insert([{"_id": number, "publish_time": at} for number, at in enumerate(times)])
-        residences, _ = survey(world.stores, world.dataset)
-    expected = Counter(unit_of(at, unit)[0] for at in [*times, NOW])  # includes the anchor
+        residences, _ = survey_dataset(world.stores, world.dataset)
+    expected = Counter(unit_bounds(at, unit)[0] for at in [*times, NOW])  # includes the anchor
     assert {home.unit.begin: home.row_count for home in residences} == expected

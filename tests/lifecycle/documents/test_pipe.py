@@ -17,7 +17,7 @@ from tiering.lifecycle.plan.steps import MoveStep
 from tiering.model import State, Transition
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.pipe import map_behind, read_ahead
+from tiering.stores.pipe import map_in_background, read_ahead
 
 
 @pytest.fixture
@@ -42,7 +42,7 @@ def sealed(world: InstalledCollection) -> MoveContext:
 
 
 def writing(work: MoveContext) -> Callable[[RawBatch], RawBatch]:
-    return lambda batch: collections.put(work, collections.warm_of(work), batch)
+    return lambda batch: collections.write_documents(work, collections.warm_collection(work), batch)
 
 
 def test_source_is_prefetched_by_exactly_one_batch() -> None:
@@ -82,7 +82,7 @@ def test_lanes_run_concurrently_keep_the_order_and_stop_after_an_error() -> None
             together.wait()
         return 12 // (4 - number)
 
-    results = map_behind(process, range(100), lanes=3)
+    results = map_in_background(process, range(100), lanes=3)
     assert [next(results) for _ in range(4)] == [3, 4, 6, 12]
     with pytest.raises(ZeroDivisionError):
         next(results)
@@ -105,7 +105,7 @@ def test_no_write_is_in_flight_after_an_early_exit(world: InstalledCollection) -
     batches = batches_of(world, 3, 200)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "test") as record:
-        work = work.at(record)
+        work = work.with_record(record)
 
         def source() -> Iterator[RawBatch]:
             yield batches[0]
@@ -113,7 +113,7 @@ def test_no_write_is_in_flight_after_an_early_exit(world: InstalledCollection) -
             raise errors.StoreUnavailable("read", "news", "gone")
 
         with pytest.raises(errors.StoreUnavailable):
-            list(map_behind(writing(work), source()))
+            list(map_in_background(writing(work), source()))
         assert world.warm.count_documents({}) == 400, "the write in flight finished, and no other started"
 
 
@@ -122,7 +122,7 @@ def test_run_that_lost_its_lease_stops_writing(world: InstalledCollection) -> No
     batches = batches_of(world, 3, 50)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "another"), pytest.raises(errors.LeaseHeld):
-        list(map_behind(writing(work), batches))
+        list(map_in_background(writing(work), batches))
     assert world.warm.count_documents({}) == 0
 
 
@@ -131,7 +131,7 @@ def test_all_batches_are_written_in_order(world: InstalledCollection) -> None:
     batches = batches_of(world, 5, 40)
     work = sealed(world)
     with world.stores.ledger.lease(work.record.move_id, "test") as record:
-        written = list(map_behind(writing(work.at(record)), read_ahead(batches)))
+        written = list(map_in_background(writing(work.with_record(record)), read_ahead(batches)))
     assert [batch.documents() for batch in written] == [batch.documents() for batch in batches]
     assert lifecycle.run_move(world.stores, work.record.move_id, NOW, "test").state is State.COMMITTED
     assert world.left(world.hot) == 0

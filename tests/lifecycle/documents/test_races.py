@@ -55,14 +55,14 @@ def test_retiring_an_old_merge_removes_nothing_from_its_unit_once_that_is_cold(
     (move_id,) = world.begin(Transition.WARM_TO_COLD)
     for step in STEPS[:3]:
         lifecycle.run_moves(world.stores, [move_id], NOW, "second", [step])
-    assert world.stores.ledger.move(merge).details.has_unretired_source is None, "retired before the unit moves on"
+    assert world.stores.ledger.read_move(merge).details.has_unretired_source is None, "retired before the unit moves on"
     unsettled(world, merge)
     articles[0]["title"] = "changed in the warm collection while it was copied"
     world.warm.replace_one({"_id": articles[0]["_id"]}, articles[0])
     for step in STEPS[3:]:
         lifecycle.run_moves(world.stores, [move_id], NOW, "second", [step])
     assert world.seen() == raw(articles)
-    lifecycle.finish_open(world.stores, world.dataset, NOW, "third")
+    lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "third")
     assert world.seen() == raw(articles)
 
 
@@ -163,7 +163,9 @@ def test_slow_run_does_not_overwrite_a_newer_version_in_another_unit(
         wanderer["publish_time"] += timedelta(days=1)
         world.hot.replace_one({"_id": wanderer["_id"]}, wanderer)
         if transition is Transition.MERGE:
-            (other,) = [i for i in world.begin(transition) if world.stores.ledger.move(i).unit.begin == days_ago(19)]
+            (other,) = [
+                i for i in world.begin(transition) if world.stores.ledger.read_move(i).unit.begin == days_ago(19)
+            ]
         else:
             (other,) = [i for i in world.begin(transition) if i != slow]
         lifecycle.run_move(world.stores, other, NOW, "quick")
@@ -194,7 +196,7 @@ def test_document_that_left_for_another_unit_does_not_block_the_first(world: Ins
     assert lifecycle.run_move(world.stores, first, NOW, "first").state is State.COMMITTED
     assert world.seen() == raw([*here, *there])
     assert world.left(world.hot) == 0
-    assert locations.warm(world.stores, world.dataset).count(world.stores.ledger.move(first).unit) == 2
+    assert locations.warm_collection(world.stores, world.dataset).count(world.stores.ledger.read_move(first).unit) == 2
 
 
 @pytest.mark.slow

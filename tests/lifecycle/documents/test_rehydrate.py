@@ -141,4 +141,4 @@ def loop_until_killed(line: Connection, settings: Settings) -> None:
         line.send(GO)
         while True:
             bring(world)
-            rehydrate.expire(world.stores, NOW + timedelta(days=30), "test")
+            rehydrate.expire_read_copies(world.stores, NOW + timedelta(days=30), "test")

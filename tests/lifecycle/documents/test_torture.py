@@ -23,15 +23,15 @@ from tests.support.seeds import choose_seed
 from tests.support.setups.document_dataset import ANCHOR, InstalledCollection, open_documents
 from tests.support.setups.lake_table import outside_catalog
 from tests.support.setups.table_dataset import days_ago
-from tiering.lifecycle.documents.collections import raw_of
+from tiering.lifecycle.documents.collections import as_raw_batch
 from tiering.model import Field, Kind, State, Tier, Transition
 from tiering.query.api import query
 from tiering.query.stores.duck import duckdb_connection
 from tiering.settings import Settings
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.bson.edit import split
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.edit import split_fields
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
 
 KINDS = (Kind.TEXT, Kind.FLOAT8, Kind.INT8, Kind.BOOL, Kind.TIMESTAMPTZ, Kind.UUID, Kind.EXACT_TEXT)
@@ -110,11 +110,11 @@ def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[In
     assert seen(world) == sorted(bodies)
 
     late = tortured(seed + 1)[: len(bodies) // 2]
-    names = {split(body)[b"_id"] for body in late}
+    names = {split_fields(body)[b"_id"] for body in late}
     insert(world, late)
     assert [r.state for r in world.run(Transition.MERGE)] == [State.COMMITTED]
     assert held(world.hot) == []
-    kept = [body for body in bodies if split(body)[b"_id"] not in names]
+    kept = [body for body in bodies if split_fields(body)[b"_id"] not in names]
     assert seen(world) == sorted(kept + late)
     assert [(r.tier, r.unit.generation) for r in world.stores.ledger.units("news")] == [(Tier.COLD, 2)]
     others_read_the_same(world, settings, kept + late)
@@ -122,7 +122,7 @@ def test_torture_values_come_back_from_every_tier_byte_for_byte(opened: tuple[In
 
 def others_read_the_same(world: InstalledCollection, settings: Settings, bodies: list[bytes]) -> None:
     """Read the lake with DuckDB and PyIceberg: both the raw documents and the typed columns."""
-    rows, _ = typed(RawBatch.from_documents(bodies), world.dataset)
+    rows, _ = to_lake_batch(RawBatch.from_documents(bodies), world.dataset)
     names = [name for name in rows.schema.names if name != "_raw"]
     expected = bits(pa.Table.from_batches([rows]), names)
     with closing(duckdb_connection(world.stores.objects)) as engine:
@@ -155,12 +155,12 @@ def test_values_that_mongod_rejects_survive_a_lake_file(
 ) -> None:
     world, _ = opened
     bodies = torture(KEPT | RAW_ONLY, AT_MS)
-    rows, untyped = typed(RawBatch.from_bytes(b"".join(bodies)), world.dataset)
+    rows, untyped = to_lake_batch(RawBatch.from_bytes(b"".join(bodies)), world.dataset)
     assert untyped, "some values match no declared type"
     columns, file = document_columns(world.dataset), tmp_path / "torture.parquet"
     written = write_parquet([rows], columns, world.dataset.sort or world.dataset.key, file)
     assert written.row_count == len(bodies)
-    back = [body for batch in read_parquet_batches(file, columns) for body in raw_of(batch["_raw"]).documents()]
+    back = [body for batch in read_parquet_batches(file, columns) for body in as_raw_batch(batch["_raw"]).documents()]
     assert sorted(back) == sorted(bodies)
     with closing(duckdb_connection(world.stores.objects)) as engine:
         found = engine.execute("SELECT _raw FROM read_parquet($1)", [str(file)]).fetchall()

@@ -184,5 +184,5 @@ def test_retiring_a_source_again_loses_no_trash(world):
     ]
     world.stores.ledger.advance_and_commit(move, State.COMMITTED, details=MoveDetails(has_unretired_source=True))
     assert [one.is_kept for one in sweep(world.stores, LATER, "test") if one.store == "documents"] == [True]
-    assert lifecycle.finish_open(world.stores, world.dataset, NOW, "next") == 1
+    assert lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "next") == 1
     assert (world.left(world.warm), list(trash(world).values())) == (0, [20])

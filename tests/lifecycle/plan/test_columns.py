@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiering.errors import SchemaMismatch
-from tiering.lifecycle.plan.columns import follows, plan_columns, trace_columns
+from tiering.lifecycle.plan.columns import is_compatible_type, plan_columns, trace_columns
 from tiering.model import EXACT_COLUMN, Kind, LakeColumn
 
 
@@ -89,10 +89,10 @@ def test_columns_that_swap_names_keep_their_field_ids() -> None:
 def test_a_column_that_a_recovered_table_may_never_have_had_is_matched_by_name() -> None:
     swapped = [(1, "b", "integer"), (2, "a", "text")]
     found = trace_columns("bars", [*swapped, (3, "d", "date"), (4, "c", "numeric(18,2)")], KNOWN, is_same_table=True,
-                          unproven={3})  # fmt: skip
+                          unproven_ids={3})  # fmt: skip
     assert [(c.field_id, c.name) for c in found.columns] == [(1, "b"), (2, "a"), (4, "d"), (3, "c")]
     with pytest.raises(SchemaMismatch, match="lacks c"):
-        trace_columns("bars", [*swapped, (3, "d", "numeric(18,2)")], KNOWN, is_same_table=True, unproven={3})
+        trace_columns("bars", [*swapped, (3, "d", "numeric(18,2)")], KNOWN, is_same_table=True, unproven_ids={3})
 
 
 def test_recreated_table_is_matched_by_name_and_must_have_all_columns() -> None:
@@ -120,7 +120,7 @@ def test_recreated_table_is_matched_by_name_and_must_have_all_columns() -> None:
     ],
 )
 def test_only_lossless_type_changes_are_allowed(old: str, new: str, is_followed: bool) -> None:
-    assert follows(old, new) is is_followed
+    assert is_compatible_type(old, new) is is_followed
     known = [LakeColumn(1, "a", old, 1)]
     found = trace_columns("bars", [(1, "a", new)], known, is_same_table=True)
     assert bool(found.problems) is not is_followed

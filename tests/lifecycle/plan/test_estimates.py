@@ -9,7 +9,7 @@ from hypothesis import given
 
 from tests.policy.strategies import ledgers
 from tests.support.builders import NOW, dataset, residence
-from tiering.lifecycle.plan.estimates import GIB, MoveEstimate, MoveEstimator, MoveSample, learn
+from tiering.lifecycle.plan.estimates import GIB, MoveEstimate, MoveEstimator, MoveSample, compute_statistics
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.model import Dataset, Prices, Residence, Span, StorageClass, Tier, Transition
 
@@ -67,7 +67,7 @@ def test_durations_and_sizes_come_from_the_larger_past_moves() -> None:
     step = Transition.WARM_TO_COLD
     small = [sample(step, 1_000, 0.5, 900) for _ in range(3)]
     large = [sample(step, 40_000_000, 2.0, 8_000_000) for _ in range(4)]
-    by = MoveEstimator(PRICES, learn([*small, *large]))
+    by = MoveEstimator(PRICES, compute_statistics([*small, *large]))
     found = estimate(residence("2024-01-05", Tier.WARM, size_bytes=100_000_000), by)
     assert (found.seconds, found.size_after) == (5.0, 20_000_000)
     assert found.lock_seconds == 1.0
@@ -77,7 +77,7 @@ def test_durations_and_sizes_come_from_the_larger_past_moves() -> None:
 
 
 def test_history_of_other_datasets_is_the_fallback() -> None:
-    by = MoveEstimator(PRICES, learn([sample(Transition.WARM_TO_COLD, 10_000_000, 1.0, of="index_bars")]))
+    by = MoveEstimator(PRICES, compute_statistics([sample(Transition.WARM_TO_COLD, 10_000_000, 1.0, of="index_bars")]))
     found = estimate(residence("2024-01-05", Tier.WARM, size_bytes=20_000_000), by)
     assert (found.seconds, found.basis) == (2.0, "1 past move of other datasets")
 

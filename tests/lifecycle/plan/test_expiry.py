@@ -4,7 +4,14 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tiering.lifecycle.plan.expiry import ExpiryRun, RecordedRetention, arrived_overdue, excesses, follow, share_of
+from tiering.lifecycle.plan.expiry import (
+    ExpiryRun,
+    RecordedRetention,
+    arrived_overdue,
+    expired_share,
+    find_excess_expiries,
+    update_retention,
+)
 from tiering.model import Policy, Unit
 from tiering.policy.spans import parse_span
 
@@ -32,7 +39,7 @@ def runs(*units, every=1.0):
     ids=["daily", "hourly units", "one year", "monthly", "weekly runs", "after an outage", "two weeks after many"],
 )
 def test_units_that_came_due_are_no_excess(unit, expiries):
-    assert not list(excesses(expiries, parse_span(unit), WEEKS))
+    assert not list(find_excess_expiries(expiries, parse_span(unit), WEEKS))
 
 
 @pytest.mark.parametrize(
@@ -40,31 +47,31 @@ def test_units_that_came_due_are_no_excess(unit, expiries):
     [("1y", runs(2), 2), ("1y", runs(1, 1, 1, every=0.01), 3), ("1d", runs(*[2] * 10), 20), ("1d", runs(1, 1, 30), 32)],
 )
 def test_an_excess_is_summed_over_the_runs_of_two_weeks(unit, expiries, units):
-    found = next(excesses(expiries, parse_span(unit), WEEKS))
+    found = next(find_excess_expiries(expiries, parse_span(unit), WEEKS))
     assert (found.at, found.units, found.row_count) == (expiries[0].at, units, 10 * units)
 
 
 def test_the_share_is_that_of_rows_or_of_units():
     assert (
-        share_of(ExpiryRun(NOW, 1, 50), ExpiryRun(NOW, 9, 50))
-        == share_of(ExpiryRun(NOW, 5, 0), ExpiryRun(NOW, 5, 0))
+        expired_share(ExpiryRun(NOW, 1, 50), ExpiryRun(NOW, 9, 50))
+        == expired_share(ExpiryRun(NOW, 5, 0), ExpiryRun(NOW, 5, 0))
         == 0.5
     )
 
 
 def test_a_shorter_retention_becomes_the_usual_one_only_after_it_was_in_use():
     fifty, nine, five = map(parse_span, ("50y", "9y", "5y"))
-    assert follow(None, five, NOW) == RecordedRetention(five), "the first run after an upgrade"
-    assert follow(RecordedRetention(five), fifty, NOW) == RecordedRetention(fifty)
-    assert follow(RecordedRetention(five), None, NOW) == RecordedRetention(None)
+    assert update_retention(None, five, NOW) == RecordedRetention(five), "the first run after an upgrade"
+    assert update_retention(RecordedRetention(five), fifty, NOW) == RecordedRetention(fifty)
+    assert update_retention(RecordedRetention(five), None, NOW) == RecordedRetention(None)
     for known in (
         RecordedRetention(None),
         RecordedRetention(fifty),
         RecordedRetention(fifty, five, NOW + timedelta(seconds=1)),
     ):
-        assert follow(known, five, NOW) == known
-    assert follow(RecordedRetention(fifty, five, NOW), five, NOW) == RecordedRetention(five)
-    assert follow(RecordedRetention(fifty, nine, NOW), five, NOW) == RecordedRetention(nine)
+        assert update_retention(known, five, NOW) == known
+    assert update_retention(RecordedRetention(fifty, five, NOW), five, NOW) == RecordedRetention(five)
+    assert update_retention(RecordedRetention(fifty, nine, NOW), five, NOW) == RecordedRetention(nine)
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from tests.lifecycle.plan.planning import BARS, apply, plan_one
 from tests.policy.strategies import ledgers, recent_instants
 from tests.support.builders import NOW, dataset, policy, residence, unit
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.plan.placement import collect
+from tiering.lifecycle.plan.placement import index_active_pins
 from tiering.model import Dataset, Move, Pin, Placement, Residence, Span, State, Stay, StorageClass, Tier, Transition
 
 LADDER = (
@@ -92,19 +92,19 @@ def pin(days: int, step: Transition, until: datetime, begin: datetime | None = N
 
 def test_pin_shifts_the_date_and_is_reported() -> None:
     home, week = residence("2026-06-23"), NOW + timedelta(days=7)
-    pins = collect([pin(3, Transition.HOT_TO_WARM, week)], Placement(), NOW)
+    pins = index_active_pins([pin(3, Transition.HOT_TO_WARM, week)], Placement(), NOW)
     (stay,) = plan_moves(BARS, [home], NOW, NOW, pins=pins).stays
     assert [(reason.code, reason.until) for reason in stay.reasons] == [
         ("young", datetime(2026, 7, 4, tzinfo=UTC)),
         ("pinned", datetime(2026, 7, 4, tzinfo=UTC)),
     ]
-    earlier = collect([pin(-3, Transition.HOT_TO_WARM, week)], Placement(), NOW)
+    earlier = index_active_pins([pin(-3, Transition.HOT_TO_WARM, week)], Placement(), NOW)
     assert plan_moves(BARS, [residence("2026-06-26")], NOW, NOW, pins=earlier).moves
 
 
 def test_pin_applies_only_until_it_expires() -> None:
     soon = NOW + timedelta(hours=36)
-    pins = collect([pin(3, Transition.HOT_TO_WARM, soon)], Placement(), NOW)
+    pins = index_active_pins([pin(3, Transition.HOT_TO_WARM, soon)], Placement(), NOW)
     (stay,) = plan_moves(BARS, [residence("2026-06-23")], NOW, NOW, pins=pins).stays
     assert {reason.until for reason in stay.reasons} == {soon}
 
@@ -155,7 +155,7 @@ def test_every_stay_has_reasons_whose_dates_mark_a_change(
     of, homes, now, pins = world
 
     def verdicts(at: datetime) -> dict[datetime, Move | Stay]:
-        plan = plan_moves(of, homes, at, at, pins=collect(pins, Placement(), at))
+        plan = plan_moves(of, homes, at, at, pins=index_active_pins(pins, Placement(), at))
         moves: dict[datetime, Move | Stay] = {move.unit.begin: move for move in plan.moves}
         return moves | {stay.unit.begin: stay for stay in plan.stays}
 

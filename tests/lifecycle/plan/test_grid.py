@@ -6,7 +6,7 @@ from itertools import combinations, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.lifecycle.plan.grid import UnitGrid, overlapping
+from tiering.lifecycle.plan.grid import UnitGrid, find_overlaps
 from tiering.model import Span
 
 INSTANTS = st.integers(0, 200).map(lambda n: datetime(2025, 1, 1, tzinfo=UTC) + n * timedelta(minutes=45))
@@ -24,4 +24,4 @@ def test_an_instant_is_in_the_unit_that_covers_it_or_in_one_that_begins_in_no_ot
 @given(st.sets(RANGES, max_size=6))
 def test_every_range_that_overlaps_another_is_found(ranges):
     expected = {one for a, b in combinations(ranges, 2) if a[0] < b[1] and b[0] < a[1] for one in (a, b)}
-    assert {one for pair in overlapping(ranges) for one in pair} == expected
+    assert {one for pair in find_overlaps(ranges) for one in pair} == expected

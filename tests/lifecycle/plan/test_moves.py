@@ -14,7 +14,7 @@ from tests.lifecycle.plan.planning import BARS, apply, plan_one
 from tests.policy.strategies import later, ledgers, recent_instants
 from tests.support.builders import NOW, dataset, policy, residence, unit
 from tiering.errors import VerificationError
-from tiering.lifecycle.plan.moves import OPEN, check_plan, plan_moves
+from tiering.lifecycle.plan.moves import RESUMABLE_STATES, check_plan, plan_moves
 from tiering.model import Dataset, Move, Residence, Span, State, Stay, Tier, Transition
 
 
@@ -122,7 +122,7 @@ def test_hold_is_reported_before_the_expiry_is_due() -> None:
     assert [reason.code for reason in stay.reasons] == ["held", "young"]
 
 
-@pytest.mark.parametrize("state", OPEN)
+@pytest.mark.parametrize("state", RESUMABLE_STATES)
 def test_open_move_is_resumed_regardless_of_age(state: State) -> None:
     home = residence("2026-06-30", Tier.WARM, move_state=state, move_transition=Transition.WARM_TO_COLD)
     move = plan_one(home)
@@ -228,7 +228,7 @@ def test_held_units_never_expire_and_young_ones_never_move(
     for move in plan.moves:
         home = by_name[move.unit.name]
         assert not (move.transition is Transition.EXPIRE and home.hold)
-        if home.move_state not in OPEN and move.transition is not Transition.MERGE:
+        if home.move_state not in RESUMABLE_STATES and move.transition is not Transition.MERGE:
             assert home.unit.end <= min(now, newest)
             assert move.due_at is not None
             assert move.due_at <= min(now, newest)

@@ -19,18 +19,18 @@ from tiering.lifecycle.plan.placement import (
     ActivePins,
     PlacementDecision,
     PlacementOutcome,
-    age_of,
+    age_bounds,
     age_term,
-    bounds,
-    collect,
     heat_term,
     hot_until,
     importance_term,
+    index_active_pins,
     nominal_seconds,
     pin_reason,
     plan_placement,
-    scaled,
-    shifted,
+    scale_age,
+    shift_policy,
+    transition_age,
 )
 from tiering.model import (
     Dataset,
@@ -46,7 +46,7 @@ from tiering.model import (
     Transition,
     Unit,
 )
-from tiering.policy.spans import LATEST, add, due, subtract
+from tiering.policy.spans import LATEST, add_span, due_time, subtract_span
 
 NOW = datetime(2026, 7, 1, 12, tzinfo=UTC)
 LONG_AGO = NOW - timedelta(days=30)
@@ -136,10 +136,10 @@ def test_hot_unit_is_pinned_longer_and_every_term_is_reported() -> None:
     assert (decision.verb, decision.transition, decision.score.total, decision.score.tier) == ("pin", HOT, 80, Tier.HOT)
     assert decision.pin
     assert decision.pin.shift_seconds == 241_920  # 0.4 of 7 d
-    in_force = shifted(builders.MARKET_DATA, collect([decision.pin], Placement(), NOW), UNIT)
+    in_force = shift_policy(builders.MARKET_DATA, index_active_pins([decision.pin], Placement(), NOW), UNIT)
     assert (in_force.hot_to_warm, in_force.compression) == (Span(days=9, hours=19), Span(days=9, hours=19))
     assert (in_force.warm_to_cold, in_force.retention) == (Span(months=24), Span(months=120))
-    reason = pin_reason(builders.MARKET_DATA, collect([decision.pin], Placement(), NOW), UNIT, HOT)
+    reason = pin_reason(builders.MARKET_DATA, index_active_pins([decision.pin], Placement(), NOW), UNIT, HOT)
     assert reason
     assert reason.code == "pinned"
     assert reason.until == UNIT.end + timedelta(days=9, hours=19)
@@ -154,7 +154,7 @@ def test_unread_unit_goes_cold_sooner() -> None:
         "pin", COLD, -60, Tier.COLD
     )  # fmt: skip
     assert decision.pin
-    in_force = shifted(builders.MARKET_DATA, collect([decision.pin], Placement(), NOW), unit)
+    in_force = shift_policy(builders.MARKET_DATA, index_active_pins([decision.pin], Placement(), NOW), unit)
     assert in_force.warm_to_cold == Span(months=16, days=24, hours=9)  # 0.7 of 24 months: 16.8
 
 
@@ -190,15 +190,15 @@ def test_without_unit_counters_one_pin_covers_the_dataset() -> None:
     outcome = place(Heat(LONG_AGO, 500), [builders.residence(UNIT)])
     assert [(d.pin.begin, d.pin.transition) for d in outcome.changes if d.pin] == [(None, HOT), (None, COLD)]
     assert of_unit(outcome).text == "the dataset is scored as a whole"
-    pins = collect([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
-    assert shifted(builders.MARKET_DATA, pins, UNIT).hot_to_warm == Span(days=9, hours=19)
-    assert shifted(builders.MARKET_DATA, pins, UNIT).warm_to_cold == scaled(Span(months=24), 0.4)
+    pins = index_active_pins([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
+    assert shift_policy(builders.MARKET_DATA, pins, UNIT).hot_to_warm == Span(days=9, hours=19)
+    assert shift_policy(builders.MARKET_DATA, pins, UNIT).warm_to_cold == scale_age(Span(months=24), 0.4)
 
 
 def test_unit_pin_takes_precedence_over_dataset_pin() -> None:
-    pins = collect([pin(HOT, 86400, None), pin(HOT, 0)], Placement(), NOW)
-    assert shifted(builders.MARKET_DATA, pins, UNIT) == builders.MARKET_DATA
-    assert shifted(builders.MARKET_DATA, pins, builders.unit("2026-06-24")).hot_to_warm == Span(days=8)
+    pins = index_active_pins([pin(HOT, 86400, None), pin(HOT, 0)], Placement(), NOW)
+    assert shift_policy(builders.MARKET_DATA, pins, UNIT) == builders.MARKET_DATA
+    assert shift_policy(builders.MARKET_DATA, pins, builders.unit("2026-06-24")).hot_to_warm == Span(days=8)
 
 
 @pytest.mark.parametrize("known", [Heat(), Heat(since=NOW - DAY, dataset=3, units={UNIT.begin: 3})])
@@ -264,13 +264,13 @@ def test_pin_is_renewed_before_it_expires_without_changing_a_date() -> None:
 
 
 def test_scaling_keeps_calendar_months_where_possible() -> None:
-    assert scaled(Span(months=24), 0.5) == Span(months=36)
-    assert scaled(Span(months=24), -0.5) == Span(months=12)
-    assert scaled(Span(days=7), 0.5) == Span(days=10, hours=12)
-    assert scaled(Span(days=7), -0.5) == Span(days=3, hours=12)
-    assert scaled(Span(hours=1), -0.5) == Span(days=0, hours=1)  # rounded to whole hours, towards the original
-    assert scaled(Span(hours=4), -0.4) == Span(hours=3)
-    assert scaled(Span(months=3), 0.25) == Span(months=3, days=22, hours=19)
+    assert scale_age(Span(months=24), 0.5) == Span(months=36)
+    assert scale_age(Span(months=24), -0.5) == Span(months=12)
+    assert scale_age(Span(days=7), 0.5) == Span(days=10, hours=12)
+    assert scale_age(Span(days=7), -0.5) == Span(days=3, hours=12)
+    assert scale_age(Span(hours=1), -0.5) == Span(days=0, hours=1)  # rounded to whole hours, towards the original
+    assert scale_age(Span(hours=4), -0.4) == Span(hours=3)
+    assert scale_age(Span(months=3), 0.25) == Span(months=3, days=22, hours=19)
 
 
 shifts = st.integers(-(10**10), 10**10)
@@ -293,23 +293,25 @@ def test_bounds_retention_and_order_hold_for_any_pin(
     begins = [unit.begin if own else None for own in scope]
     made = [replace(pin(HOT, hot), begin=begins[0]), replace(pin(COLD, cold), begin=begins[1])]
     placement = Placement(shift_max=share)
-    found = shifted(policy, collect(made, placement, NOW), unit)
+    found = shift_policy(policy, index_active_pins(made, placement, NOW), unit)
 
     def at(age: Span) -> datetime:
-        return due(unit.end, age)
+        return due_time(unit.end, age)
 
     assert found.retention == policy.retention
     for step in (HOT, COLD):
-        age, moved = age_of(policy, step), age_of(found, step)
+        age, moved = transition_age(policy, step), transition_age(found, step)
         assert (age is None) == (moved is None)
         if age and moved:
-            earliest, latest = bounds(age, placement)
+            earliest, latest = age_bounds(age, placement)
             # February can be shorter than a fraction of a month counted in days, so the original age is in bounds.
             assert min(at(earliest), at(age)) <= at(moved) <= max(at(latest), at(age))
     if policy.hot_to_warm and found.hot_to_warm and share:
-        was_at, is_at = due(unit.end, policy.hot_to_warm), due(unit.end, found.hot_to_warm)
+        was_at, is_at = due_time(unit.end, policy.hot_to_warm), due_time(unit.end, found.hot_to_warm)
         assert (
-            is_at >= min(was_at, due(unit.end, policy.retention or Span(months=9999))) if hot > 0 else is_at <= was_at
+            is_at >= min(was_at, due_time(unit.end, policy.retention or Span(months=9999)))
+            if hot > 0
+            else is_at <= was_at
         )
     was = [at(a) for a in (policy.hot_to_warm, policy.compression, policy.warm_to_cold, policy.retention) if a]
     now = [at(a) for a in (found.hot_to_warm, found.compression, found.warm_to_cold, found.retention) if a]
@@ -320,18 +322,21 @@ def test_bounds_retention_and_order_hold_for_any_pin(
 def test_without_pins_in_force_the_policy_is_untouched(policy: Policy, instant: datetime) -> None:
     unit = builders.unit(instant)
     lapsed = [pin(HOT, 10**6, unit.begin, NOW), replace(pin(HOT, 10**6, unit.begin), symbol="AAPL")]
-    assert shifted(policy, NO_PINS, unit) is policy
-    assert shifted(policy, collect(lapsed, Placement(), NOW), unit) is policy
-    assert shifted(policy, collect([pin(HOT, 10**6, unit.begin)], Placement(shift_max=0), NOW), unit) == policy
+    assert shift_policy(policy, NO_PINS, unit) is policy
+    assert shift_policy(policy, index_active_pins(lapsed, Placement(), NOW), unit) is policy
+    assert (
+        shift_policy(policy, index_active_pins([pin(HOT, 10**6, unit.begin)], Placement(shift_max=0), NOW), unit)
+        == policy
+    )
 
 
 @given(age=strategies.spans, share=st.floats(-0.99, 0.99), end=strategies.recent_instants)
 @settings(max_examples=300)
 def test_scaled_age_lies_between_the_original_and_the_exact_product(age: Span, share: float, end: datetime) -> None:
-    found = scaled(age, share)
+    found = scale_age(age, share)
     assert min(found.months, found.days, found.hours) >= 0
     if share >= 0:
-        assert due(end, found) >= due(end, age) - timedelta(days=3)  # months have 28 to 31 days
+        assert due_time(end, found) >= due_time(end, age) - timedelta(days=3)  # months have 28 to 31 days
     nominal = nominal_seconds(age) * (1 + share)
     assert abs(nominal_seconds(found) - nominal) <= 3601
 
@@ -372,7 +377,7 @@ def test_a_noisy_trace_changes_a_date_at_most_once_per_residency(
             log.append((now, current))
     changes = [at for at, _ in log[1:]]
     for one, other in zip(changes, changes[1:], strict=False):
-        assert add(one, placement.residency) <= other, log
+        assert add_span(one, placement.residency) <= other, log
 
 
 def test_noise_around_a_threshold_does_not_change_a_pin() -> None:
@@ -397,12 +402,12 @@ def test_the_work_of_scoring_grows_linearly_with_the_units() -> None:
 
         def score() -> None:
             outcome = place(heat, homes)
-            pins: ActivePins = collect([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
+            pins: ActivePins = index_active_pins([d.pin for d in outcome.changes if d.pin], Placement(), NOW)
             for home in homes:
-                shifted(builders.MARKET_DATA, pins, home.unit)
+                shift_policy(builders.MARKET_DATA, pins, home.unit)
             assert len(outcome.decisions) == units + 2
 
         return calls(score)
 
     assert count_calls(10_000) < 15 * count_calls(1_000)
-    assert subtract(NOW, Span(days=1)) < NOW
+    assert subtract_span(NOW, Span(days=1)) < NOW

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from tiering.lifecycle.plan import storage_class as storage
 from tiering.model import Span, StorageClass, Tier
-from tiering.policy.spans import add, subtract
+from tiering.policy.spans import add_span, subtract_span
 
 IA, IR, DEEP = StorageClass.STANDARD_IA, StorageClass.GLACIER_IR, StorageClass.DEEP_ARCHIVE
 LADDER = ((IA, Span(months=1)), (IR, Span(months=6)), (DEEP, Span(months=24)))
@@ -58,9 +58,9 @@ def test_class_change_is_never_to_a_warmer_class_early_or_repeated(
         return
     name, at = found
     span = dict(ladder)[name]
-    assert storage.RANKS[name] > storage.RANKS[current]
-    assert at >= add(end, span)
-    is_due = end <= subtract(reference, span)
+    assert storage.CLASS_RANKS[name] > storage.CLASS_RANKS[current]
+    assert at >= add_span(end, span)
+    is_due = end <= subtract_span(reference, span)
     assert (at <= reference) == is_due
     if is_due:
         again = storage.next_class(ladder, name, end, reference)
@@ -80,10 +80,10 @@ def test_class_change_is_never_to_a_warmer_class_early_or_repeated(
     ],
 )
 def test_every_class_has_a_tier(name: str, known: StorageClass, tier: Tier) -> None:
-    assert storage.known_class(name) is known
+    assert storage.nearest_class(name) is known
     assert storage.tier_of(known) is tier
 
 
 def test_restore_has_an_expected_completion_time() -> None:
-    assert storage.ready_about(END, "Standard") == END + timedelta(hours=12)
-    assert storage.ready_about(END, "Bulk") == END + timedelta(hours=48)
+    assert storage.restore_ready_at(END, "Standard") == END + timedelta(hours=12)
+    assert storage.restore_ready_at(END, "Bulk") == END + timedelta(hours=48)

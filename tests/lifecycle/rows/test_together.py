@@ -108,7 +108,7 @@ def test_batches_wait_for_a_replica_that_lags(stack_directory, tmp_path, caplog)
         shop = OrdersInstallation.open(stack.settings(), tmp_path)
         shop.add_key("events", "replica_lag_seconds: 0.5")
         stack.set_replicas(1)
-        [replica] = stack.replicas.wanted()
+        [replica] = stack.replicas.list_configured()
         replica.query("SELECT pg_wal_replay_pause()")
         lags = "UPDATE twin.events SET n = n WHERE id = 0; SELECT 1 FROM pg_stat_replication WHERE replay_lag > '1 s'"
         wait_until(lambda: shop.sql(lags), "the replica lags")

@@ -52,11 +52,11 @@ def test_arrays_give_the_rows_of_the_plain_table(fresh_settings, series, copies)
         NativeWarm().install(connection, dataset, columns)
         execute(connection, "CREATE TABLE packed (LIKE warm.t_packed)")
         execute(connection, f"ALTER TABLE packed ALTER {series or 'ts'} DROP NOT NULL")
-        segments.write(connection, dataset, unit, "plain", "packed", columns)
+        segments.write_segments(connection, dataset, unit, "plain", "packed", columns)
         assert fetch(connection, "SELECT max(row_count) FROM packed")[0][0] <= segments.SEGMENT_ROWS
         packed = segments.Segments("packed", dataset, columns)
         expected, unnested = read("plain"), read(packed)
-        as_arrays = read(packed.as_stored(columns), segments.array_columns(dataset, columns))
+        as_arrays = read(packed.stored_relation(columns), segments.array_columns(dataset, columns))
     assert bits(as_arrays) == bits(unnested) == bits(expected)
     assert expected["_exact"].null_count < expected.num_rows == 19 * copies
 
@@ -79,14 +79,14 @@ def test_every_way_to_build_segments_keeps_the_rows_and_fills_them_in_order(fres
     with closing(connect(url)) as connection:
         NativeWarm().install(connection, dataset, columns)
         execute(connection, "CREATE TABLE packed (LIKE warm.t_packed INCLUDING ALL)")
-        segments.write(connection, dataset, Unit("t", days_ago(1), days_ago(0)), "plain", "packed", columns)
+        segments.write_segments(connection, dataset, Unit("t", days_ago(1), days_ago(0)), "plain", "packed", columns)
         connection.commit()
         stored = """SELECT symbol, source, segment * 1000 + i, u.ts, u.price
                     FROM packed p, unnest(p.ts, p.price) WITH ORDINALITY u (ts, price, i) ORDER BY 1, 2, 3"""
         numbered = """SELECT symbol, source, row_number() OVER (PARTITION BY symbol, source ORDER BY ts), ts, price
                       FROM plain ORDER BY 1, 2, 3"""
         assert fetch(connection, stored) == fetch(connection, numbered)
-        through = segments.Segments("packed", dataset, columns).as_stored(columns)
+        through = segments.Segments("packed", dataset, columns).stored_relation(columns)
         batches = read_parallel(lambda: connect(url), "packed", columns, through=through, arrays={"ts", "price"})
         assert fingerprint_batches(batches, columns, dataset.key) == fingerprint(
             connection, "plain", columns, dataset.key

@@ -46,7 +46,7 @@ def validate(connection: Connection, of: Dataset) -> tuple[CheckpointReport | No
         (schema,) = cursor.fetchone() or ("",)
     columns = plan_columns(partitions.described_columns(connection, f"{schema}.validated"))
     precheck = ExportValidator(of, FRIDAY, columns)
-    for _ in precheck.passing(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
+    for _ in precheck.validate_batches(pgcopy.read_batches(connection, TABLE, columns, rows_per_batch=100)):
         pass
     return precheck.report(), run_checkpoint(connection, TABLE, of, FRIDAY, columns, None, True, "sealed").passed
 
@@ -196,7 +196,7 @@ def test_bad_unit_is_not_uploaded_until_it_is_forced(world: InstalledTable, chan
     assert report is not None
     assert "symbol=S1" in report.failures[0].samples[0]
     assert stored(world) == []
-    lifecycle.release(world.stores, record.unit, "test", "prices checked against the exchange")
+    lifecycle.release_unit(world.stores, record.unit, "test", "prices checked against the exchange")
     assert lifecycle.run_move(world.stores, move_id, world.now, "test").state is State.COMMITTED
     assert world.rows() == rows
 

@@ -1,8 +1,8 @@
 """Alert evaluation and notifications: durations, gaps, grouping, repeats and silences."""
 
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate
-from tiering.monitor.plan.metrics import BY_NAME, rates
+from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate_rules
+from tiering.monitor.plan.metrics import BY_NAME, counter_rates
 from tiering.monitor.plan.notices import GATHER_SECONDS, SentNotifications, choose_notification, format_notification
 
 POOL = Series("connection_pool_utilization", "postgresql/main")
@@ -13,7 +13,7 @@ def polls(*values, every=15.0, series=POOL):
     """Evaluate a series of polls (None: no response); return whether an alert fires after each."""
     states, found = {}, []
     for number, value in enumerate(values):
-        states = evaluate(states, {} if value is None else {series: value}, number * every)
+        states = evaluate_rules(states, {} if value is None else {series: value}, number * every)
         found.append(any(one.is_firing for one in states.values()))
     return found
 
@@ -33,9 +33,9 @@ def test_missing_value_keeps_the_alert_state_for_the_gap():
 
 def test_series_that_ends_while_every_store_responds_does_not_fire_later():
     """The archiver's slot is inactive until it connects, and then has no series."""
-    states = evaluate({}, {Series("replication_lag", "postgresql/main, slot tiering"): 70.0}, 0.0, True)
+    states = evaluate_rules({}, {Series("replication_lag", "postgresql/main, slot tiering"): 70.0}, 0.0, True)
     assert states
-    assert evaluate(states, {}, 75.0, True) == {}
+    assert evaluate_rules(states, {}, 75.0, True) == {}
 
 
 def test_ratio_alert_needs_minimum_traffic():
@@ -43,7 +43,7 @@ def test_ratio_alert_needs_minimum_traffic():
         states = {}
         values = {Series("cache_hit_ratio"): 0.1, Series("cache_reads_per_second"): reads}
         for number in range(30):
-            states = evaluate(states, values, number * 15.0)
+            states = evaluate_rules(states, values, number * 15.0)
         assert any(one.is_firing for one in states.values()) == fires
 
 
@@ -61,7 +61,7 @@ def test_notifications_are_grouped_repeated_and_resolved():
     for number in range(4000):
         now = number * 15.0
         is_bad = 100 <= number < 3500
-        states = evaluate(states, {POOL: 0.9 if is_bad else 0.1, other: 301.0 if is_bad else 0.0}, now)
+        states = evaluate_rules(states, {POOL: 0.9 if is_bad else 0.1, other: 301.0 if is_bad else 0.0}, now)
         notification, sent = choose_notification(states, sent, {}, now)
         if notification:
             notices.append((now, notification))
@@ -75,7 +75,7 @@ def test_notifications_are_grouped_repeated_and_resolved():
 
 
 def test_silenced_alert_is_notified_only_after_the_silence():
-    states = evaluate({}, {Series("silence", "redis"): 400.0}, 0.0)
+    states = evaluate_rules({}, {Series("silence", "redis"): 400.0}, 0.0)
     until = 1000.0
     notification, sent = None, SentNotifications()
     for now in range(0, 2000, 15):
@@ -91,5 +91,5 @@ def test_silenced_alert_is_notified_only_after_the_silence():
 
 def test_counter_reset_counts_from_zero():
     series = Series("evicted_keys", "redis-1")
-    found = rates({series: 100.0}, {series: 30.0, Series("evicted_keys", "redis-2"): 7.0}, 10.0)
+    found = counter_rates({series: 100.0}, {series: 30.0, Series("evicted_keys", "redis-2"): 7.0}, 10.0)
     assert found == {Series("eviction_rate"): 3.0}

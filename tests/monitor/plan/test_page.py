@@ -20,12 +20,12 @@ from tiering.model.backup import (
 )
 from tiering.model.recovery import Objective, Probe, Window
 from tiering.model.watched import Series
-from tiering.monitor.plan.attention import CRITICAL, WARNING, AttentionItem, in_recovery, merge_issues
-from tiering.monitor.plan.cost import forecast
+from tiering.monitor.plan.attention import CRITICAL, WARNING, AttentionItem, merge_issues, recovery_issues
+from tiering.monitor.plan.cost import forecast_costs
 from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage, TierDrill
 from tiering.monitor.plan.data_map import DatasetMap, to_units
 from tiering.monitor.plan.history import PollHistory, quantile_of
-from tiering.monitor.plan.metrics import METRICS, shown
+from tiering.monitor.plan.metrics import METRICS, format_metric
 
 NOW, DAY, PG = datetime(2024, 1, 31, tzinfo=UTC), timedelta(days=1), StoreName.POSTGRESQL
 POLICY = Policy("class", Span(days=7), Span(months=2), None, Span(months=5))
@@ -68,7 +68,7 @@ def test_forecast_equals_running_the_planner_for_a_year(stalled_days):
     after = {Transition.HOT_TO_WARM: Tier.WARM, Transition.WARM_TO_COLD: Tier.COLD, Transition.EXPIRE: Tier.EXPIRED}
     homes = {age: home(age) for age in range(1 + stalled_days, 200)}
     homes |= {190: replace(home(190), hold="audit"), 50: replace(home(50), quarantine="bad")}
-    months = forecast(
+    months = forecast_costs(
         [mapped(homes.values(), holds={NOW - 190 * DAY: "a"}, quarantined=(NOW - 50 * DAY,))], PRICES, NOW
     )
     assert len(months) == 13
@@ -85,12 +85,12 @@ def test_forecast_equals_running_the_planner_for_a_year(stalled_days):
 
 def test_untiered_range_stays_hot_in_the_forecast():
     one = mapped([home(age, Tier.HOT) for age in (100, 300, 301)], kept=[(NOW - 300 * DAY, NOW - 299 * DAY)])
-    assert forecast([one], PRICES, NOW)[-1].tiers == {"hot": 20, "warm": 0, "cold": 0}
+    assert forecast_costs([one], PRICES, NOW)[-1].tiers == {"hot": 20, "warm": 0, "cold": 0}
 
 
 def test_files_are_priced_by_storage_class():
     homes = [home(1), replace(home(2), tier=Tier.COLD, storage_class=StorageClass.DEEP_ARCHIVE)]
-    month = forecast([mapped(homes, replace(DATASET, hot="s3"))], PRICES, NOW)[0]
+    month = forecast_costs([mapped(homes, replace(DATASET, hot="s3"))], PRICES, NOW)[0]
     assert (month.tiers, month.all_hot) == ({"hot": 1, "warm": 0, "cold": 0.1}, 2)
 
 
@@ -129,7 +129,7 @@ def test_timeline_claims_no_pitr_beyond_the_retention_or_across_missing_wal():
 )
 def test_each_risk_to_a_recovery_is_one_issue(changes, title):
     coverage = RecoveryCoverage(NOW, [replace(STORE, **changes)], [TierDrill(OBJECTIVE, {"passed": True})])
-    assert "; ".join(issue.title for issue in in_recovery(coverage)) == title
+    assert "; ".join(issue.title for issue in recovery_issues(coverage)) == title
 
 
 @pytest.mark.parametrize(
@@ -142,11 +142,11 @@ def test_restore_in_a_drill_counts_as_a_test_restore(restored, defects, is_teste
     coverage = RecoveryCoverage(
         NOW, [replace(STORE, entries=[backup(1, BackupState.UPLOADED)])], [TierDrill(OBJECTIVE, report)]
     )
-    assert ("No test restore yet" not in [issue.title for issue in in_recovery(coverage)]) == is_tested
+    assert ("No test restore yet" not in [issue.title for issue in recovery_issues(coverage)]) == is_tested
 
 
 def test_missing_first_backup_is_critical_only_once_its_alert_fires():
-    findings = list(in_recovery(RecoveryCoverage(NOW, [replace(STORE, entries=[], window=None)])))
+    findings = list(recovery_issues(RecoveryCoverage(NOW, [replace(STORE, entries=[], window=None)])))
     alert = AttentionItem(CRITICAL, "A backup is overdue", "", "", alert="BackupOverdue")
     for alerts, severity in (([], WARNING), ([alert], CRITICAL)):
         assert [(issue.title, issue.severity) for issue in merge_issues(findings, alerts)] == [
@@ -168,7 +168,7 @@ def test_history_drops_the_oldest_polls_and_keeps_gaps():
     for number in range(250):
         history.add(float(number), {one: float(number)} if number % 2 else {two: 1.0})
     assert len(history) <= 100
-    assert history.since(one, 240.0) == [(number, number) for number in (241, 243, 245, 247, 249)]
+    assert history.values_since(one, 240.0) == [(number, number) for number in (241, 243, 245, 247, 249)]
     assert max(value for _, value in history.downsample(one, 10)) == 249
     assert quantile_of([(0, 1.0), (1, 3.0), (2, 2.0)], 0.95) == 3.0
     assert quantile_of([], 0.95) is None
@@ -176,7 +176,7 @@ def test_history_drops_the_oldest_polls_and_keeps_gaps():
 
 def test_values_are_formatted_with_units():
     by_name = {number.name: number for number in METRICS}
-    assert shown(by_name["cache_hit_ratio"], 0.8) == "80.0 %"
-    assert shown(by_name["replication_lag"], 0.0021) == "2.1 ms"
-    assert shown(by_name["data_freshness"], 200_000) == "2.31 days"
-    assert shown(by_name["available_storage_space"], 3.2e9) == "3.2 GB"
+    assert format_metric(by_name["cache_hit_ratio"], 0.8) == "80.0 %"
+    assert format_metric(by_name["replication_lag"], 0.0021) == "2.1 ms"
+    assert format_metric(by_name["data_freshness"], 200_000) == "2.31 days"
+    assert format_metric(by_name["available_storage_space"], 3.2e9) == "3.2 GB"

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from tiering.model.watched import Series
-from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate
+from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate_rules
 from tiering.monitor.plan.dashboard import write_dashboard
 from tiering.monitor.plan.metrics import BY_NAME
 from tiering.monitor.plan.rules import write_rules
@@ -76,7 +76,7 @@ def test_prometheus_and_the_monitor_agree(tmp_path):
             if value is not None and alert.traffic:
                 polled[Series(alert.traffic[0])] = traffic[number]
             seen_at = now if value is not None else seen_at
-            states = evaluate(states, polled, float(now))
+            states = evaluate_rules(states, polled, float(now))
             # Whether a value that is exactly five minutes old counts, differs between versions of Prometheus.
             if dice.random() < 0.2 and (seen_at is None or now - seen_at < GAP_SECONDS):
                 standing = states.get((alert.name, of))

@@ -134,22 +134,22 @@ def test_disjoint_windows_have_no_point() -> None:
 def test_the_last_good_point_is_found_in_at_most_log2_n_plus_1_restores(count: int, data: st.DataObject) -> None:
     first_bad = data.draw(st.integers(0, count))
     verdicts: dict[int, bool] = {}
-    while (index := drills.next_to_try(count, verdicts)) is not None:
+    while (index := drills.next_candidate(count, verdicts)) is not None:
         assert index not in verdicts
         verdicts[index] = index < first_bad
-    assert drills.last_good(verdicts) == (first_bad - 1 if first_bad else None)
+    assert drills.last_good_index(verdicts) == (first_bad - 1 if first_bad else None)
     assert len(verdicts) <= int(math.log2(count)) + 1
 
 
 def test_corruption_search_prefers_postgresql() -> None:
     lake = Window(StoreName.LAKE, "main", NOON, NOON, (NOON,))
     mongo, pg = (Window(store, "main", NOON, NOON) for store in (StoreName.MONGODB, StoreName.POSTGRESQL))
-    assert drills.choose_searched([lake, mongo, pg]) is pg
-    assert drills.choose_searched([lake, mongo]) is mongo
-    assert drills.choose_searched([lake]) is None
+    assert drills.choose_search_window([lake, mongo, pg]) is pg
+    assert drills.choose_search_window([lake, mongo]) is mongo
+    assert drills.choose_search_window([lake]) is None
 
 
 def test_a_backup_is_stale_when_the_next_one_is_overdue() -> None:
     day, hour = timedelta(days=1), timedelta(hours=1)
-    assert drills.stale_by(NOON - day, day, NOON, hour) is None
-    assert drills.stale_by(NOON - day - 3 * hour, day, NOON, hour) == 2 * hour
+    assert drills.overdue_duration(NOON - day, day, NOON, hour) is None
+    assert drills.overdue_duration(NOON - day - 3 * hour, day, NOON, hour) == 2 * hour

@@ -21,7 +21,7 @@ NEW = lake_object(2, (1, "id", "bigint"), (3, "remark", "text"), (4, "price", "d
 
 def test_the_newest_file_names_a_column_and_a_reused_name_belongs_to_the_higher_id():
     described = [(1, "price", "date"), (2, "remark", "text"), (3, "id", "bigint"), (4, "flag", "boolean")]
-    found = columns_from_footers("views", [NEW, OLD], described, filled={"id", "price", "flag"})
+    found = columns_from_footers("views", [NEW, OLD], described, defaulted={"id", "price", "flag"})
     assert [(c.field_id, c.name, c.pg_type, c.attnum, c.is_live, c.unknown_until) for c in found] == [
         (1, "id", "bigint", 3, True, None),
         (2, "price_f2", "integer", 0, False, None),
@@ -33,4 +33,4 @@ def test_the_newest_file_names_a_column_and_a_reused_name_belongs_to_the_higher_
 
 def test_a_column_that_could_be_a_renamed_one_is_refused():
     with pytest.raises(SchemaMismatch, match="no lake file has the column remark, and the table lacks their note"):
-        columns_from_footers("views", [OLD], [(1, "id", "integer"), (2, "remark", "text")], filled=())
+        columns_from_footers("views", [OLD], [(1, "id", "integer"), (2, "remark", "text")], defaulted=())

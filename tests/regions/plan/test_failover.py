@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 import pytest
 
 from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
-from tiering.regions.plan.failover import automatic_refusals, plan_failover, without_loss
+from tiering.regions.plan.failover import automatic_refusals, plan_failover, refuse_if_lossy
 
 NOW = datetime(2026, 12, 21, 12, tzinfo=UTC)
 POLICY = RegionPolicy("east", ("west", "north"), "north")
@@ -66,11 +66,11 @@ def test_lossless_plan_is_refused_with_the_unreachable_stores() -> None:
     living, lost = (
         plan_failover(POLICY, picture(r), "west", "east", is_guarded=True) for r in (Role.PRIMARY, Role.SILENT)
     )
-    assert without_loss(living) == living
-    (refusal,) = without_loss(lost).refusals
+    assert refuse_if_lossy(living) == living
+    (refusal,) = refuse_if_lossy(lost).refusals
     assert "postgresql/main" in refusal
     assert "postgresql/main" in lost.outlook
-    assert without_loss(replace(lost, approved_by="who began it")).refusals == ()
+    assert refuse_if_lossy(replace(lost, approved_by="who began it")).refusals == ()
 
 
 @pytest.mark.parametrize("east", [Role.PRIMARY, Role.SILENT])

@@ -10,7 +10,7 @@ import pytest
 from tiering.backup.plan.heartbeat import first_beat, next_beat
 from tiering.model.recovery import Beat
 from tiering.model.regions import RegionPolicy, Role
-from tiering.regions.plan.status import StoreObservation, evaluate_regions, lag_of
+from tiering.regions.plan.status import StoreObservation, evaluate_regions, replica_lag
 
 NOW = datetime(2026, 12, 21, 12, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
@@ -39,15 +39,15 @@ def region(
 
 @pytest.mark.parametrize("behind", [1, 5, 59, 60, 200, 599])
 def test_lag_is_the_age_of_the_oldest_missing_heartbeat(behind: int) -> None:
-    lag = lag_of(BEATS[:-behind][-60:], BEATS[-60:], NOW)
+    lag = replica_lag(BEATS[:-behind][-60:], BEATS[-60:], NOW)
     assert lag is not None
     assert abs(lag - (behind - 1) * SECOND) <= SECOND
 
 
 def test_heartbeat_interval_does_not_count_as_lag() -> None:
     minutes = beats(30, timedelta(minutes=1))
-    assert lag_of(minutes, minutes, NOW + 50 * SECOND) == timedelta(0)
-    assert lag_of(minutes[:-1], minutes, NOW + 2 * SECOND) == 2 * SECOND
+    assert replica_lag(minutes, minutes, NOW + 50 * SECOND) == timedelta(0)
+    assert replica_lag(minutes[:-1], minutes, NOW + 2 * SECOND) == 2 * SECOND
 
 
 def test_healthy_regions_have_no_problems() -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.faults.rows import OUT, merge
 from tiering.model.scaling import Action, Sample, ScalingPolicy, ScalingState
-from tiering.scaling.plan.decide import MINUTE, decide
+from tiering.scaling.plan.decide import MINUTE, decide_scaling
 
 BEGIN = datetime(2026, 3, 1, tzinfo=UTC)
 MINUTES = 240
@@ -39,7 +39,7 @@ def violation(seed: int) -> str:
         if dice.random() < 0.98:  # some samples are missing
             samples = [*samples[-20:], Sample(now, load / nodes, nodes)]
         busy = "a backup runs" if dice.random() < 0.05 else ""
-        result = decide(samples, policy, ScalingState(nodes, changed_at, busy), now)
+        result = decide_scaling(samples, policy, ScalingState(nodes, changed_at, busy), now)
         if result.action is Action.STAY:
             if result.nodes != nodes:
                 return f"seed {seed}: {result} of {nodes} nodes"

@@ -13,7 +13,7 @@ from tiering.errors import PolicyError
 from tiering.model.scaling import Action, Sample, Scaled, ScalingPolicy, ScalingState
 from tiering.policy.parser import parse_policies
 from tiering.policy.scaling import DEFAULTS, parse_scaling
-from tiering.scaling.plan.decide import MINUTE, decide
+from tiering.scaling.plan.decide import MINUTE, decide_scaling
 from tiering.scaling.plan.slots import plan_slots
 
 SEED, SERIES = 20261221, 150
@@ -49,7 +49,7 @@ def test_random_series() -> None:
     ],
 )
 def test_default_thresholds(uses: list[float], nodes: int, action: Action) -> None:
-    decision = decide(measured(uses, nodes), REDIS, ScalingState(nodes), NOW)
+    decision = decide_scaling(measured(uses, nodes), REDIS, ScalingState(nodes), NOW)
     assert decision.action is action, decision
     assert decision.nodes - nodes == {Action.OUT: 1, Action.IN: -1, Action.STAY: 0}[action]
     assert decision.reason
@@ -58,27 +58,29 @@ def test_default_thresholds(uses: list[float], nodes: int, action: Action) -> No
 def test_scale_in_leaves_headroom() -> None:
     """Two nodes at 29% would become one at 58%, too close to the scale-out threshold of 70%."""
     postgresql = ScalingPolicy(scale_out=0.7, scale_in=0.3, nodes_min=1, nodes_max=5)
-    refused = decide(measured([0.29] * 20, 2), postgresql, ScalingState(2), NOW)
+    refused = decide_scaling(measured([0.29] * 20, 2), postgresql, ScalingState(2), NOW)
     assert refused.action is Action.STAY
     assert "58% would be in use with 1 node" in refused.reason
 
 
 def test_busy_store_and_cooldown_prevent_a_step() -> None:
     samples = measured([0.95] * 4, 3)
-    busy = decide(samples, REDIS, ScalingState(3, busy="a backup runs"), NOW)
+    busy = decide_scaling(samples, REDIS, ScalingState(3, busy="a backup runs"), NOW)
     assert (busy.action, busy.not_before) == (Action.STAY, NOW + MINUTE)
     assert busy.reason.endswith("but a backup runs")
-    rested = decide(samples, REDIS, ScalingState(3, NOW - MINUTE * 4), NOW)
+    rested = decide_scaling(samples, REDIS, ScalingState(3, NOW - MINUTE * 4), NOW)
     assert (rested.action, rested.not_before) == (Action.STAY, NOW + MINUTE)
-    assert decide(samples, REDIS, ScalingState(3, NOW - MINUTE * 5), NOW).action is Action.OUT
+    assert decide_scaling(samples, REDIS, ScalingState(3, NOW - MINUTE * 5), NOW).action is Action.OUT
 
 
 def test_irrelevant_samples_are_ignored() -> None:
     """Samples within a minute count once. Those of another node count, or before a gap, do not count."""
-    assert decide(measured([0.9] * 3, 3, timedelta(seconds=10)), REDIS, ScalingState(3), NOW).action is Action.STAY
-    assert decide(measured([0.9] * 3, 4), REDIS, ScalingState(3), NOW).action is Action.STAY
-    assert decide(measured([0.9] * 3, 3, MINUTE * 3), REDIS, ScalingState(3), NOW).action is Action.STAY
-    assert decide(measured([0.9] * 3, 3), REDIS, ScalingState(3), NOW + MINUTE * 3).action is Action.STAY
+    assert (
+        decide_scaling(measured([0.9] * 3, 3, timedelta(seconds=10)), REDIS, ScalingState(3), NOW).action is Action.STAY
+    )
+    assert decide_scaling(measured([0.9] * 3, 4), REDIS, ScalingState(3), NOW).action is Action.STAY
+    assert decide_scaling(measured([0.9] * 3, 3, MINUTE * 3), REDIS, ScalingState(3), NOW).action is Action.STAY
+    assert decide_scaling(measured([0.9] * 3, 3), REDIS, ScalingState(3), NOW + MINUTE * 3).action is Action.STAY
 
 
 @pytest.mark.parametrize("newest_first", [True, False])

@@ -38,10 +38,10 @@ from tests.support.bson_torture import (
 from tiering.errors import CorruptCopy
 from tiering.model import Dataset, Field, Kind, Policy, Span
 from tiering.stores.arrow.types import batch_schema
-from tiering.stores.bson.batches import RawBatch, digests, hash_batches, ids, locate
+from tiering.stores.bson.batches import RawBatch, document_digests, document_ids, hash_batches, locate_values
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.bson.text import id_element, id_text
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.text import format_id, parse_id
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.parquet.file import read_parquet_batches, write_parquet
 
 FIELD_KINDS = (Kind.TEXT, Kind.FLOAT8, Kind.INT8, Kind.BOOL, Kind.TIMESTAMPTZ, Kind.UUID, Kind.EXACT_TEXT)
@@ -60,7 +60,7 @@ def make_dataset(path: str = "v", kinds: tuple[Kind, ...] = FIELD_KINDS) -> Data
 def one(value: bytes, kind: Kind) -> tuple[Any, str | None]:
     """Return the typed cell of one value, and its text if it cannot be typed."""
     batch = RawBatch.from_bytes(document(element(16, "_id", int32(1)), value))
-    rows, untyped = typed(batch, make_dataset(kinds=(kind,)))
+    rows, untyped = to_lake_batch(batch, make_dataset(kinds=(kind,)))
     name = f"as_{kind.value}"
     exact = rows.column("_exact")[0].as_py()
     assert untyped == ({name: 1} if exact else {})
@@ -120,7 +120,7 @@ bodies = st.dictionaries(st.sampled_from(["v", "w", "x", "", "vv"]), trees, max_
 @given(st.lists(bodies, max_size=6), st.sampled_from(["v", "v.x", "w", "v.v.v"]))
 def test_typed_values_match_the_bson_package(contents: list[dict[str, Any]], path: str) -> None:
     raw = [bson.encode({"_id": i, **body}, codec_options=CODEC) for i, body in enumerate(contents)]
-    rows, untyped = typed(RawBatch.from_documents(raw), make_dataset(path))
+    rows, untyped = to_lake_batch(RawBatch.from_documents(raw), make_dataset(path))
     exact = [json.loads(text) if text else {} for text in rows.column("_exact").to_pylist()]
     for kind in FIELD_KINDS[:-1]:
         name = f"as_{kind.value}"
@@ -154,7 +154,7 @@ def test_damage_is_reported_and_never_followed(contents: list[dict[str, Any]], d
     try:
         batch = RawBatch.from_bytes(bytes(raw))
         assert b"".join(batch.documents()) == raw
-        rows, _ = typed(batch, make_dataset("v.x"))
+        rows, _ = to_lake_batch(batch, make_dataset("v.x"))
         rows.validate(full=True)
         hash_batches([batch])
     except CorruptCopy:
@@ -181,11 +181,11 @@ def test_damage_is_reported_and_never_followed(contents: list[dict[str, Any]], d
 )
 def test_malformed_documents_raise_corrupt_copy(raw: bytes) -> None:
     with pytest.raises(CorruptCopy):
-        ids(RawBatch.from_bytes(raw))
+        document_ids(RawBatch.from_bytes(raw))
 
 
 def test_document_without_id_raises_corrupt_copy() -> None:
-    for read in (ids, lambda batch: hash_batches([batch]), lambda batch: typed(batch, make_dataset())):
+    for read in (document_ids, lambda batch: hash_batches([batch]), lambda batch: to_lake_batch(batch, make_dataset())):
         with pytest.raises(CorruptCopy, match="no _id"):
             read(RawBatch.from_bytes(document(element(16, "v", int32(1)))))
 
@@ -237,7 +237,7 @@ def test_difficult_values_round_trip_through_parquet(tmp_path: Any) -> None:
     raw = torture(KEPT | RAW_ONLY, 1_700_000_000_000)
     dataset = make_dataset()
     columns = document_columns(dataset)
-    rows, _ = typed(RawBatch.from_bytes(b"".join(raw)), dataset)
+    rows, _ = to_lake_batch(RawBatch.from_bytes(b"".join(raw)), dataset)
     assert rows.schema.equals(batch_schema(columns), check_metadata=True)
     rows.validate(full=True)
     write_parquet([rows], columns, ("_id",), tmp_path / "t.parquet")
@@ -298,22 +298,22 @@ ID_VALUES = [
 
 def test_id_text_is_unique_and_reversible() -> None:
     batch = RawBatch.from_documents([document(value) for value in ID_VALUES])
-    found = ids(batch)
+    found = document_ids(batch)
     assert len(set(found)) == len(ID_VALUES)
-    texts = typed(batch, make_dataset())[0].column("_id").to_pylist()
-    assert texts == [id_text(key) for key in found]
+    texts = to_lake_batch(batch, make_dataset())[0].column("_id").to_pylist()
+    assert texts == [format_id(key) for key in found]
     assert len(set(texts)) == len(ID_VALUES)
-    assert [id_element(text) for text in texts] == found
+    assert [parse_id(text) for text in texts] == found
 
 
 @settings(deadline=None)
 @given(st.one_of(values, st.text(st.sampled_from('0123abcdefABC{"'), min_size=23, max_size=25), trees))
 def test_any_id_round_trips(value: Any) -> None:
     batch = RawBatch.from_bytes(bson.encode({"_id": value}, codec_options=CODEC))
-    (key,) = ids(batch)
-    (text,) = typed(batch, make_dataset())[0].column("_id").to_pylist()
-    assert text == id_text(key)
-    assert id_element(text) == key
+    (key,) = document_ids(batch)
+    (text,) = to_lake_batch(batch, make_dataset())[0].column("_id").to_pylist()
+    assert text == format_id(key)
+    assert parse_id(text) == key
 
 
 def test_slicing_and_selecting_batches_preserves_bytes() -> None:
@@ -323,7 +323,7 @@ def test_slicing_and_selecting_batches_preserves_bytes() -> None:
     assert batch.part(3, 7).documents() == raw[3:7]
     assert batch.take([5, 1, 1]).documents() == [raw[5], raw[1], raw[1]]
     assert batch.take([]).documents() == []
-    assert ids(batch.part(3, 7)) == ids(batch)[3:7]
+    assert document_ids(batch.part(3, 7)) == document_ids(batch)[3:7]
     assert len(RawBatch.from_bytes(b"")) == 0
     with pytest.raises(IndexError):
         batch.take([len(raw)])
@@ -349,7 +349,7 @@ def flipped(raw: bytes, bit: int) -> bytes:
 
 def test_digests_distinguish_documents() -> None:
     raw = torture(KEPT, 0)
-    found = digests(RawBatch.from_documents([*raw, raw[0]]))
+    found = document_digests(RawBatch.from_documents([*raw, raw[0]]))
     assert found.shape == (len(raw) + 1, 16)
     assert found.dtype == np.uint8
     assert len({row.tobytes() for row in found}) == len(raw)
@@ -364,7 +364,7 @@ def test_paths_enter_documents_but_not_arrays() -> None:
         document(element(16, "_id", int32(3)), element(16, "a.b", int32(1))),
         document(element(16, "_id", int32(4)), element(3, "a", document(element(3, "a", inner), element(10, "b")))),
     ]
-    cells = locate(RawBatch.from_documents(raw), ["a", "a.b", "a.b", "a.a.b"])
+    cells = locate_values(RawBatch.from_documents(raw), ["a", "a.b", "a.b", "a.a.b"])
     assert cells.kinds[0].tolist() == [3, 4, 3, 0, 3]
     assert cells.kinds[1].tolist() == cells.kinds[2].tolist() == [16, 0, 0, 0, 10]
     assert cells.kinds[3].tolist() == [0, 0, 0, 0, 16]
@@ -372,6 +372,6 @@ def test_paths_enter_documents_but_not_arrays() -> None:
 
 def test_dates_become_lake_timestamps() -> None:
     raw = bson.encode({"_id": 1, "t": datetime(2024, 2, 29, 1, 2, 3, 456000, tzinfo=UTC)})
-    rows, untyped = typed(RawBatch.from_bytes(raw), make_dataset())
+    rows, untyped = to_lake_batch(RawBatch.from_bytes(raw), make_dataset())
     assert rows.column("t").to_pylist() == [datetime(2024, 2, 29, 1, 2, 3, 456000, tzinfo=UTC)]
     assert untyped == {}

@@ -32,7 +32,7 @@ from tests.support.servers.faulty_proxy import Fault, FaultyProxy, http_answer
 from tiering import errors
 from tiering.settings import Settings
 from tiering.stores.objects.client import TIMEOUT_SECONDS
-from tiering.stores.objects.errors import BY_CLASS, mapped, translate
+from tiering.stores.objects.errors import BY_CLASS, map_errors, translate_error
 from tiering.stores.objects.listing import STATS
 from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 
@@ -203,7 +203,11 @@ def test_truncated_copy_response_is_transient(bucket: S3Objects, shaky: S3Object
     key = f"{uuid.uuid4().hex}/x"
     put(bucket, key, b"data")
     head = bucket._head(key)
-    with proxy.fault(Fault(answer=http_answer("200 OK"))), pytest.raises(errors.StoreUnavailable), mapped("copy", key):
+    with (
+        proxy.fault(Fault(answer=http_answer("200 OK"))),
+        pytest.raises(errors.StoreUnavailable),
+        map_errors("copy", key),
+    ):
         shaky._copy_whole(key, head, "STANDARD_IA")
 
 
@@ -241,7 +245,7 @@ def test_minio_lock_error_is_recognised(shaky, proxy) -> None:
     error = "<Key>x</Key><VersionId>1</VersionId><Code>InvalidRequest</Code><Message>Object is WORM protected</Message>"
     answer = f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult><Error>{error}</Error></DeleteResult>"
     with proxy.fault(Fault(answer=answer.encode())):
-        assert shaky._delete([("x", "1")]) == [("x", "1")]
+        assert shaky._try_delete_versions([("x", "1")]) == [("x", "1")]
 
 
 def test_unreachable_store_is_unavailable(bucket: S3Objects) -> None:
@@ -296,7 +300,7 @@ def test_listing_matches_botocore_with_fewer_calls(bucket: S3Objects) -> None:
     )
     request = functools.partial(plain.list_objects_v2, Bucket=bucket.bucket, Prefix=prefix)
     theirs = [(one["Key"], one["Size"], one["ETag"].strip('"'), one["LastModified"]) for one in request()["Contents"]]
-    pages = list(bucket._pages("list", "list_objects_v2", prefix, PaginationConfig={"PageSize": 25}))
+    pages = list(bucket._list_pages("list", "list_objects_v2", prefix, PaginationConfig={"PageSize": 25}))
     assert [len(page[STATS]) for page in pages] == [25, 25, 16]
     assert [dataclasses.astuple(stat)[:4] for page in pages for stat in page[STATS]] == theirs
     assert calls(lambda: list(bucket.list(prefix)), "_parse_shape") < 5 < len(theirs) < calls(request, "_parse_shape")
@@ -362,7 +366,7 @@ def test_every_botocore_exception_is_mapped() -> None:
 def test_unknown_error_code_is_mapped_by_status() -> None:
     def mapped_class(status: int) -> type[errors.TieringError]:
         answer = {"Error": {"Code": "Strange"}, "ResponseMetadata": {"HTTPStatusCode": status}}
-        return type(translate(boto.ClientError(answer, "GetObject"), "get", "x"))
+        return type(translate_error(boto.ClientError(answer, "GetObject"), "get", "x"))
 
     assert mapped_class(502) is errors.StoreUnavailable
     assert mapped_class(418) is errors.PermanentError

@@ -68,7 +68,7 @@ def test_readers_copy_the_writer_size_and_only_ours_are_deleted(aws):
     assert added["DBInstanceClass"] == "db.r6g.large"
     with pytest.raises(errors.HeldError, match="1 reader that tiering did not create"):
         operator.resize(0)
-    assert (operator.count(), operator.why_busy()) == (3, "")
+    assert (operator.node_count(), operator.busy_reason()) == (3, "")
     operator.resize(1)
     members = rds.describe_db_clusters(DBClusterIdentifier=name)["DBClusters"][0]["DBClusterMembers"]
     assert {member["DBInstanceIdentifier"] for member in members} == {f"{name}-0", f"{name}-1"}
@@ -91,7 +91,7 @@ def test_fencing_requires_a_dedicated_parameter_group(aws):
         operator.set_fenced(is_fenced)
         (parameter,) = rds.describe_db_cluster_parameters(DBClusterParameterGroupName=name)["Parameters"]
         assert (operator.is_fenced(), parameter["ParameterValue"]) == (is_fenced, value)
-    assert "not in a global database" in operator.why_not()
+    assert "not in a global database" in operator.promotion_obstacle()
     create_cluster(rds, group=name)
     with pytest.raises(errors.Unsupported, match="is shared"):
         operator.set_fenced(True)
@@ -102,8 +102,8 @@ def test_only_an_aurora_failover_allows_data_loss_and_it_skips_the_old_region(aw
     rds = aws.client("rds")
     rds.create_global_cluster(GlobalClusterIdentifier="world", Engine=ENGINE)
     east, west = (create_cluster(aws.client("rds", at), GlobalClusterIdentifier="world")[1] for at in (EAST, WEST))
-    assert open_postgres_operator(west).why_not() == ""
-    assert "reports it as the primary" in open_postgres_operator(east).why_not()
+    assert open_postgres_operator(west).promotion_obstacle() == ""
+    assert "reports it as the primary" in open_postgres_operator(east).promotion_obstacle()
     open_postgres_operator(east).promote()
     (database,) = [
         one for one in rds.describe_global_clusters()["GlobalClusters"] if one["GlobalClusterIdentifier"] == "world"
@@ -122,7 +122,7 @@ def test_shards_and_promotion_of_elasticache(aws):
     made = client.create_replication_group(ReplicationGroupId="cache", ReplicationGroupDescription="cache", **shape)
     group = made["ReplicationGroup"]
     operator = open_redis_operator(group["ARN"])
-    assert (operator.count(), operator.why_busy(), operator.is_copy()) == (4, "", False)
+    assert (operator.node_count(), operator.busy_reason(), operator.is_secondary()) == (4, "", False)
     assert not operator.may_scale_in
     assert "NodeGroupsToRetain" not in validate_against_model(client, elasticache.plan_shards(group, 5))
     assert validate_against_model(client, elasticache.plan_shards(group, 3))["NodeGroupsToRetain"] == [
@@ -136,7 +136,7 @@ def test_shards_and_promotion_of_elasticache(aws):
     validate_parameters(copy, client.meta.service_model.shape_for("ReplicationGroup"))
     assert validate_against_model(client, elasticache.plan_promotion(copy, WEST))["GlobalReplicationGroupId"] == "world"
     with pytest.raises(errors.NotFound, match="cache2"):
-        open_redis_operator(group["ARN"] + "2").count()
+        open_redis_operator(group["ARN"] + "2").node_count()
 
 
 @contextmanager
@@ -193,16 +193,16 @@ def test_promotion_waits_for_a_busy_database_and_a_denial_is_final(aws):
 def test_obstacles_of_aurora_are_found_in_advance(aws):
     arn = create_secondary(aws)
     with answering(DescribeDBClusters=edited(r"16\.4", "16.6")):
-        assert "finish the upgrade" in open_postgres_operator(arn).why_not()
+        assert "finish the upgrade" in open_postgres_operator(arn).promotion_obstacle()
     resync = edited("<IsWriter>", "<SynchronizationStatus>pending-resync</SynchronizationStatus><IsWriter>")
     with answering(DescribeGlobalClusters=resync):
-        assert "pending-resync" in open_postgres_operator(arn).why_not(is_planned=True)
+        assert "pending-resync" in open_postgres_operator(arn).promotion_obstacle(is_planned=True)
     for decision in ("allowed", "implicitDeny"):
         results = f"<EvaluationResults><member><EvalDecision>{decision}</EvalDecision></member></EvaluationResults>"
         body = f"<R><SimulatePrincipalPolicyResult>{results}</SimulatePrincipalPolicyResult></R>".encode()
         with answering(SimulatePrincipalPolicy=lambda _, body=body: Answer(200, body)):
             operator = open_postgres_operator(arn)
-            reasons = operator.why_not(is_planned=True), operator.why_not_fenced()
+            reasons = operator.promotion_obstacle(is_planned=True), operator.fencing_obstacle()
         assert ["lacks the permission rds:" in reason for reason in reasons] == [decision != "allowed"] * 2
 
 

@@ -22,7 +22,7 @@ from tiering import errors
 from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack
 from tiering.model.scaling import Action
-from tiering.regions.servers import postgres_fence, promoter_of
+from tiering.regions.servers import open_promoter, postgres_fence
 from tiering.scaling import api as scaling
 from tiering.scaling.postgres import PostgresStore
 from tiering.scaling.redis import RedisStore
@@ -84,11 +84,11 @@ def settings(servers, tmp_path):
 
 
 def test_busy_replicas_add_one_instance_and_wait_until_it_is_ready(api, cluster, settings):
-    assert scaling.step(PostgresStore(settings), NOW).decision.reason == "no recent samples"
+    assert scaling.autoscale_once(PostgresStore(settings), NOW).decision.reason == "no recent samples"
     for name, role, cpu in (("postgres-1", "primary", "10m"), ("postgres-2", "replica", "900000000n")):
         metadata = {"name": name, "labels": {"cnpg.io/cluster": "postgres", "cnpg.io/instanceRole": role}}
         api.create(METRICS | {"metadata": metadata, "containers": [{"usage": {"cpu": cpu}}]})
-    steps = [scaling.step(PostgresStore(settings), NOW + minute * MINUTE) for minute in range(1, 13)]
+    steps = [scaling.autoscale_once(PostgresStore(settings), NOW + minute * MINUTE) for minute in range(1, 13)]
     assert {step.used for step in steps} == {0.9}
     assert [step.decision.action for step in steps] == [*[Action.STAY] * 4, Action.OUT, *[Action.STAY] * 7]
     assert "2 of 3 instances are ready" in steps[-1].decision.reason
@@ -112,7 +112,7 @@ def test_new_master_gets_as_many_replicas_as_the_others(api, settings, before, a
     assert scaling.scale_to(RedisStore(settings), 4, NOW) == 3
     spec = api.spec(path)
     assert {role: spec[role]["replicas"] for role in ("redisLeader", "redisFollower") if role in spec} == after
-    assert spec["clusterSize"] == scaling.step(RedisStore(settings), NOW).nodes == 4
+    assert spec["clusterSize"] == scaling.autoscale_once(RedisStore(settings), NOW).nodes == 4
     with pytest.raises(errors.Unsupported, match="3 of 4 masters are ready"):
         scaling.scale_to(RedisStore(settings), 5, NOW)
 
@@ -126,10 +126,10 @@ def test_new_master_gets_as_many_replicas_as_the_others(api, settings, before, a
     ],
 )
 def test_a_replica_cluster_is_promoted_in_its_own_notation(api, cluster, following, leading):
-    promoter, source = promoter_of(RegionSettings(hot_pg_operator=POSTGRES), "main"), {"source": "west"}
-    assert "is not a replica cluster" in promoter.why_not()
+    promoter, source = open_promoter(RegionSettings(hot_pg_operator=POSTGRES), "main"), {"source": "west"}
+    assert "is not a replica cluster" in promoter.promotion_obstacle()
     api.patch(cluster, spec={"replica": following | source})
-    assert promoter.why_not() == ""
+    assert promoter.promotion_obstacle() == ""
     assert api.spec(cluster)["replica"] == following | source, "the check is a dry run"
     for _ in range(2):
         promoter.promote()
@@ -143,8 +143,8 @@ def test_non_superuser_fences_through_the_operator(api, cluster, servers):
     url = f"postgresql://%s:p@127.0.0.1:{servers.state.port('postgres')}/trading"
     fence = postgres_fence(RegionSettings(hot_pg_operator=POSTGRES), "main", SecretStr(url % "guard"))
     before = api.spec(cluster)
-    assert (fence.why_not(), api.spec(cluster)) == ("", before)
-    assert "forbidden" in open_postgres_operator(POSTGRES.replace("east", "stranger")).why_not_fenced()
+    assert (fence.fencing_obstacle(), api.spec(cluster)) == ("", before)
+    assert "forbidden" in open_postgres_operator(POSTGRES.replace("east", "stranger")).fencing_obstacle()
     with closing(psycopg2.connect(url % "app")) as application, ThreadPoolExecutor() as pool:
         application.cursor().execute("CREATE TEMP TABLE begun_before ()")
         shut = pool.submit(fence.block_writes)
@@ -160,14 +160,14 @@ def test_non_superuser_fences_through_the_operator(api, cluster, servers):
 
 
 def test_no_other_cluster_is_reached_by_mistake(cluster):
-    assert "forbidden" in open_postgres_operator(POSTGRES.replace("east", "stranger")).why_not()
+    assert "forbidden" in open_postgres_operator(POSTGRES.replace("east", "stranger")).promotion_obstacle()
     with pytest.raises(errors.AccessDenied, match=r"rights\.yaml"):
-        open_postgres_operator(POSTGRES.replace("postgres", "other")).count()
+        open_postgres_operator(POSTGRES.replace("postgres", "other")).node_count()
     for name in (POSTGRES.removesuffix("@east"), POSTGRES.replace("east", "north")):
         with pytest.raises(errors.SettingsError, match="context of KUBECONFIG"):
             open_postgres_operator(name)
-    unsure = promoter_of(RegionSettings(hot_pg_operator=POSTGRES.removesuffix("@east")), "main")
-    assert "another region" in unsure.why_not()
+    unsure = open_promoter(RegionSettings(hot_pg_operator=POSTGRES.removesuffix("@east")), "main")
+    assert "another region" in unsure.promotion_obstacle()
     with pytest.raises(errors.HeldError, match="another region"):
         unsure.promote()
 
@@ -175,7 +175,7 @@ def test_no_other_cluster_is_reached_by_mistake(cluster):
 def test_only_a_person_removes_a_master_of_opstree(api, settings):
     path = api.create(REDIS_CLUSTER | {"metadata": {"name": "redis"}, "spec": {"clusterSize": 4}})
     api.patch(path, status={"state": "Ready", "readyLeaderReplicas": 4})
-    steps = [scaling.step(RedisStore(settings), NOW + minute * MINUTE) for minute in range(35)]
+    steps = [scaling.autoscale_once(RedisStore(settings), NOW + minute * MINUTE) for minute in range(35)]
     assert api.spec(path)["clusterSize"] == 4
     assert "scaled in only by" in steps[-1].decision.reason
     scaling.scale_to(RedisStore(settings), 3, NOW)

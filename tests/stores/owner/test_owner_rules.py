@@ -6,11 +6,11 @@ import pytest
 
 from tiering import errors
 from tiering.stores.owner import plan
-from tiering.stores.owner.ledger import address_of
+from tiering.stores.owner.ledger import canonical_address
 from tiering.stores.owner.plan import LAKE, DatabaseIdentity, LedgerFacts, OwnerClaim, RefusalKind, StoreFacts
 
 OWNER = DatabaseIdentity("app", 16384, "7001", ("db:5432",), "100.5")
-CLAIM = OwnerClaim("id", 2, "token", OWNER, {plan.label_of(LAKE, "s3/lake"): "/srv"})
+CLAIM = OwnerClaim("id", 2, "token", OWNER, {plan.store_label(LAKE, "s3/lake"): "/srv"})
 RESTARTED = {"started_at": "200.5"}
 ELSEWHERE = {"addresses": ("other:5432",)}
 
@@ -42,13 +42,13 @@ def test_a_database_is_told_from_its_copies(changes, is_owner):
 
 def test_a_second_address_stays_known_after_a_restart():
     second = replace(OWNER, **ELSEWHERE)
-    assert refusal_kind(replace(second, **RESTARTED), own=CLAIM.refreshed(second, {})) is None
+    assert refusal_kind(replace(second, **RESTARTED), own=CLAIM.with_current_identity(second, {})) is None
 
 
 def test_many_passing_addresses_do_not_displace_the_first():
     claim = CLAIM
     for port in range(100):
-        claim = claim.refreshed(replace(OWNER, addresses=(f"tunnel:{port}",)), {})
+        claim = claim.with_current_identity(replace(OWNER, addresses=(f"tunnel:{port}",)), {})
     addresses = claim.database.addresses
     assert (addresses[0], addresses[-1], len(addresses)) == ("db:5432", "tunnel:99", 33)
 
@@ -72,15 +72,17 @@ def test_a_recovery_permits_one_take_over_of_its_own_database():
 
     recovered = replace(OWNER, recovery_id="r1", **RESTARTED, **ELSEWHERE)
     assert source(recovered) == source(recovered, own=None) == CLAIM
-    assert source(recovered, own=CLAIM.refreshed(recovered, {})) is None
+    assert source(recovered, own=CLAIM.with_current_identity(recovered, {})) is None
     assert source(replace(recovered, name="staging", oid=2)) is None
     assert source(replace(recovered, is_side_copy=True)) is None
 
 
 def test_spellings_of_one_address_are_equal():
-    assert {address_of(host, "") for host in ("", "LocalHost", "127.0.0.1", "::1", "/run/pg")} == {"localhost:5432"}
-    assert address_of("b,a", "2,1") == address_of("a,b", "1,2") == "a:1,b:2"
-    assert address_of("a,b", "1") == "a:1,b:1"
+    assert {canonical_address(host, "") for host in ("", "LocalHost", "127.0.0.1", "::1", "/run/pg")} == {
+        "localhost:5432"
+    }
+    assert canonical_address("b,a", "2,1") == canonical_address("a,b", "1,2") == "a:1,b:2"
+    assert canonical_address("a,b", "1") == "a:1,b:1"
 
 
 def test_a_claim_is_read_back_and_a_malformed_one_is_named():

@@ -18,12 +18,12 @@ from tiering.embedded import Stack
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.schemas import shipped_script
-from tiering.stores.ledger.columns import WantedColumn, follow
+from tiering.stores.ledger.columns import WantedColumn, sync_columns
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import SESSION, execute, fetch, fetch_one
+from tiering.stores.postgres.connection import SESSION_SETTINGS, execute, fetch, fetch_one
 from tiering.stores.warm.native import NativeWarm
-from tiering.stores.warm.timescale import TimescaleWarm, choose_for
+from tiering.stores.warm.timescale import TimescaleWarm, choose_backend
 
 pytestmark = pytest.mark.slow
 
@@ -71,7 +71,7 @@ def connection(url: str) -> Iterator[Connection]:
     """The only connection, with empty schemas and a hot table of bars."""
     opened = psycopg2.connect(url)
     with opened.cursor() as cursor:
-        for name, value in SESSION.items():
+        for name, value in SESSION_SETTINGS.items():
             cursor.execute("SELECT set_config(%s, %s, false)", (name, value))
         cursor.execute("CREATE EXTENSION IF NOT EXISTS timescaledb")
         cursor.execute(tiering.sql.read("schemas"))
@@ -102,7 +102,7 @@ def stage(connection: Connection, of: Unit = DAY, rows: int = DAY_ROWS, seed: in
         for start in range(0, len(made), 200):  # the WebAssembly server accepts only single-packet messages
             values = b",".join(cursor.mogrify(pattern, row) for row in made[start : start + 200])
             cursor.execute(b"INSERT INTO " + table.encode() + b" VALUES " + values)
-    partitions.fence(connection, table)
+    partitions.block_writes(connection, table)
     execute(connection, f"CREATE TABLE IF NOT EXISTS tiering_stage.expected AS TABLE {table}")
     connection.commit()
     return table
@@ -198,7 +198,7 @@ def test_rolled_back_take_restores_every_row(connection: Connection, compressed:
     assert count(connection, "warm.market_bars") == 0
     connection.rollback()
     assert differences(connection, "warm.market_bars", "tiering_stage.expected") == 0
-    assert not partitions.exists(connection, partitions.trash_table(DAY, 1, "warm"))
+    assert not partitions.relation_exists(connection, partitions.trash_table(DAY, 1, "warm"))
 
 
 def test_rolled_back_put_and_compress_leave_nothing(connection: Connection) -> None:
@@ -289,7 +289,7 @@ def test_row_outside_the_unit_bounds_is_rejected(connection: Connection) -> None
     with pytest.raises(psycopg2.Error, match="violated by some row"):
         WARM.put(connection, BARS, DAY, "tiering_stage.wrong")
     connection.rollback()
-    assert partitions.exists(connection, "tiering_stage.wrong")
+    assert partitions.relation_exists(connection, "tiering_stage.wrong")
 
 
 def test_manually_created_chunk_is_not_overwritten(connection: Connection) -> None:
@@ -310,7 +310,7 @@ def test_new_hot_column_reaches_compressed_units(connection: Connection) -> None
     execute(connection, "ALTER TABLE hot.market_bars ADD COLUMN note text")
     install(connection)
     wanted = [WantedColumn(12, "note", "text"), WantedColumn(13, "fee", "numeric(18,2)", default="1.50")]
-    follow(connection, "warm.market_bars", wanted)
+    sync_columns(connection, "warm.market_bars", wanted)
     connection.commit()
     assert fetch(connection, "SELECT count(*) FROM warm.market_bars WHERE note IS NULL") == [(100,)]
     again = unit("2024-01-06")
@@ -354,19 +354,19 @@ def test_compressed_unit_is_copied_completely(connection: Connection) -> None:
 
 
 def test_timescale_is_chosen_except_for_existing_native_partitions(connection: Connection) -> None:
-    assert isinstance(choose_for(connection, BARS), TimescaleWarm)
+    assert isinstance(choose_backend(connection, BARS), TimescaleWarm)
     install(connection)
-    assert isinstance(choose_for(connection, BARS), TimescaleWarm)
+    assert isinstance(choose_backend(connection, BARS), TimescaleWarm)
     other = replace(BARS, name="index_bars")
     columns = plan_columns(partitions.described_columns(connection, "hot.index_bars"))
     NativeWarm().install(connection, other, columns)
-    assert isinstance(choose_for(connection, other), NativeWarm)
+    assert isinstance(choose_backend(connection, other), NativeWarm)
 
 
 def test_plain_postgresql_gets_native_partitions(stack: Stack) -> None:
     with stack.postgres.connect("trading") as connection:
         present = fetch(connection, "SELECT 1 FROM pg_extension WHERE extname = 'timescaledb'")
-        chosen = choose_for(connection, replace(BARS, name="not_yet_there"))
+        chosen = choose_backend(connection, replace(BARS, name="not_yet_there"))
     assert isinstance(chosen, TimescaleWarm if present else NativeWarm)
 
 

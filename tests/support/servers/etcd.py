@@ -7,14 +7,14 @@ import signal
 from pathlib import Path
 
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 
 ETCD = shutil.which("etcd")
 
 
 def run_server(until_end, home, *words, ended_by=signal.SIGTERM):
     command = ServerCommand(Path(words[0]).name, words, home / "log", bare_environment(home), home, unprivileged=True)
-    until_end.callback(stop, spawn(command), ended_by, 60)
+    until_end.callback(stop_process, spawn(command), ended_by, 60)
 
 
 def start_etcd(until_end, home):

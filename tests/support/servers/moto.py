@@ -14,7 +14,7 @@ import urllib.request
 from pathlib import Path
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop, wait_ready
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process, wait_ready
 
 STOP_SECONDS = 5.0
 ATTEMPTS = 3
@@ -46,7 +46,7 @@ class Moto:
         raise AssertionError
 
     def __exit__(self, *_: object) -> None:
-        stop(self._process, signal.SIGTERM, STOP_SECONDS)
+        stop_process(self._process, signal.SIGTERM, STOP_SECONDS)
         self._directory.cleanup()
 
     def restore_in_steps(self, polls: int) -> None:
@@ -74,7 +74,7 @@ class Moto:
         try:
             wait_ready("moto", self._process, log, self._answers)
         except StackError:
-            stop(self._process, signal.SIGKILL, STOP_SECONDS)
+            stop_process(self._process, signal.SIGKILL, STOP_SECONDS)
             raise
 
     def _answers(self) -> bool:

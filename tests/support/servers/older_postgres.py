@@ -15,7 +15,7 @@ import pytest
 from tests.support.wait import wait_until
 from tiering.backup.stores.postgres.programs import find_programs
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, run_tool, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, run_tool, spawn, stop_process
 
 MAJORS = (15, 16, 17)
 OPTIONS = ("--username", "tiering", "--auth", "trust", "--no-sync", "--encoding", "UTF8", "--locale", "C.UTF-8")
@@ -36,7 +36,9 @@ def older_postgres(major: int, parent: Path | None = None, *options: str) -> Ite
         settings = [f"port={port}", f"unix_socket_directories={directory}", "track_commit_timestamp=on", "fsync=off"]
         words = [programs / "postgres", "-D", data, *(word for setting in settings for word in ("-c", setting))]
         words += options
-        closing.callback(stop, spawn(ServerCommand("postgres", words, log, home, directory, True)), signal.SIGINT, 60.0)
+        closing.callback(
+            stop_process, spawn(ServerCommand("postgres", words, log, home, directory, True)), signal.SIGINT, 60.0
+        )
 
         def ask(statement: str) -> bool:
             with contextlib.suppress(psycopg2.OperationalError, psycopg2.errors.DuplicateDatabase):

@@ -16,7 +16,7 @@ from prefect.logging.handlers import APILogWorker
 from deployments.runtime.prefect_settings import QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop, wait_ready
+from tiering.embedded.processes import ServerCommand, inherited_environment, spawn, stop_process, wait_ready
 
 
 @dataclass(frozen=True)
@@ -46,7 +46,7 @@ def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[
         # Flush this process's queued events before the server stops, or they are retried for a minute at exit.
         APILogWorker.drain_all(timeout=10)
         EventsWorker.drain_all(timeout=10)
-        stop(process, signal.SIGTERM, 15.0)
+        stop_process(process, signal.SIGTERM, 15.0)
 
 
 def _is_healthy(port: int) -> bool:

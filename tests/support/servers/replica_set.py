@@ -12,7 +12,7 @@ from pymongo.errors import PyMongoError
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 from tiering.embedded.state import write_private
 from tiering.regions.stores.mongo import RegionMembers
 
@@ -61,7 +61,7 @@ class ReplicaSet:
         self.until_end.callback(self.kill, port)
 
     def kill(self, port):
-        stop(self.processes[port], signal.SIGKILL, 30)
+        stop_process(self.processes[port], signal.SIGKILL, 30)
 
     @contextmanager
     def behind(self, ports):

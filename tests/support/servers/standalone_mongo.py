@@ -13,7 +13,7 @@ from pymongo import MongoClient
 
 from tiering.embedded.binaries import find_mongod
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 
 
 @contextmanager
@@ -28,4 +28,4 @@ def standalone_mongo(home: Path, *options: str) -> Iterator[SecretStr]:
             anybody.admin.command("createUser", "admin", pwd="of-a-test", roles=["root"])
         yield SecretStr(f"mongodb://admin:of-a-test@127.0.0.1:{port}/tradingagents?authSource=admin")
     finally:
-        stop(process, signal.SIGKILL, 30)
+        stop_process(process, signal.SIGKILL, 30)

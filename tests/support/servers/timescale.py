@@ -21,7 +21,7 @@ from tiering.embedded.processes import (
     inherited_environment,
     run_tool,
     spawn,
-    stop,
+    stop_process,
     wait_ready,
 )
 
@@ -84,7 +84,7 @@ class Timescale:
         self, kind: type[BaseException] | None, exc: BaseException | None, trace: TracebackType | None
     ) -> None:
         if self._process is not None:
-            stop(self._process, signal.SIGTERM, 5.0)
+            stop_process(self._process, signal.SIGTERM, 5.0)
 
     def _install(self) -> None:
         """Install the packages with npm, once per directory."""
@@ -114,5 +114,5 @@ class Timescale:
         try:
             wait_ready("timescale", process, self._log, lambda: READY in read_log_tail(self._log))
         except StackError as exc:
-            stop(process, signal.SIGKILL, 5.0)
+            stop_process(process, signal.SIGKILL, 5.0)
             raise StackError("start", "timescale", read_log_tail(self._log), "Is node 20 or newer?") from exc

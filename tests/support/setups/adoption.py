@@ -13,9 +13,9 @@ from pymongo import MongoClient
 
 from tests.support.setups.platform_database import PASSWORD, Expected, PlatformDatabase
 from tests.support.setups.table_dataset import POLICIES
-from tiering.ingest.platform.api import make_ready
+from tiering.ingest.platform.api import install_targets
 from tiering.ingest.platform.documents import ASIDE
-from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query
 from tiering.settings import Settings
@@ -54,14 +54,14 @@ def open_adoption(fresh_settings: Settings) -> Iterator[Adoption]:
     url = fresh_settings.hot_mongo_url
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     with MongoClient[dict[str, Any]](url.get_secret_value()) as client, open_stores(fresh_settings, policies) as stores:
-        client.drop_database(HOME)
+        client.drop_database(MAIN_DATABASE)
         database = PlatformDatabase(client, other)
         expected = database.fill()
-        make_ready(stores)
+        install_targets(stores)
         platform = PlatformServer(url, [other])
         yield Adoption(stores, platform, database, expected, fresh_settings, other, client)
         platform.close()
-        for name in (HOME, other):
+        for name in (MAIN_DATABASE, other):
             client.drop_database(name)
 
 

@@ -17,7 +17,7 @@ import psycopg2
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
-from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop
+from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop_process
 
 ROOT = Path(__file__).parents[3]
 COMMAND = [sys.executable, "-c", "import sys; from tiering.cli.commands import run; sys.exit(run(sys.argv[1:]))"]
@@ -102,7 +102,7 @@ class ArchivedInstallation(Installation):
             wait_until(lambda: not is_running(server) or _is_primary(there), "the copy has recovered")
             yield copy
         finally:
-            stop(server, signal.SIGQUIT, 60)
+            stop_process(server, signal.SIGQUIT, 60)
             shutil.rmtree(data)
 
     def ids_at(self, to, *options):

@@ -24,7 +24,7 @@ from tiering.backup.postgres import take as backup_postgres
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.redis import take as backup_redis
-from tiering.backup.vault.opening import vault_of
+from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
 from tiering.ingest.seed import api as seed
 from tiering.lifecycle import install
@@ -32,7 +32,7 @@ from tiering.model import Form, Transition
 from tiering.model.backup import BackupKind, StoreName
 from tiering.policy.parser import parse_policies
 from tiering.recovery import api, baseline
-from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.recovery.run import DrillKit
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.opening import Stores, open_stores
@@ -62,25 +62,25 @@ class DrillPlatform:
 
     def kit_of(self, settings: RecoverySettings) -> DrillKit:
         """Open the kit of another bucket."""
-        return api.kit_of(settings)
+        return api.build_drill_kit(settings)
 
     def describe(self) -> None:
         """Save the primary's baseline in the vault."""
         site = api.site_of(self.settings, POLICIES.read_text(encoding="utf-8"))
-        baseline.keep(self.catalogue.vault, baseline.take(self.stores, site, _now()))
+        baseline.store_if_changed(self.catalogue.vault, baseline.take_baseline(self.stores, site, _now()))
 
     def back_up(self) -> None:
         """Take a full backup of every store."""
         assert self.settings.hot_mongo_url is not None
-        backup_mongo.backup(self.catalogue, self.settings.hot_mongo_url, "main", _now())
-        backup_postgres.backup(self.catalogue, self.settings.hot_pg_url, "main", BackupKind.FULL, _now())
+        backup_mongo.take_backup(self.catalogue, self.settings.hot_mongo_url, "main", _now())
+        backup_postgres.take_backup(self.catalogue, self.settings.hot_pg_url, "main", BackupKind.FULL, _now())
         self.back_up_redis(self.catalogue)
         for store in (StoreName.LAKE, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION):
-            cli_backup_kit.take(self.settings, self.catalogue, store, BackupKind.FULL, "main", _now())
+            cli_backup_kit.take_backup(self.settings, self.catalogue, store, BackupKind.FULL, "main", _now())
 
     def back_up_redis(self, catalogue: Catalogue) -> None:
         """Take a set of snapshots."""
-        backup_redis.backup(catalogue, SecretStr(self.stack.redis.url), "main", _now())
+        backup_redis.take_backup(catalogue, SecretStr(self.stack.redis.url), "main", _now())
 
     def beat_on(self, count: int = 3) -> None:
         """Wait until every store has `count` more heartbeats."""
@@ -101,8 +101,8 @@ def open_drill_world(stack: Stack, scale: seed.SeedScale = SMALL) -> Iterator[Dr
     with ExitStack() as open_until_end:
         stores = open_until_end.enter_context(open_stores(settings, policies))
         _fill(stores, scale)
-        heart = open_until_end.enter_context(HeartbeatWriter(ledgers_of(stores), new_chain=True))
-        world = DrillPlatform(stack, settings, stores, heart, recovery, Catalogue(vault_of(recovery)))
+        heart = open_until_end.enter_context(HeartbeatWriter(open_beat_ledgers(stores), new_chain=True))
+        world = DrillPlatform(stack, settings, stores, heart, recovery, Catalogue(open_vault(recovery)))
         open_until_end.enter_context(_archiving(world))
         world.describe()
         world.back_up()
@@ -153,14 +153,14 @@ def _archiving(world: DrillPlatform) -> Iterator[None]:
     url = world.settings.hot_mongo_url
 
     def archive_mongo() -> None:
-        oplog.stream(
+        oplog.stream_oplog(
             world.catalogue,
             url,
             "main",
             clock=_now,
             stop=stop,
             on_gap=lambda gap: world.problems.append(str(gap)),
-            on_trouble=lambda exc: world.problems.append(str(exc)),
+            on_error=lambda exc: world.problems.append(str(exc)),
         )
 
     receiver = WalReceiver(world.catalogue, world.settings.hot_pg_url, "main", report=world.problems.append)

@@ -50,7 +50,7 @@ class InstalledFiles:
 
     def plan(self, at: datetime) -> Plan:
         """Plan as if a new object had arrived at that instant, because ages count from the newest."""
-        residences, _ = lifecycle.survey(self.stores, self.dataset)
+        residences, _ = lifecycle.survey_dataset(self.stores, self.dataset)
         return plan_moves(self.dataset, residences, at, at)
 
     def run(self, at: datetime) -> list[Receipt]:

@@ -107,7 +107,9 @@ def open_people(settings: Settings, *, lock: bool = False, compress: bool = True
         with stores.hot.transaction("create", "tables") as connection:
             for script in (ACTIVITY, AUDIT_LOG, STATE):
                 execute(connection, script)
-        people = PersonalDatasets(stores, *(lifecycle.dataset_named(stores, n) for n in ("user_activity", "audit_log")))
+        people = PersonalDatasets(
+            stores, *(lifecycle.require_dataset(stores, n) for n in ("user_activity", "audit_log"))
+        )
         for dataset in (people.activity, people.audit_log):
             install.install_dataset(stores, dataset)
         yield people

@@ -9,7 +9,7 @@ from typing import Any
 from bson import ObjectId
 from pymongo import MongoClient
 
-from tiering.ingest.platform.stores.mongo import HOME
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 
 EARLY, LATE = datetime(2025, 9, 1, tzinfo=UTC), datetime(2025, 12, 1, tzinfo=UTC)
 PASSWORD = "5e884898da28047151d0e56f8dc6292773603d0d6aabbdd62a11ef721d1542d8"
@@ -63,7 +63,7 @@ class PlatformDatabase:
 
     def __init__(self, client: MongoClient[dict[str, Any]], other: str) -> None:
         self.expected, self._number = Expected(), 0
-        self._home, self._other = client[HOME], client[other]
+        self._home, self._other = client[MAIN_DATABASE], client[other]
 
     def fill(self) -> Expected:
         self._bars()

@@ -20,7 +20,7 @@ from tiering.backup.plan.wal import RecoveryTarget, TargetKind
 from tiering.backup.postgres import restore as restore_postgres
 from tiering.backup.postgres import take as backup_postgres
 from tiering.backup.postgres.backups import PostgresBackups
-from tiering.backup.postgres.restore import RestoredDirectory, RestorePurpose, check_reached
+from tiering.backup.postgres.restore import RestoredDirectory, RestorePurpose, check_target_reached
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.stores.postgres.programs import PgTools
 from tiering.backup.stores.postgres.wal import WalServer
@@ -85,7 +85,7 @@ class ArchivedPostgres:
             connection.close()
 
     def backup(self, kind: BackupKind = BackupKind.FULL) -> Backup:
-        return backup_postgres.backup(self.catalogue, self.url, SOURCE, kind, datetime.now(UTC))
+        return backup_postgres.take_backup(self.catalogue, self.url, SOURCE, kind, datetime.now(UTC))
 
     def insert(self, begin: int, count: int) -> list[Entry]:
         """Insert rows, each in a transaction of its own; return what was acknowledged."""
@@ -122,13 +122,13 @@ class ArchivedPostgres:
 
     def await_stored(self, receiver: WalReceiver) -> None:
         """Wait until the server's current WAL is archived."""
-        flushed = WalServer(self.url).flushed()
+        flushed = WalServer(self.url).flush_lsn()
         wait_until(lambda: receiver.progress.stored >= flushed, what="the log is stored")
 
     def restore(
         self, target: RecoveryTarget, into: Path, purpose: RestorePurpose = RestorePurpose.SCRATCH
     ) -> RestoredDirectory:
-        return restore_postgres.restore(self.catalogue, target, into, SOURCE, self.tools, purpose=purpose)
+        return restore_postgres.restore_directory(self.catalogue, target, into, SOURCE, self.tools, purpose=purpose)
 
     def rows_at(self, target: RecoveryTarget) -> set[int]:
         """Restore to a target, start a server on the result, and return its rows."""
@@ -138,7 +138,7 @@ class ArchivedPostgres:
     def rows_in(self, restored: RestoredDirectory) -> set[int]:
         """Start a server on a restored directory, and return its rows."""
         with self.scratch.start(restored.directory, "tiering") as server:
-            check_reached(restored, server)
+            check_target_reached(restored, server)
             connection = psycopg2.connect(server.url(DATABASE).get_secret_value())
             try:
                 with connection.cursor() as cursor:

@@ -13,11 +13,11 @@ from psycopg2 import sql
 
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
-from tiering.lifecycle.lake.lake_file import fetched
+from tiering.lifecycle.lake.lake_file import open_lake_file
 from tiering.model import Dataset, Policies, Receipt, Transition
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
-from tiering.stores.arrow.types import columns_in
+from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres import partitions
@@ -77,8 +77,8 @@ class InstalledTable:
         found = []
         for record in self.stores.ledger.units(self.dataset.name):
             if record.tier == "cold":
-                with fetched(self.stores, record) as file:
-                    for batch in parquet.read_parquet_batches(file, columns_in(file, columns)):
+                with open_lake_file(self.stores, record) as file:
+                    for batch in parquet.read_parquet_batches(file, columns_in_file(file, columns)):
                         found += [tuple(row.get(c.name) for c in columns) for row in batch.to_pylist()]
         return found
 
@@ -94,7 +94,7 @@ def open_world(settings: Settings, dataset: str = "market_bars") -> Iterator[Ins
     """Open stores on empty databases and install one dataset."""
     with open_stores(settings, own_policies()) as stores:
         install.install_tables(stores)
-        found = lifecycle.dataset_named(stores, dataset)
+        found = lifecycle.require_dataset(stores, dataset)
         install.install_dataset(stores, found)
         yield InstalledTable(stores, found)
 

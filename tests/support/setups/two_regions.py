@@ -16,7 +16,7 @@ from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Copy, Picture, RegionPolicy
 from tiering.policy.parser import parse_policies
-from tiering.recovery.heartbeat import HeartbeatWriter, ledgers_of
+from tiering.recovery.heartbeat import HeartbeatWriter, open_beat_ledgers
 from tiering.regions.embedded import start_embedded_regions
 from tiering.regions.status import collect_status
 from tiering.settings import Settings, load_settings
@@ -61,7 +61,7 @@ def open_regions() -> Iterator[TwoRegions]:
             start_embedded_regions(east, POLICY, env)
             settings = load_settings(env)
             policies = parse_policies(RULES, "p.yaml")
-            with open_stores(settings, policies) as stores, HeartbeatWriter(ledgers_of(stores)):
+            with open_stores(settings, policies) as stores, HeartbeatWriter(open_beat_ledgers(stores)):
                 yield TwoRegions(east, RegionStack(east, WEST), settings, env)
     finally:
         shutil.rmtree(directory, ignore_errors=True)

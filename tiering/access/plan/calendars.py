@@ -31,20 +31,20 @@ def sessions_for(market: str, now: datetime) -> TradingHours | None:
 
     The first call for a year takes about a second. The result is cached.
     """
-    return _sessions(market, now.astimezone(UTC).year) if market in EXCHANGES else None
+    return _sessions_for_year(market, now.astimezone(UTC).year) if market in EXCHANGES else None
 
 
 @lru_cache(maxsize=16)
-def _sessions(market: str, year: int) -> TradingHours:
+def _sessions_for_year(market: str, year: int) -> TradingHours:
     begin = datetime(year, 1, 1, tzinfo=UTC) - MARGIN
     # Shanghai announces holidays one year at a time. Beyond that the calendar is empty.
     for end in (datetime(year + 1, 1, 1, tzinfo=UTC) + MARGIN, datetime(year + 1, 1, 1, tzinfo=UTC)):
         with contextlib.suppress(ValueError):
-            return _known(market, begin, end)
-    return TradingHours(market, (), (), frozenset(), _offsets(ZONES[market], begin, end), begin, begin)
+            return _load_trading_hours(market, begin, end)
+    return TradingHours(market, (), (), frozenset(), _utc_offset_changes(ZONES[market], begin, end), begin, begin)
 
 
-def _known(market: str, begin: datetime, end: datetime) -> TradingHours:
+def _load_trading_hours(market: str, begin: datetime, end: datetime) -> TradingHours:
     import exchange_calendars  # deferred: with pandas, the import takes a second
 
     with warnings.catch_warnings():
@@ -52,30 +52,30 @@ def _known(market: str, begin: datetime, end: datetime) -> TradingHours:
         calendar = exchange_calendars.get_calendar(
             EXCHANGES[market], start=begin.date().isoformat(), end=(end - timedelta(days=1)).date().isoformat()
         )
-        intervals = [part for row in calendar.schedule.itertuples() for part in _parts(row)]
+        intervals = [part for row in calendar.schedule.itertuples() for part in _trading_intervals(row)]
         days = frozenset(session.date() for session in calendar.sessions)
     opens, closes = zip(*intervals, strict=True)
-    return TradingHours(market, opens, closes, days, _offsets(ZONES[market], begin, end), begin, end)
+    return TradingHours(market, opens, closes, days, _utc_offset_changes(ZONES[market], begin, end), begin, end)
 
 
-def _parts(row: Any) -> list[tuple[datetime, datetime]]:
+def _trading_intervals(row: Any) -> list[tuple[datetime, datetime]]:
     """Return a day's trading intervals: one, or two around lunch. A half day may close before the break ends."""
-    opens, closes = _instant(row.open), _instant(row.close)
-    leaves, returns = _instant(row.break_start), _instant(row.break_end)
+    opens, closes = _to_datetime(row.open), _to_datetime(row.close)
+    break_start, break_end = _to_datetime(row.break_start), _to_datetime(row.break_end)
     assert opens is not None
     assert closes is not None
-    if leaves is None or returns is None or leaves >= closes:
+    if break_start is None or break_end is None or break_start >= closes:
         return [(opens, closes)]
-    return [(opens, leaves), *([(returns, closes)] if returns < closes else [])]
+    return [(opens, break_start), *([(break_end, closes)] if break_end < closes else [])]
 
 
-def _instant(value: object) -> datetime | None:
+def _to_datetime(value: object) -> datetime | None:
     """Convert a pandas timestamp to a datetime, and NaT to None."""
     text = str(value)
     return None if text == "NaT" else datetime.fromisoformat(text).astimezone(UTC)
 
 
-def _offsets(zone: ZoneInfo, begin: datetime, end: datetime) -> tuple[tuple[datetime, timedelta], ...]:
+def _utc_offset_changes(zone: ZoneInfo, begin: datetime, end: datetime) -> tuple[tuple[datetime, timedelta], ...]:
     """List the changes of a time zone's UTC offset, to the hour."""
     offsets: list[tuple[datetime, timedelta]] = []
     at = begin

@@ -58,13 +58,13 @@ class TradingHours:
 
     def local_date(self, now: datetime) -> date:
         """Return the date at the exchange."""
-        place = bisect_right(self.offsets, now, key=lambda pair: pair[0]) - 1
-        return (now + self.offsets[max(place, 0)][1]).date()
+        index = bisect_right(self.offsets, now, key=lambda pair: pair[0]) - 1
+        return (now + self.offsets[max(index, 0)][1]).date()
 
     def phase(self, now: datetime) -> ExchangePhase:
         """Return the exchange's state."""
-        place = bisect_right(self.opens, now) - 1
-        if place >= 0 and now < self.closes[place]:
+        index = bisect_right(self.opens, now) - 1
+        if index >= 0 and now < self.closes[index]:
             return ExchangePhase.TRADING
         day = self.local_date(now)
         if not self.may_trade(day):
@@ -79,7 +79,7 @@ class TradingHours:
         """Return whether a local date is a trading day, or a weekday that the calendar does not cover."""
         return day in self.days if self.covers(day) else day.weekday() < 5
 
-    def gap(self, now: datetime) -> str:
+    def coverage_warning(self, now: datetime) -> str:
         """Say that the calendar does not cover a time, and what to do; empty if it does."""
         day = self.local_date(now)
         return "" if self.covers(day) else (
@@ -89,8 +89,8 @@ class TradingHours:
 
     def next_open(self, now: datetime) -> datetime | None:
         """Return when trading next starts or resumes after lunch; None beyond the calendar."""
-        place = bisect_right(self.opens, now)
-        return self.opens[place] if place < len(self.opens) else None
+        index = bisect_right(self.opens, now)
+        return self.opens[index] if index < len(self.opens) else None
 
     def seconds_between(self, begin: datetime, end: datetime) -> float:
         """Count the seconds of trading between two instants."""
@@ -118,10 +118,10 @@ def realised_volatility(closes: Sequence[float], per_year: float) -> float | Non
 
     `closes` are evenly spaced and oldest first. `per_year` is the number of periods per trading year, 252 for days.
     """
-    usable = [price for price in closes if price > 0 and math.isfinite(price)]
-    if len(usable) < 3:
+    prices = [price for price in closes if price > 0 and math.isfinite(price)]
+    if len(prices) < 3:
         return None
-    returns = [math.log(after / before) for before, after in zip(usable, usable[1:], strict=False)]
+    returns = [math.log(after / before) for before, after in zip(prices, prices[1:], strict=False)]
     mean = math.fsum(returns) / len(returns)
     variance = math.fsum((r - mean) ** 2 for r in returns) / (len(returns) - 1)
     return math.sqrt(variance * per_year)
@@ -131,7 +131,7 @@ def volatility_seconds(volatility: float | None) -> float:
     """Choose a TTL by realised volatility. Unknown volatility counts as medium."""
     if volatility is None or not math.isfinite(volatility):
         volatility = LIVELY
-    return float(next(seconds for least, seconds in VOLATILITY_SECONDS if volatility >= least))
+    return float(next(seconds for threshold, seconds in VOLATILITY_SECONDS if volatility >= threshold))
 
 
 def time_to_live(
@@ -154,6 +154,6 @@ def time_to_live(
     return min(limits)
 
 
-def jittered(seconds: float, dice: float) -> float:
+def apply_jitter(seconds: float, dice: float) -> float:
     """Shorten a TTL by up to the fraction JITTER. `dice` is a random number in [0, 1)."""
     return seconds * (1.0 - JITTER * dice)

@@ -9,24 +9,24 @@ RATIO = 1.1
 STEP_MIN, STEP_MAX = -145, 145
 """From a microsecond to eleven days."""
 
-_STARTS = [RATIO ** (step - 1e-9) for step in range(STEP_MIN + 1, STEP_MAX + 1)]
+_STARTS = [RATIO ** (bucket - 1e-9) for bucket in range(STEP_MIN + 1, STEP_MAX + 1)]
 
 
-def step_of(seconds: float) -> int:
+def bucket_of(seconds: float) -> int:
     """Return the bucket of a duration. Bucket 0 starts at one second."""
     return STEP_MIN + bisect_right(_STARTS, seconds)
 
 
 def quantile(counts: Mapping[int, int], share: float) -> float | None:
     """Return the `share` quantile in seconds; None for an empty histogram."""
-    wanted = share * sum(counts.values())
-    for step in sorted(counts):
-        wanted -= counts[step]
-        if wanted <= 0 < counts[step]:
-            return float(RATIO ** (step + 0.5))
+    rank = share * sum(counts.values())
+    for bucket in sorted(counts):
+        rank -= counts[bucket]
+        if rank <= 0 < counts[bucket]:
+            return float(RATIO ** (bucket + 0.5))
     return None
 
 
 def count_slower(counts: Mapping[int, int], seconds: float) -> int:
     """Count the durations of at least `seconds`. Exact for one second, which is a bucket boundary."""
-    return sum(count for step, count in counts.items() if step >= step_of(seconds))
+    return sum(count for bucket, count in counts.items() if bucket >= bucket_of(seconds))

@@ -13,7 +13,7 @@ from functools import cache, lru_cache
 from typing import Final
 from urllib.parse import unquote
 
-from tiering.access.plan.key_text import escaped
+from tiering.access.plan.key_text import escape_part
 from tiering.access.plan.sessions import user_key
 from tiering.errors import PermanentError
 
@@ -50,7 +50,7 @@ class Kind:
     @property
     def parts(self) -> tuple[str, ...]:
         """The names of its parts, in order."""
-        return _parts_of(self.pattern)
+        return _part_names(self.pattern)
 
     def __hash__(self) -> int:
         return hash(self.name)  # hashing every field would cost more than building a key
@@ -61,7 +61,7 @@ class Kind:
         Raises:
             PermanentError: the number of parts is wrong, or one is empty.
         """
-        return _make(self, parts)
+        return _make_key(self, parts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,12 +85,12 @@ class Key:
 
 
 @cache
-def _parts_of(pattern: str) -> tuple[str, ...]:
+def _part_names(pattern: str) -> tuple[str, ...]:
     return tuple(re.findall(r"{(\w+)}", pattern))
 
 
 @lru_cache(maxsize=65536)
-def _make(kind: Kind, parts: tuple[str, ...]) -> Key:
+def _make_key(kind: Kind, parts: tuple[str, ...]) -> Key:
     names = kind.parts
     if len(parts) != len(names) or not all(parts):
         raise PermanentError("make key", kind.pattern, f"it needs {', '.join(names)}, none empty", "Pass every part.")
@@ -98,7 +98,7 @@ def _make(kind: Kind, parts: tuple[str, ...]) -> Key:
         return Key(kind, parts, user_key(kind.name, parts[0]))
     text = kind.pattern
     for name, part in zip(names, parts, strict=True):
-        text = text.replace("{" + name + "}", escaped(part), 1)
+        text = text.replace("{" + name + "}", escape_part(part), 1)
     return Key(kind, parts, text)
 
 
@@ -141,7 +141,7 @@ KINDS: Final = (
     LATEST, SIGNALS, INFERENCE, ROW,
 )  # fmt: skip
 
-SHARED: Final = frozenset({"quote", "price", "volume", "ohlcv", "tech", "summary", "sentiment", "news"})
+SHARED_KINDS: Final = frozenset({"quote", "price", "volume", "ohlcv", "tech", "summary", "sentiment", "news"})
 """The kinds that identify no person or session. Only their reads are logged."""
 
 MARKET_SUFFIXES: Final = {"SH": "CN", "SZ": "CN", "BJ": "CN", "SS": "CN", "HK": "HK"}
@@ -165,11 +165,11 @@ _BY_NAME: Final = {kind.name: kind for kind in KINDS}
 
 def parse_key(text: str) -> Key | None:
     """Parse a key from its text in Redis; None if it matches no kind."""
-    name, *rest = text.split(":")
+    name, *raw_parts = text.split(":")
     kind = _BY_NAME.get(name)
     if kind is None:
         return None
-    values = [unquote(part) for part in rest if not part.startswith("{")]  # skip the hash tag
+    values = [unquote(part) for part in raw_parts if not part.startswith("{")]  # skip the hash tag
     words = kind.pattern.split(":")[1:]
     parts = [part for word, part in zip(words, values, strict=False) if word.startswith("{")]
     key = kind.key(*parts) if len(words) == len(values) and all(parts) else None

@@ -53,9 +53,9 @@ def parse_report(text: str) -> ClientReport | None:
     """Parse a report; None if it is malformed."""
     try:
         raw = json.loads(text)
-        reads, errors = (_counts(raw[name]) for name in ("reads", "errors"))
+        reads, errors = (_parse_counts(raw[name]) for name in ("reads", "errors"))
         times = {
-            str(name): {step: count for step, count in _steps(steps) if STEP_MIN <= step <= STEP_MAX}
+            str(name): {step: count for step, count in _parse_buckets(steps) if STEP_MIN <= step <= STEP_MAX}
             for name, steps in raw["times"].items()
         }
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
@@ -63,52 +63,55 @@ def parse_report(text: str) -> ClientReport | None:
     return ClientReport(reads, errors, times)
 
 
-def _counts(raw: Any) -> dict[str, int]:
-    return {str(name): _count(count) for name, count in raw.items()}
+def _parse_counts(raw: Any) -> dict[str, int]:
+    return {str(name): _parse_count(count) for name, count in raw.items()}
 
 
-def _steps(raw: Any) -> Iterator[tuple[int, int]]:
-    return ((int(step), _count(count)) for step, count in raw.items())
+def _parse_buckets(raw: Any) -> Iterator[tuple[int, int]]:
+    return ((int(step), _parse_count(count)) for step, count in raw.items())
 
 
-def _count(raw: Any) -> int:
+def _parse_count(raw: Any) -> int:
     if type(raw) is not int or not 0 <= raw <= COUNT_MAX:
         raise ValueError(raw)
     return raw
 
 
-def sum_up(reports: Iterable[tuple[float, ClientReport]], now: float) -> dict[Series, float]:
+def aggregate_reports(reports: Iterable[tuple[float, ClientReport]], now: float) -> dict[Series, float]:
     """Aggregate recent (Unix time, report) pairs into metrics. Ratios and percentiles without data are omitted."""
     recent = [(at, report) for at, report in reports if now - at <= SHARE_SECONDS]
-    last, whole = _sum([one for at, one in recent if now - at <= RATE_SECONDS]), _sum([one for _, one in recent])
-    calls = _calls(last)
-    found = {
+    last_minute, window = (
+        _sum_reports([report for at, report in recent if now - at <= RATE_SECONDS]),
+        _sum_reports([report for _, report in recent]),
+    )
+    calls = _count_calls(last_minute)
+    metrics = {
         Series("throughput_requests_per_second"): calls / RATE_SECONDS,
-        Series("cache_reads_per_second"): sum(last.reads.values()) / RATE_SECONDS,
+        Series("cache_reads_per_second"): sum(last_minute.reads.values()) / RATE_SECONDS,
         Series("slow_query_count"): float(
-            sum(count_slower(steps, 1.0) for name, steps in last.times.items() if name.startswith(DATABASE))
+            sum(count_slower(steps, 1.0) for name, steps in last_minute.times.items() if name.startswith(DATABASE))
         ),
     }
     if calls:
-        failed = sum(last.errors.values()) + sum(last.reads.get(name, 0) for name in FAILED)
-        found[Series("error_rate")] = min(1.0, failed / calls)
-    if total := sum(whole.reads.values()):
-        found[Series("cache_hit_ratio")] = sum(whole.reads.get(name, 0) for name in CACHED) / total
-    for name, steps in whole.times.items():
-        slowest = quantile(steps, 0.95)
-        is_query, of = name.startswith(DATABASE), name.removeprefix(DATABASE).strip()
-        if slowest is not None and (not is_query or sum(steps.values()) >= QUERIES_MIN):
-            found[Series("query_execution_time_p95" if is_query else "response_time_p95", of)] = slowest
-    return found
+        failed = sum(last_minute.errors.values()) + sum(last_minute.reads.get(name, 0) for name in FAILED)
+        metrics[Series("error_rate")] = min(1.0, failed / calls)
+    if total := sum(window.reads.values()):
+        metrics[Series("cache_hit_ratio")] = sum(window.reads.get(name, 0) for name in CACHED) / total
+    for name, steps in window.times.items():
+        p95 = quantile(steps, 0.95)
+        is_query, label = name.startswith(DATABASE), name.removeprefix(DATABASE).strip()
+        if p95 is not None and (not is_query or sum(steps.values()) >= QUERIES_MIN):
+            metrics[Series("query_execution_time_p95" if is_query else "response_time_p95", label)] = p95
+    return metrics
 
 
-def _calls(report: ClientReport) -> int:
+def _count_calls(report: ClientReport) -> int:
     """Count the calls: reads by key, plus the timed calls of all other paths."""
-    others = (steps for name, steps in report.times.items() if name != "hot" and not name.startswith(DATABASE))
-    return sum(report.reads.values()) + sum(sum(steps.values()) for steps in others)
+    histograms = (steps for name, steps in report.times.items() if name != "hot" and not name.startswith(DATABASE))
+    return sum(report.reads.values()) + sum(sum(steps.values()) for steps in histograms)
 
 
-def _sum(reports: Iterable[ClientReport]) -> ClientReport:
+def _sum_reports(reports: Iterable[ClientReport]) -> ClientReport:
     reads: Counter[str] = Counter()
     errors: Counter[str] = Counter()
     times: dict[str, Counter[int]] = {}

@@ -14,7 +14,7 @@ from itertools import product
 from string import ascii_lowercase, digits
 from zlib import crc32
 
-from tiering.access.plan.key_text import escaped
+from tiering.access.plan.key_text import escape_part
 from tiering.model.hash_slots import SLOTS, slot_of
 
 KINDS = ("session", "watchlist", "prefs", "reader")
@@ -26,7 +26,7 @@ TOLERANCE = 0.1
 
 
 @cache
-def tags() -> tuple[str, ...]:
+def hash_tags() -> tuple[str, ...]:
     """Return each range's hash tag: the first three-character string that hashes into the range's slots."""
     by_range: dict[int, str] = {}
     for characters in product(digits + ascii_lowercase, repeat=3):
@@ -44,13 +44,13 @@ def range_of(user: str) -> int:
 
 def user_key(kind: str, user: str) -> str:
     """Return a per-user key, such as `session:{007}:u-4711`."""
-    return f"{kind}:{{{tags()[range_of(user)]}}}:{escaped(user)}"
+    return f"{kind}:{{{hash_tags()[range_of(user)]}}}:{escape_part(user)}"
 
 
-def keys_of(user: str) -> list[str]:
+def all_user_keys(user: str) -> list[str]:
     """List all keys of a user, including the spellings of applications that do not use this library."""
-    plain = [f"{kind}:{spelt}" for kind in KINDS for spelt in (user, f"{{{user}}}")]
-    return [user_key(kind, user) for kind in KINDS] + plain
+    untagged_keys = [f"{kind}:{spelling}" for kind in KINDS for spelling in (user, f"{{{user}}}")]
+    return [user_key(kind, user) for kind in KINDS] + untagged_keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +86,7 @@ def plan_rebalance(
         total[busiest] -= loads[number]
         total[idlest] += loads[number]
     return tuple(
-        SessionRangeMove(number, slot_of(tags()[number]), old, new, loads[number])
+        SessionRangeMove(number, slot_of(hash_tags()[number]), old, new, loads[number])
         for number, (old, new) in enumerate(zip(owners, planned, strict=True))
         if old != new
     )
@@ -96,19 +96,19 @@ def _next_range(planned: Sequence[str], loads: Sequence[float], source: str, tar
     """Choose the best-placed range of the source whose move narrows the load gap."""
 
     def rank(number: int) -> tuple[bool, bool, int]:
-        around = [planned[near] for near in (number - 1, number + 1) if 0 <= near < len(planned)]
-        return target in around, any(name != source for name in around) or len(around) < 2, number
+        neighbors = [planned[near] for near in (number - 1, number + 1) if 0 <= near < len(planned)]
+        return target in neighbors, any(name != source for name in neighbors) or len(neighbors) < 2, number
 
-    fitting = [number for number, owner in enumerate(planned) if owner == source and 0 < loads[number] < gap]
-    return max(fitting, key=rank, default=None)
+    candidates = [number for number, owner in enumerate(planned) if owner == source and 0 < loads[number] < gap]
+    return max(candidates, key=rank, default=None)
 
 
 def group_ranges(owners: Sequence[str]) -> list[tuple[int, int, str]]:
     """Group adjacent ranges of the same master into (first, last, master)."""
-    joined: list[tuple[int, int, str]] = []
+    groups: list[tuple[int, int, str]] = []
     for number, owner in enumerate(owners):
-        if joined and joined[-1][2] == owner:
-            joined[-1] = (joined[-1][0], number, owner)
+        if groups and groups[-1][2] == owner:
+            groups[-1] = (groups[-1][0], number, owner)
         else:
-            joined.append((number, number, owner))
-    return joined
+            groups.append((number, number, owner))
+    return groups

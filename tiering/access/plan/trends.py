@@ -69,7 +69,7 @@ def price_by_hour(
     return hours
 
 
-def correlated(hours: Sequence[PriceHour]) -> float | None:
+def correlate_hours(hours: Sequence[PriceHour]) -> float | None:
     """Return the Pearson correlation of score and change; None if there are too few pairs or one side is constant."""
     pairs = [(hour.score, hour.change) for hour in hours if hour.score is not None and hour.change is not None]
     if len(pairs) < HOURS_MIN:

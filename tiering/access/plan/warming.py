@@ -58,7 +58,7 @@ LOADS = {
     Mode.PREDICTED: WarmingLoad(()),
 }
 
-OWN = ("watchlist", "prefs")
+USER_KINDS = ("watchlist", "prefs")
 """The kinds of per-user keys."""
 
 SHARES = {"price": 1.0, "quote": 0.5, "ohlcv": 0.5, "tech": 0.2, "news": 0.2, "sentiment": 0.2, "volume": 0.1}
@@ -88,30 +88,32 @@ UNLIMITED = 1 << 62
 # -- when ----------------------------------------------------------------------------------------------------
 
 
-def closed(market: str, sessions: TradingHours | None, now: datetime) -> str:
+def closed_reason(market: str, sessions: TradingHours | None, now: datetime) -> str:
     """Return why warming is skipped today. Empty on a trading day, or if the market has no calendar."""
     if sessions is None or sessions.phase(now) is not ExchangePhase.CLOSED:
         return ""
     today = sessions.local_date(now)
-    coming = min((day for day in sessions.days if day > today), default=None)
-    then = f"; the next one is {coming}" if coming else ""
-    return f"{today:%A}, {today} is not a trading day in {market}{then}"
+    next_day = min((day for day in sessions.days if day > today), default=None)
+    suffix = f"; the next one is {next_day}" if next_day else ""
+    return f"{today:%A}, {today} is not a trading day in {market}{suffix}"
 
 
 def mode_at(market: str, now: datetime) -> Mode:
     """Return the mode that was last due at the exchange, or PRE_MARKET before the first one of the day."""
-    local = now.astimezone(ZONES.get(market, UTC)).time()
-    return max((mode for mode, hour in HOURS.items() if hour <= local), key=HOURS.__getitem__, default=Mode.PRE_MARKET)
+    local_time = now.astimezone(ZONES.get(market, UTC)).time()
+    return max(
+        (mode for mode, hour in HOURS.items() if hour <= local_time), key=HOURS.__getitem__, default=Mode.PRE_MARKET
+    )
 
 
-def days_of(mode: Mode, market: str, sessions: TradingHours | None, now: datetime) -> tuple[date, ...]:
+def days_to_warm(mode: Mode, market: str, sessions: TradingHours | None, now: datetime) -> tuple[date, ...]:
     """List the dates whose keys a mode loads: today, and possibly the previous trading day, if that is known."""
     today = local_date(market, now)
     if sessions is not None and not sessions.covers(today):
         return (today,)
-    known = sessions.days if sessions else frozenset[date]()
-    before = max((day for day in known if day < today), default=today - timedelta(days=1))
-    return tuple(today if day == 0 else before for day in LOADS[mode].days)
+    trading_days = sessions.days if sessions else frozenset[date]()
+    previous_day = max((day for day in trading_days if day < today), default=today - timedelta(days=1))
+    return tuple(today if day == 0 else previous_day for day in LOADS[mode].days)
 
 
 # -- which keys ----------------------------------------------------------------------------------------------
@@ -148,11 +150,11 @@ class WantedKey:
 
 def popular_symbols(interest: MarketInterest, *, is_active_only: bool = False) -> list[tuple[str, float, str]]:
     """List the top SYMBOLS_MAX symbols as (symbol, reads per day, reason)."""
-    known = interest.reads.keys() | interest.holders.keys()
+    candidates = interest.reads.keys() | interest.holders.keys()
     if not is_active_only:
-        known |= interest.watchers.keys()
+        candidates |= interest.watchers.keys()
     symbols = []
-    for symbol in known:
+    for symbol in candidates:
         reads, watchers = interest.reads.get(symbol, 0.0), interest.watchers.get(symbol, 0)
         holders = interest.holders.get(symbol, 0)
         # max, not sum: the counted reads already include those of watchers and holders.
@@ -164,23 +166,25 @@ def popular_symbols(interest: MarketInterest, *, is_active_only: bool = False) -
 
 
 def wanted_keys(mode: Mode, market: str, days: Sequence[date], interest: MarketInterest) -> Iterator[WantedKey]:
-    """List the keys that a mode may load. `choose` decides which of them are worth their memory."""
+    """List the keys that a mode may load. `choose_candidates` decides which of them are worth their memory."""
     load = LOADS[mode]
-    for symbol, daily_reads, why in popular_symbols(interest, is_active_only=load.is_active_only):
+    for symbol, daily_reads, reason in popular_symbols(interest, is_active_only=load.is_active_only):
         for kind in load.kinds:
-            for rest in _other_parts(kind, market, days, interest):
-                yield WantedKey(kind, (symbol, *rest), daily_reads * SHARES[kind], why)
+            for parts in _parts_after_symbol(kind, market, days, interest):
+                yield WantedKey(kind, (symbol, *parts), daily_reads * SHARES[kind], reason)
     if "summary" in load.kinds:
         for timeframe in interest.timeframes:
             yield WantedKey("summary", (market, timeframe), SUMMARY_READS, "market summary")
-    own = [kind for kind in OWN if kind in load.kinds]
-    users = sorted(interest.users.items(), key=lambda item: (-item[1], item[0]))[:USERS_MAX] if own else []
+    user_kinds = [kind for kind in USER_KINDS if kind in load.kinds]
+    users = sorted(interest.users.items(), key=lambda item: (-item[1], item[0]))[:USERS_MAX] if user_kinds else []
     for user, actions in users:
-        for kind in own:
+        for kind in user_kinds:
             yield WantedKey(kind, (user,), actions, f"its user is active {actions:.0f} times a day")
 
 
-def _other_parts(kind: str, market: str, days: Sequence[date], interest: MarketInterest) -> Iterable[tuple[str, ...]]:
+def _parts_after_symbol(
+    kind: str, market: str, days: Sequence[date], interest: MarketInterest
+) -> Iterable[tuple[str, ...]]:
     """List the parts that follow the symbol in keys of a kind; none for kinds without a symbol."""
     if kind in ("price", "volume"):
         return [()]
@@ -215,7 +219,7 @@ class WarmingCandidate:
     @property
     def label(self) -> str:
         """The key for reports. User IDs are omitted, because an erasure does not search reports."""
-        return f"{self.kind} of a user" if self.kind in OWN else self.key
+        return f"{self.kind} of a user" if self.kind in USER_KINDS else self.key
 
 
 @dataclass(frozen=True, slots=True)
@@ -237,7 +241,7 @@ class WarmingChoice:
         return 0 if self.candidate.size_bytes else self.size_bytes
 
 
-def probability_of(reads: float, seconds: float) -> float:
+def read_probability(reads: float, seconds: float) -> float:
     """Convert reads per day into the probability of at least one read within `seconds` of the working day."""
     return -math.expm1(-reads * min(seconds, DESK_SECONDS) / DESK_SECONDS)
 
@@ -254,55 +258,58 @@ def free_bytes(used_bytes: int, limit_bytes: int, cold_share: float) -> int:
     return max(0, free) + round(used_bytes * cold_share / 2)
 
 
-def choose(
+def choose_candidates(
     candidates: Iterable[WarmingCandidate], capacity: Mapping[str, int], budget: int, sizes: Mapping[str, float]
 ) -> tuple[list[WarmingChoice], list[WarmingChoice]]:
     """Split candidates into those to load, by expected hits per byte, and those to skip.
 
     `capacity` maps each server to its free bytes, and `sizes` each measured kind to its mean entry size.
     """
-    sized = [WarmingChoice(candidate, candidate.size_bytes or _size(candidate.kind, sizes)) for candidate in candidates]
-    sized.sort(key=lambda choice: (-choice.candidate.probability / choice.size_bytes, choice.candidate.key))
-    free, left = dict(capacity), budget
-    taken: list[WarmingChoice] = []
-    others: list[WarmingChoice] = []
-    for choice in sized:
+    choices = [
+        WarmingChoice(candidate, candidate.size_bytes or _estimate_size(candidate.kind, sizes))
+        for candidate in candidates
+    ]
+    choices.sort(key=lambda choice: (-choice.candidate.probability / choice.size_bytes, choice.candidate.key))
+    free, budget_left = dict(capacity), budget
+    to_load: list[WarmingChoice] = []
+    skipped: list[WarmingChoice] = []
+    for choice in choices:
         server, adds = choice.candidate.server, choice.adds_bytes
-        if adds > left:
-            others.append(replace(choice, left_out="the run's budget is used up"))
+        if adds > budget_left:
+            skipped.append(replace(choice, left_out="the run's budget is used up"))
         elif adds > free.get(server, 0):
-            others.append(replace(choice, left_out=f"no free memory on {server}"))
+            skipped.append(replace(choice, left_out=f"no free memory on {server}"))
         else:
-            left, free[server] = left - adds, free.get(server, 0) - adds
-            taken.append(choice)
-    return taken, others
+            budget_left, free[server] = budget_left - adds, free.get(server, 0) - adds
+            to_load.append(choice)
+    return to_load, skipped
 
 
-def _size(kind: str, sizes: Mapping[str, float]) -> int:
+def _estimate_size(kind: str, sizes: Mapping[str, float]) -> int:
     return max(1, round(sizes.get(kind, SIZES.get(kind, SIZE))))
 
 
 def mean_sizes(measured: Mapping[str, Sequence[int]]) -> dict[str, float]:
     """Return each kind's mean measured size, or its assumed size if it was tried but had no values."""
-    return {kind: fmean(sizes) if sizes else _size(kind, {}) for kind, sizes in measured.items()}
+    return {kind: fmean(sizes) if sizes else _estimate_size(kind, {}) for kind, sizes in measured.items()}
 
 
 def next_round(
-    taken: Sequence[WarmingChoice], budget: int, sizes: Mapping[str, float], count: int
+    choices: Sequence[WarmingChoice], budget: int, sizes: Mapping[str, float], count: int
 ) -> list[WarmingChoice]:
-    """Take the next batch from the front. After it is loaded and measured, the caller runs `choose` again.
+    """Take the next batch from the front. After it is loaded and measured, the caller runs `choose_candidates` again.
 
     A batch adds at most half of the budget, in case sizes were underestimated. Unmeasured kinds go first, one key each.
     """
     unmeasured: dict[str, WarmingChoice] = {}
-    for choice in taken:
+    for choice in choices:
         if choice.candidate.kind not in sizes:
             unmeasured.setdefault(choice.candidate.kind, choice)
-    chosen: list[WarmingChoice] = []
-    added = 0
-    for choice in unmeasured.values() or taken[:count]:
-        added += choice.adds_bytes
-        if chosen and added > budget // 2:
+    batch: list[WarmingChoice] = []
+    added_bytes = 0
+    for choice in unmeasured.values() or choices[:count]:
+        added_bytes += choice.adds_bytes
+        if batch and added_bytes > budget // 2:
             break
-        chosen.append(choice)
-    return chosen
+        batch.append(choice)
+    return batch

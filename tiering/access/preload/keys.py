@@ -15,14 +15,14 @@ import numpy as np
 
 from tiering.access.plan.calendars import ZONES, sessions_for
 from tiering.access.plan.freshness import JITTER, TradingHours, time_to_live
-from tiering.access.plan.keys import KINDS, SHARED, Kind
+from tiering.access.plan.keys import KINDS, SHARED_KINDS, Kind
 from tiering.access.preload.plan.habits import LIVES_MAX, SLOT_SECONDS, Ints
 
 TODAY, BEFORE = "today", "before"
-_KINDS = {kind.name: kind for kind in KINDS if kind.name in SHARED}
+_KINDS = {kind.name: kind for kind in KINDS if kind.name in SHARED_KINDS}
 
 
-def open_days(market: str, day: date) -> TradingHours:
+def trading_hours_for(market: str, day: date) -> TradingHours:
     """Return a market's sessions around a day."""
     sessions = sessions_for(market, datetime.combine(day, time(12), ZONES[market]))
     assert sessions is not None
@@ -31,28 +31,28 @@ def open_days(market: str, day: date) -> TradingHours:
 
 def day_before(sessions: TradingHours, day: date) -> date:
     """Return the trading day before a date."""
-    return max((known for known in sessions.days if known < day), default=day - timedelta(days=1))
+    return max((other_day for other_day in sessions.days if other_day < day), default=day - timedelta(days=1))
 
 
-def habit_of(text: str, day: date, before: date) -> str | None:
+def habit_of(text: str, day: date, previous_day: date) -> str | None:
     """Return the habit of a key that was read on `day`; None for a kind that is not logged, or an older date."""
     name, *parts = text.split(":")
     kind = _KINDS.get(name)
     if kind is None or len(parts) != kind.pattern.count(":"):
         return None
     if "date" in kind.parts:
-        known = {day.isoformat(): TODAY, before.isoformat(): BEFORE}
-        if parts[-1] not in known:
+        day_labels = {day.isoformat(): TODAY, previous_day.isoformat(): BEFORE}
+        if parts[-1] not in day_labels:
             return None
-        parts[-1] = known[parts[-1]]
+        parts[-1] = day_labels[parts[-1]]
     return ":".join((name, *parts))
 
 
-def key_of(habit: str, day: date, before: date) -> str:
+def key_of(habit: str, day: date, previous_day: date) -> str:
     """Return a habit's key on a given day."""
     name, *parts = habit.split(":")
     if "date" in _KINDS[name].parts:
-        parts[-1] = {TODAY: day, BEFORE: before}[parts[-1]].isoformat()
+        parts[-1] = {TODAY: day, BEFORE: previous_day}[parts[-1]].isoformat()
     return ":".join((name, *parts))
 
 
@@ -61,7 +61,7 @@ def symbol_of(habit: str) -> str:
     return habit.split(":", 2)[1]
 
 
-def seconds_of(kind: Kind, is_over: bool, sessions: TradingHours, now: datetime) -> float:
+def mean_ttl_seconds(kind: Kind, is_over: bool, sessions: TradingHours, now: datetime) -> float:
     """Return the mean TTL of an entry loaded now. Trading hours do not shorten the TTL of a past day's entry."""
     by_session = kind.by_session and not is_over
     return time_to_live(kind.seconds, sessions if by_session else None, now) * (1 - JITTER / 2)
@@ -79,19 +79,19 @@ class SlotTtls:
     def _groups(self) -> tuple[list[tuple[str, bool]], Ints]:
         groups = [(habit.partition(":")[0], habit.endswith(f":{BEFORE}")) for habit in self.habits]
         distinct = sorted(set(groups))
-        places = {group: place for place, group in enumerate(distinct)}
-        return distinct, np.array([places[group] for group in groups], np.int64)
+        indexes = {group: index for index, group in enumerate(distinct)}
+        return distinct, np.array([indexes[group] for group in groups], np.int64)
 
     def __call__(self, day: date, slot: int) -> Ints:
         """Return each habit's TTL in slots; 0 if it is under half a slot, as for a quote."""
-        distinct, places = self._groups
+        distinct, indexes = self._groups
         if (day, slot) not in self._known:
-            sessions = open_days(self.market, day)
+            sessions = trading_hours_for(self.market, day)
             now = datetime.combine(day, time(), ZONES[self.market]) + timedelta(seconds=slot * SLOT_SECONDS)
             seconds = np.array([
-                seconds_of(_KINDS[name], is_over, sessions, now) + _KINDS[name].stale_seconds
+                mean_ttl_seconds(_KINDS[name], is_over, sessions, now) + _KINDS[name].stale_seconds
                 for name, is_over in distinct
             ])  # fmt: skip
             slots = np.maximum(seconds // SLOT_SECONDS, seconds >= SLOT_SECONDS / 2)
             self._known[day, slot] = np.minimum(slots, LIVES_MAX).astype(np.int64)
-        return self._known[day, slot][places]
+        return self._known[day, slot][indexes]

@@ -28,7 +28,7 @@ from tiering import errors
 from tiering.access.plan.calendars import ZONES
 from tiering.access.preload import fit
 from tiering.access.preload import reads as read_log
-from tiering.access.preload.keys import SlotTtls, day_before, key_of, open_days, symbol_of
+from tiering.access.preload.keys import SlotTtls, day_before, key_of, symbol_of, trading_hours_for
 from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, ReadHabits
 from tiering.access.preload.plan.model import (
     PROBABILITY_MIN,
@@ -40,7 +40,7 @@ from tiering.access.preload.plan.model import (
 )
 from tiering.access.preload.reads import HabitIndex
 from tiering.model.text import plural
-from tiering.stores.limits import fetch_bytes, gunzip, over_limit, parse_json
+from tiering.stores.limits import fetch_bytes, gunzip, over_limit_error, parse_json
 from tiering.stores.opening import Stores
 from tiering.stores.redis.reads import MANIFEST_BYTES_MAX, MODEL_PREFIX
 
@@ -102,53 +102,53 @@ def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0)
     index = read_log.make_index(market, days, HABITS_MAX, READERS_MAX)
     symbols = {name: number for number, name in enumerate(sorted(set(map(symbol_of, index.habits))))}
     habits = ReadHabits(np.array([symbols[symbol_of(name)] for name in index.habits], np.int64), len(index.readers))
-    numbered = [read_log.numbered(market, day, index) for day in days]
+    day_reads = [read_log.index_reads(market, day, index) for day in days]
     try:
-        model, scores = fit.fit(habits, numbered, SlotTtls(index.habits, market), seed)
+        model, scores = fit.fit(habits, day_reads, SlotTtls(index.habits, market), seed)
     except fit.NothingToLearn as exc:
         return TrainingResult(now, market, len(days), exc.cause)
-    trained = TrainingResult(now, market, len(days), rejection_reason(scores), scores, until=today)
-    return deploy(stores, trained, index, habits, model)
+    training = TrainingResult(now, market, len(days), rejection_reason(scores), scores, until=today)
+    return deploy(stores, training, index, habits, model)
 
 
 def deploy(
-    stores: Stores, trained: TrainingResult, index: HabitIndex, habits: ReadHabits, model: PreloadModel
+    stores: Stores, training: TrainingResult, index: HabitIndex, habits: ReadHabits, model: PreloadModel
 ) -> TrainingResult:
     """Store a training run. If its model was rejected, the previous model stays in effect with the new habits."""
     try:
-        last = show(stores)
+        previous = latest_training(stores)
     except errors.CorruptCopy as exc:
         log.warning("the previous model is lost: %s", exc)
-        last = None
+        previous = None
     names = np.frombuffer("\n".join(index.habits).encode(), np.uint8)
-    known: Arrays = {"names": names, "readers": np.array(index.readers, np.int64)}
-    habits_key, habits_hash = _put(stores, "habits", trained.now, {**known, **habits.arrays()})
+    index_arrays: Arrays = {"names": names, "readers": np.array(index.readers, np.int64)}
+    habits_key, habits_hash = _store_arrays(stores, "habits", training.now, {**index_arrays, **habits.arrays()})
     hashes = {habits_key: habits_hash}
     model_key = ""
-    if not trained.refusal:
-        model_key, hashes[model_key] = _put(stores, "model", trained.now, model.arrays())
-    elif last and last.model and last.sha256 and last.features == FEATURES:
-        model_key, hashes[last.model] = last.model, last.sha256[last.model]
-    done = replace(trained, model=model_key, habits=habits_key, sha256=hashes)
-    data = json.dumps(asdict(done), default=str, sort_keys=True, indent=1).encode()
-    key = f"{PREFIX}manifest-{_stamp(trained.now)}-{hashlib.sha256(data).hexdigest()[:16]}.json"
+    if not training.refusal:
+        model_key, hashes[model_key] = _store_arrays(stores, "model", training.now, model.arrays())
+    elif previous and previous.model and previous.sha256 and previous.features == FEATURES:
+        model_key, hashes[previous.model] = previous.model, previous.sha256[previous.model]
+    manifest = replace(training, model=model_key, habits=habits_key, sha256=hashes)
+    data = json.dumps(asdict(manifest), default=str, sort_keys=True, indent=1).encode()
+    key = f"{PREFIX}manifest-{_format_timestamp(training.now)}-{hashlib.sha256(data).hexdigest()[:16]}.json"
     with suppress(errors.AlreadyExists):  # a retry of the same run
         stores.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
-    log.info("preload model %s", done)
-    return done
+    log.info("preload model %s", manifest)
+    return manifest
 
 
-def _stamp(now: datetime) -> str:
+def _format_timestamp(now: datetime) -> str:
     return f"{int(now.timestamp()):012d}"
 
 
-def _put(stores: Stores, name: str, now: datetime, arrays: Arrays) -> tuple[str, str]:
+def _store_arrays(stores: Stores, name: str, now: datetime, arrays: Arrays) -> tuple[str, str]:
     """Store arrays as one content-addressed object. It uses gzip, which `tiering erase` can search."""
     file = io.BytesIO()
     np.savez(file, allow_pickle=False, **arrays)
     data = gzip.compress(file.getvalue(), 1, mtime=0)
     digest = hashlib.sha256(data).hexdigest()
-    key = f"{PREFIX}{name}-{_stamp(now)}-{digest[:16]}.npz.gz"
+    key = f"{PREFIX}{name}-{_format_timestamp(now)}-{digest[:16]}.npz.gz"
     try:
         stores.objects.put_new(key, io.BytesIO(data), len(data), digest)
     except errors.AlreadyExists:
@@ -156,7 +156,7 @@ def _put(stores: Stores, name: str, now: datetime, arrays: Arrays) -> tuple[str,
     return key, digest
 
 
-def _get(stores: Stores, key: str, digest: str) -> dict[str, NDArray[Any]]:
+def _load_arrays(stores: Stores, key: str, digest: str) -> dict[str, NDArray[Any]]:
     """Load stored arrays. Raises CorruptCopy if their checksum does not match."""
     data = fetch_bytes(stores.objects, key, MODEL_BYTES_MAX)
     if hashlib.sha256(data).hexdigest() != digest:
@@ -172,18 +172,18 @@ def unpack_arrays(data: bytes, subject: str) -> dict[str, NDArray[Any]]:
     Raises:
         CorruptCopy: the object is malformed or exceeds MODEL_BYTES_MAX.
     """
-    plain = gunzip(data, MODEL_BYTES_MAX, subject, _HINT)
+    npz_bytes = gunzip(data, MODEL_BYTES_MAX, subject, _HINT)
     try:
-        with zipfile.ZipFile(io.BytesIO(plain)) as archive:
+        with zipfile.ZipFile(io.BytesIO(npz_bytes)) as archive:
             members = archive.infolist()
             if (size := sum(member.file_size for member in members)) > MODEL_BYTES_MAX:
-                raise over_limit("load", subject, "bytes", size, MODEL_BYTES_MAX, _HINT)
-            return {member.filename.removesuffix(".npy"): _array(archive.read(member)) for member in members}
+                raise over_limit_error("load", subject, "bytes", size, MODEL_BYTES_MAX, _HINT)
+            return {member.filename.removesuffix(".npy"): _parse_array(archive.read(member)) for member in members}
     except (ValueError, OSError, EOFError, TypeError, NotImplementedError, zipfile.BadZipFile, zlib.error) as exc:
         raise errors.CorruptCopy("load", subject, str(exc), _HINT) from exc
 
 
-def _array(data: bytes) -> NDArray[Any]:
+def _parse_array(data: bytes) -> NDArray[Any]:
     file = io.BytesIO(data)
     if npy.read_magic(file) != (1, 0):
         raise ValueError("unsupported .npy format version")
@@ -194,16 +194,16 @@ def _array(data: bytes) -> NDArray[Any]:
     return np.frombuffer(data, dtype, offset=file.tell()).reshape(shape, order="F" if is_by_column else "C").copy()
 
 
-def show(stores: Stores) -> TrainingResult | None:
+def latest_training(stores: Stores) -> TrainingResult | None:
     """Return the newest manifest; None if no training has run. Raises CorruptCopy if it is malformed."""
     keys = [stat.key for stat in stores.objects.list(f"{PREFIX}manifest-")]
     if not keys:
         return None
     data = fetch_bytes(stores.objects, keys[-1], MANIFEST_BYTES_MAX)
-    return parse_trained(data, stores.location(keys[-1]))
+    return parse_manifest(data, stores.location(keys[-1]))
 
 
-def parse_trained(data: bytes, subject: str) -> TrainingResult:
+def parse_manifest(data: bytes, subject: str) -> TrainingResult:
     """Parse a manifest. Raises CorruptCopy if it is malformed."""
     body = parse_json(data, "load", subject, _HINT)
     try:
@@ -223,51 +223,51 @@ def predict(stores: Stores, now: datetime, *, least: float = PROBABILITY_MIN) ->
         CorruptCopy: the deployed model is damaged.
         StoreUnavailable: the object store does not respond.
     """
-    trained = show(stores)
-    if trained is None or not trained.model or trained.features != FEATURES:
+    training = latest_training(stores)
+    if training is None or not training.model or training.features != FEATURES:
         return ()
-    assert trained.sha256 is not None
-    assert trained.until is not None
-    kept = _get(stores, trained.habits, trained.sha256[trained.habits])
+    assert training.sha256 is not None
+    assert training.until is not None
+    arrays = _load_arrays(stores, training.habits, training.sha256[training.habits])
     try:
-        model = PreloadModel.restored(_get(stores, trained.model, trained.sha256[trained.model]))
-        habits = ReadHabits.restored(kept)
-        index = HabitIndex(tuple(kept["names"].tobytes().decode().split("\n")), tuple(kept["readers"].tolist()))
+        model = PreloadModel.from_arrays(_load_arrays(stores, training.model, training.sha256[training.model]))
+        habits = ReadHabits.from_arrays(arrays)
+        index = HabitIndex(tuple(arrays["names"].tobytes().decode().split("\n")), tuple(arrays["readers"].tolist()))
         if (len(index.habits), len(index.readers)) != habits.coming.shape[::-1]:
             raise ValueError("the numbers of names and habits differ")
     except (ValueError, KeyError) as exc:
-        raise errors.CorruptCopy("load", stores.location(trained.model), str(exc), _HINT) from exc
-    local = now.astimezone(ZONES[trained.market])
+        raise errors.CorruptCopy("load", stores.location(training.model), str(exc), _HINT) from exc
+    local = now.astimezone(ZONES[training.market])
     slot = (local.hour * 3600 + local.minute * 60) // SLOT_SECONDS
-    _catch_up(stores, trained, habits, index, now, slot)
-    sessions = open_days(trained.market, local.date())
+    _replay_recent_reads(stores, training, habits, index, now, slot)
+    sessions = trading_hours_for(training.market, local.date())
     is_open = sessions.may_trade(local.date())
-    features = habits.features(slot, is_open, SlotTtls(index.habits, trained.market)(local.date(), slot))
+    features = habits.features(slot, is_open, SlotTtls(index.habits, training.market)(local.date(), slot))
     rows = np.flatnonzero(may_be_read(features))
     probability = model.predict(features[rows])
-    before = day_before(sessions, local.date())
+    previous_day = day_before(sessions, local.date())
     return tuple(
-        KeyPrediction(key_of(index.habits[rows[place]], local.date(), before), float(probability[place]))
-        for place in np.argsort(-probability, kind="stable")
-        if probability[place] > least
+        KeyPrediction(key_of(index.habits[rows[position]], local.date(), previous_day), float(probability[position]))
+        for position in np.argsort(-probability, kind="stable")
+        if probability[position] > least
     )
 
 
-def _catch_up(
-    stores: Stores, trained: TrainingResult, habits: ReadHabits, index: HabitIndex, now: datetime, slot: int
+def _replay_recent_reads(
+    stores: Stores, training: TrainingResult, habits: ReadHabits, index: HabitIndex, now: datetime, slot: int
 ) -> None:
     """Update the habits with the reads since training, up to the start of `slot`."""
     try:
         read_log.collect(stores)
     except errors.StoreUnavailable as exc:
         log.warning("the most recent reads are unavailable: %s", exc)
-    assert trained.until is not None
-    today = now.astimezone(ZONES[trained.market]).date()
-    since = datetime.combine(trained.until, time(), ZONES[trained.market])
-    for day in read_log.load(stores, trained.market, since):
-        reads = read_log.numbered(trained.market, day, index)
+    assert training.until is not None
+    today = now.astimezone(ZONES[training.market]).date()
+    since = datetime.combine(training.until, time(), ZONES[training.market])
+    for day in read_log.load(stores, training.market, since):
+        reads = read_log.index_reads(training.market, day, index)
         for past_slot in range(SLOTS if day.day < today else slot):
             if day.day <= today:
-                habits.note(past_slot, *reads.within(past_slot))
+                habits.record_slot(past_slot, *reads.reads_in_slot(past_slot))
         if day.day < today:
             habits.end_day(reads.is_open)

@@ -20,10 +20,10 @@ import pyarrow.parquet as pq
 
 from tiering import errors
 from tiering.access.plan.calendars import ZONES
-from tiering.access.preload.keys import day_before, habit_of, open_days
+from tiering.access.preload.keys import day_before, habit_of, trading_hours_for
 from tiering.access.preload.plan.habits import SLOT_SECONDS, DayReads, Ints
 from tiering.stores.arrow.pages import check_pages, open_parquet
-from tiering.stores.limits import fetch_bytes, over_limit
+from tiering.stores.limits import fetch_bytes, over_limit_error
 from tiering.stores.opening import Stores
 from tiering.stores.redis import reads
 
@@ -53,34 +53,34 @@ def collect(stores: Stores) -> int:
         StoreUnavailable: Redis or the object store does not respond. Nothing is lost; the next run resumes.
     """
     count = 0
-    while entries := reads.waiting(stores.heat):
+    while entries := reads.pending_entries(stores.heat):
         minutes = []
         for entry, packed in entries:
             try:
-                minutes.append(reads.unpack(entry, packed))
+                minutes.append(reads.decode_entry(entry, packed))
             except errors.CorruptCopy as exc:
                 log.warning("skipped an entry of the read log: %s", exc)
-        last = _keep(stores, entries[0][0], entries[-1][0], minutes)
-        reads.forget(stores.heat, last)
+        last = _store_entries(stores, entries[0][0], entries[-1][0], minutes)
+        reads.trim_stream(stores.heat, last)
         count += len(minutes)
     return count
 
 
-def _keep(stores: Stores, first: str, last: str, minutes: Iterable[reads.MinuteOfReads]) -> str:
+def _store_entries(stores: Stores, first: str, last: str, minutes: Iterable[reads.MinuteOfReads]) -> str:
     """Write entries as one object. Return the last entry ID in that object, which another run may have written."""
     milliseconds, _, number = first.partition("-")
     key = f"{PREFIX}{int(milliseconds):015d}-{int(number):06d}.parquet"
     file = io.BytesIO()
-    pq.write_table(_table(minutes).replace_schema_metadata({_LAST: last.encode()}), file, compression="zstd")
+    pq.write_table(_to_table(minutes).replace_schema_metadata({_LAST: last.encode()}), file, compression="zstd")
     data = file.getvalue()
     try:
         stores.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
     except errors.AlreadyExists:
-        return str((_open(stores, key).schema.metadata or {})[_LAST].decode())
+        return str((_read_log_object(stores, key).schema.metadata or {})[_LAST].decode())
     return last
 
 
-def _table(minutes: Iterable[reads.MinuteOfReads]) -> pa.Table:
+def _to_table(minutes: Iterable[reads.MinuteOfReads]) -> pa.Table:
     rows = [
         (minute.at, key, reader, count)
         for minute in minutes
@@ -96,7 +96,7 @@ def _table(minutes: Iterable[reads.MinuteOfReads]) -> pa.Table:
     return pa.table(columns)
 
 
-def _open(stores: Stores, key: str) -> pa.Table:
+def _read_log_object(stores: Stores, key: str) -> pa.Table:
     return parse_log(fetch_bytes(stores.objects, key, LOG_BYTES_MAX), stores.location(key))
 
 
@@ -104,11 +104,11 @@ def parse_log(data: bytes, subject: str) -> pa.Table:
     """Parse a read log object. Raises CorruptCopy if it is malformed or has more than ROWS_MAX rows."""
     file = io.BytesIO(data)
     try:
-        with open_parquet(file) as found:
-            if found.metadata.num_rows > ROWS_MAX:
-                raise over_limit("read", subject, "rows", found.metadata.num_rows, ROWS_MAX)
-            check_pages(file, found.metadata, subject)
-            table = found.read(use_threads=False)
+        with open_parquet(file) as parquet:
+            if parquet.metadata.num_rows > ROWS_MAX:
+                raise over_limit_error("read", subject, "rows", parquet.metadata.num_rows, ROWS_MAX)
+            check_pages(file, parquet.metadata, subject)
+            table = parquet.read(use_threads=False)
     except (pa.ArrowException, OSError) as exc:
         raise errors.CorruptCopy("read", subject, str(exc)) from exc
     if table.schema.names != ["at", "key", "reader", "reads"] or table.column("key").null_count:
@@ -119,10 +119,10 @@ def parse_log(data: bytes, subject: str) -> pa.Table:
 def load(stores: Stores, market: str, since: datetime) -> list[DayOfReads]:
     """Load the log from `since` onwards, by exchange day. Days without reads are omitted."""
     # The last object that starts before `since` may contain later entries, so include it.
-    listed = [stat.key for stat in stores.objects.list(PREFIX)]
-    begins = [int(key.removeprefix(PREFIX).partition("-")[0]) for key in listed]
+    object_keys = [stat.key for stat in stores.objects.list(PREFIX)]
+    begins = [int(key.removeprefix(PREFIX).partition("-")[0]) for key in object_keys]
     first = max(0, int(np.searchsorted(begins, since.timestamp() * 1000)) - 1)
-    tables = [_open(stores, key) for key in listed[first:]]
+    tables = [_read_log_object(stores, key) for key in object_keys[first:]]
     if not tables:
         return []
     table = pa.concat_tables(tables).unify_dictionaries().combine_chunks()
@@ -133,10 +133,10 @@ def load(stores: Stores, market: str, since: datetime) -> list[DayOfReads]:
         return []
     column = table["key"].combine_chunks()
     keys, key = column.dictionary.to_pylist(), column.indices.to_numpy()[order].astype(np.int64)
-    return list(_by_day(market, at[order], keys, key, table["reader"].to_numpy()[order]))
+    return list(_split_by_day(market, at[order], keys, key, table["reader"].to_numpy()[order]))
 
 
-def _by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints) -> Iterable[DayOfReads]:
+def _split_by_day(market: str, at: Ints, keys: Sequence[str], key: Ints, reader: Ints) -> Iterable[DayOfReads]:
     day = datetime.fromtimestamp(int(at[0]), UTC).astimezone(ZONES[market]).date()
     begin = 0
     while begin < len(at):
@@ -167,28 +167,28 @@ def make_index(market: str, days: Sequence[DayOfReads], habits_max: int, readers
     habits: Counter[str] = Counter()
     readers: Counter[int] = Counter()
     for day in days:
-        for name, count in zip(_names(market, day), np.bincount(day.key, minlength=len(day.keys)), strict=True):
+        for name, count in zip(_habit_names(market, day), np.bincount(day.key, minlength=len(day.keys)), strict=True):
             if name is not None and count:
                 habits[name] += int(count)
         readers.update(dict(zip(*(part.tolist() for part in np.unique(day.reader, return_counts=True)), strict=True)))
     del readers[0]
-    known = tuple(sorted(name for name, _ in habits.most_common(habits_max)))
-    return HabitIndex(known, (0, *(reader for reader, _ in readers.most_common(readers_max - 1))))
+    top_habits = tuple(sorted(name for name, _ in habits.most_common(habits_max)))
+    return HabitIndex(top_habits, (0, *(reader for reader, _ in readers.most_common(readers_max - 1))))
 
 
-def _names(market: str, day: DayOfReads) -> list[str | None]:
+def _habit_names(market: str, day: DayOfReads) -> list[str | None]:
     """Return each key's habit on that day."""
-    before = day_before(open_days(market, day.day), day.day)
-    return [habit_of(text, day.day, before) for text in day.keys]
+    previous_day = day_before(trading_hours_for(market, day.day), day.day)
+    return [habit_of(text, day.day, previous_day) for text in day.keys]
 
 
-def numbered(market: str, day: DayOfReads, index: HabitIndex) -> DayReads:
+def index_reads(market: str, day: DayOfReads, index: HabitIndex) -> DayReads:
     """Convert a day's reads into habit and reader numbers. Keys that are not in the index are dropped."""
     habits: Mapping[str | None, int] = {name: number for number, name in enumerate(index.habits)}
     readers = {reader: number for number, reader in enumerate(index.readers)}
-    key = np.array([habits.get(name, -1) for name in _names(market, day)], np.int64)[day.key]
-    distinct, places = np.unique(day.reader, return_inverse=True)
-    reader = np.array([readers.get(identity, 0) for identity in distinct.tolist()], np.int64)[places]
-    known = key >= 0
-    is_open = open_days(market, day.day).may_trade(day.day)
-    return DayReads(day.day, is_open, (day.seconds // SLOT_SECONDS)[known], key[known], reader[known])
+    key = np.array([habits.get(name, -1) for name in _habit_names(market, day)], np.int64)[day.key]
+    distinct, positions = np.unique(day.reader, return_inverse=True)
+    reader = np.array([readers.get(identity, 0) for identity in distinct.tolist()], np.int64)[positions]
+    is_indexed = key >= 0
+    is_open = trading_hours_for(market, day.day).may_trade(day.day)
+    return DayReads(day.day, is_open, (day.seconds // SLOT_SECONDS)[is_indexed], key[is_indexed], reader[is_indexed])

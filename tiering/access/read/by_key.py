@@ -25,7 +25,7 @@ from tiering.access.calendars import CalendarCache
 from tiering.access.codec import decode, encode, encode_row
 from tiering.access.metrics import ClientMetrics
 from tiering.access.plan.calendars import local_date
-from tiering.access.plan.freshness import PHASE_SECONDS, ExchangePhase, jittered, time_to_live
+from tiering.access.plan.freshness import PHASE_SECONDS, ExchangePhase, apply_jitter, time_to_live
 from tiering.access.plan.keys import ROW, Key, market_of
 from tiering.access.read.read_log import ReadLog, reading_as
 from tiering.access.read.single_flight import LoadResult, SharedLoad, SharedLoads
@@ -123,11 +123,11 @@ class KeyReader:
                     entry = None
                     await self._drop_corrupt(key)
                 else:
-                    self._hit(key, began)
+                    self._count_hit(key, began)
                     return value
         else:
             entry = None
-        return (await self._answer(key, load, entry, began, budget)).value
+        return (await self._answer_in_budget(key, load, entry, began, budget)).value
 
     async def look(self, key: Key, load: Load, budget: float | None = None) -> Answer:
         """Like `get`, but also return where the value came from."""
@@ -139,7 +139,7 @@ class KeyReader:
             except errors.CorruptCopy:
                 entry = None
                 await self._drop_corrupt(key)
-        return await self._answer(key, load, entry, began, budget)
+        return await self._answer_in_budget(key, load, entry, began, budget)
 
     async def get_many(
         self, keys: Sequence[Key], load: Callable[[Key], Load], budget: float | None = None
@@ -153,23 +153,23 @@ class KeyReader:
         now = time.time()
         values: list[Any] = [None] * len(keys)
         missing: list[int] = []
-        for place, entry in enumerate(entries):
+        for index, entry in enumerate(entries):
             if entry is not None and entry.state == VALUE and entry.fresh_until > now:
                 try:
-                    values[place] = decode(entry.payload)
+                    values[index] = decode(entry.payload)
                 except errors.CorruptCopy:
-                    entries[place] = None
-                    await self._drop_corrupt(keys[place])
+                    entries[index] = None
+                    await self._drop_corrupt(keys[index])
                 else:
-                    self._hit(keys[place], began)
+                    self._count_hit(keys[index], began)
                     continue
-            missing.append(place)
+            missing.append(index)
         if missing:
             answers = await asyncio.gather(
-                *(self._answer(keys[p], load(keys[p]), entries[p], began, budget) for p in missing)
+                *(self._answer_in_budget(keys[p], load(keys[p]), entries[p], began, budget) for p in missing)
             )
-            for place, answer in zip(missing, answers, strict=True):
-                values[place] = answer.value
+            for index, answer in zip(missing, answers, strict=True):
+                values[index] = answer.value
         return values
 
     async def _drop_corrupt(self, key: Key) -> None:
@@ -179,13 +179,13 @@ class KeyReader:
 
     # -- misses, leases and renewals -----------------------------------------------------------------------
 
-    def _hit(self, key: Key, began: float) -> None:
+    def _count_hit(self, key: Key, began: float) -> None:
         name = key.kind.name
         counter = self._hits.get(name)
         if counter is None:
             counter = self._hits[name] = self._metrics.reads.labels(name, "hit")
         counter.inc()
-        self.log.note(key)
+        self.log.count_read(key)
         self._count += 1
         if not self._count % HIT_SAMPLE:
             self._metrics.hit_seconds.observe(time.monotonic() - began)
@@ -199,7 +199,7 @@ class KeyReader:
         except errors.StoreUnavailable:
             return None
 
-    async def _answer(
+    async def _answer_in_budget(
         self, key: Key, load: Load, entry: CacheEntry | None, began: float, budget: float | None
     ) -> Answer:
         """Answer within the budget, or raise TimedOut."""
@@ -216,7 +216,7 @@ class KeyReader:
             raise
         self._metrics.reads.labels(key.kind.name, answer.source).inc()
         if answer.value is not None:
-            self.log.note(key)
+            self.log.count_read(key)
         self._metrics.seconds.observe("hot", time.monotonic() - began)
         return answer
 
@@ -229,7 +229,7 @@ class KeyReader:
             try:
                 result = await self._shared_loads.share(key.text, partial(fetch, entry=entry), began)
             except errors.StoreUnavailable:
-                return await self.last_resort(key)
+                return await self.read_unconfirmed(key)
             if result is not None:
                 return Answer(result.value, result.source)
             entry = await self._read_cache(key, time.monotonic())
@@ -246,7 +246,7 @@ class KeyReader:
         if entry.header and entry.fresh_until > now:
             return Answer(decode(entry.payload) if entry.state == VALUE else None, "cache")
         if entry.header and entry.state == VALUE and entry.fresh_until + key.kind.stale_seconds > now:
-            self._in_background(self._refresh(key, load, entry))
+            self._run_in_background(self._refresh(key, load, entry))
             return Answer(decode(entry.payload), "stale")
         return None
 
@@ -254,7 +254,7 @@ class KeyReader:
         shared.note_query(time.monotonic())
         return LoadResult(await load(), is_current=False)
 
-    async def last_resort(self, key: Key) -> Answer:
+    async def read_unconfirmed(self, key: Key) -> Answer:
         """Answer from the cache, unconfirmed, while the database is unavailable."""
         reason = errors.StoreUnavailable(
             "read", key.text, "neither the cache nor the database responds", "See `tiering fsck`."
@@ -277,9 +277,9 @@ class KeyReader:
         if (entry is None or entry.state != FENCE) and await self._trust.confirm(time.monotonic()):
             epoch = self._trust.epoch
             try:
-                held = await self._lease(shared, key, lease, lease_timeout)
-                has_lease = held is None
-                if held is not None and (answer := self._answer_from(key, load, held)):
+                held_entry = await self._acquire_lease(shared, key, lease, lease_timeout)
+                has_lease = held_entry is None
+                if held_entry is not None and (answer := self._answer_from(key, load, held_entry)):
                     return LoadResult(answer.value, False, answer.source)
             except errors.StoreUnavailable:
                 has_lease = False
@@ -288,20 +288,22 @@ class KeyReader:
             value = await load()
         except BaseException:
             if has_lease:
-                self._in_background(self._cache.fill(key.text, lease.content, lambda _: b"", 0))
+                self._run_in_background(self._cache.fill(key.text, lease.content, lambda _: b"", 0))
             raise
         if not has_lease:
             return LoadResult(value, is_current=False)
         # Send the fill before any caller gets the value, so that their next GET on this connection finds it.
         is_trusted = self._trust.allows(time.monotonic()) and self._trust.epoch == epoch
-        filling = asyncio.get_running_loop().create_task(self._fill(key, lease.content, value, lease.stamp))
+        fill_task = asyncio.get_running_loop().create_task(self._fill_entry(key, lease.content, value, lease.stamp))
         shared.publish(value)
         try:
-            return LoadResult(value, is_current=await filling and is_trusted)
+            return LoadResult(value, is_current=await fill_task and is_trusted)
         except errors.StoreUnavailable:
             return LoadResult(value, is_current=False)
 
-    async def _lease(self, shared: SharedLoad, key: Key, lease: FillLease, lease_timeout: float) -> CacheEntry | None:
+    async def _acquire_lease(
+        self, shared: SharedLoad, key: Key, lease: FillLease, lease_timeout: float
+    ) -> CacheEntry | None:
         """Acquire the key's lease. Return None on success, or else the value, fence or lease that the key holds."""
         deadline = time.monotonic() + LEASE_WAIT_SECONDS
         wait = 0.001
@@ -309,39 +311,42 @@ class KeyReader:
             now = time.monotonic()
             # An expired confirmation is still valid for the callers that arrived before it.
             shared.note_query(now if self._trust.allows(now) else self._trust.confirmed_at)
-            held = await self._cache.acquire(key.text, lease, LEASE_MS, lease_timeout)
-            if held is None or held.state != LEASE:
-                return held
+            held_entry = await self._cache.acquire(key.text, lease, LEASE_MS, lease_timeout)
+            if held_entry is None or held_entry.state != LEASE:
+                return held_entry
             if time.monotonic() > deadline:
-                is_ours = await self._cache.take_over(key.text, lease, LEASE_MS, LEASE_MS - LEASE_OLD_MS)
-                return None if is_ours else held
+                has_lease = await self._cache.take_over(key.text, lease, LEASE_MS, LEASE_MS - LEASE_OLD_MS)
+                return None if has_lease else held_entry
             await asyncio.sleep(wait)
             wait = min(wait * 2, 0.01)
 
-    async def _fill(self, key: Key, expected: bytes, value: Any, taken: bytes) -> bool:
-        """Replace `expected` with a value, unless the server or epoch has changed since the stamp `taken`."""
+    async def _fill_entry(self, key: Key, expected: bytes, value: Any, lease_stamp: bytes) -> bool:
+        """Replace `expected` with a value, unless the server or epoch has changed since the stamp `lease_stamp`."""
         seconds = self.lifetime(key) if value is not None else float(key.kind.missing_seconds)
         pack = encode_row if key.kind.source or key.kind is ROW else encode
         if seconds <= 0 or (payload := b"" if value is None else pack(value)) is None:
             return await self._cache.fill(key.text, expected, lambda _: b"", 0)
         state = NOTHING if value is None else VALUE
         until = time.time() + seconds
-        stale = key.kind.stale_seconds if value is not None else 0
+        stale_seconds = key.kind.stale_seconds if value is not None else 0
         is_same = True
 
         def content(stamp: bytes) -> bytes:
             nonlocal is_same
-            is_same = stamp == taken != b""
+            is_same = stamp == lease_stamp != b""
             return pack_header(state, stamp, until) + payload if is_same else b""
 
-        return await self._cache.fill(key.text, expected, content, max(1, int((seconds + stale) * 1000))) and is_same
+        return (
+            await self._cache.fill(key.text, expected, content, max(1, int((seconds + stale_seconds) * 1000)))
+            and is_same
+        )
 
     async def _refresh(self, key: Key, load: Load, entry: CacheEntry) -> None:
         """Claim an entry, reload its value, and store it unless it was written in the meantime."""
         until = max(entry.fresh_until, time.time() + CLAIM_SECONDS)
         header = await self._cache.claim(key.text, entry.header, lambda stamp: pack_header(VALUE, stamp, until))
         if header is not None:
-            await self._fill(key, header, await load(), stamp_of(header))
+            await self._fill_entry(key, header, await load(), stamp_of(header))
 
     async def preload(self, key: Key, load: Load, budget: float) -> None:
         """Implement `Access.preload`: load an absent key like a miss, and refresh a cached one like a stale entry."""
@@ -353,7 +358,7 @@ class KeyReader:
         entry = await self._cache.get(key.text, budget)
         if entry.state != VALUE or not entry.fresh_until:
             with reading_as(None):
-                await self._answer(key, load, entry, began, budget)
+                await self._answer_in_budget(key, load, entry, began, budget)
             return
         try:
             async with FairTimeout(budget):
@@ -361,16 +366,16 @@ class KeyReader:
         except TimeoutError:
             raise errors.TimedOut("preload", key.text, f"no response within {budget:g} s", "Retry.") from None
 
-    def _in_background(self, coroutine: Any) -> None:
+    def _run_in_background(self, coroutine: Any) -> None:
         task = asyncio.get_running_loop().create_task(coroutine)
         self._background.add(task)
 
-        def done(finished: asyncio.Task[None]) -> None:
-            self._background.discard(finished)
-            if not finished.cancelled():
-                finished.exception()  # the value stays stale, and the next reader retries
+        def on_done(finished_task: asyncio.Task[None]) -> None:
+            self._background.discard(finished_task)
+            if not finished_task.cancelled():
+                finished_task.exception()  # the value stays stale, and the next reader retries
 
-        task.add_done_callback(done)
+        task.add_done_callback(on_done)
 
     def lifetime(self, key: Key) -> float:
         """Choose the TTL in seconds for an entry of this key that is stored now."""
@@ -378,17 +383,17 @@ class KeyReader:
         # Trading does not change a past day's data, and a write to it invalidates the key.
         is_over = "" < key.part("date") < local_date(market_of(key), now).isoformat()
         if is_over or not (kind.by_session or kind.by_volatility):
-            return jittered(kind.seconds, self._random.random())
+            return apply_jitter(kind.seconds, self._random.random())
         base, sessions = float(kind.seconds), None
         if kind.by_session:
             market = market_of(key)
             sessions = self._calendars.sessions(market, now)
-            if sessions is None and self._calendars.has(market):  # still being built: assume trading hours
+            if sessions is None and self._calendars.has_calendar(market):  # still being built: assume trading hours
                 base = min(base, PHASE_SECONDS[ExchangePhase.TRADING])
         volatility = self._volatility.get(key.part("symbol"))
         # Unknown volatility does not shorten the TTL.
         by_volatility = kind.by_volatility and volatility is not None
-        return jittered(
+        return apply_jitter(
             time_to_live(base, sessions, now, volatility, by_volatility=by_volatility), self._random.random()
         )
 

@@ -15,7 +15,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.access.directory import DatasetDirectory
 from tiering.access.read.kinds import RangeSource
-from tiering.access.read.ranges import RangeQuery, steps
+from tiering.access.read.ranges import RangeQuery, split_range
 from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.results import Form
 from tiering.model import Dataset
@@ -45,31 +45,31 @@ class ColdReader:
             AccessDenied: row-level security limits the role.
             InDeepArchive: rows must be restored first. The restore was requested.
         """
-        dataset, seconds = self._directory.readable(request.dataset), self._seconds
+        dataset, seconds = self._directory.readable_dataset(request.dataset), self._seconds
         await self._reconciled.require_definition(dataset, seconds)
         read_step, columns = await self._sources[dataset.form].prepare_cold(dataset, request)
         locations = await self._directory.locations(dataset.name, request.begin, request.end, seconds)
         parts: list[pa.Table] = []
-        for step in steps(request, locations):
+        for step in split_range(request, locations):
             part = replace(step.request, limit=request.limit and request.limit - sum(map(len, parts)))
             parts.append(await read_step(part))
             if 0 < request.limit <= sum(map(len, parts)):
                 break
         return pa.concat_tables(parts).replace_schema_metadata({_DESCRIPTION: json.dumps([dataset.name, columns])})
 
-    async def present(self, stored: pa.Table, form: Form) -> Any:
+    async def convert_result(self, stored: pa.Table, form: Form) -> Any:
         """Convert the result of `read`. Raises SchemaMismatch if the table's columns have changed since."""
-        dataset, columns = self._described(stored)
+        dataset, columns = self._read_description(stored)
         return await self._sources[dataset.form].present(dataset, columns, stored, form)
 
     async def decode(self, stored: pa.Table, as_arrow: bool) -> Any:
-        """Like `present`, but return a part for `RangeSource.join`."""
-        dataset, columns = self._described(stored)
+        """Like `convert_result`, but return a part for `RangeSource.join`."""
+        dataset, columns = self._read_description(stored)
         return await self._sources[dataset.form].decode(dataset, columns, stored, as_arrow)
 
-    def _described(self, stored: pa.Table) -> tuple[Dataset, Any]:
+    def _read_description(self, stored: pa.Table) -> tuple[Dataset, Any]:
         try:
             name, columns = parse_json(stored.schema.metadata[_DESCRIPTION], "read", "ticket")
-            return self._directory.readable(name), columns
+            return self._directory.readable_dataset(name), columns
         except (LookupError, TypeError, ValueError) as exc:
             raise errors.CorruptCopy("read", "ticket", "its result has no description", "Fetch it again.") from exc

@@ -17,12 +17,12 @@ from typing import Any
 from tiering.access.blocking import StoreThreads, Wait
 from tiering.access.directory import DatasetDirectory, unit_at
 from tiering.access.read.fields import Document, path_of, top_fields, value_at
-from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, in_the_lake, kept_changing
+from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, cold_unit_error, kept_changing_error
 from tiering.access.stores.driver_values import sort_key
 from tiering.access.stores.mongo import AsyncDocuments, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
 from tiering.model.document_time import instant_of, time_filter
-from tiering.policy.spans import EARLIEST, LATEST, joined
+from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
 from tiering.query.stored import read_lake_documents
 from tiering.stores.opening import Stores
 
@@ -71,11 +71,11 @@ class _DocumentRead:
         for document in documents:
             self.found.setdefault(sort_key(document["_id"]), document)
         if 0 < 2 * self.request.limit < len(self.found):
-            self.found = {key: self.found[key] for key in self.in_order()}
+            self.found = {key: self.found[key] for key in self.sorted_keys()}
 
-    def in_order(self) -> list[Any]:
+    def sorted_keys(self) -> list[Any]:
         """Return the keys of the result, by time and then by `_id`."""
-        keys = sorted(((self.time_of(one), key) for key, one in self.found.items()), reverse=self.request.newest_first)
+        keys = sorted(((self.time_of(doc), key) for key, doc in self.found.items()), reverse=self.request.newest_first)
         return [key for _, key in keys[: self.request.limit or None]]
 
 
@@ -102,20 +102,20 @@ class DocumentReader:
             units = await self._directory.locations(dataset.name, *span, seconds)
             is_cold = any(unit.tier is Tier.COLD for unit in units)
             if is_cold and not may_be_cold:
-                raise in_the_lake(dataset.name)
+                raise cold_unit_error(dataset.name)
             where = documents_where(dataset, request)
             read.add(await self._find(read, Tier.HOT, where))
             # The warm collection also has documents of a cold unit if they changed while the unit was exported.
-            for begin, end in joined((unit.begin, unit.end) for unit in units):
+            for begin, end in merge_ranges((unit.begin, unit.end) for unit in units):
                 read.add(await self._find(read, Tier.WARM, {"$and": [where, time_filter(dataset, begin, end)]}))
             if is_cold:
                 await self._threads.read(partial(self._add_cold, read))
             # A document that was updated after the hot tier was read hides its old version, and must take its place.
-            for ids in _batches(read.replaced):
+            for ids in _batch_ids(read.replaced):
                 read.add(await self._find(read, Tier.HOT, {"$and": [where, {"_id": {"$in": ids}}]}))
-            if await self._directory.is_unchanged(dataset.name, span, units, position, seconds):
-                return [read.found[key] for key in read.in_order()]
-        raise kept_changing(dataset.name)
+            if await self._directory.is_range_unchanged(dataset.name, span, units, position, seconds):
+                return [read.found[key] for key in read.sorted_keys()]
+        raise kept_changing_error(dataset.name)
 
     async def _find(self, read: _DocumentRead, tier: Tier, where: dict[str, Any]) -> list[Document]:
         """Read the visible documents of a tier. With a limit, read until the limit and all its ties are covered.
@@ -123,45 +123,45 @@ class DocumentReader:
         The server sorts by time alone, which its indexes provide. It can do so only if all times are BSON dates.
         """
         dataset, request = read.dataset, read.request
-        store, collection = self._place(dataset, tier)
+        store, collection = self._collection_for(dataset, tier)
         size = request.limit + 1 if request.limit and dataset.time_format is TimeFormat.DATE else 0
         options: dict[str, Any] = {"seconds": read.seconds, "fields": top_fields(dataset, request.columns)}
         options["sort"] = [(dataset.time_column, -1 if request.newest_first else 1)] if size else ()
         while True:
             documents = await store.find(collection, where, limit=size, **options)
-            visible = documents if tier is Tier.HOT else await self._not_in_hot(read, documents)
+            visible = documents if tier is Tier.HOT else await self._drop_if_in_hot(read, documents)
             if not size or len(documents) < size:
                 return visible
-            edge = read.time_of(documents[-1])
-            if sum(read.time_of(one) != edge for one in visible) >= request.limit:
+            last_time = read.time_of(documents[-1])
+            if sum(read.time_of(doc) != last_time for doc in visible) >= request.limit:
                 return visible
             size *= GROWTH
 
-    def _place(self, dataset: Dataset, tier: Tier) -> tuple[AsyncDocuments, str]:
+    def _collection_for(self, dataset: Dataset, tier: Tier) -> tuple[AsyncDocuments, str]:
         return (self._hot, dataset.hot_collection) if tier is Tier.HOT else (self._warm, f"warm_{dataset.name}")
 
-    async def _versions(self, read: _DocumentRead, tier: Tier, documents: Sequence[Document]) -> list[Document]:
+    async def _find_versions(self, read: _DocumentRead, tier: Tier, documents: Sequence[Document]) -> list[Document]:
         """Return the `_id` and time of a tier's versions of these documents."""
-        store, collection = self._place(read.dataset, tier)
+        store, collection = self._collection_for(read.dataset, tier)
         fields, versions = top_fields(read.dataset, ["_id"]), []
-        for ids in _batches([document["_id"] for document in documents]):
+        for ids in _batch_ids([document["_id"] for document in documents]):
             versions += await store.find(collection, {"_id": {"$in": ids}}, seconds=read.seconds, fields=fields)
         return versions
 
-    async def _not_in_hot(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
+    async def _drop_if_in_hot(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
         """Drop the documents that have a hot version, whether or not that version matches the query."""
-        newer = {sort_key(one["_id"]): one["_id"] for one in await self._versions(read, Tier.HOT, documents)}
-        read.replaced += [own for key, own in newer.items() if key not in read.found]
-        return [one for one in documents if sort_key(one["_id"]) not in newer] if newer else list(documents)
+        newer_ids = {sort_key(doc["_id"]): doc["_id"] for doc in await self._find_versions(read, Tier.HOT, documents)}
+        read.replaced += [doc_id for key, doc_id in newer_ids.items() if key not in read.found]
+        return [doc for doc in documents if sort_key(doc["_id"]) not in newer_ids] if newer_ids else list(documents)
 
-    async def _not_in_warm(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
+    async def _drop_if_in_warm(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
         """Drop the documents that have a warm version in any unit of the ledger."""
-        versions = await self._versions(read, Tier.WARM, documents)
+        versions = await self._find_versions(read, Tier.WARM, documents)
         if not versions:
             return list(documents)
         units = await self._directory.locations(read.dataset.name, EARLIEST, LATEST, read.seconds)
-        newer = {sort_key(one["_id"]) for one in versions if unit_at(units, read.time_of(one))}
-        return [one for one in documents if sort_key(one["_id"]) not in newer]
+        newer_ids = {sort_key(doc["_id"]) for doc in versions if unit_at(units, read.time_of(doc))}
+        return [doc for doc in documents if sort_key(doc["_id"]) not in newer_ids]
 
     def _add_cold(self, read: _DocumentRead, stores: Stores, wait: Wait) -> None:
         """Add the lake's matching documents, batch by batch. Runs in a thread."""
@@ -172,12 +172,12 @@ class DocumentReader:
             for equal, unknown in batches:
                 is_decided = len(texts) == len(conditions)
                 documents = unpack_documents(b"".join(equal)) if is_decided else []
-                for part in _parts(unknown if is_decided else equal + unknown):
+                for part in _batch_by_size(unknown if is_decided else equal + unknown):
                     documents += wait(self._hot.match(dataset.name, part, {"$and": conditions}, seconds=read.seconds))
                 if fields:
-                    documents = [{name: one[name] for name in fields if name in one} for one in documents]
+                    documents = [{name: doc[name] for name in fields if name in doc} for doc in documents]
                 if documents:
-                    read.add(wait(self._not_in_warm(read, wait(self._not_in_hot(read, documents)))))
+                    read.add(wait(self._drop_if_in_warm(read, wait(self._drop_if_in_hot(read, documents)))))
 
 
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:
@@ -191,11 +191,11 @@ def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str
     }
 
 
-def _batches(ids: list[Any]) -> Iterator[list[Any]]:
+def _batch_ids(ids: list[Any]) -> Iterator[list[Any]]:
     return (ids[first : first + IDS_AT_ONCE] for first in range(0, len(ids), IDS_AT_ONCE))
 
 
-def _parts(documents: Sequence[bytes]) -> Iterator[list[bytes]]:
+def _batch_by_size(documents: Sequence[bytes]) -> Iterator[list[bytes]]:
     part: list[bytes] = []
     size = 0
     for document in documents:

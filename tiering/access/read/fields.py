@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from tiering.access.read.results import CONVERSION_ERRORS
-from tiering.access.stores.driver_values import extended_json, plain
+from tiering.access.stores.driver_values import extended_json, to_plain_value
 from tiering.access.stores.mongo import pack_documents
 from tiering.model import Dataset, Kind
 from tiering.model.document_time import time_field
@@ -40,14 +40,14 @@ def path_of(dataset: Dataset, name: str) -> str:
 
 def value_at(value: Any, path: str) -> Any:
     """Return the value at a path in dot notation, or None. Through an array, a name gives the list of its values."""
-    name, _, rest = path.partition(".")
+    name, _, subpath = path.partition(".")
     if isinstance(value, list):
         if not name.isdecimal():
-            return [found for one in value if (found := value_at(one, path)) is not None]
+            return [nested for element in value if (nested := value_at(element, path)) is not None]
         value = value[int(name)] if int(name) < len(value) else None
     else:
         value = value.get(name) if isinstance(value, dict) else None
-    return value_at(value, rest) if rest else value
+    return value_at(value, subpath) if subpath else value
 
 
 def top_fields(dataset: Dataset, columns: Sequence[str]) -> tuple[str, ...]:
@@ -58,12 +58,12 @@ def top_fields(dataset: Dataset, columns: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(path.partition(".")[0] for path in paths))
 
 
-def of_documents(dataset: Dataset, columns: Sequence[str], documents: list[Document], as_arrow: bool) -> Any:
+def convert_documents(dataset: Dataset, columns: Sequence[str], documents: list[Document], as_arrow: bool) -> Any:
     """Convert documents to dicts or to an Arrow table. Without `columns`, the dicts are the documents themselves."""
     if not columns and not as_arrow:
         return documents
     kinds = {"_id": Kind.TEXT, dataset.time_column: Kind.TIMESTAMPTZ} | {f.name: f.kind for f in dataset.fields}
-    values = {name: _values(dataset, name, documents) for name in columns or kinds}
+    values = {name: _field_values(dataset, name, documents) for name in columns or kinds}
     if not as_arrow:
         return [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
     if not columns:
@@ -75,54 +75,59 @@ def of_documents(dataset: Dataset, columns: Sequence[str], documents: list[Docum
     if dataset.time_column in values:
         values[dataset.time_column] = list(map(time_field(dataset).instant, values[dataset.time_column]))
     kinds[RAW_COLUMN] = Kind.BYTES
-    return pa.table({name: _array(column, kinds.get(name)) for name, column in values.items()})
+    return pa.table({name: _build_array(column, kinds.get(name)) for name, column in values.items()})
 
 
-def _values(dataset: Dataset, name: str, documents: Sequence[Document]) -> list[Any]:
+def _field_values(dataset: Dataset, name: str, documents: Sequence[Document]) -> list[Any]:
     if name == RAW_COLUMN:
         return [pack_documents([document]) for document in documents]
     path = path_of(dataset, name)
     return [value_at(document, path) for document in documents]
 
 
-def _array(values: list[Any], kind: Kind | None) -> pa.Array:
+def _build_array(values: list[Any], kind: Kind | None) -> pa.Array:
     """Build a column of the declared type, else of the one type that all values have, else of Extended JSON."""
     if kind is Kind.EXACT_TEXT:
-        return _texts([str(number) if isinstance(number := plain(one), Decimal) else _json(one) for one in values])
-    converted = list(map(_plain, values))
-    present = [one for one in converted if one is not None]
+        return _text_array(
+            [
+                str(number) if isinstance(number := to_plain_value(value), Decimal) else _to_json(value)
+                for value in values
+            ]
+        )
+    converted = list(map(_to_plain_nested, values))
+    non_null = [value for value in converted if value is not None]
     types = []
-    if kind is not None and all(_fits(kind, one) for one in present):
+    if kind is not None and all(_matches_kind(kind, value) for value in non_null):
         types.append(_DECLARED[kind][0])
-    if not present:
+    if not non_null:
         types.append(pa.string())
-    elif _is_uniform(present):
-        types.append(_TIME if isinstance(present[0], datetime) else None)
+    elif _is_uniform(non_null):
+        types.append(_TIME if isinstance(non_null[0], datetime) else None)
     for arrow in types:
         try:
             return pa.array(converted, arrow)
         except CONVERSION_ERRORS:
             continue
-    return _texts(list(map(_json, values)))
+    return _text_array(list(map(_to_json, values)))
 
 
-def _fits(kind: Kind, value: Any) -> bool:
+def _matches_kind(kind: Kind, value: Any) -> bool:
     """Return whether a value is of a declared type. pyarrow would drop a fraction to make it an integer."""
     return _class_of(value) in _DECLARED[kind][1] and (kind is not Kind.INT8 or value % 1 == 0)
 
 
-def _json(value: Any) -> str | None:
+def _to_json(value: Any) -> str | None:
     return None if value is None else extended_json(value)
 
 
-def _texts(values: Sequence[str | None]) -> pa.Array:
+def _text_array(values: Sequence[str | None]) -> pa.Array:
     return pa.array(values, pa.string())
 
 
-def _plain(value: Any) -> Any:
+def _to_plain_nested(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _plain(one) for name, one in value.items()}
-    return list(map(_plain, value)) if isinstance(value, list) else plain(value)
+        return {name: _to_plain_nested(member) for name, member in value.items()}
+    return list(map(_to_plain_nested, value)) if isinstance(value, list) else to_plain_value(value)
 
 
 def _class_of(value: Any) -> type:
@@ -131,16 +136,16 @@ def _class_of(value: Any) -> type:
 
 def _is_uniform(values: Sequence[Any]) -> bool:
     """Return whether values have one type at every depth. pyarrow would convert some mixtures, such as True to 1.0."""
-    present = [one for one in values if one is not None]
-    classes = set(map(_class_of, present))
+    non_null = [value for value in values if value is not None]
+    classes = set(map(_class_of, non_null))
     if classes == {list}:
-        return _is_uniform([element for one in present for element in one])
+        return _is_uniform([element for value in non_null for element in value])
     if classes == {dict}:
-        return all(map(_is_uniform, _by_field(present).values()))
+        return all(map(_is_uniform, _group_by_field(non_null).values()))
     return classes <= {int, float} or (len(classes) == 1 and classes <= set(_SCALARS))
 
 
-def _by_field(documents: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
+def _group_by_field(documents: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
     fields: dict[str, list[Any]] = {}
     for document in documents:
         for name, value in document.items():

@@ -15,10 +15,10 @@ from tiering.access.blocking import StoreThreads, Wait
 from tiering.access.column_types import ColumnType
 from tiering.access.directory import DatasetDirectory, TableShape
 from tiering.access.read.documents import DocumentReader
-from tiering.access.read.fields import Document, of_documents
-from tiering.access.read.ranges import RangeQuery, kept_changing
+from tiering.access.read.fields import Document, convert_documents
+from tiering.access.read.ranges import RangeQuery, kept_changing_error
 from tiering.access.read.reconciled import ReconciliationCheck
-from tiering.access.read.results import Form, in_form, is_for_arrow
+from tiering.access.read.results import Form, needs_arrow, to_form
 from tiering.access.read.tables import TableReadPath
 from tiering.access.read.text_values import TextInterpreter
 from tiering.access.stores.mongo import pack_documents, unpack_documents
@@ -72,8 +72,8 @@ class TableRanges(RangeSource):
     async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
         self._directory.forget_shape(dataset.name)
         shape = await self._directory.shape(dataset, self._seconds)
-        shape.typed([*request.columns, *(name for name, _ in request.where)])  # raises for an unknown column
-        columns = [(column.name, column.declared) for column in shape.typed(request.columns)]
+        shape.column_types([*request.columns, *(name for name, _ in request.where)])  # raises for an unknown column
+        columns = [(column.name, column.declared) for column in shape.column_types(request.columns)]
         return lambda step: self._threads.read(partial(self._read_table, dataset, shape, step)), columns
 
     @override
@@ -85,14 +85,14 @@ class TableRanges(RangeSource):
         if len(parts) == 1:
             return parts[0]
         if len({part.schema if as_arrow else tuple(part[0]) for part in parts if as_arrow or part}) > 1:
-            raise kept_changing(dataset.name)
+            raise kept_changing_error(dataset.name)
         return pa.concat_tables(parts) if as_arrow else [row for part in parts for row in part]
 
     @override
     async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
-        as_arrow, types = is_for_arrow(form), await self._types(dataset, dict(columns))
+        as_arrow, types = needs_arrow(form), await self._types(dataset, dict(columns))
         return await self._threads.convert(
-            lambda wait: in_form(TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form)
+            lambda wait: to_form(TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form)
         )
 
     def _read_table(
@@ -100,7 +100,7 @@ class TableRanges(RangeSource):
     ) -> pa.Table:
         server = TextInterpreter(self._hot, wait, self._seconds)
         selection = ResultSelection(
-            {column.name: column.declared for column in shape.typed(request.columns)},
+            {column.name: column.declared for column in shape.column_types(request.columns)},
             [server.equality(shape.by_name[name], wanted) for name, wanted in request.where],
             {key.name: partial(server.rank, key) for key in shape.tie_breakers(dataset)},
             request.newest_first,
@@ -113,7 +113,7 @@ class TableRanges(RangeSource):
         for _ in range(2):
             shape = await self._directory.shape(dataset, self._seconds)
             if declared.items() <= {column.name: column.declared for column in shape.types}.items():
-                return shape.typed(list(declared))
+                return shape.column_types(list(declared))
             self._directory.forget_shape(dataset.name)
         raise errors.SchemaMismatch("read", dataset.name, "its columns changed after the read", "Read it again.")
 
@@ -133,7 +133,7 @@ class DocumentRanges(RangeSource):
     @override
     async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
         async def read_step(step: RangeQuery) -> pa.Table:
-            await self._reconciled.require(dataset, step.begin, step.end, self._seconds)
+            await self._reconciled.require_reconciled(dataset, step.begin, step.end, self._seconds)
             documents = await self._documents.read(dataset, step, self._seconds, may_be_cold=True)
             return await self._threads.convert(lambda _: _to_bson_table(documents))
 
@@ -145,13 +145,13 @@ class DocumentRanges(RangeSource):
 
     @override
     def join(self, dataset: Dataset, request: RangeQuery, parts: Sequence[Any], as_arrow: bool) -> Any:
-        return of_documents(dataset, request.columns, [document for part in parts for document in part], as_arrow)
+        return convert_documents(dataset, request.columns, [document for part in parts for document in part], as_arrow)
 
     @override
     async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
-        as_arrow = is_for_arrow(form)
+        as_arrow = needs_arrow(form)
         return await self._threads.convert(
-            lambda _: in_form(of_documents(dataset, columns, _from_bson_table(stored), as_arrow), form)
+            lambda _: to_form(convert_documents(dataset, columns, _from_bson_table(stored), as_arrow), form)
         )
 
 

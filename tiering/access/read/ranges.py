@@ -64,13 +64,13 @@ def make_range(
         raise errors.PermanentError("read", dataset, "begin and end need a time zone", "Use datetime(…, tzinfo=UTC).")
     if limit < 0:
         raise errors.PermanentError("read", dataset, f"the limit is {limit}", "Use a positive limit, or 0 for none.")
-    wanted = []
+    filters = []
     for column, value in sorted((where or {}).items()):
         values = tuple(value) if isinstance(value, list | tuple | set | frozenset) else (value,)
-        wanted.append((column, values))
+        filters.append((column, values))
     names = tuple(dict.fromkeys(columns))
     return RangeQuery(
-        dataset, begin.astimezone(UTC), end.astimezone(UTC), tuple(wanted), names, newest_first, int(limit)
+        dataset, begin.astimezone(UTC), end.astimezone(UTC), tuple(filters), names, newest_first, int(limit)
     )
 
 
@@ -87,7 +87,7 @@ class RangePart:
         return any(unit.tier is Tier.COLD for unit in self.units)
 
 
-def steps(request: RangeQuery, locations: Sequence[UnitLocation]) -> Iterator[RangePart]:
+def split_range(request: RangeQuery, locations: Sequence[UnitLocation]) -> Iterator[RangePart]:
     """Split a query with a limit into consecutive ranges, in reading order. Without a limit, there is one step.
 
     A step has units of one tier and storage class, and ends where the next unit starts. The rows before a cold unit
@@ -96,31 +96,31 @@ def steps(request: RangeQuery, locations: Sequence[UnitLocation]) -> Iterator[Ra
     if not request.limit:
         yield RangePart(request, locations)
         return
-    is_reversed, rest = request.newest_first, request
-    taken: Sequence[UnitLocation] = ()
-    for group in _groups(locations[::-1] if is_reversed else locations):
+    is_reversed, remainder = request.newest_first, request
+    units: Sequence[UnitLocation] = ()
+    for group in _group_units(locations[::-1] if is_reversed else locations):
         edge = group[0].end if is_reversed else group[0].begin
-        if rest.begin < edge < rest.end:
-            older, newer = replace(rest, end=edge), replace(rest, begin=edge)
-            part, rest = (newer, older) if is_reversed else (older, newer)
-            yield RangePart(part, taken)
-        taken = group
-    yield RangePart(rest, taken)
+        if remainder.begin < edge < remainder.end:
+            older, newer = replace(remainder, end=edge), replace(remainder, begin=edge)
+            part, remainder = (newer, older) if is_reversed else (older, newer)
+            yield RangePart(part, units)
+        units = group
+    yield RangePart(remainder, units)
 
 
-def _groups(units: Sequence[UnitLocation]) -> Iterator[list[UnitLocation]]:
-    for _, alike in groupby(units, lambda unit: (unit.tier, unit.is_archived)):
-        run, size = list(alike), 1
+def _group_units(units: Sequence[UnitLocation]) -> Iterator[list[UnitLocation]]:
+    for _, same_tier in groupby(units, lambda unit: (unit.tier, unit.is_archived)):
+        run, size = list(same_tier), 1
         while run:
             yield run[:size]
             run, size = run[size:], size * GROWTH
 
 
-def in_the_lake(dataset: str) -> errors.NotFound:
+def cold_unit_error(dataset: str) -> errors.NotFound:
     """Return the error of a hot or warm read that has met a cold unit."""
     return errors.NotFound("read", dataset, "a unit of the range is in the lake", "Use tier='auto'.")
 
 
-def kept_changing(dataset: str) -> errors.StoreUnavailable:
+def kept_changing_error(dataset: str) -> errors.StoreUnavailable:
     """Return the error of a read that has used up its attempts."""
     return errors.StoreUnavailable("read", dataset, "its units or columns kept changing", "Retry.")

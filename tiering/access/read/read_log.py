@@ -15,9 +15,9 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 from tiering import errors
-from tiering.access.plan.keys import READER, SHARED, SUMMARY, Key
+from tiering.access.plan.keys import READER, SHARED_KINDS, SUMMARY, Key
 from tiering.access.stores.cache.client import CacheClient
-from tiering.stores.redis.reads import ENTRIES_MAX, FIELD, STREAM, pack
+from tiering.stores.redis.reads import ENTRIES_MAX, FIELD, STREAM, encode_entry
 
 log = logging.getLogger(__name__)
 
@@ -56,10 +56,10 @@ class ReadLog:
         self._numbers: dict[str, int] = {"": 0}
         self._task: asyncio.Task[None] | None = None
 
-    def note(self, key: Key) -> None:
+    def count_read(self, key: Key) -> None:
         """Count a read that returned a value."""
         reader = _reader.get()
-        if key.kind.name in SHARED and reader is not None:
+        if key.kind.name in SHARED_KINDS and reader is not None:
             if key.kind is not SUMMARY:
                 self.symbol_reads[key.parts[0]] = self.symbol_reads.get(key.parts[0], 0) + 1
             pair, counts = (key.text, reader), self._counts
@@ -73,24 +73,24 @@ class ReadLog:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(SHIP_SECONDS)
-            await self.ship()
+            await self.send_counts()
 
-    async def ship(self) -> bool:
+    async def send_counts(self) -> bool:
         """Send the counts, and return whether Redis accepted them. Otherwise they are lost."""
         counts, self._counts = self._counts, {}
         if not counts:
             return True
         try:
-            numbers = {name: await self._number(name) for name in {name for _, name in counts}}
+            numbers = {name: await self._pseudonym_for(name) for name in {name for _, name in counts}}
             reads = {(text, numbers[name]): count for (text, name), count in counts.items()}
-            entry = await asyncio.to_thread(pack, round(time.time() - SHIP_SECONDS / 2), reads)
+            entry = await asyncio.to_thread(encode_entry, round(time.time() - SHIP_SECONDS / 2), reads)
             await self._cache.append(STREAM, FIELD, entry, ENTRIES_MAX)
         except errors.TieringError as exc:
             log.info("dropped one minute of the read log: %s", exc)
             return False
         return True
 
-    async def _number(self, name: str) -> int:
+    async def _pseudonym_for(self, name: str) -> int:
         """Return a user's random pseudonym, which all processes share until its Redis key expires."""
         if name not in self._numbers:
             if len(self._numbers) >= READERS_MAX:
@@ -106,4 +106,4 @@ class ReadLog:
             self._task.cancel()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(CLOSE_SECONDS):
-                    await self.ship()
+                    await self.send_counts()

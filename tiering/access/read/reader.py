@@ -16,7 +16,7 @@ from tiering.access.read.by_key import Budgets
 from tiering.access.read.cold import ColdReader
 from tiering.access.read.documents import DocumentReader
 from tiering.access.read.kinds import DocumentRanges, RangeSource, TableRanges
-from tiering.access.read.ranges import RangePart, RangeQuery, in_the_lake, steps
+from tiering.access.read.ranges import RangePart, RangeQuery, cold_unit_error, split_range
 from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.tables import OutdatedViewError, TableReadPath, UndecodedRowError
 from tiering.access.read.tickets import TicketedReads
@@ -67,16 +67,16 @@ class RangeReader:
             NotFound: the answer needs a cold unit, and `lake` is "never".
             InDeepArchive: the answer needs a unit in deep archive.
         """
-        dataset, seconds = self._directory.readable(request.dataset), budget or self._budgets.warm
+        dataset, seconds = self._directory.readable_dataset(request.dataset), budget or self._budgets.warm
         await self._reconciled.require_definition(dataset, seconds)
         locations = []
         if dataset.is_tiered:
             locations = await self._directory.locations(dataset.name, request.begin, request.end, seconds)
         parts: list[Any] = []
-        for step in steps(request, locations):
+        for step in split_range(request, locations):
             part = replace(step.request, limit=request.limit and request.limit - sum(map(len, parts)))
             if step.is_cold and lake == "never":
-                raise in_the_lake(dataset.name)
+                raise cold_unit_error(dataset.name)
             if lake == "direct" and any(unit.is_archived for unit in step.units):
                 cause = "its answer depends on units in deep archive, and a cache miss does not restore them"
                 raise errors.InDeepArchive("read", dataset.name, cause, "Use `read`, which requests the restore.")
@@ -92,8 +92,8 @@ class RangeReader:
         request, seconds = step.request, budget or self._budgets.warm
         if not step.is_cold:
             try:
-                with self._calls.timed("warm"):
-                    await self._reconciled.require(dataset, request.begin, request.end, seconds)
+                with self._calls.time_call("warm"):
+                    await self._reconciled.require_reconciled(dataset, request.begin, request.end, seconds)
                     return await self._sources[dataset.form].read_warm(dataset, request, as_arrow, seconds)
             except errors.NotFound:  # a unit has become cold since the locations were cached
                 if lake == "never" or not dataset.is_tiered:
@@ -104,7 +104,7 @@ class RangeReader:
                 if dataset.name not in self._warned:
                     self._warned.add(dataset.name)
                     log.warning("columns changed; reads are slower until `tiering install` dataset=%s", dataset.name)
-        with self._calls.timed("cold"):
+        with self._calls.time_call("cold"):
             seconds = budget or self._budgets.cold
             if step.is_cold and lake == "ticket":
                 stored = await self.tickets.fetch(request).stored(seconds)

@@ -16,19 +16,19 @@ from tiering.access.directory import DatasetDirectory
 from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents.times import format_changed
+from tiering.lifecycle.documents.times import format_changed_error
 from tiering.lifecycle.plan import marks as plan
 from tiering.lifecycle.plan.definitions import find_edits, find_namesakes
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, WARM_MONGO, Mark, MarkState
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.lifecycle.stores.mark_holders import COLLECTION
-from tiering.lifecycle.stores.mark_ledger import STATE
+from tiering.lifecycle.stores.mark_ledger import STATE_QUERY
 from tiering.model import Dataset, Form
 from tiering.model.definition import Definition
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger.time_formats import CONFLICT
 
-_LEDGER = f"SELECT ({STATE})::text, ARRAY(SELECT token FROM tiering.mark WHERE number = ANY($1::bigint[]))"
+_LEDGER = f"SELECT ({STATE_QUERY})::text, ARRAY(SELECT token FROM tiering.mark WHERE number = ANY($1::bigint[]))"
 _TIME_FORMAT = CONFLICT.format("$1", "$2", "$3")
 _SUBJECT = "high-water marks"
 
@@ -64,11 +64,11 @@ class ReconciliationCheck:
             if dataset.is_tiered:
                 raise
             return  # it is read without the ledger
-        policies, present, own = self._directory.policies, Definition.of(dataset), recorded.get(dataset.name)
-        is_edited = own is not None and (not dataset.is_tiered or bool(find_edits(own, present)))
-        if is_edited or find_namesakes(dataset.name, present, recorded, policies):
+        policies, current, pinned = self._directory.policies, Definition.of(dataset), recorded.get(dataset.name)
+        is_edited = pinned is not None and (not dataset.is_tiered or bool(find_edits(pinned, current)))
+        if is_edited or find_namesakes(dataset.name, current, recorded, policies):
             await self._threads.read(lambda stores, _: require_definition(stores, dataset))
-        elif own is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):
+        elif pinned is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):
             with suppress(errors.AccessDenied):  # the evidence is in tables that a client need not be able to read
                 await self._threads.read(lambda stores, _: require_definition(stores, dataset))
         if dataset.is_tiered and dataset.form is Form.TABLE and self._hot is self._ledger:
@@ -76,7 +76,7 @@ class ReconciliationCheck:
                 plan.require_lake_known(dataset.name, (await self._read_ledger([], seconds))[0])
         defined.add(dataset.name)
 
-    async def require(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:
+    async def require_reconciled(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:
         """Check a range. Makes no request for tables in one database, or for a range that is too recent to have moved.
 
         Raises:
@@ -89,7 +89,7 @@ class ReconciliationCheck:
         if has_moved and dataset.form is Form.DOCUMENTS:
             policy = dataset.name, str(dataset.time_format), dataset.time_zone
             for conflict in await self._fetch(self._ledger, _TIME_FORMAT, seconds, *policy):
-                raise format_changed(dataset, *conflict)
+                raise format_changed_error(dataset, *conflict)
         now = datetime.now(UTC)
         if (
             not has_moved
@@ -101,26 +101,30 @@ class ReconciliationCheck:
         # divergence counts only if it is still there when the marks are read after the confirmations.
         state = None
         for _ in range(2):
-            held = {store: await self._marks(store, seconds) for store in stores}
-            newer, known = await self._read_ledger([mark.number for marks in held.values() for mark in marks], seconds)
-            state = state or newer
-            new = (plan.compare(store, marks, known, state) for store, marks in held.items())
-            found = plan.affecting([*state.recorded, *filter(None, new)], stores)
-            if not found:
+            by_store = {store: await self._read_marks(store, seconds) for store in stores}
+            latest, tokens = await self._read_ledger(
+                [mark.number for marks in by_store.values() for mark in marks], seconds
+            )
+            state = state or latest
+            detected = (plan.compare_marks(store, marks, tokens, state) for store, marks in by_store.items())
+            divergences = plan.divergences_affecting([*state.recorded, *filter(None, detected)], stores)
+            if not divergences:
                 return
         units = await self._directory.locations(dataset.name, EARLIEST, LATEST, seconds)
-        own = {dataset.name: units[-1].end} if units else {}
-        plan.require_unaffected(dataset.name, begin, found, [mark for marks in held.values() for mark in marks], own)
+        moved_until = {dataset.name: units[-1].end} if units else {}
+        plan.require_unaffected(
+            dataset.name, begin, divergences, [mark for marks in by_store.values() for mark in marks], moved_until
+        )
 
-    async def _marks(self, store: str, seconds: float) -> list[Mark]:
-        stored: list[Any] = []
+    async def _read_marks(self, store: str, seconds: float) -> list[Mark]:
+        records: list[Any] = []
         if store == HOT_POSTGRES:
             rows = await self._fetch(self._hot, "SELECT mark::text FROM tiering.hot_mark", seconds)
-            stored = [json.loads(row[0]) for row in rows]
+            records = [json.loads(row[0]) for row in rows]
         else:
             documents, tier = self._documents[store]
-            stored = await documents.find(COLLECTION, {"_id": tier}, seconds=seconds, limit=1)
-        return [mark for one in stored if (mark := Mark.from_json(one))]
+            records = await documents.find(COLLECTION, {"_id": tier}, seconds=seconds, limit=1)
+        return [mark for record in records if (mark := Mark.from_json(record))]
 
     async def _read_ledger(self, numbers: list[int], seconds: float) -> tuple[MarkState, list[str]]:
         rows = await self._fetch(self._ledger, _LEDGER, seconds, numbers)

@@ -37,14 +37,14 @@ class Correlation:
     hours: Any
 
 
-def is_for_arrow(form: str) -> bool:
+def needs_arrow(form: str) -> bool:
     """Return whether a form is made from an Arrow table. Raises PermanentError for an unknown form."""
     if form not in get_args(Form):
         raise errors.PermanentError("read", str(form), "no such form", "Use 'rows', 'arrow' or 'pandas'.")
     return form != "rows"
 
 
-def of_tuples(columns: Sequence[ColumnType], tuples: Sequence[Sequence[Any]], as_arrow: bool) -> Any:
+def convert_tuples(columns: Sequence[ColumnType], tuples: Sequence[Sequence[Any]], as_arrow: bool) -> Any:
     """Convert a table's rows to dicts, or to an Arrow table if they were read with the columns' `arrow_cast`."""
     names = [column.name for column in columns]
     if not as_arrow:
@@ -63,14 +63,14 @@ def typed_array(column: ColumnType, values: Sequence[Any]) -> pa.Array:
         raise errors.PermanentError("read", column.name, cause, "Use form='rows', or omit it from `columns`.") from exc
 
 
-def of_records(records: Sequence[Any], types: Mapping[str, Any], form: Form) -> Any:
+def convert_records(records: Sequence[Any], types: Mapping[str, Any], form: Form) -> Any:
     """Convert the attributes of records that `types` names."""
     columns = {name: pa.array([getattr(record, name) for record in records], kind) for name, kind in types.items()}
     table = pa.table(columns)
-    return in_form(table if is_for_arrow(form) else table.to_pylist(), form)
+    return to_form(table if needs_arrow(form) else table.to_pylist(), form)
 
 
-def in_form(result: Any, form: Form) -> Any:
+def to_form(result: Any, form: Form) -> Any:
     """Convert an Arrow table to a DataFrame if that is the form. Return any other result unchanged."""
     if form != "pandas":
         return result
@@ -79,7 +79,7 @@ def in_form(result: Any, form: Form) -> Any:
     return result.to_pandas(types_mapper=pd.ArrowDtype)
 
 
-def as_stream(table: pa.Table) -> bytes:
+def to_ipc_stream(table: pa.Table) -> bytes:
     """Serialize a table as an Arrow IPC stream."""
     buffer = pa.BufferOutputStream()
     with pa.ipc.new_stream(buffer, table.schema) as writer:

@@ -16,7 +16,7 @@ from tiering.access.codec import decode, encode
 from tiering.access.metrics import ClientMetrics
 from tiering.access.plan.keys import Key
 from tiering.access.stores.cache.client import CacheClient
-from tiering.stores.redis.sessions import put_command, value_of
+from tiering.stores.redis.sessions import put_command, session_value
 
 
 class SessionStore:
@@ -39,14 +39,14 @@ class SessionStore:
             self._metrics.reads.labels(key.kind.name, "unavailable").inc()
             raise
         # Other applications may write these keys too. A value in another format counts as missing.
-        value = value_of(raw, time.time())
+        value = session_value(raw, time.time())
         self._metrics.reads.labels(key.kind.name, "miss" if value is None else "hit").inc()
         return None if value is None else decode(value)
 
     async def put(self, key: Key, value: Any, seconds: float) -> bool:
         """Store the value with its kind's TTL, and return whether a replica has it. Raises like `get`."""
-        words = put_command(key.text, encode(value), key.kind.seconds)
-        replicas = await self._writes.execute(key.text, *words, seconds=seconds)
+        command = put_command(key.text, encode(value), key.kind.seconds)
+        replicas = await self._writes.execute(key.text, *command, seconds=seconds)
         return isinstance(replicas, int) and replicas > 0  # without a replica, this is SET's reply
 
     async def forget(self, key: Key, seconds: float) -> None:

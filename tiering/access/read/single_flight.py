@@ -90,7 +90,7 @@ class SharedLoads:
             finished = self._finished.get(name)
             if finished is not None and requested_at < finished.queried_at:
                 return finished.loaded.result()
-            return await asyncio.shield(self._begin(name, load).loaded)
+            return await asyncio.shield(self._start_load(name, load).loaded)
         was_joinable = shared.is_joinable
         result: LoadResult | None = None
         try:
@@ -105,10 +105,10 @@ class SharedLoads:
             return result if was_joinable else None
         # The query started before this caller arrived. All such callers share the next load.
         if shared.next_load is None:
-            shared.next_load = self._running.get(name) or self._begin(name, load)
+            shared.next_load = self._running.get(name) or self._start_load(name, load)
         return await asyncio.shield(shared.next_load.loaded)
 
-    def _begin(self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]]) -> SharedLoad:
+    def _start_load(self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]]) -> SharedLoad:
         loop = asyncio.get_running_loop()
         shared = self._running[name] = SharedLoad(loop.create_future())
 
@@ -126,34 +126,34 @@ class SharedLoads:
                 shared.loaded.set_result(result)
             return result
 
-        def finished(done: asyncio.Task[LoadResult]) -> None:
+        def on_done(task: asyncio.Task[LoadResult]) -> None:
             if self._running.get(name) is shared:
                 del self._running[name]
             # Mark the exception as retrieved, in case no caller is waiting any more.
-            if done.cancelled():
+            if task.cancelled():
                 shared.loaded.cancel()
-            elif done.exception() is not None:
+            elif task.exception() is not None:
                 shared.loaded.exception()
-            elif not done.result().is_current:
-                self._keep(name, shared)
+            elif not task.result().is_current:
+                self._keep_result(name, shared)
 
         shared.task = loop.create_task(run())
-        shared.task.add_done_callback(finished)
+        shared.task.add_done_callback(on_done)
         return shared
 
     # -- finished loads ------------------------------------------------------------------------------------
 
-    def _keep(self, name: str, shared: SharedLoad) -> None:
+    def _keep_result(self, name: str, shared: SharedLoad) -> None:
         """Keep an uncached result for callers that arrived before its query but join late."""
         loop = asyncio.get_running_loop()
         self._finished[name] = shared
         self._finished_order.append((loop.time(), name, shared))
         if len(self._finished_order) > KEPT_MAX:
-            self._drop()
+            self._drop_oldest()
         if self._sweeper is None:
             self._sweeper = loop.call_later(KEPT_SECONDS, self._sweep, loop.time() + KEPT_SECONDS)
 
-    def _drop(self) -> None:
+    def _drop_oldest(self) -> None:
         _, name, shared = self._finished_order.popleft()
         if self._finished.get(name) is shared:
             del self._finished[name]
@@ -164,7 +164,7 @@ class SharedLoads:
         self._sweeper = None
         # If this timer fired late, the loop is busy and callers are late too, so keep the results.
         while now - due < LATE_SECONDS and self._finished_order and now - self._finished_order[0][0] >= KEPT_SECONDS:
-            self._drop()
+            self._drop_oldest()
         if self._finished_order:
             self._sweeper = loop.call_later(KEPT_SECONDS / 4, self._sweep, now + KEPT_SECONDS / 4)
 

@@ -66,17 +66,17 @@ class CacheLoaders:
         self._absent: dict[str, int] = {}
         self._note_volatility = note_volatility
         self._loaders: dict[str, Callable[[Key], Awaitable[Any]]] = {
-            "quote": self._quote,
-            "price": self._price,
-            "volume": self._volume,
-            "ohlcv": self._ohlcv,
-            "tech": self._tech,
-            "summary": self._summary,
-            "analysis": self._analysis,
-            "sentiment": self._sentiment,
-            "news": self._news,
-            "watchlist": self._watchlist,
-            "prefs": self._prefs,
+            "quote": self._load_quote,
+            "price": self._load_price,
+            "volume": self._load_volume,
+            "ohlcv": self._load_ohlcv,
+            "tech": self._load_indicator,
+            "summary": self._load_summary,
+            "analysis": self._load_analysis,
+            "sentiment": self._load_sentiment,
+            "news": self._load_news,
+            "watchlist": self._load_watchlist,
+            "prefs": self._load_prefs,
         }
 
     async def load(self, key: Key) -> Any:
@@ -93,124 +93,124 @@ class CacheLoaders:
         rows: list[Row] = await self._reader.read(request, lake="direct")
         return rows
 
-    async def _newest(self, name: str, where: Row, limit: int, needed: int = 1) -> list[Row]:
+    async def _newest_rows(self, name: str, where: Row, limit: int, needed: int = 1) -> list[Row]:
         """Return the newest `limit` rows of the recent days or, if they have none, the newest `needed` of all."""
         dataset, now = self._directory.dataset(name), datetime.now(UTC)
         recent = make_range(name, now - RECENT, LATEST, where, (), True, limit)
         rows: list[Row] = await self._reader.tables.read(dataset, recent, False, self._seconds, is_hot_table=True)
         if not rows:
-            return await self._read(recent) or await self._search(replace(recent, begin=EARLIEST, limit=needed))
+            return await self._read(recent) or await self._search_history(replace(recent, begin=EARLIEST, limit=needed))
         oldest = rows[-1][dataset.time_column] if len(rows) == limit else recent.begin
         may_have_moved = hot_until(dataset, self._directory.policies.placement, min(oldest, now)) <= now
         if may_have_moved and await self._directory.locations(name, oldest, LATEST, self._seconds):
             return await self._read(recent)
         return rows
 
-    async def _search(self, request: RangeQuery, *, is_hot_searched: bool = False) -> list[Row]:
+    async def _search_history(self, request: RangeQuery, *, is_hot_searched: bool = False) -> list[Row]:
         """Read a dataset's whole history. A unit that had no matching row is not read again until a unit changes.
 
         With `is_hot_searched`, the caller has found no match in the whole hot tier.
         """
-        dataset, known = self._directory.dataset(request.dataset), self._absent.pop(request.digest, None)
-        is_absent = known is not None and (
+        dataset, absent_hash = self._directory.dataset(request.dataset), self._absent.pop(request.digest, None)
+        is_absent = absent_hash is not None and (
             is_hot_searched or not await self._reader.tables.may_have_hot_rows(dataset, request, self._seconds)
         )
-        units = hash(tuple(await self._directory.locations(dataset.name, EARLIEST, LATEST, self._seconds)))
-        rows = [] if is_absent and known == units else await self._read(request)
+        units_hash = hash(tuple(await self._directory.locations(dataset.name, EARLIEST, LATEST, self._seconds)))
+        rows = [] if is_absent and absent_hash == units_hash else await self._read(request)
         if not rows:
-            self._absent[request.digest] = units
+            self._absent[request.digest] = units_hash
             if len(self._absent) > ABSENT_MAX:
                 del self._absent[next(iter(self._absent))]
         return rows
 
-    async def _bars(self, key: Key, needed: int) -> list[Row]:
+    async def _newest_bars(self, key: Key, needed: int) -> list[Row]:
         """Return a symbol's newest bars, and record their volatility for the choice of TTLs."""
-        rows = await self._newest("market_bars", {"symbol": key.part("symbol")}, BARS, needed)
+        rows = await self._newest_rows("market_bars", {"symbol": key.part("symbol")}, BARS, needed)
         closes = [float(row["close"]) for row in reversed(rows) if row["close"] is not None]
         volatility = realised_volatility(closes, MINUTES_A_YEAR) if rows and rows[0]["timeframe"] == "1m" else None
         if volatility is not None:
             self._note_volatility(key.part("symbol"), volatility)
         return rows
 
-    async def _quote(self, key: Key) -> dict[str, Any] | None:
+    async def _load_quote(self, key: Key) -> dict[str, Any] | None:
         where = {name: key.part(name) for name in ("symbol", "market") if key.part(name)}
-        rows = await self._newest("market_bars", where, 1)
+        rows = await self._newest_rows("market_bars", where, 1)
         return rows[0] if rows else None
 
-    async def _price(self, key: Key) -> dict[str, Any] | None:
-        rows = await self._bars(key, 1)
+    async def _load_price(self, key: Key) -> dict[str, Any] | None:
+        rows = await self._newest_bars(key, 1)
         if not rows:
             return None
         return {"price": rows[0]["close"], "ts": rows[0]["ts"], "market": rows[0]["market"]}
 
-    async def _volume(self, key: Key) -> dict[str, Any] | None:
-        rows = await self._bars(key, BARS)
+    async def _load_volume(self, key: Key) -> dict[str, Any] | None:
+        rows = await self._newest_bars(key, BARS)
         if not rows:
             return None
-        before = [int(row["volume"]) for row in rows[1:] if row["volume"] is not None]
-        mean = fmean(before) if before else 0.0
+        earlier_volumes = [int(row["volume"]) for row in rows[1:] if row["volume"] is not None]
+        mean = fmean(earlier_volumes) if earlier_volumes else 0.0
         volume = rows[0]["volume"]
         ratio = float(volume) / mean if mean and volume is not None else None
         return {"volume": volume, "mean": mean, "ratio": ratio, "ts": rows[0]["ts"]}
 
-    async def _ohlcv(self, key: Key) -> dict[str, Any] | None:
+    async def _load_ohlcv(self, key: Key) -> dict[str, Any] | None:
         """Return the bars of one exchange day, from any tier."""
-        rows = await self._rows("market_bars", *_day(key), key)
+        rows = await self._symbol_rows("market_bars", *_day_bounds(key), key)
         return {"columns": list(rows[0]), "rows": [list(row.values()) for row in rows]} if rows else None
 
-    async def _rows(self, dataset: str, begin: datetime, end: datetime, key: Key, limit: int = 0) -> list[Row]:
+    async def _symbol_rows(self, dataset: str, begin: datetime, end: datetime, key: Key, limit: int = 0) -> list[Row]:
         return await self._read(make_range(dataset, begin, end, {"symbol": key.part("symbol")}, (), False, limit))
 
-    async def _tech(self, key: Key) -> dict[str, Any] | None:
+    async def _load_indicator(self, key: Key) -> dict[str, Any] | None:
         where = {"symbol": key.part("symbol"), "indicator": key.part("indicator")}
-        rows = await self._newest("technical_indicators", where, 1)
+        rows = await self._newest_rows("technical_indicators", where, 1)
         return {name: rows[0][name] for name in ("ts", "timeframe", "value", "params")} if rows else None
 
-    async def _summary(self, key: Key) -> dict[str, Any] | None:
+    async def _load_summary(self, key: Key) -> dict[str, Any] | None:
         where = {"market": key.part("market"), "timeframe": key.part("timeframe")}
         since = datetime.now(UTC) - RECENT
         units = await self._directory.locations("market_bars", since, LATEST, self._seconds)
-        moved: list[Any] = []
+        moved_bars: list[Any] = []
         if any(unit.tier is Tier.COLD for unit in units):
-            moved = await self._read(make_range("market_bars", since, units[-1].end, where, _SUMMED, False, 0))
+            moved_bars = await self._read(make_range("market_bars", since, units[-1].end, where, _SUMMED, False, 0))
         elif units:
             statement = _NEWEST_BARS.format("live.market_bars")
-            moved = await self._warm.fetch(statement, *where.values(), since, units[-1].end, seconds=self._seconds)
-        arrays = ([row[name] for row in moved] for name in _SUMMED)
+            moved_bars = await self._warm.fetch(statement, *where.values(), since, units[-1].end, seconds=self._seconds)
+        arrays = ([row[name] for row in moved_bars] for name in _SUMMED)
         rows = await self._hot.fetch(_SUMMARY, *where.values(), since, LATEST, *arrays, seconds=self._seconds)
         return dict(rows[0]) if rows and rows[0]["symbols"] else None
 
-    async def _analysis(self, key: Key) -> dict[str, Any] | None:
-        name, wanted = "analysis_sessions", {"session_id": key.part("session_id"), "symbol": key.part("symbol")}
-        newest = [(self._directory.dataset(name).time_column, -1), ("_id", -1)]
+    async def _load_analysis(self, key: Key) -> dict[str, Any] | None:
+        name, where = "analysis_sessions", {"session_id": key.part("session_id"), "symbol": key.part("symbol")}
+        order = [(self._directory.dataset(name).time_column, -1), ("_id", -1)]
         collection = self._directory.dataset(name).hot_collection
-        sessions = await self._documents.find(collection, wanted, seconds=self._seconds, sort=newest, limit=1)
-        sessions = sessions or await self._search(
-            make_range(name, EARLIEST, LATEST, wanted, (), True, 1), is_hot_searched=True
+        sessions = await self._documents.find(collection, where, seconds=self._seconds, sort=order, limit=1)
+        sessions = sessions or await self._search_history(
+            make_range(name, EARLIEST, LATEST, where, (), True, 1), is_hot_searched=True
         )
         return sessions[0] if sessions else None
 
-    async def _sentiment(self, key: Key) -> dict[str, Any] | None:
+    async def _load_sentiment(self, key: Key) -> dict[str, Any] | None:
         span = SPANS.get(key.part("timeframe"))
         if span is None:
             raise errors.PermanentError("read", key.text, "no such timeframe", f"Known: {', '.join(SPANS)}.")
         end = datetime.now(UTC)
-        rows = await self._rows("social_sentiment", end - span, end, key)
+        rows = await self._symbol_rows("social_sentiment", end - span, end, key)
         if not rows:
             return None
         weights = [float(row.get("post_count") or 1) for row in rows]
         mean = sum(float(row.get("score") or 0.0) * w for row, w in zip(rows, weights, strict=True)) / sum(weights)
         return {"score": mean, "posts": int(sum(weights)), "until": end}
 
-    async def _news(self, key: Key) -> list[dict[str, Any]] | None:
-        return await self._rows("news", *_day(key), key, NEWS_MAX) or None
+    async def _load_news(self, key: Key) -> list[dict[str, Any]] | None:
+        return await self._symbol_rows("news", *_day_bounds(key), key, NEWS_MAX) or None
 
-    async def _watchlist(self, key: Key) -> list[Any] | None:
-        settings = await self._prefs(key)
+    async def _load_watchlist(self, key: Key) -> list[Any] | None:
+        settings = await self._load_prefs(key)
         watchlist = settings.get("watchlist") if settings else None
         return list(watchlist) if isinstance(watchlist, list) else None
 
-    async def _prefs(self, key: Key) -> dict[str, Any] | None:
+    async def _load_prefs(self, key: Key) -> dict[str, Any] | None:
         self._directory.dataset("user_configurations")  # raises if the policy lacks it
         rows = await self._hot.fetch(
             "SELECT settings FROM hot.user_configurations WHERE user_id = $1", key.part("user_id"),
@@ -219,7 +219,7 @@ class CacheLoaders:
         return dict(rows[0][0]) if rows else None
 
 
-def _day(key: Key) -> tuple[datetime, datetime]:
+def _day_bounds(key: Key) -> tuple[datetime, datetime]:
     """Return the start and end of a key's date at its exchange. Raises PermanentError for an invalid date."""
     try:
         midnight = datetime.fromisoformat(key.part("date"))

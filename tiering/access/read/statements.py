@@ -11,15 +11,17 @@ from typing import Any
 from tiering.access.column_types import ColumnType
 from tiering.access.directory import GIVEN_BACK, SIGNATURE, TableShape, hot_table
 from tiering.access.read.ranges import RangeQuery
-from tiering.access.stores.postgres import quoted
+from tiering.access.stores.postgres import quote_name
 from tiering.model import Dataset
 from tiering.model.table_time import between_parameters
 
 
-def bindable(column: ColumnType, wanted: Sequence[Any]) -> list[Any]:
+def bindable_values(column: ColumnType, accepted: Sequence[Any]) -> list[Any]:
     """Return a filter's values other than None. For a `numeric` column, 10.1 means 10.1 and not the nearest float."""
     is_numeric = column.base == "numeric"
-    return [Decimal(str(one)) if is_numeric and isinstance(one, float) else one for one in wanted if one is not None]
+    return [
+        Decimal(str(item)) if is_numeric and isinstance(item, float) else item for item in accepted if item is not None
+    ]
 
 
 @dataclass
@@ -39,17 +41,17 @@ class StatementParameters:
             return f"ARRAY[{', '.join(self.add(value, column.base) for value in values)}]"
         return self.add(list(values), f"{column.base}[]")
 
-    def test(self, column: ColumnType, wanted: Sequence[Any], expression: str = "") -> str:
+    def match_condition(self, column: ColumnType, accepted: Sequence[Any], expression: str = "") -> str:
         """Return the condition that a column, or an expression of its type, has one of the values. None means NULL."""
-        subject, values = expression or quoted(column.name), bindable(column, wanted)
+        subject, values = expression or quote_name(column.name), bindable_values(column, accepted)
         if column.collation:  # a separate warm database does not declare it on the column
             subject = f"({subject} COLLATE {column.collation})"
-        tests = [f"{subject} IS NOT DISTINCT FROM NULL"] if len(values) < len(wanted) else []
+        conditions = [f"{subject} IS NOT DISTINCT FROM NULL"] if len(values) < len(accepted) else []
         if len(values) == 1 or column.is_array:
-            tests += [f"{subject} = {self.add(value, column.base)}" for value in values]
+            conditions += [f"{subject} = {self.add(value, column.base)}" for value in values]
         elif values:
-            tests.append(f"{subject} = ANY({self.array(column, values)})")
-        return f"({' OR '.join(tests) or 'false'})"
+            conditions.append(f"{subject} = ANY({self.array(column, values)})")
+        return f"({' OR '.join(conditions) or 'false'})"
 
 
 class SelectBuilder(StatementParameters):
@@ -58,29 +60,34 @@ class SelectBuilder(StatementParameters):
     def __init__(self, dataset: Dataset, shape: TableShape, request: RangeQuery) -> None:
         super().__init__([request.begin, request.end])
         self._dataset, self._shape, self._request = dataset, shape, request
-        (time,) = shape.typed([dataset.time_column])
-        self._within = between_parameters(dataset, quoted(time.name), time.base)
+        (time,) = shape.column_types([dataset.time_column])
+        self._within = between_parameters(dataset, quote_name(time.name), time.base)
 
     def condition(self, where: Sequence[tuple[str, tuple[Any, ...]]]) -> str:
         """Return the condition of some of the request's filters."""
-        return " AND ".join(self.test(self._shape.by_name[name], wanted) for name, wanted in where) or "true"
+        return (
+            " AND ".join(self.match_condition(self._shape.by_name[name], accepted) for name, accepted in where)
+            or "true"
+        )
 
-    def live(self, since: datetime | None) -> str:
+    def live_relation(self, since: datetime | None) -> str:
         """Return the relation of a database's hot and warm rows.
 
         If `since` is given, no unit in the range starts before it, and earlier compressed units are pruned.
         """
         if since is None:
-            return quoted("live", self._dataset.name)
-        return f"{quoted('live', f'{self._dataset.name}_within')}({self.add(since, 'timestamptz')}, $2)"
+            return quote_name("live", self._dataset.name)
+        return f"{quote_name('live', f'{self._dataset.name}_within')}({self.add(since, 'timestamptz')}, $2)"
 
-    def rows(self, relation: str, listed: Sequence[str], condition: str, limit: int) -> str:
+    def rows_query(self, relation: str, select_list: Sequence[str], condition: str, limit: int) -> str:
         """Return the query for the matching rows of a relation, in order."""
         # The names are qualified, because ORDER BY would otherwise take a column of the result, which may be cast.
-        keys = [key.ordered(f"t.{quoted(key.name)}") for key in self._shape.tie_breakers(self._dataset)]
+        keys = [key.sort_expression(f"t.{quote_name(key.name)}") for key in self._shape.tie_breakers(self._dataset)]
         direction = " DESC" if self._request.newest_first else ""
-        order = ", ".join(key + direction for key in (f"t.{quoted(self._dataset.time_column)}", *keys))
-        select = f"SELECT {', '.join(listed)} FROM {relation} t WHERE {self._within} AND {condition} ORDER BY {order}"
+        order = ", ".join(key + direction for key in (f"t.{quote_name(self._dataset.time_column)}", *keys))
+        select = (
+            f"SELECT {', '.join(select_list)} FROM {relation} t WHERE {self._within} AND {condition} ORDER BY {order}"
+        )
         return select + (f" LIMIT {int(limit)}" if limit else "")
 
     def is_altered(self) -> str:
@@ -101,11 +108,11 @@ class SelectBuilder(StatementParameters):
         """Return the check that a unit in the range is cold, or starts before `since`."""
         return self.has_unit("tier = 'cold'" + (f" OR begin_at < {self.add(since, 'timestamptz')}" if since else ""))
 
-    def is_given_back(self, position: int) -> str:
+    def has_returned_rows(self, position: int) -> str:
         """Return the check that an undo has returned rows to the hot tier since an audit position."""
         return GIVEN_BACK.format(self.add(position, "bigint"), self.add(self._dataset.name, "text"))
 
-    def unless(self, checks: Sequence[str], rows: str) -> tuple[Any, ...]:
+    def guarded_query(self, checks: Sequence[str], rows: str) -> tuple[Any, ...]:
         """Return a statement, with its parameters, that reads the rows unless a check holds in the same snapshot.
 
         Its result has at least one row, and two more columns in front: whether a check holds, and whether it is a row.

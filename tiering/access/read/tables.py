@@ -17,10 +17,10 @@ from typing import Any
 from tiering import errors
 from tiering.access.column_types import ColumnType
 from tiering.access.directory import DatasetDirectory, TableShape, hot_table
-from tiering.access.read.ranges import ATTEMPTS_MAX, RangeQuery, in_the_lake, kept_changing
-from tiering.access.read.results import of_tuples
+from tiering.access.read.ranges import ATTEMPTS_MAX, RangeQuery, cold_unit_error, kept_changing_error
+from tiering.access.read.results import convert_tuples
 from tiering.access.read.statements import SelectBuilder
-from tiering.access.stores.postgres import AsyncPostgres, quoted
+from tiering.access.stores.postgres import AsyncPostgres, quote_name
 from tiering.model import Dataset, Tier
 
 VIEW_SECONDS = 60.0
@@ -54,23 +54,23 @@ class _TableRead:
     @property
     def columns(self) -> tuple[ColumnType, ...]:
         """The columns of the result."""
-        return self.shape.typed(self.request.columns)
+        return self.shape.column_types(self.request.columns)
 
     @property
-    def listed(self) -> list[str]:
+    def select_list(self) -> list[str]:
         """The select list of the result."""
-        return [quoted(column.name) + (column.arrow_cast if self.as_arrow else "") for column in self.columns]
+        return [quote_name(column.name) + (column.arrow_cast if self.as_arrow else "") for column in self.columns]
 
     def select(self) -> SelectBuilder:
         """Start a statement."""
         return SelectBuilder(self.dataset, self.shape, self.request)
 
-    def rows(self, select: SelectBuilder, relation: str) -> str:
+    def rows_query(self, select: SelectBuilder, relation: str) -> str:
         """Return the query that answers the request from one relation."""
-        return select.rows(relation, self.listed, select.condition(self.request.where), self.request.limit)
+        return select.rows_query(relation, self.select_list, select.condition(self.request.where), self.request.limit)
 
     async def fetch(self, database: AsyncPostgres, statement: Row) -> list[Row]:
-        """Run the result of `SelectBuilder.unless`."""
+        """Run the result of `SelectBuilder.guarded_query`."""
         rows = await database.fetch(*statement, seconds=self.seconds, subject=self.dataset.name)
         if rows[0][0]:
             raise _StaleError
@@ -83,8 +83,8 @@ def live_statement(
     """Return the statement, with its parameters, that reads a range if one database holds both tiers."""
     read = _TableRead(dataset, shape, request, as_arrow, 0.0)
     select = read.select()
-    rows = read.rows(select, select.live(since))
-    return select.unless([select.is_altered(), select.has_unexpected_unit(since)], rows)
+    rows = read.rows_query(select, select.live_relation(since))
+    return select.guarded_query([select.is_altered(), select.has_unexpected_unit(since)], rows)
 
 
 class TableReadPath:
@@ -104,18 +104,18 @@ class TableReadPath:
             OutdatedViewError: the columns have changed since the last run, and the range is not all hot.
             TimedOut, StoreUnavailable: a database does not respond.
         """
-        named, has_failed = [*request.columns, *(name for name, _ in request.where)], False
+        column_names, has_failed = [*request.columns, *(name for name, _ in request.where)], False
         for _ in range(ATTEMPTS_MAX + 1):
             shape = await self._directory.shape(dataset, seconds)
-            if not shape.by_name.keys() >= set(named):  # it may have been added
+            if not shape.by_name.keys() >= set(column_names):  # it may have been added
                 self._directory.forget_shape(dataset.name)
                 shape = await self._directory.shape(dataset, seconds)
-                shape.typed(named)
+                shape.column_types(column_names)
             read = _TableRead(dataset, shape, request, as_arrow, seconds)
             try:
                 if is_hot_table or not dataset.is_tiered:
-                    return of_tuples(read.columns, await self._read_hot_table(read), as_arrow)
-                return of_tuples(read.columns, await self._read_moving(read), as_arrow)
+                    return convert_tuples(read.columns, await self._read_hot_table(read), as_arrow)
+                return convert_tuples(read.columns, await self._read_moving(read), as_arrow)
             except _StaleError:
                 pass
             except errors.PermanentError:
@@ -124,33 +124,36 @@ class TableReadPath:
                     raise
                 has_failed = True
             self._directory.forget_shape(dataset.name)
-            self._directory.units_moved()
-        raise kept_changing(dataset.name)
+            self._directory.invalidate_locations()
+        raise kept_changing_error(dataset.name)
 
     async def may_have_hot_rows(self, dataset: Dataset, request: RangeQuery, seconds: float) -> bool:
         """Return False if no matching row is in the hot tier, not even one that is leaving it."""
         select = SelectBuilder(dataset, await self._directory.shape(dataset, seconds), request)
         condition = select.condition(request.where)
-        tests = [
-            select.has_rows(table, condition) for table in (hot_table(dataset), quoted("hot", f"{dataset.name}_sealed"))
+        conditions = [
+            select.has_rows(table, condition)
+            for table in (hot_table(dataset), quote_name("hot", f"{dataset.name}_sealed"))
         ]
         try:
-            return bool((await self._hot.fetch(f"SELECT {' OR '.join(tests)}", *select.values, seconds=seconds))[0][0])
+            return bool(
+                (await self._hot.fetch(f"SELECT {' OR '.join(conditions)}", *select.values, seconds=seconds))[0][0]
+            )
         except (errors.AccessDenied, errors.SchemaMismatch):
             return True
 
     async def _read_hot_table(self, read: _TableRead) -> list[Row]:
         select = read.select()
-        rows = read.rows(select, hot_table(read.dataset))
-        return await read.fetch(self._hot, select.unless([select.is_altered()], rows))
+        rows = read.rows_query(select, hot_table(read.dataset))
+        return await read.fetch(self._hot, select.guarded_query([select.is_altered()], rows))
 
     async def _read_moving(self, read: _TableRead) -> list[Row]:
         dataset, request = read.dataset, read.request
         locations = await self._directory.locations(dataset.name, request.begin, request.end, read.seconds)
         if any(unit.tier is Tier.COLD for unit in locations):
-            raise in_the_lake(dataset.name)
-        shown = await self._directory.live_columns(dataset, read.shape, read.seconds)
-        if not shown >= {*(column.name for column in read.columns), *(name for name, _ in request.where)}:
+            raise cold_unit_error(dataset.name)
+        view_columns = await self._directory.live_columns(dataset, read.shape, read.seconds)
+        if not view_columns >= {*(column.name for column in read.columns), *(name for name, _ in request.where)}:
             if locations:
                 raise OutdatedViewError
             return await self._read_without_view(read)
@@ -167,17 +170,21 @@ class TableReadPath:
     async def _read_without_view(self, read: _TableRead) -> list[Row]:
         """Read a range from the hot table, provided that none of its rows has started to move."""
         select, name = read.select(), read.dataset.name
-        checks = [select.is_altered(), select.has_rows(quoted("hot", f"{name}_sealed"), "true")]
+        checks = [select.is_altered(), select.has_rows(quote_name("hot", f"{name}_sealed"), "true")]
         position = None if self._hot is self._warm else await self._directory.audit_position(read.seconds)
         if position is None:
             checks.append(select.has_unit("true"))
         try:
-            rows = await read.fetch(self._hot, select.unless(checks, read.rows(select, hot_table(read.dataset))))
+            rows = await read.fetch(
+                self._hot, select.guarded_query(checks, read.rows_query(select, hot_table(read.dataset)))
+            )
         except _StaleError:
             self._directory.forget_shape(name)
             raise OutdatedViewError from None
         span = read.request.begin, read.request.end
-        if position is not None and not await self._directory.is_unchanged(name, span, (), position, read.seconds):
+        if position is not None and not await self._directory.is_range_unchanged(
+            name, span, (), position, read.seconds
+        ):
             raise _StaleError
         return rows
 
@@ -186,40 +193,44 @@ class TableReadPath:
             statement = live_statement(read.dataset, read.shape, read.request, since, read.as_arrow)
             return await read.fetch(self._hot, statement)
         try:
-            return await self._read_both(read, since)
+            return await self._read_hot_and_warm(read, since)
         except errors.PermanentError as exc:
             if isinstance(exc.__cause__, ValueError | OverflowError):
                 raise UndecodedRowError from exc
             raise
 
-    async def _read_both(self, read: _TableRead, since: datetime | None) -> list[Row]:
+    async def _read_hot_and_warm(self, read: _TableRead, since: datetime | None) -> list[Row]:
         """Read the hot database and then the warm one. Each returns rows that the other's may displace."""
         request, position = read.request, await self._directory.audit_position(read.seconds)
         keys = read.shape.tie_breakers(read.dataset)
-        identity = [quoted(key.name) + ("" if key.sorts_like_python else "::text") for key in keys]
-        listed = [*read.listed, quoted(read.dataset.time_column), *identity]
+        identity = [quote_name(key.name) + ("" if key.sorts_like_python else "::text") for key in keys]
+        select_list = [*read.select_list, quote_name(read.dataset.time_column), *identity]
         # A hot row hides its warm version even if it no longer matches, so only filters on the key may drop it.
         select = read.select()
         by_key = [condition for condition in request.where if condition[0] in read.dataset.key]
-        others = [condition for condition in request.where if condition[0] not in read.dataset.key]
-        with_match = [*listed, select.condition(others)]
-        rows = select.rows(select.live(since), with_match, select.condition(by_key), 0 if others else request.limit)
-        hot = await read.fetch(self._hot, select.unless([select.is_altered()], rows))
+        non_key = [condition for condition in request.where if condition[0] not in read.dataset.key]
+        with_match = [*select_list, select.condition(non_key)]
+        rows = select.rows_query(
+            select.live_relation(since), with_match, select.condition(by_key), 0 if non_key else request.limit
+        )
+        hot = await read.fetch(self._hot, select.guarded_query([select.is_altered()], rows))
         select = read.select()
         limit = request.limit and request.limit + sum(not row[-1] for row in hot)
-        rows = select.rows(select.live(since), [*listed, "true"], select.condition(request.where), limit)
-        checks = [select.has_unexpected_unit(since), select.is_given_back(position)]
-        return await self._merged(read, hot, await read.fetch(self._warm, select.unless(checks, rows)))
+        rows = select.rows_query(
+            select.live_relation(since), [*select_list, "true"], select.condition(request.where), limit
+        )
+        checks = [select.has_unexpected_unit(since), select.has_returned_rows(position)]
+        return await self._merge_rows(read, hot, await read.fetch(self._warm, select.guarded_query(checks, rows)))
 
-    async def _merged(self, read: _TableRead, hot: list[Row], warm: list[Row]) -> list[Row]:
+    async def _merge_rows(self, read: _TableRead, hot: list[Row], warm: list[Row]) -> list[Row]:
         """Merge rows that end with their time, their key and whether they match. Of two with one key, the hot wins."""
         width, rows = len(read.columns), [*warm, *hot]
         if hot and warm:
             parts: list[Sequence[Any]] = [[row[width] for row in rows]]
-            for place, key in enumerate(read.shape.tie_breakers(read.dataset), width + 1):
-                values = [row[place] for row in rows]
+            for index, key in enumerate(read.shape.tie_breakers(read.dataset), width + 1):
+                values = [row[index] for row in rows]
                 if not key.sorts_like_python:
-                    ranks = await rank(self._hot, key, list(set(values)), read.seconds)
+                    ranks = await rank_values(self._hot, key, list(set(values)), read.seconds)
                     values = [ranks[value] for value in values]
                 parts.append(values)
             by_key = dict(zip(zip(*parts, strict=True), rows, strict=True))
@@ -227,8 +238,10 @@ class TableReadPath:
         return [row[:width] for row in rows if row[-1]][: read.request.limit or None]
 
 
-async def rank(database: AsyncPostgres, column: ColumnType, texts: Sequence[str], seconds: float) -> dict[str, int]:
+async def rank_values(
+    database: AsyncPostgres, column: ColumnType, texts: Sequence[str], seconds: float
+) -> dict[str, int]:
     """Have PostgreSQL number a column's values, given as text, in their order. Equal values get the same number."""
-    order = column.ordered(f"t::{column.plain}")
+    order = column.sort_expression(f"t::{column.cast_type}")
     statement = f"SELECT t, dense_rank() OVER (ORDER BY {order}) FROM unnest($1::text[]) t"
     return {row[0]: row[1] for row in await database.fetch(statement, texts, seconds=seconds, subject=column.name)}

@@ -18,14 +18,14 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.access.blocking import Wait
 from tiering.access.column_types import ColumnType
-from tiering.access.read.results import of_tuples, typed_array
-from tiering.access.read.statements import StatementParameters, bindable
-from tiering.access.read.tables import rank
+from tiering.access.read.results import convert_tuples, typed_array
+from tiering.access.read.statements import StatementParameters, bindable_values
+from tiering.access.read.tables import rank_values
 from tiering.access.stores.driver_values import postgres_uuid
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.model import EXACT_COLUMN, Kind
-from tiering.query.engine import HALF_TYPED
+from tiering.query.engine import KINDS_WITH_SPECIALS
 from tiering.query.stored import VALUES_AT_ONCE, EqualityFilter
 
 
@@ -44,9 +44,9 @@ class TextInterpreter:
     def equality(self, column: ColumnType, wanted: Sequence[Any]) -> EqualityFilter:
         """Translate a filter. A value that the hot tier rejects raises the same error here."""
         parameters, texts = StatementParameters([[]]), None
-        subject = f"(t::{column.plain})"
-        statement = f"SELECT t FROM unnest($1::text[]) t WHERE {parameters.test(column, wanted, subject)}"
-        values = bindable(column, wanted)
+        subject = f"(t::{column.cast_type})"
+        statement = f"SELECT t FROM unnest($1::text[]) t WHERE {parameters.match_condition(column, wanted, subject)}"
+        values = bindable_values(column, wanted)
         if _is_text(column) or column.collation:
             self._fetch(column, statement, *parameters.values)
         else:
@@ -60,11 +60,11 @@ class TextInterpreter:
 
     def rank(self, column: ColumnType, texts: Sequence[str]) -> dict[str, int]:
         """Number values in their order."""
-        return dict(self.wait(rank(self.database, column, texts, self.seconds)))
+        return dict(self.wait(rank_values(self.database, column, texts, self.seconds)))
 
     def parsed(self, column: ColumnType, texts: Sequence[str | None], cast: str = "") -> list[Any]:
         """Return the values that asyncpg gives for these texts."""
-        statement = f"SELECT t::{column.plain}{cast} FROM unnest($1::text[]) WITH ORDINALITY u(t, n) ORDER BY n"
+        statement = f"SELECT t::{column.cast_type}{cast} FROM unnest($1::text[]) WITH ORDINALITY u(t, n) ORDER BY n"
         parts = (texts[first : first + VALUES_AT_ONCE] for first in range(0, len(texts), VALUES_AT_ONCE))
         return [value for part in parts for value in self._fetch(column, statement, part)]
 
@@ -78,11 +78,15 @@ class TextInterpreter:
                 special.setdefault(name, {})[row] = value
         convert = self._array if as_arrow else self._values
         # An older file's `_exact` may name a dropped column whose name now belongs to one of another type.
-        own = {column.name: special.get(column.name, {}) for column in columns if _kind(column) in HALF_TYPED}
+        own = {
+            column.name: special.get(column.name, {})
+            for column in columns
+            if _column_kind(column) in KINDS_WITH_SPECIALS
+        }
         values = [convert(column, stored[column.name], own.get(column.name, {})) for column in columns]
         if as_arrow:
             return pa.table(values, names=[column.name for column in columns])
-        return of_tuples(columns, list(zip(*values, strict=True)), as_arrow)
+        return convert_tuples(columns, list(zip(*values, strict=True)), as_arrow)
 
     def _array(self, column: ColumnType, stored: pa.ChunkedArray, special: dict[int, str]) -> Any:
         if special:
@@ -108,13 +112,13 @@ class TextInterpreter:
         return values
 
 
-def _kind(column: ColumnType) -> Kind:
+def _column_kind(column: ColumnType) -> Kind:
     return plan_columns([(column.name, column.declared, False)])[0].kind
 
 
 def _is_text(column: ColumnType) -> bool:
     """Return whether the lake stores a column as PostgreSQL's text."""
-    return _kind(column) is Kind.EXACT_TEXT
+    return _column_kind(column) is Kind.EXACT_TEXT
 
 
 def _to_python(column: ColumnType, stored: pa.ChunkedArray) -> list[Any]:

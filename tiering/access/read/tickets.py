@@ -24,7 +24,7 @@ from tiering import errors
 from tiering.access.codec import decode, encode
 from tiering.access.read.cold import ColdReader
 from tiering.access.read.ranges import RangeQuery
-from tiering.access.read.results import Form, as_stream
+from tiering.access.read.results import Form, to_ipc_stream
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.stores.arrow.stream import read_stream
@@ -88,15 +88,15 @@ class Ticket:
             InDeepArchive: rows must be restored first. The error has the expected time, and the ticket stays valid.
             TieringError: the read failed.
         """
-        return await self._cold.present(await self.stored(seconds), form)
+        return await self._cold.convert_result(await self.stored(seconds), form)
 
     async def stored(self, seconds: float) -> pa.Table:
         """Like `result`, but return the rows as `ColdReader.read` does."""
-        waiting = {asyncio.ensure_future(asyncio.shield(self._done)), asyncio.ensure_future(self._archived.wait())}
+        waiters = {asyncio.ensure_future(asyncio.shield(self._done)), asyncio.ensure_future(self._archived.wait())}
         try:
-            await asyncio.wait(waiting, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(waiters, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for waiter in waiting:
+            for waiter in waiters:
                 waiter.cancel()
         if self._done.done():
             return self._done.result()
@@ -138,12 +138,12 @@ class TicketedReads:
         ticket = self._open.get(request.digest)
         if ticket is None:
             ticket = self._open[request.digest] = Ticket(secrets.token_hex(8), self._cold)
-            task = asyncio.get_running_loop().create_task(self._answer(ticket, request))
+            task = asyncio.get_running_loop().create_task(self._resolve_ticket(ticket, request))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return ticket
 
-    async def _answer(self, ticket: Ticket, request: RangeQuery) -> None:
+    async def _resolve_ticket(self, ticket: Ticket, request: RangeQuery) -> None:
         try:
             await self._publish(ticket, TicketStatus(TicketState.WORKING))
             while True:
@@ -153,11 +153,11 @@ class TicketedReads:
                     status = TicketStatus(TicketState.ARCHIVED, exc.ready_about)
                     ticket.note(status)
                     await self._publish(ticket, status)
-                    left = (exc.ready_about - datetime.now(UTC)).total_seconds() if exc.ready_about else 60.0
-                    await asyncio.sleep(min(max(left, 1.0), RETRY_SECONDS_MAX))
+                    wait_seconds = (exc.ready_about - datetime.now(UTC)).total_seconds() if exc.ready_about else 60.0
+                    await asyncio.sleep(min(max(wait_seconds, 1.0), RETRY_SECONDS_MAX))
                     continue
                 break
-            await self._keep(ticket, table)
+            await self._cache_result(ticket, table)
             status = TicketStatus(TicketState.READY, row_count=table.num_rows)
             await self._publish(ticket, status)
             ticket.note(status, answer=table)
@@ -175,10 +175,10 @@ class TicketedReads:
             await self._put(f"ticket:{ticket.id}", content)
             await self._cache.publish(ticket.channel, str(status.state).encode())
 
-    async def _keep(self, ticket: Ticket, table: pa.Table) -> None:
+    async def _cache_result(self, ticket: Ticket, table: pa.Table) -> None:
         if table.nbytes <= ANSWER_BYTES:
             with contextlib.suppress(errors.StoreUnavailable):
-                await self._put(f"ticket:{ticket.id}:stored", as_stream(table))
+                await self._put(f"ticket:{ticket.id}:stored", to_ipc_stream(table))
 
     async def _put(self, key: str, content: bytes) -> None:
         until = time.time() + KEPT_SECONDS
@@ -194,20 +194,20 @@ class TicketedReads:
         entry = await self._cache.get(f"ticket:{number}")
         if entry.state != VALUE:
             raise errors.NotFound("poll", number, "no such ticket", "Tickets expire after an hour.")
-        state, *rest = decode(entry.payload)
-        return TicketStatus(TicketState(state), *rest)
+        state, *fields = decode(entry.payload)
+        return TicketStatus(TicketState(state), *fields)
 
     async def collect(self, number: str, form: Form) -> Any:
         """Return the result of any process's READY ticket. Raises like `poll`."""
         entry = await self._cache.get(f"ticket:{number}:stored")
         if entry.state != VALUE:
             raise errors.NotFound("collect", number, "no result is cached", "It is not ready, too large, or expired.")
-        return await self._cold.present(read_stream(entry.payload, number), form)
+        return await self._cold.convert_result(read_stream(entry.payload, number), form)
 
     def close(self) -> None:
         """Fail all open tickets. A query that is already running in a thread runs to completion."""
         for task in list(self._tasks):
             task.cancel()
         for ticket in self._open.values():
-            closed = errors.StoreUnavailable("read", ticket.id, "the client is closed")
-            ticket.note(TicketStatus(TicketState.FAILED, problem="closed"), error=closed)
+            error = errors.StoreUnavailable("read", ticket.id, "the client is closed")
+            ticket.note(TicketStatus(TicketState.FAILED, problem="closed"), error=error)

@@ -53,13 +53,13 @@ class CircuitBreaker:
         self._trial_until = now + REST_SECONDS_MAX
         return True
 
-    def succeeded(self) -> None:
+    def record_success(self) -> None:
         """Record a success, which closes the breaker."""
         self._failures = 0
         if self._open_until is not None:
             self._open_until, self._trial_until, self._rest = None, 0.0, REST_SECONDS
 
-    def failed(self, now: float) -> None:
+    def record_failure(self, now: float) -> None:
         """Record a failure. A failed trial, or too many consecutive failures, opens the breaker."""
         self._failures += 1
         if self._open_until is not None:

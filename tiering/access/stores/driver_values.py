@@ -39,8 +39,8 @@ postgres_uuid = pgproto.UUID
 """The subclass of `uuid.UUID` that asyncpg returns."""
 
 
-def take_apart(value: Any) -> list[Any] | None:
-    """Describe a driver's value by plain ones, for `put_together`. Return None for any other value."""
+def encode_driver_value(value: Any) -> list[Any] | None:
+    """Describe a driver's value by plain ones, for `decode_driver_value`. Return None for any other value."""
     if isinstance(value, _BSON):
         return ["bson", pack_documents([{"": value}])]
     if isinstance(value, asyncpg.Range):
@@ -54,7 +54,7 @@ def take_apart(value: Any) -> list[Any] | None:
     return None
 
 
-def put_together(kind: str, *parts: Any) -> Any:
+def decode_driver_value(kind: str, *parts: Any) -> Any:
     """Rebuild a value. Raises ValueError, LookupError or TypeError if the parts are invalid."""
     if kind == "range":
         lower, upper, lower_inc, upper_inc, empty = parts
@@ -85,7 +85,7 @@ def sort_key(value: Any) -> tuple[Any, ...]:
         return (2, ()) if is_nan else (2, (number,))
     if isinstance(value, Mapping | DBRef):
         fields = (value.as_doc() if isinstance(value, DBRef) else value).items()
-        return 4, tuple((key[0], name, key) for name, key in ((name, sort_key(one)) for name, one in fields))
+        return 4, tuple((key[0], name, key) for name, key in ((name, sort_key(member)) for name, member in fields))
     if isinstance(value, list):
         return 5, tuple(map(sort_key, value))
     return _rare_sort_key(value)
@@ -103,7 +103,7 @@ def _rare_sort_key(value: Any) -> tuple[Any, ...]:
     return (0 if isinstance(value, MinKey) else 13 if isinstance(value, MaxKey) else 1), 0
 
 
-def plain(value: Any) -> Any:
+def to_plain_value(value: Any) -> Any:
     """Replace an ObjectId or a UUID by its text, and a Decimal128 by a Decimal. Other values are unchanged."""
     if isinstance(value, ObjectId):
         return str(value)

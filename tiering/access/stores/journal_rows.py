@@ -12,7 +12,7 @@ from typing import Any
 
 import asyncpg
 
-from tiering.access.stores.postgres import AsyncPostgres, quoted
+from tiering.access.stores.postgres import AsyncPostgres, quote_name
 
 _POSITION = "SELECT position FROM tiering.journal WHERE journal = $1"
 _ADVANCE = """INSERT INTO tiering.journal (journal, position) VALUES ($1, $2) ON CONFLICT (journal)
@@ -63,7 +63,7 @@ async def put_lines(
                     await connection.execute("SET LOCAL tiering.late = 'upsert'")
                     for lines in tables:
                         if merge:
-                            await _merge(connection, lines)
+                            await _upsert_lines(connection, lines)
                         else:
                             await copy_lines(connection, lines.schema, lines.table, lines.columns, lines.text)
         except asyncpg.UniqueViolationError:
@@ -81,16 +81,16 @@ async def copy_lines(connection: Any, schema: str, table: str, columns: Sequence
     await connection.copy_to_table(table, schema_name=schema, columns=columns, source=memoryview(text))
 
 
-async def _merge(connection: Any, lines: CopyLines) -> None:
-    target, stage = quoted(lines.schema, lines.table), quoted("pg_temp", "journal_rows")
-    listed, key = ", ".join(map(quoted, lines.columns)), ", ".join(map(quoted, lines.key))
-    changed = [name for name in lines.columns if name not in lines.key] or list(lines.key[:1])
-    await connection.execute(f"CREATE TEMP TABLE {stage} AS SELECT {listed} FROM {target} WITH NO DATA")
+async def _upsert_lines(connection: Any, lines: CopyLines) -> None:
+    target, stage = quote_name(lines.schema, lines.table), quote_name("pg_temp", "journal_rows")
+    names, key = ", ".join(map(quote_name, lines.columns)), ", ".join(map(quote_name, lines.key))
+    updated_columns = [name for name in lines.columns if name not in lines.key] or list(lines.key[:1])
+    await connection.execute(f"CREATE TEMP TABLE {stage} AS SELECT {names} FROM {target} WITH NO DATA")
     await copy_lines(connection, "pg_temp", "journal_rows", lines.columns, lines.text)
     await connection.execute(
         # In a new table, ctid order is insertion order.
-        f"INSERT INTO {target} ({listed}) SELECT DISTINCT ON ({key}) {listed} FROM {stage} ORDER BY {key}, ctid DESC "
+        f"INSERT INTO {target} ({names}) SELECT DISTINCT ON ({key}) {names} FROM {stage} ORDER BY {key}, ctid DESC "
         f"ON CONFLICT ({key}) DO UPDATE SET "
-        + ", ".join(f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in changed)
+        + ", ".join(f"{quote_name(name)} = EXCLUDED.{quote_name(name)}" for name in updated_columns)
     )
     await connection.execute(f"DROP TABLE {stage}")

@@ -18,7 +18,13 @@ from pymongo.errors import BulkWriteError, PyMongoError
 from tiering import errors
 from tiering.access.stores.breaker import CircuitBreaker
 from tiering.stores.login import log_in_async
-from tiering.stores.mongo.errors import DUPLICATE_KEY, bad_url, is_refused, no_url, translate
+from tiering.stores.mongo.errors import (
+    DUPLICATE_KEY,
+    bad_url_error,
+    is_login_refused,
+    missing_url_error,
+    translate_error,
+)
 
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
 _HINT = "Check the server with `tiering stack status`."
@@ -41,10 +47,10 @@ def unpack_documents(body: bytes) -> list[dict[str, Any]]:
     try:
         return list(bson.decode_all(body, _CODEC))
     except BSONError as exc:
-        raise _not_bson("read", "documents", exc) from exc
+        raise _bson_error("read", "documents", exc) from exc
 
 
-def _not_bson(operation: str, subject: str, exc: Exception) -> errors.PermanentError:
+def _bson_error(operation: str, subject: str, exc: Exception) -> errors.PermanentError:
     return errors.PermanentError(operation, subject, f"PyMongo cannot convert a value: {str(exc)[:500]}")
 
 
@@ -63,7 +69,7 @@ class AsyncDocuments:
 
     def _collection(self, name: str) -> Any:
         if self._url is None or not self._url.get_secret_value():
-            raise no_url(self.name)
+            raise missing_url_error(self.name)
         try:
             if self._client is None or self._opened_for != hash(self._url):  # the password may have been rotated
                 self._opened_for = hash(self._url)
@@ -76,7 +82,7 @@ class AsyncDocuments:
                 )
             return self._client.get_default_database(codec_options=_CODEC)[name]
         except (PyMongoError, ValueError):
-            raise bad_url(self.name) from None
+            raise bad_url_error(self.name) from None
 
     async def find(
         self,
@@ -147,18 +153,18 @@ class AsyncDocuments:
             raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _HINT)
         try:
             with pymongo.timeout(seconds):
-                result = await log_in_async(self._url or SecretStr(""), action, is_refused)
+                result = await log_in_async(self._url or SecretStr(""), action, is_login_refused)
         except PyMongoError as exc:
-            problem = translate(exc, operation, subject)
+            problem = translate_error(exc, operation, subject)
             if isinstance(problem, errors.StoreUnavailable):
-                self.breaker.failed(time.monotonic())
+                self.breaker.record_failure(time.monotonic())
             if exc.timeout:
                 cause = f"{self.name} did not respond within {seconds:g} s"
                 raise errors.TimedOut(operation, subject, cause, _HINT) from exc
             raise problem from exc
         except (BSONError, OverflowError, ValueError) as exc:
-            raise _not_bson(operation, subject, exc) from exc
-        self.breaker.succeeded()
+            raise _bson_error(operation, subject, exc) from exc
+        self.breaker.record_success()
         return result
 
     async def close(self) -> None:

@@ -1,6 +1,6 @@
 """Asynchronous PostgreSQL access: an asyncpg pool with the standard session settings, timeouts and a circuit breaker.
 
-Callers quote identifiers with `quoted` and pass values as $1, $2 …. For why asyncpg is used in addition to psycopg2,
+Callers quote identifiers with `quote_name` and pass values as $1, $2 …. For why asyncpg is used in addition to psycopg2,
 see docs/decisions/0015-access-drivers.md.
 """
 
@@ -26,7 +26,13 @@ from tiering.access.stores.breaker import CircuitBreaker
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.lifecycle.cache import CLIENT_NAME
 from tiering.stores.login import log_in_async
-from tiering.stores.postgres.connection import HAS_SESSION_SETTINGS, POOLER_HINT, READ_ONLY, SESSION, family_of
+from tiering.stores.postgres.connection import (
+    HAS_SESSION_SETTINGS,
+    POOLER_HINT,
+    READ_ONLY,
+    SESSION_SETTINGS,
+    classify_sqlstate,
+)
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +48,7 @@ Result = TypeVar("Result")
 
 
 @lru_cache(maxsize=4096)
-def quoted(*names: str) -> str:
+def quote_name(*names: str) -> str:
     """Quote an identifier, or the parts of a qualified one."""
     return ".".join('"' + name.replace('"', '""') + '"' for name in names)
 
@@ -113,11 +119,11 @@ class AsyncPostgres:
         connection = None
         try:
             async with FairTimeout(seconds):
-                pool = self._pool or await self._opened()
+                pool = self._pool or await self._ensure_pool()
                 connection = await pool.acquire()
                 result = await action(connection)
         except TimeoutError:
-            self.breaker.failed(time.monotonic())
+            self.breaker.record_failure(time.monotonic())
             self._terminate(connection)
             raise errors.TimedOut(
                 operation, subject, f"{self.name} did not respond within {seconds:g} s", _HINT
@@ -125,9 +131,9 @@ class AsyncPostgres:
         except asyncpg.PostgresError as exc:
             if exc.sqlstate == READ_ONLY and self._pool is not None:
                 await self._pool.expire_connections()  # another server is now the primary
-            raise self._translated(exc, operation, subject) from exc
+            raise self._translate_error(exc, operation, subject) from exc
         except _CONNECTION_ERRORS as exc:
-            self.breaker.failed(time.monotonic())
+            self.breaker.record_failure(time.monotonic())
             self._terminate(connection)
             raise errors.StoreUnavailable(operation, subject, str(exc) or type(exc).__name__, _HINT) from exc
         except asyncio.CancelledError:
@@ -142,18 +148,18 @@ class AsyncPostgres:
             self._took(self.name, time.monotonic() - now)
             if connection is not None and self._pool is not None:
                 if operation == "write":  # the pool takes two loop iterations, which can overlap the next fence
-                    releasing = asyncio.ensure_future(self._pool.release(connection))
-                    self._releasing.add(releasing)
-                    releasing.add_done_callback(self._released)
+                    release_task = asyncio.ensure_future(self._pool.release(connection))
+                    self._releasing.add(release_task)
+                    release_task.add_done_callback(self._on_released)
                 else:
                     await self._pool.release(connection)
-        self.breaker.succeeded()
+        self.breaker.record_success()
         return result
 
-    def _released(self, releasing: asyncio.Future[None]) -> None:
-        self._releasing.discard(releasing)
-        if not releasing.cancelled():
-            releasing.exception()  # the pool has closed a connection that it could not take back
+    def _on_released(self, release_task: asyncio.Future[None]) -> None:
+        self._releasing.discard(release_task)
+        if not release_task.cancelled():
+            release_task.exception()  # the pool has closed a connection that it could not take back
 
     @staticmethod
     def _terminate(connection: Any) -> None:
@@ -162,15 +168,15 @@ class AsyncPostgres:
             with contextlib.suppress(asyncpg.InterfaceError):
                 connection.terminate()
 
-    def _translated(self, exc: asyncpg.PostgresError, operation: str, subject: str) -> errors.TieringError:
-        family, hint = family_of(exc.sqlstate or "")
+    def _translate_error(self, exc: asyncpg.PostgresError, operation: str, subject: str) -> errors.TieringError:
+        family, hint = classify_sqlstate(exc.sqlstate or "")
         if issubclass(family, errors.StoreUnavailable):
-            self.breaker.failed(time.monotonic())
+            self.breaker.record_failure(time.monotonic())
         else:
-            self.breaker.succeeded()
+            self.breaker.record_success()
         return family(operation, subject, " ".join(str(exc).split()), hint)
 
-    async def _opened(self) -> asyncpg.Pool[Any]:
+    async def _ensure_pool(self) -> asyncpg.Pool[Any]:
         if self._pool is None:
             arguments = connection_arguments(self._url, self.name)
             if self._statement_seconds is not None:
@@ -180,7 +186,7 @@ class AsyncPostgres:
                 connect=self._connect,
                 min_size=0,
                 max_size=self._size,
-                init=_prepare,
+                init=_set_json_codecs,
                 # No caller leaves session state behind, and the default reset costs a round trip.
                 reset=_nothing_to_reset,
             )
@@ -188,10 +194,10 @@ class AsyncPostgres:
         await self._pool  # concurrent callers wait for the same initialization
         return self._pool
 
-    async def _connect(self, *arguments: Any, **more: Any) -> Any:
+    async def _connect(self, *arguments: Any, **options: Any) -> Any:
         connection = await log_in_async(
             self._url,
-            lambda: asyncpg.connect(*arguments, **more),
+            lambda: asyncpg.connect(*arguments, **options),
             lambda exc: isinstance(exc, asyncpg.InvalidPasswordError),
         )
         if not self._is_server and not await connection.fetchval(HAS_SESSION_SETTINGS):
@@ -201,7 +207,7 @@ class AsyncPostgres:
         return connection
 
     @contextlib.asynccontextmanager
-    async def listening(self, *channels: str, on_notify: Callable[[str], None]) -> AsyncIterator[Any]:
+    async def open_listener(self, *channels: str, on_notify: Callable[[str], None]) -> AsyncIterator[Any]:
         """Open a dedicated connection that LISTENs on `channels`. `on_notify` is called with the channel name.
 
         Raises:
@@ -236,7 +242,7 @@ def _log_warning(_connection: Any, message: Any) -> None:
         log.warning("%s. %s", message.message, message.hint or "")
 
 
-async def _prepare(connection: Any) -> None:
+async def _set_json_codecs(connection: Any) -> None:
     for kind in ("json", "jsonb"):
         await connection.set_type_codec(kind, schema="pg_catalog", encoder=_to_json, decoder=json.loads)
 
@@ -264,12 +270,12 @@ def connection_arguments(url: SecretStr, name: str) -> dict[str, Any]:
     except (ProgrammingError, ValueError):
         hint = "Write postgresql://user:password@host:port/database."
         raise errors.SettingsError("read settings", name, "its URL is malformed", hint) from None
-    session = {key: value for key, value in SESSION.items() if key != "client_encoding"}
+    session = {key: value for key, value in SESSION_SETTINGS.items() if key != "client_encoding"}
     session["tiering.cold_rows"] = "omit"  # the client finds cold units in the ledger, and reads them from the lake
     # asyncpg accepts multiple hosts and certificates only in a URL, and would send libpq-only options as settings.
-    where = {key: parts[key] for key in ("host", "port", "dbname", *_KNOWN_TO_BOTH) if key in parts}
+    url_params = {key: parts[key] for key in ("host", "port", "dbname", *_KNOWN_TO_BOTH) if key in parts}
     arguments: dict[str, Any] = {
-        "dsn": f"postgresql://?{urlencode(where)}",
+        "dsn": f"postgresql://?{urlencode(url_params)}",
         "user": parts.get("user"),
         # Evaluated for each connection, because the password may have been rotated.
         "password": (lambda: parse_dsn(url.get_secret_value()).get("password")) if "password" in parts else None,

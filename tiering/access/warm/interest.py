@@ -62,17 +62,17 @@ async def find_interest(
         return await hot.fetch(statement, *values, seconds=SECONDS, subject="interest") if table in tables else []
 
     reads, note = await asyncio.to_thread(_read_heat, heat, now)
-    held = {table: statement for table, statement in _HELD.items() if table in tables}
+    holder_queries = {table: statement for table, statement in _HELD.items() if table in tables}
     watchers, holders = await asyncio.gather(
         query("user_configurations", _WATCHERS, ROWS_MAX),
-        query(next(iter(held), ""), _HOLDERS.format(" UNION ALL ".join(held.values())), ROWS_MAX),
+        query(next(iter(holder_queries), ""), _HOLDERS.format(" UNION ALL ".join(holder_queries.values())), ROWS_MAX),
     )
     users = await query("user_activity", _USERS, ROWS_MAX, since)
-    counted: list[Mapping[str, Any]] = [reads, dict(watchers), dict(holders)]
+    counters: list[Mapping[str, Any]] = [reads, dict(watchers), dict(holders)]
     # A symbol's market comes from its recent bars or, without any, from its format.
-    markets = dict(await query("market_bars", _MARKETS, list(set().union(*counted)), since))
+    markets = dict(await query("market_bars", _MARKETS, list(set().union(*counters)), since))
     by_source = [
-        {s: n for s, n in each.items() if markets.get(s, market_of(PRICE.key(s))) == market} for each in counted
+        {s: n for s, n in counter.items() if markets.get(s, market_of(PRICE.key(s))) == market} for counter in counters
     ]
     interest = MarketInterest(
         by_source[0], by_source[1], by_source[2], {user: float(actions) for user, actions in users}

@@ -33,10 +33,10 @@ from tiering.stores.redis.heat import HeatCounters
 BUDGETS = Budgets(hot=5.0, warm=5.0)
 """Longer than the defaults, because no user waits for a warmed key."""
 
-AT_ONCE = 8
+CONCURRENT_LOADS = 8
 """Concurrent loads. Kept low to leave database capacity to the applications."""
 
-ROUND = 256
+KEYS_PER_ROUND = 256
 HEAT_SECONDS = 5.0
 MONGO_KINDS = ("news", "sentiment", "analysis")
 """The kinds that need MongoDB. They are skipped if it is not configured."""
@@ -116,8 +116,8 @@ def warm_market(
     if not trading_datasets(policies, DATASET_OF.values()):
         return WarmingResult(market, mode, now, "warming loads trading data, and the policy has no such dataset")
     sessions = sessions_for(market, now)  # takes a second, so it runs before the event loop starts
-    if not any_day and (closed := warming.closed(market, sessions, now)):
-        return WarmingResult(market, mode, now, closed)
+    if not any_day and (reason := warming.closed_reason(market, sessions, now)):
+        return WarmingResult(market, mode, now, reason)
     if settings.redis_url is None:
         hint = "Set it to the Redis that the applications use."
         raise errors.SettingsError("warm", "the cache", "TIERING_REDIS_URL is not set", hint)
@@ -126,10 +126,10 @@ def warm_market(
         async with open_access(settings, policies=policies, budgets=BUDGETS) as access:
             run = await find_candidates(access, settings, market, mode, now, predicted)
             if dry_run:
-                taken, left_out = run.choose()
-                run.added = sum(choice.adds_bytes for choice in taken)
-                return run.report(taken, left_out)
-            return await load(access, run, advance)
+                to_load, left_out = run.choose()
+                run.added = sum(choice.adds_bytes for choice in to_load)
+                return run.report(to_load, left_out)
+            return await load_candidates(access, run, advance)
 
     return asyncio.run(warm())
 
@@ -160,27 +160,29 @@ class WarmingRun:
 
     def choose(self) -> tuple[list[WarmingChoice], list[WarmingChoice]]:
         """Choose among the remaining candidates, using the sizes measured so far."""
-        left = self.budget - self.added
-        return warming.choose(self.todo.values(), self.free_bytes, left, warming.mean_sizes(self.measured))
+        budget_left = self.budget - self.added
+        return warming.choose_candidates(
+            self.todo.values(), self.free_bytes, budget_left, warming.mean_sizes(self.measured)
+        )
 
-    def next_round(self, taken: Sequence[WarmingChoice]) -> list[WarmingChoice]:
+    def next_round(self, to_load: Sequence[WarmingChoice]) -> list[WarmingChoice]:
         """Choose the next batch."""
-        return warming.next_round(taken, self.budget - self.added, warming.mean_sizes(self.measured), ROUND)
+        return warming.next_round(to_load, self.budget - self.added, warming.mean_sizes(self.measured), KEYS_PER_ROUND)
 
-    def note(self, candidate: WarmingCandidate, entry: CacheEntryInfo) -> None:
+    def record_entry(self, candidate: WarmingCandidate, entry: CacheEntryInfo) -> None:
         """Record a candidate's entry after the attempt to load it."""
         del self.todo[candidate.key]
-        grown = entry.size_bytes - candidate.size_bytes
-        self.added += grown
-        self.free_bytes[candidate.server] = self.free_bytes.get(candidate.server, 0) - grown
+        added_bytes = entry.size_bytes - candidate.size_bytes
+        self.added += added_bytes
+        self.free_bytes[candidate.server] = self.free_bytes.get(candidate.server, 0) - added_bytes
         sizes = self.measured.setdefault(candidate.kind, [])
         if entry.size_bytes:
             sizes.append(entry.size_bytes)
 
     def add_candidate(self, key: Key, probability: float, why: str) -> None:
         """Add a candidate. If it is added twice, the higher probability wins."""
-        last = self.todo.get(key.text)
-        if last is None or last.probability < probability:
+        existing = self.todo.get(key.text)
+        if existing is None or existing.probability < probability:
             self.keys[key.text] = key
             self.todo[key.text] = WarmingCandidate(key.text, key.kind.name, probability, why)
 
@@ -205,26 +207,26 @@ async def find_candidates(
         for memory in await read_memory(access.cache)
     }
     heat = HeatCounters(settings.redis_url, timeout_seconds=HEAT_SECONDS)
-    present = set(trading_datasets(access.policies, (*TABLES, *DATASET_OF.values())))
+    datasets = set(trading_datasets(access.policies, (*TABLES, *DATASET_OF.values())))
     skipped = set() if "prefs" in warming.LOADS[mode].kinds else {"user_activity"}  # the largest of the tables
     try:
-        interest, note = await find_interest(access.hot, heat, market, now, present - skipped)
+        interest, note = await find_interest(access.hot, heat, market, now, datasets - skipped)
     finally:
         await asyncio.to_thread(heat.close)
     sessions = sessions_for(market, now)
     unpredicted = "" if predicted else "no key is predicted: there is no model, or no prediction is likely enough"
-    notes = (sessions.gap(now) if sessions else "", note, unpredicted)
+    notes = (sessions.coverage_warning(now) if sessions else "", note, unpredicted)
     run = WarmingRun(market, mode, now, settings.warming_bytes_max, free_bytes, tuple(filter(None, notes)))
-    for wanted in warming.wanted_keys(mode, market, warming.days_of(mode, market, sessions, now), interest):
-        key = _KINDS[wanted.kind].key(*wanted.parts)
-        run.add_candidate(key, warming.probability_of(wanted.reads, access.lifetime(key)), wanted.why)
+    for demand in warming.wanted_keys(mode, market, warming.days_to_warm(mode, market, sessions, now), interest):
+        key = _KINDS[demand.kind].key(*demand.parts)
+        run.add_candidate(key, warming.read_probability(demand.reads, access.lifetime(key)), demand.why)
     for prediction in predicted:
         key_read = parse_key(prediction.key)
         if key_read is not None and key_read.kind.source and market_of(key_read) in ("", market):
             run.add_candidate(key_read, prediction.probability, "predicted by the model")
-    lacking = {kind for kind, dataset in DATASET_OF.items() if dataset not in present}
-    lacking.update(MONGO_KINDS if settings.hot_mongo_url is None else ())
-    run.todo = {text: one for text, one in run.todo.items() if _KINDS[one.kind].source not in lacking}
+    missing_kinds = {kind for kind, dataset in DATASET_OF.items() if dataset not in datasets}
+    missing_kinds.update(MONGO_KINDS if settings.hot_mongo_url is None else ())
+    run.todo = {text: item for text, item in run.todo.items() if _KINDS[item.kind].source not in missing_kinds}
     await _measure_candidates(access, run)
     return run
 
@@ -244,7 +246,7 @@ async def _measure_candidates(access: Access, run: WarmingRun) -> None:
             run.todo[text] = replace(candidate, server=entry.server, size_bytes=entry.size_bytes)
 
 
-async def load(access: Access, run: WarmingRun, advance: Advance) -> WarmingResult:
+async def load_candidates(access: Access, run: WarmingRun, advance: Advance) -> WarmingResult:
     """Load the best candidates until memory or budget runs out. A key that fails does not stop the others.
 
     Raises:
@@ -252,29 +254,29 @@ async def load(access: Access, run: WarmingRun, advance: Advance) -> WarmingResu
     """
     loaded: list[WarmingChoice] = []
     failed: list[WarmingChoice] = []
-    absent = 0
+    absent_count = 0
     while True:
-        taken, left_out = run.choose()
-        if not (todo := run.next_round(taken)):
+        to_load, left_out = run.choose()
+        if not (batch := run.next_round(to_load)):
             break
-        problems = await _load_keys(access, [run.keys[choice.candidate.key] for choice in todo])
-        entries = await measure_entries(access.cache, [choice.candidate.key for choice in todo])
-        for choice, problem, entry in zip(todo, problems, entries, strict=True):
-            run.note(choice.candidate, entry)
+        problems = await _load_keys(access, [run.keys[choice.candidate.key] for choice in batch])
+        entries = await measure_entries(access.cache, [choice.candidate.key for choice in batch])
+        for choice, problem, entry in zip(batch, problems, entries, strict=True):
+            run.record_entry(choice.candidate, entry)
             if problem:
                 failed.append(replace(choice, left_out=problem))
             elif entry.size_bytes:
                 loaded.append(replace(choice, size_bytes=entry.size_bytes))
             else:
-                absent += 1
-        done = len(loaded) + len(failed) + absent
-        await asyncio.to_thread(advance, done, done + len(taken) - len(todo))
-    return replace(run.report(loaded, left_out), failed=tuple(failed), absent=absent)
+                absent_count += 1
+        done_count = len(loaded) + len(failed) + absent_count
+        await asyncio.to_thread(advance, done_count, done_count + len(to_load) - len(batch))
+    return replace(run.report(loaded, left_out), failed=tuple(failed), absent=absent_count)
 
 
 async def _load_keys(access: Access, keys: Sequence[Key]) -> list[str]:
     """Load keys, AT_ONCE at a time. Return each key's error message, or an empty string."""
-    semaphore = asyncio.Semaphore(AT_ONCE)
+    semaphore = asyncio.Semaphore(CONCURRENT_LOADS)
 
     async def preload(key: Key) -> None:
         async with semaphore:
@@ -285,10 +287,10 @@ async def _load_keys(access: Access, keys: Sequence[Key]) -> list[str]:
         # Every key failed. Raise if that is because a server is down.
         await access.cache.ping()
         await access.hot.fetch("SELECT 1", seconds=BUDGETS.warm)
-    return [_cause(problem) for problem in problems]
+    return [_error_message(problem) for problem in problems]
 
 
-def _cause(problem: BaseException | None) -> str:
+def _error_message(problem: BaseException | None) -> str:
     if problem is None:
         return ""
     return problem.cause if isinstance(problem, errors.TieringError) else f"{type(problem).__name__}: {problem}"

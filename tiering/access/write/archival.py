@@ -11,7 +11,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.blocking import StoreThreads
-from tiering.access.directory import DatasetDirectory, TableShape, missing_key
+from tiering.access.directory import DatasetDirectory, TableShape, missing_key_error
 from tiering.access.invalidation import affected_key_texts
 from tiering.access.metrics import ClientMetrics
 from tiering.access.stores.cache.client import CacheClient
@@ -49,8 +49,8 @@ class ArchivalWriter:
             shape = await self._directory.shape(dataset, seconds)
         await self._directory.require_complete_rows(dataset, rows, seconds)
         if missing := [name for name in shape.key if name not in columns]:
-            raise missing_key(dataset, missing)
-        task = asyncio.ensure_future(self._work(dataset, shape, columns, rows))
+            raise missing_key_error(dataset, missing)
+        task = asyncio.ensure_future(self._write_and_invalidate(dataset, shape, columns, rows))
         try:
             async with asyncio.timeout(seconds):
                 await asyncio.shield(task)
@@ -61,23 +61,27 @@ class ArchivalWriter:
         self._metrics.writes.labels(dataset.name, "archival").inc(len(rows))
         return len(rows)
 
-    async def _work(self, dataset: Dataset, shape: TableShape, columns: Sequence[str], rows: Sequence[Row]) -> None:
+    async def _write_and_invalidate(
+        self, dataset: Dataset, shape: TableShape, columns: Sequence[str], rows: Sequence[Row]
+    ) -> None:
         """Write, then invalidate even after a failure: rows can be visible without having reached the lake."""
         names, owner = tuple(columns), f"access on {socket.gethostname()}"
         types = list(map(shape.type_of, shape.key))
         try:
             await self._blocking.write(
-                lambda stores: backfill(stores, dataset, names, _lines(shape, names, rows), datetime.now(UTC), owner)
+                lambda stores: backfill(
+                    stores, dataset, names, _copy_lines(shape, names, rows), datetime.now(UTC), owner
+                )
             )
         finally:
             try:
-                for lines in _lines(shape, names, rows):
+                for lines in _copy_lines(shape, names, rows):
                     await self._cache.forget_many(list(affected_key_texts(dataset, shape.key, types, names, lines)))
             except errors.TieringError as exc:
                 log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
 
 
-def _lines(shape: TableShape, columns: Sequence[str], rows: Sequence[Row]) -> Iterator[bytes]:
+def _copy_lines(shape: TableShape, columns: Sequence[str], rows: Sequence[Row]) -> Iterator[bytes]:
     types = list(map(shape.type_of, columns))
     for begin in range(0, len(rows), PART_ROWS):
         yield encode_rows([tuple(map(row.get, columns)) for row in rows[begin : begin + PART_ROWS]], types, columns)

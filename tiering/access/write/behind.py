@@ -23,14 +23,14 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.codec import decode, encode
-from tiering.access.directory import DatasetDirectory, missing_key
+from tiering.access.directory import DatasetDirectory, missing_key_error
 from tiering.access.metrics import ClientMetrics
 from tiering.access.stores.journal.appending import WriteJournal, open_journals
 from tiering.access.stores.journal_rows import position_of
 from tiering.access.stores.mongo import pack_documents
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, JournalRecord, with_retries
-from tiering.access.write.rows import by_columns
+from tiering.access.write.rows import group_by_columns
 from tiering.model import Dataset, Form
 from tiering.model.text import plural
 from tiering.stores.postgres.copy.text import encode_rows
@@ -68,11 +68,11 @@ class _WriteBatch:
         self.rows += values
         return caller
 
-    def encoded(self) -> bytes:
+    def encode_body(self) -> bytes:
         """Encode the rows for the journal."""
         return encode_rows(self.rows, self.types, self.columns) if self.columns else pack_documents(self.rows)
 
-    def by_caller(self) -> list[_WriteBatch]:
+    def split_by_caller(self) -> list[_WriteBatch]:
         """Split into one part for each caller."""
         ends = [begin for begin, _ in self.callers[1:]] + [len(self.rows)]
         return [
@@ -133,9 +133,9 @@ class WriteBehind:
         """
         if len(rows) == 1 and self._is_open and self._has_capacity.is_set():
             # One more row like those of this iteration needs no checks and no coroutine, which cost a third of a call.
-            turn = self._turns.get((dataset.name, tuple(rows[0])))
-            if turn is not None and turn.is_complete:
-                return turn.join([tuple(rows[0].values())], self._loop.create_future())
+            batch = self._turns.get((dataset.name, tuple(rows[0])))
+            if batch is not None and batch.is_complete:
+                return batch.join([tuple(rows[0].values())], self._loop.create_future())
         return self._write(dataset, rows, seconds)
 
     async def _write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> None:
@@ -144,30 +144,30 @@ class WriteBehind:
         await self._directory.require_complete_rows(dataset, rows, seconds)
         groups = [rows]
         if len(rows) > 1 and dataset.form is Form.TABLE:
-            groups = by_columns(dataset, (await self._directory.shape(dataset, seconds)).key, rows)
+            groups = group_by_columns(dataset, (await self._directory.shape(dataset, seconds)).key, rows)
         if len(rows) > BATCH_ROWS_MAX or len(groups) > 1:
             await self._write_many(dataset, groups, seconds)
             return
         columns, values = _as_values(dataset, rows)
-        turn = self._turns.get((dataset.name, columns)) or await self._begin_turn(dataset, columns, seconds)
-        await turn.join(values, self._loop.create_future())
+        batch = self._turns.get((dataset.name, columns)) or await self._begin_batch(dataset, columns, seconds)
+        await batch.join(values, self._loop.create_future())
 
     async def _write_many(self, dataset: Dataset, groups: Sequence[Sequence[Row]], seconds: float) -> None:
         """Write one record per batch of each group, so that other writers can run and each COPY stays short."""
         caller = self._loop.create_future()
-        taken: list[tuple[_WriteBatch, bytes]] = []
+        batches: list[tuple[_WriteBatch, bytes]] = []
         payloads: list[bytes] = []
         for rows in groups:
             for first in range(0, len(rows), BATCH_ROWS):
                 columns, values = _as_values(dataset, rows[first : first + BATCH_ROWS])
-                turn = _WriteBatch(dataset, columns, await self._types_of(dataset, columns, seconds), values)
-                taken.append((turn, turn.encoded()))
-                payloads.append(_payload(*taken[-1]))
+                batch = _WriteBatch(dataset, columns, await self._types_of(dataset, columns, seconds), values)
+                batches.append((batch, batch.encode_body()))
+                payloads.append(_encode_record(*batches[-1]))
                 await asyncio.sleep(0)
-        taken[-1][0].callers.append((0, caller))
-        acknowledged = iter(taken)
+        batches[-1][0].callers.append((0, caller))
+        acknowledged = iter(batches)
         assert self._journal is not None
-        self._journal.append(payloads, lambda *outcome: self._written(*next(acknowledged), *outcome))
+        self._journal.append(payloads, lambda *outcome: self._on_written(*next(acknowledged), *outcome))
         await caller
 
     async def _make_ready(self, subject: str, seconds: float) -> None:
@@ -189,12 +189,12 @@ class WriteBehind:
                 "write", subject, f"the backlog is {plural(self._waiting_rows, 'row')}", hint
             ) from None
 
-    async def _begin_turn(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> _WriteBatch:
+    async def _begin_batch(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> _WriteBatch:
         """Start collecting rows. They become one record at the end of this event loop iteration."""
         types = await self._types_of(dataset, columns, seconds)
         is_complete = bool(types) and len(columns) == len((await self._directory.shape(dataset, seconds)).names)
         if not self._turns:
-            self._loop.call_soon(self._end_turn)
+            self._loop.call_soon(self._append_batches)
         return self._turns.setdefault(
             (dataset.name, columns), _WriteBatch(dataset, columns, types, is_complete=is_complete)
         )
@@ -206,38 +206,38 @@ class WriteBehind:
             return ()
         types = tuple(map(shape.type_of, columns))
         if missing := [name for name in shape.key if name not in columns]:
-            raise missing_key(dataset, missing)
+            raise missing_key_error(dataset, missing)
         return types
 
-    def _end_turn(self) -> None:
-        turns, self._turns = self._turns, {}
-        for turn in turns.values():
+    def _append_batches(self) -> None:
+        batches, self._turns = self._turns, {}
+        for batch in batches.values():
             try:
-                self._append(turn)
+                self._append(batch)
             except errors.TieringError as exc:
-                if len(turn.callers) == 1:
-                    _answer(turn, exc)
+                if len(batch.callers) == 1:
+                    _resolve_callers(batch, exc)
                     continue
-                for part in turn.by_caller():  # one caller's invalid rows must not fail the others
+                for part in batch.split_by_caller():  # one caller's invalid rows must not fail the others
                     try:
                         self._append(part)
                     except errors.TieringError as problem:
-                        _answer(part, problem)
+                        _resolve_callers(part, problem)
 
-    def _append(self, turn: _WriteBatch) -> None:
+    def _append(self, batch: _WriteBatch) -> None:
         assert self._journal is not None
-        body = turn.encoded()
-        self._journal.append([_payload(turn, body)], partial(self._written, turn, body))
+        body = batch.encode_body()
+        self._journal.append([_encode_record(batch, body)], partial(self._on_written, batch, body))
 
-    def _written(self, turn: _WriteBatch, body: bytes, number: int, problem: errors.TieringError | None) -> None:
+    def _on_written(self, batch: _WriteBatch, body: bytes, number: int, problem: errors.TieringError | None) -> None:
         """Acknowledge a record and queue it for flushing, in journal order, even if its writer was cancelled."""
         if problem is None:
-            name, count = turn.dataset.name, len(turn.rows)
-            self._take(JournalRecord(number, name, turn.columns, count, body, time.monotonic()))
+            name, count = batch.dataset.name, len(batch.rows)
+            self._enqueue_record(JournalRecord(number, name, batch.columns, count, body, time.monotonic()))
             self._metrics.writes.labels(name, "analytical").inc(count)
-        _answer(turn, problem)
+        _resolve_callers(batch, problem)
 
-    def _take(self, record: JournalRecord) -> None:
+    def _enqueue_record(self, record: JournalRecord) -> None:
         self._waiting.append(record)
         self._waiting_rows += record.count
         self._waiting_bytes += len(record.body)
@@ -254,7 +254,7 @@ class WriteBehind:
         for journal in (*self._old, self._journal):
             await self._recover(journal)
             while self._waiting and journal is not self._journal:
-                await self._flush_some(journal)
+                await self._flush_batch(journal)
             if journal is not self._journal:
                 await asyncio.to_thread(journal.close)
         self._old.clear()
@@ -267,16 +267,16 @@ class WriteBehind:
                 self._wake.clear()
                 await self._wake.wait()
             if self._waiting_rows < BATCH_ROWS and not self._is_closing and not self._draining:
-                await self._gather()
-            await self._flush_some(self._journal)
+                await self._wait_for_batch()
+            await self._flush_batch(self._journal)
 
-    async def _gather(self) -> None:
+    async def _wait_for_batch(self) -> None:
         """Wait for a full batch, until the oldest row is BATCH_SECONDS old."""
         self._wake.clear()
-        left = BATCH_SECONDS - (time.monotonic() - self._waiting[0].arrived_at)
-        if left > 0:
+        seconds_left = BATCH_SECONDS - (time.monotonic() - self._waiting[0].arrived_at)
+        if seconds_left > 0:
             with suppress(TimeoutError):
-                async with asyncio.timeout(left):
+                async with asyncio.timeout(seconds_left):
                     await self._wake.wait()
 
     async def _recover(self, journal: WriteJournal) -> None:
@@ -284,7 +284,7 @@ class WriteBehind:
         for number, payload in await asyncio.to_thread(lambda: list(journal.recover())):
             if number > position:
                 dataset, columns, count, body = decode(payload)
-                self._take(JournalRecord(number, dataset, tuple(columns), count, body, time.monotonic()))
+                self._enqueue_record(JournalRecord(number, dataset, tuple(columns), count, body, time.monotonic()))
         journal.advance_to(position)
 
     async def _learn_shapes(self) -> None:
@@ -294,7 +294,7 @@ class WriteBehind:
                 with suppress(errors.TieringError):  # not installed; a write to it reports the error
                     await self._directory.shape(dataset, FLUSH_SECONDS)
 
-    async def _flush_some(self, journal: WriteJournal) -> None:
+    async def _flush_batch(self, journal: WriteJournal) -> None:
         """Flush one batch from the backlog."""
         records: list[JournalRecord] = []
         rows = size = 0
@@ -303,7 +303,7 @@ class WriteBehind:
                 break
             records.append(record)
             rows, size = rows + record.count, size + len(record.body)
-        self._note()
+        self._update_metrics()
         await self._flushing.put(journal, records)
         if len(records) == len(self._waiting):
             await self._flushing.wait_for_cache()
@@ -315,9 +315,9 @@ class WriteBehind:
             self._has_capacity.set()
         if journal.is_long:
             await asyncio.to_thread(journal.release, records[-1].number)
-        self._note()
+        self._update_metrics()
 
-    def _note(self) -> None:
+    def _update_metrics(self) -> None:
         self._metrics.journal_rows.set(self._waiting_rows)
         age = time.monotonic() - self._waiting[0].arrived_at if self._waiting else 0.0
         self._metrics.journal_seconds.set(age)
@@ -351,9 +351,9 @@ class WriteBehind:
             await asyncio.to_thread(journal.close)
 
 
-def _payload(turn: _WriteBatch, body: bytes) -> bytes:
+def _encode_record(batch: _WriteBatch, body: bytes) -> bytes:
     """Encode a journal record."""
-    return encode([turn.dataset.name, turn.columns, len(turn.rows), body])
+    return encode([batch.dataset.name, batch.columns, len(batch.rows), body])
 
 
 def _as_values(dataset: Dataset, rows: Sequence[Row]) -> tuple[tuple[str, ...], list[Any]]:
@@ -370,8 +370,8 @@ def _as_values(dataset: Dataset, rows: Sequence[Row]) -> tuple[tuple[str, ...], 
     return columns, [tuple(map(row.get, columns)) for row in rows]
 
 
-def _answer(turn: _WriteBatch, problem: errors.TieringError | None) -> None:
-    for _, caller in turn.callers:
+def _resolve_callers(batch: _WriteBatch, problem: errors.TieringError | None) -> None:
+    for _, caller in batch.callers:
         if not caller.done():  # otherwise it was cancelled
             if problem is None:
                 caller.set_result(None)

@@ -12,7 +12,7 @@ from typing import Any
 from tiering import errors
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
-from tiering.deletion.plan import Deleted, Selected, Span, table_time
+from tiering.deletion.plan import Deleted, SelectedKeys, Span, table_time
 from tiering.model import Dataset, Form
 from tiering.model.document_time import instant_of
 from tiering.model.table_time import has_wall_clock, on_clock, time_of
@@ -57,27 +57,29 @@ class Deleter:
         if not await self._flush(seconds):
             raise errors.TimedOut("delete from", name, "earlier analytical writes are still buffered", "Retry.")
 
-        def find(span: Span | None) -> Selected:
+        def find(span: Span | None) -> SelectedKeys:
             first, last = (max(begin, span[0]), min(end, span[1])) if span else (begin, end)
-            return asyncio.run_coroutine_threadsafe(self._find(dataset, first, last, where, seconds), loop).result()
+            return asyncio.run_coroutine_threadsafe(
+                self._find_keys(dataset, first, last, where, seconds), loop
+            ).result()
 
-        def work(stores: Stores) -> Deleted:
-            selection, now = api.select(stores, dataset, find), datetime.now(UTC)
+        def run_delete(stores: Stores) -> Deleted:
+            selection, now = api.select_rows(stores, dataset, find), datetime.now(UTC)
             if dry_run:
                 api.require_unprotected(stores, selection, now)
                 return selection.summary()
             return api.delete(stores, selection, now, f"access on {socket.gethostname()}", reason)
 
-        task = asyncio.ensure_future(self._blocking.write(work))
+        task = asyncio.ensure_future(self._blocking.write(run_delete))
         if not (await asyncio.wait([task], timeout=seconds))[0]:
             task.add_done_callback(_log_late_failure)
             hint = "The delete continues. Repeat the call to wait for it and to delete what is left."
             raise errors.TimedOut("delete from", name, f"not done within {seconds:g} s", hint)
         return task.result()
 
-    async def _find(
+    async def _find_keys(
         self, dataset: Dataset, begin: datetime, end: datetime, where: Mapping[str, Any] | None, seconds: float
-    ) -> Selected:
+    ) -> SelectedKeys:
         """Read the keys. They are encoded as they are consumed, which is outside the event loop."""
         time, is_documents = dataset.time_column, dataset.form is Form.DOCUMENTS
         key = ("_id", time) if is_documents else dataset.key
@@ -89,10 +91,12 @@ class Deleter:
 
             return ((raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
         types = list(map((await self._directory.shape(dataset, seconds)).type_of, key))
-        return _keys(rows, key, types, dataset)
+        return _encode_keys(rows, key, types, dataset)
 
 
-def _keys(rows: Sequence[Mapping[str, Any]], key: Sequence[str], types: Sequence[str], dataset: Dataset) -> Selected:
+def _encode_keys(
+    rows: Sequence[Mapping[str, Any]], key: Sequence[str], types: Sequence[str], dataset: Dataset
+) -> SelectedKeys:
     lines = encode_rows([[row[name] for name in key] for row in rows], types, key).split(b"\n") if rows else []
     yield from zip(lines, (table_time(time_of(dataset, row[dataset.time_column])) for row in rows), strict=False)
 

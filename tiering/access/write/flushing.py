@@ -95,7 +95,7 @@ class JournalFlusher:
 
         Cache invalidation overlaps with the next batch. `wait_for_cache` waits for it.
         """
-        position, parts = records[-1].number, _joined(records)
+        position, parts = records[-1].number, _merge_records(records)
         try:
             await with_retries(lambda: self._store(parts, journal.name, position))
         except errors.TieringError:
@@ -105,7 +105,7 @@ class JournalFlusher:
             await with_retries(lambda: self._store([], journal.name, position))
         await self.wait_for_cache()
         outdated, self._outdated = self._outdated, set()
-        self._forgetting = asyncio.get_running_loop().create_task(self._forget(parts, outdated))
+        self._forgetting = asyncio.get_running_loop().create_task(self._invalidate_cache(parts, outdated))
 
     async def wait_for_cache(self) -> None:
         """Wait until the cache keys of all written rows are invalidated."""
@@ -113,7 +113,7 @@ class JournalFlusher:
             await self._forgetting
             self._forgetting = None
 
-    async def _forget(self, parts: Sequence[JournalRecord], outdated: set[str]) -> None:
+    async def _invalidate_cache(self, parts: Sequence[JournalRecord], outdated: set[str]) -> None:
         try:
             affected = {text for part in parts for text in await self._affected_keys(part)}
             await self._cache.forget_many(list(affected | outdated))
@@ -145,13 +145,13 @@ class JournalFlusher:
             await with_retries(lambda: self._store([part], journal.name, None))
         except errors.TieringError as exc:
             if part.count > 1 and not isinstance(exc, errors.NotFound | errors.SchemaMismatch):
-                for half in _halves(part):
+                for half in _split_record(part):
                     await self._store_or_reject(journal, half)
                 return
             log.error("rows of %s were rejected and saved in %s/rejected.jsonl: %s", part.dataset, journal.name, exc)
             lines = [
                 json.dumps({"dataset": part.dataset, "problem": exc.cause, "row": row}, default=str)
-                for row in _rows(part)
+                for row in _decode_rows(part)
             ]
             await asyncio.to_thread(journal.keep_rejected, "\n".join(lines))
             self._metrics.rejected.inc(part.count)
@@ -170,7 +170,7 @@ class JournalFlusher:
         return affected_key_texts(dataset, shape.key, list(map(shape.type_of, shape.key)), part.columns, part.body)
 
 
-def _joined(records: Sequence[JournalRecord]) -> list[JournalRecord]:
+def _merge_records(records: Sequence[JournalRecord]) -> list[JournalRecord]:
     """Concatenate records that one COPY can write, preserving the order within each dataset."""
     runs: list[list[JournalRecord]] = []
     latest: dict[str, list[JournalRecord]] = {}
@@ -188,7 +188,7 @@ def _joined(records: Sequence[JournalRecord]) -> list[JournalRecord]:
     ]
 
 
-def _halves(part: JournalRecord) -> tuple[JournalRecord, JournalRecord]:
+def _split_record(part: JournalRecord) -> tuple[JournalRecord, JournalRecord]:
     middle = part.count // 2
     if part.columns:
         bodies = split_lines(part.body, middle)
@@ -198,7 +198,7 @@ def _halves(part: JournalRecord) -> tuple[JournalRecord, JournalRecord]:
     return replace(part, count=middle, body=bodies[0]), replace(part, count=part.count - middle, body=bodies[1])
 
 
-def _rows(part: JournalRecord) -> list[dict[str, Any]]:
+def _decode_rows(part: JournalRecord) -> list[dict[str, Any]]:
     if not part.columns:
         return unpack_documents(part.body)
     return [dict(zip(part.columns, row, strict=True)) for row in zip(*decode_columns(part.body), strict=True)]

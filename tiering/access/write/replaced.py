@@ -25,9 +25,9 @@ class ReplacedDocuments:
         """Return the keys that list the stored versions of these documents. Raises like `AsyncDocuments.find`."""
         if dataset.name not in LISTED_DOCUMENTS:
             return []
-        where, fields = {"_id": {"$in": [one["_id"] for one in documents]}}, [*KEY_INPUTS, dataset.time_column]
-        found = await self._hot.find(dataset.hot_collection, where, seconds=seconds, fields=fields)
-        if len(found) < len(documents):
+        where, fields = {"_id": {"$in": [doc["_id"] for doc in documents]}}, [*KEY_INPUTS, dataset.time_column]
+        versions = await self._hot.find(dataset.hot_collection, where, seconds=seconds, fields=fields)
+        if len(versions) < len(documents):
             with suppress(errors.TransientError, errors.AccessDenied):
-                found += await self._warm.find(f"warm_{dataset.name}", where, seconds=WARM_SECONDS, fields=fields)
-        return [key for stored in found for key in affected_keys(dataset, stored)]
+                versions += await self._warm.find(f"warm_{dataset.name}", where, seconds=WARM_SECONDS, fields=fields)
+        return [key for version in versions for key in affected_keys(dataset, version)]

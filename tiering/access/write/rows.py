@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from tiering.access.directory import missing_key
+from tiering.access.directory import missing_key_error
 from tiering.access.invalidation import Row, row_key
 from tiering.model import Dataset
 
 
-def by_columns(dataset: Dataset, key: Sequence[str], rows: Sequence[Row]) -> list[Sequence[Row]]:
+def group_by_columns(dataset: Dataset, key: Sequence[str], rows: Sequence[Row]) -> list[Sequence[Row]]:
     """Group rows by the columns that they name, so that no row sets a column that it omits.
 
     If there are several groups, rows of one key are combined first, so the order of the groups does not matter.
@@ -18,15 +18,15 @@ def by_columns(dataset: Dataset, key: Sequence[str], rows: Sequence[Row]) -> lis
     Raises:
         PermanentError: a row lacks its key.
     """
-    first = rows[0].keys()
-    if all(row.keys() == first for row in rows):
+    first_columns = rows[0].keys()
+    if all(row.keys() == first_columns for row in rows):
         return [rows]
-    combined: dict[str, dict[str, Any]] = {}
+    rows_by_key: dict[str, dict[str, Any]] = {}
     for row in rows:
         if missing := [name for name in key if row.get(name) is None]:
-            raise missing_key(dataset, missing)
-        combined.setdefault(row_key(dataset.name, key, row).text, {}).update(row)
+            raise missing_key_error(dataset, missing)
+        rows_by_key.setdefault(row_key(dataset.name, key, row).text, {}).update(row)
     groups: dict[frozenset[str], list[Row]] = {}
-    for row in combined.values():
+    for row in rows_by_key.values():
         groups.setdefault(frozenset(row), []).append(row)
     return list(groups.values())

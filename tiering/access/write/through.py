@@ -25,7 +25,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.codec import encode_row
-from tiering.access.directory import DatasetDirectory, TableShape, missing_key
+from tiering.access.directory import DatasetDirectory, TableShape, missing_key_error
 from tiering.access.invalidation import Row, affected_keys, row_key
 from tiering.access.metrics import ClientMetrics
 from tiering.access.plan.keys import Key
@@ -34,9 +34,9 @@ from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
 from tiering.access.stores.cache.trust import CacheTrust
 from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_documents
-from tiering.access.stores.postgres import AsyncPostgres, quoted
+from tiering.access.stores.postgres import AsyncPostgres, quote_name
 from tiering.access.write.replaced import ReplacedDocuments
-from tiering.access.write.rows import by_columns
+from tiering.access.write.rows import group_by_columns
 from tiering.model import Dataset
 from tiering.stores.postgres.copy.text import require_unambiguous
 
@@ -97,33 +97,37 @@ class WriteThrough:
         key = shape.key if shape is not None else ("_id",)
         for row in rows:
             if missing := [name for name in key if row.get(name) is None]:
-                raise missing_key(dataset, missing)
+                raise missing_key_error(dataset, missing)
             for name, pg_type in shape.columns if shape else ():
                 require_unambiguous(row.get(name), name, pg_type)
         await self._directory.require_complete_rows(dataset, rows, seconds)
         if shape is not None:  # that check may have found a dropped column
             shape = await self._directory.shape(dataset, seconds)
-        own = [row_key(dataset.name, key, row) for row in rows]
-        others = dict.fromkeys(k for row in rows for k in affected_keys(dataset, row))
-        if len(own) + len(others) > FENCED_MAX:
+        row_keys = [row_key(dataset.name, key, row) for row in rows]
+        other_keys = dict.fromkeys(k for row in rows for k in affected_keys(dataset, row))
+        if len(row_keys) + len(other_keys) > FENCED_MAX:
             hint = "Write smaller batches, or use mode='analytical'."
             raise errors.PermanentError("write", dataset.name, f"more than {FENCED_MAX} keys at once", hint)
         if shape is None:
-            others |= dict.fromkeys(await self._replaced.keys_of(dataset, rows, seconds))
+            other_keys |= dict.fromkeys(await self._replaced.keys_of(dataset, rows, seconds))
         token, epoch, began = new_token(), self._trust.epoch, time.monotonic()
         # The statement may wait the whole budget for a connection, and only then run.
         fence_seconds = max(FENCE_SECONDS, seconds + STATEMENT_SECONDS + 1)
-        is_fenced = await self._fence([k.text for k in (*own, *others)], token, fence_seconds)
+        is_fenced = await self._fence([k.text for k in (*row_keys, *other_keys)], token, fence_seconds)
         try:
-            stored = await self._store(dataset, shape, rows, seconds)
+            stored_rows = await self._store(dataset, shape, rows, seconds)
         except errors.TieringError as exc:
             if is_fenced and not isinstance(exc, errors.StoreUnavailable):
                 # The database rejected the rows, so nothing was written.
                 await self._unfence(
-                    [self._replacement(cache_key, None, epoch) for cache_key in dict.fromkeys((*own, *others))], token
+                    [
+                        self._replacement(cache_key, None, epoch)
+                        for cache_key in dict.fromkeys((*row_keys, *other_keys))
+                    ],
+                    token,
                 )
             raise
-        values: dict[Key, Row | None] = {**dict.fromkeys(others), **dict(zip(own, stored, strict=True))}
+        values: dict[Key, Row | None] = {**dict.fromkeys(other_keys), **dict(zip(row_keys, stored_rows, strict=True))}
         if is_fenced:
             replacements = [self._replacement(cache_key, row, epoch) for cache_key, row in values.items()]
             if time.monotonic() - began > SAFE_SECONDS or not self._cache.unfence_soon(token, replacements, began):
@@ -173,9 +177,9 @@ class WriteThrough:
         self, dataset: Dataset, shape: TableShape | None, rows: Sequence[Row], seconds: float
     ) -> Sequence[Row | None]:
         if shape is None:
-            stored = unpack_documents(pack_documents(rows))  # as a read returns them: UTC, to the millisecond
+            stored_rows = unpack_documents(pack_documents(rows))  # as a read returns them: UTC, to the millisecond
             await self._documents.put(dataset.hot_collection, rows, seconds=seconds, may_exist=True)
-            return stored
+            return stored_rows
         try:
             return await self._insert(dataset, shape, rows, seconds)
         except errors.SchemaMismatch:
@@ -187,23 +191,23 @@ class WriteThrough:
     ) -> list[Row | None]:
         """Upsert rows and return them as stored; None for a row that a trigger suppressed."""
         if len(rows) == 1:
-            (statement,) = self._upserts(dataset.name, shape, rows)
-            stored = await self._hot.run(
+            (statement,) = self._build_upserts(dataset.name, shape, rows)
+            stored_rows = await self._hot.run(
                 lambda connection: connection.fetch(*statement), seconds, "write", dataset.name
             )
-            return [dict(stored[0]) if stored else None]
-        groups = by_columns(dataset, shape.key, rows)
-        statements = [statement for group in groups for statement in self._upserts(dataset.name, shape, group)]
+            return [dict(stored_rows[0]) if stored_rows else None]
+        groups = group_by_columns(dataset, shape.key, rows)
+        statements = [statement for group in groups for statement in self._build_upserts(dataset.name, shape, group)]
 
         async def write(connection: Any) -> list[Any]:
             async with connection.transaction() if len(statements) > 1 else nullcontext():
                 return [row for statement in statements for row in await connection.fetch(*statement)]
 
-        stored = await self._hot.run(write, seconds, "write", dataset.name)
-        by_key = {row_key(dataset.name, shape.key, row): dict(row) for row in stored}
+        stored_rows = await self._hot.run(write, seconds, "write", dataset.name)
+        by_key = {row_key(dataset.name, shape.key, row): dict(row) for row in stored_rows}
         return [by_key.get(row_key(dataset.name, shape.key, row)) for row in rows]
 
-    def _upserts(self, dataset: str, shape: TableShape, rows: Sequence[Row]) -> list[tuple[Any, ...]]:
+    def _build_upserts(self, dataset: str, shape: TableShape, rows: Sequence[Row]) -> list[tuple[Any, ...]]:
         """Build the statements, with their parameters, for rows that name the same columns."""
         columns = tuple(rows[0])
         if len(rows) == 1 or _has_arrays(shape, rows):
@@ -215,24 +219,24 @@ class WriteThrough:
     def _statement(self, dataset: str, shape: TableShape, columns: tuple[str, ...], is_one: bool) -> str:
         built_for, statement = self._statements.get((dataset, columns, is_one), (None, ""))
         if built_for is not shape:
-            statement = upsert(self._directory.dataset(dataset).hot_table, shape, columns, is_one)
+            statement = upsert_statement(self._directory.dataset(dataset).hot_table, shape, columns, is_one)
             self._statements[dataset, columns, is_one] = shape, statement
         return statement
 
 
-def upsert(table: str, shape: TableShape, columns: Sequence[str], is_one: bool) -> str:
+def upsert_statement(table: str, shape: TableShape, columns: Sequence[str], is_one: bool) -> str:
     """Build an upsert by primary key that returns the stored rows."""
-    listed = ", ".join(map(quoted, columns))
-    parameters = [f"${place}::{_unlimited(shape.type_of(name))}" for place, name in enumerate(columns, 1)]
+    names = ", ".join(map(quote_name, columns))
+    parameters = [f"${place}::{_widest_type(shape.type_of(name))}" for place, name in enumerate(columns, 1)]
     if is_one:
         source = f"VALUES ({', '.join(parameters)})"
     else:
         source = f"SELECT * FROM unnest({', '.join(f'{parameter}[]' for parameter in parameters)})"
-    changed = [name for name in columns if name not in shape.key] or list(shape.key[:1])
-    sets = ", ".join(f"{quoted(name)} = EXCLUDED.{quoted(name)}" for name in changed)
-    conflict = ", ".join(map(quoted, shape.key))
+    updated_columns = [name for name in columns if name not in shape.key] or list(shape.key[:1])
+    assignments = ", ".join(f"{quote_name(name)} = EXCLUDED.{quote_name(name)}" for name in updated_columns)
+    conflict = ", ".join(map(quote_name, shape.key))
     return (
-        f"INSERT INTO {quoted(*table.split('.'))} ({listed}) {source} ON CONFLICT ({conflict}) DO UPDATE SET {sets} "
+        f"INSERT INTO {quote_name(*table.split('.'))} ({names}) {source} ON CONFLICT ({conflict}) DO UPDATE SET {assignments} "
         "RETURNING *"
     )
 
@@ -243,7 +247,7 @@ def _has_arrays(shape: TableShape, rows: Sequence[Row]) -> bool:
     return in_column or any(isinstance(value, list | tuple) for row in rows for value in row.values())
 
 
-def _unlimited(pg_type: str) -> str:
+def _widest_type(pg_type: str) -> str:
     """Return the widest type of a kind, and so leave every limit to the assignment to the column.
 
     A cast would truncate a string in silence, or round a number for a column that has been widened since.

@@ -18,9 +18,9 @@ from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.files.restore import check, restore
+from tiering.backup.files.restore import check_restored_files, restore_snapshot
 from tiering.backup.files.take import SnapshotSources
-from tiering.backup.files.take import backup as take_backup
+from tiering.backup.files.take import take_snapshot as take_backup
 from tiering.backup.interface import (
     LATEST,
     Details,
@@ -37,7 +37,7 @@ from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
 from tiering.model.recovery import Defect
 from tiering.model.text import plural
 from tiering.policy.instants import parse_instant
-from tiering.policy.usage import files_named
+from tiering.policy.usage import referenced_files
 from tiering.settings import ENV_FILE, Settings, read_policies, read_text
 from tiering.stores.postgres.connection import Postgres
 from tiering.stores.servers.schema_shapes import postgres_shape
@@ -58,11 +58,11 @@ CONFIGURATION_FILES = (
 )
 """Patterns relative to the project directory. Missing files are skipped."""
 
-OWN = "installation/"
-OWN_FILES = ("prefect.yaml", "deployments/automations.yaml")
+INSTALLATION_PREFIX = "installation/"
+INSTALLATION_FILES = ("prefect.yaml", "deployments/automations.yaml")
 """With `.env`, the files of the working directory that override shipped ones. A snapshot has them under OWN."""
 
-_TAKEN = (("project",), ("servers",), ("installation",), ("elsewhere",), ("policies.yaml",))
+_RESERVED_PATHS = (("project",), ("servers",), ("installation",), ("elsewhere",), ("policies.yaml",))
 
 _NEVER_SAVED = re.compile(r"\b(TIERING_(BACKUP(_S3_ACCESS|_S3_SECRET)?|EVIDENCE)_KEY|AWS_\w+)\s*=", re.IGNORECASE)
 """Whoever can read one backup must not get the keys to the others, or the key that signs drill reports."""
@@ -72,31 +72,31 @@ class FileBackups(StoreBackups):
     """The snapshots of a set of files. Destinations are directories."""
 
     @abstractmethod
-    def collect(self, settings: Settings) -> SnapshotSources:
+    def collect_sources(self, settings: Settings) -> SnapshotSources:
         """Return the files to back up."""
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
         return take_backup(
-            self.catalogue, self.store, self.collect(settings), now, source=self.source, progress=progress
+            self.catalogue, self.store, self.collect_sources(settings), now, source=self.source, progress=progress
         )
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Restore to a temporary directory, read it, and compare it with the snapshot's digest."""
-        with self.catalogue.checking(backup, BackupState.PROVEN, now) as details, self._scratch() as into:
-            done = restore(self.catalogue.vault, backup, into, outside_links=True)
-            check(backup, into)
-            details.update(files=done.files, bytes=done.size_bytes)
+        with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, self._open_scratch_dir() as into:
+            result = restore_snapshot(self.catalogue.vault, backup, into, outside_links=True)
+            check_restored_files(backup, into)
+            details.update(files=result.files, bytes=result.size_bytes)
         return details
 
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
         at = None if request.to == LATEST else parse_instant(request.to)
-        backup = (self.catalogue.entry(request.backup_id) if request.backup_id else self.newest(at)).backup
-        done = restore(self.catalogue.vault, backup, Path(request.into), progress=request.progress)
-        text = f"{plural(done.files, 'file')} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
-        skipped = ", ".join(done.left_out[:5])
+        backup = (self.catalogue.entry(request.backup_id) if request.backup_id else self.newest_entry(at)).backup
+        result = restore_snapshot(self.catalogue.vault, backup, Path(request.into), progress=request.progress)
+        text = f"{plural(result.files, 'file')} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
+        skipped = ", ".join(result.left_out[:5])
         if skipped:
             text += f"; skipped symbolic links that point outside the directory: {skipped}"
         return RestoreResult(text)
@@ -104,8 +104,8 @@ class FileBackups(StoreBackups):
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         """An existing directory is moved aside, not overwritten."""
-        backup_id, previous_contents = self.newest(at).backup.backup_id, None
-        if occupant := self.occupant(place):
+        backup_id, previous_contents = self.newest_entry(at).backup.backup_id, None
+        if occupant := self.describe_contents(place):
             if not is_approved:
                 hint = "Choose an empty directory, or approve replacing this one."
                 raise HeldError("recover", place, f"it is {occupant}", hint)
@@ -114,30 +114,30 @@ class FileBackups(StoreBackups):
         return replace(result, previous_contents=previous_contents)
 
     @override
-    def occupant(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str:
         count = len(list(Path(place).iterdir())) if Path(place).is_dir() else 0
         return f"a directory with {plural(count, 'entry', 'entries')}" if count else ""
 
     @override
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
-        backup = self.newest(at).backup
-        with self._scratch() as into:
-            done = restore(self.catalogue.vault, backup, into, outside_links=True)
-            facts = {"files": done.files, "bytes": done.size_bytes, "torn": len(done.torn)}
+        backup = self.newest_entry(at).backup
+        with self._open_scratch_dir() as into:
+            result = restore_snapshot(self.catalogue.vault, backup, into, outside_links=True)
+            facts = {"files": result.files, "bytes": result.size_bytes, "torn": len(result.torn)}
             yield RestoredStore(self.store, self.source, backup.began_at, SecretStr(""), into, backup.backup_id, facts)
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
         assert restored.directory is not None
         try:
-            check(self.catalogue.entry(restored.backup_id).backup, restored.directory)
+            check_restored_files(self.catalogue.entry(restored.backup_id).backup, restored.directory)
         except VerificationError as exc:
             return (Defect("wrong_files", self.subject, str(exc)),)
         return ()
 
     @contextmanager
-    def _scratch(self) -> Iterator[Path]:
+    def _open_scratch_dir(self) -> Iterator[Path]:
         with temporary_directory("tiering-files-", self.scratch_dir) as parent:
             yield Path(parent) / "restored"
 
@@ -148,7 +148,7 @@ class ApplicationDataBackups(FileBackups):
     store = StoreName.APPLICATION_DATA
 
     @override
-    def collect(self, settings: Settings) -> SnapshotSources:
+    def collect_sources(self, settings: Settings) -> SnapshotSources:
         assert settings.app_data_dir is not None  # otherwise the store has no source
         return SnapshotSources({"": settings.app_data_dir})
 
@@ -163,7 +163,7 @@ class ConfigurationBackups(FileBackups):
     store = StoreName.CONFIGURATION
 
     @override
-    def collect(self, settings: Settings) -> SnapshotSources:
+    def collect_sources(self, settings: Settings) -> SnapshotSources:
         urls = {"hot": settings.hot_pg_url, "warm": settings.warm_pg_url}
         with ExitStack() as stack:
             databases = {}
@@ -171,25 +171,25 @@ class ConfigurationBackups(FileBackups):
                 name = "main" if settings.is_one_database else tier
                 databases[name] = stack.enter_context(closing(Postgres(url, f"{tier} PostgreSQL")))
             sources = collect_configuration(Path(PROJECT), settings.policies, databases, settings.redis_url)
-        own = {OWN + name: Path(name) for name in OWN_FILES if Path(name).is_file()}
-        env = {f"{OWN}{ENV_FILE}": _saved_env(read_text(ENV_FILE))} if ENV_FILE.exists() else {}
-        return SnapshotSources({**sources.trees, **own}, {**sources.texts, **env})
+        overrides = {INSTALLATION_PREFIX + name: Path(name) for name in INSTALLATION_FILES if Path(name).is_file()}
+        env = {f"{INSTALLATION_PREFIX}{ENV_FILE}": _env_without_keys(read_text(ENV_FILE))} if ENV_FILE.exists() else {}
+        return SnapshotSources({**sources.trees, **overrides}, {**sources.texts, **env})
 
 
-def place_of_named(name: str) -> str:
+def snapshot_path_of(name: str) -> str:
     """Return the path in a snapshot of a file that the policy names: beside `policies.yaml`, unless it leads away."""
     path = PurePosixPath(name)
-    is_beside = not (path.is_absolute() or ".." in path.parts or path.parts[:1] in _TAKEN)
+    is_beside = not (path.is_absolute() or ".." in path.parts or path.parts[:1] in _RESERVED_PATHS)
     return str(path) if is_beside else f"elsewhere/{quote(name, safe='')}"
 
 
-def _named_by(policies: Path) -> list[str]:
+def _files_named_by(policies: Path) -> list[str]:
     with suppress(PolicyError):  # a broken policy file is backed up as it is
-        return files_named(read_policies(policies), str(policies))
+        return referenced_files(read_policies(policies), str(policies))
     return []
 
 
-def _saved_env(text: str) -> bytes:
+def _env_without_keys(text: str) -> bytes:
     """Remove the keys from the text of `.env`, also where they are commented out."""
     entries = (entry.original.string for entry in parse_stream(io.StringIO(text)))
     return "".join(entry for entry in entries if not _NEVER_SAVED.search(entry)).encode()
@@ -212,9 +212,9 @@ def collect_configuration(
     files = {path for pattern in CONFIGURATION_FILES for path in root.glob(pattern) if path.is_file()}
     trees = {f"project/{path.relative_to(root).as_posix()}": path for path in sorted(files)}
     trees["policies.yaml"] = policies
-    for name in _named_by(policies):
+    for name in _files_named_by(policies):
         if (path := policies.parent / name).is_file():  # lint reports a missing one
-            trees[place_of_named(name)] = path.resolve()
+            trees[snapshot_path_of(name)] = path.resolve()
     texts: dict[str, bytes] = {}
     for name, database in databases.items():
         texts[f"servers/postgresql-{name}.conf"] = postgres_settings(database)

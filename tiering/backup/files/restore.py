@@ -8,7 +8,7 @@ from pathlib import Path
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.files.take import SnapshotSources, digest_of, list_of, read_nodes
+from tiering.backup.files.take import SnapshotSources, read_nodes, read_snapshot_listing, tree_digest
 from tiering.backup.stores.file_tree import FILE, TreeWriter
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import VerificationError
@@ -30,7 +30,7 @@ class RestoredFiles:
     torn: tuple[str, ...]
 
 
-def restore(
+def restore_snapshot(
     vault: Vault,
     backup: Backup,
     into: Path,
@@ -47,29 +47,29 @@ def restore(
         CorruptCopy: a chunk is damaged. The files written so far are correct, but the restore is incomplete.
         StoreFull: the disk is full.
     """
-    table, listed = list_of(vault, backup)
+    table, entries = read_snapshot_listing(vault, backup)
     with TreeWriter(into) as tree, ChunkReader(vault, table) as reader:
-        for item in listed:
-            tree.add(item.node, reader.read(item.pieces))
-            progress(item.node.size, item.node.path)
-        left_out = tree.finish(outside_links=outside_links)
-    files = [item.node for item in listed if item.node.kind == FILE]
-    torn = tuple(node.path for node in files if node.is_torn)
-    return RestoredFiles(len(files), sum(node.size for node in files), tuple(left_out), torn)
+        for entry in entries:
+            tree.add(entry.node, reader.read(entry.pieces))
+            progress(entry.node.size, entry.node.path)
+        skipped_links = tree.finish(outside_links=outside_links)
+    files = [entry.node for entry in entries if entry.node.kind == FILE]
+    torn_paths = tuple(node.path for node in files if node.is_torn)
+    return RestoredFiles(len(files), sum(node.size for node in files), tuple(skipped_links), torn_paths)
 
 
 def read_files(vault: Vault, backup: Backup, paths: Collection[str]) -> dict[str, bytes]:
     """Read some small files of a snapshot, by path. Those that it does not have are left out."""
-    table, listed = list_of(vault, backup)
+    table, entries = read_snapshot_listing(vault, backup)
     with ChunkReader(vault, table) as reader:
-        wanted = (item for item in listed if item.node.kind == FILE and item.node.path in paths)
-        return {item.node.path: b"".join(reader.read(item.pieces)) for item in wanted}
+        wanted_entries = (entry for entry in entries if entry.node.kind == FILE and entry.node.path in paths)
+        return {entry.node.path: b"".join(reader.read(entry.pieces)) for entry in wanted_entries}
 
 
-def check(backup: Backup, directory: Path) -> None:
+def check_restored_files(backup: Backup, directory: Path) -> None:
     """Read a restored directory, and raise VerificationError if its digest differs from the snapshot's."""
     nodes = read_nodes(SnapshotSources({"": directory}))
-    if digest_of(nodes) != backup.facts["digest"]:
+    if tree_digest(nodes) != backup.facts["digest"]:
         files = sum(node.kind == FILE for node in nodes)
         cause = f"the restored files differ from the snapshot: found {files}, expected {backup.facts['files']}"
         raise VerificationError("check", backup.backup_id, cause, "Choose another backup: `tiering backups`.")

@@ -21,8 +21,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import ChunkRange, ChunkWriter, corrupt_chunks, place_of, put_list, read_list, unique
-from tiering.backup.stores.file_tree import DIRECTORY, FILE, RetryingReader, TreeNode, walk
+from tiering.backup.chunks import (
+    ChunkRange,
+    ChunkWriter,
+    chunk_prefix,
+    corrupt_chunks,
+    put_listing,
+    read_listing,
+    unique_objects,
+)
+from tiering.backup.stores.file_tree import DIRECTORY, FILE, RetryingReader, TreeNode, walk_tree
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import CorruptCopy
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
@@ -52,7 +60,7 @@ class SnapshotEntry:
     pieces: tuple[ChunkRange, ...] = ()
 
 
-def backup(
+def take_snapshot(
     catalogue: Catalogue, store: StoreName, sources: SnapshotSources, now: datetime, *, source: str = "main",
     progress: Progress = no_progress,
 ) -> Backup:  # fmt: skip
@@ -66,50 +74,50 @@ def backup(
     backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{store}/{source}/{backup_id}/"
     with catalogue.lease(store, source, backup_id, now):
-        entries = catalogue.readable(store, source)
-        writer = ChunkWriter(catalogue.vault, place_of(store, source), corrupt_chunks(catalogue, entries))
-        reading = SourceStream(sources, progress)
-        writer.put(reading.blocks())
-        located = writer.locate([(begin, node.size) for begin, node in reading.nodes])
+        entries = catalogue.readable_entries(store, source)
+        writer = ChunkWriter(catalogue.vault, chunk_prefix(store, source), corrupt_chunks(catalogue, entries))
+        stream = SourceStream(sources, progress)
+        writer.put(stream.blocks())
+        node_pieces = writer.locate([(begin, node.size) for begin, node in stream.nodes])
         lines = (
             [asdict(node), [astuple(piece) for piece in pieces]]
-            for (_, node), pieces in zip(reading.nodes, located, strict=True)
+            for (_, node), pieces in zip(stream.nodes, node_pieces, strict=True)
         )
-        parts = put_list(catalogue.vault, f"{prefix}{LIST}", writer.table, lines)
+        parts = put_listing(catalogue.vault, f"{prefix}{LIST}", writer.table, lines)
         facts: dict[str, object] = {
-            "files": sum(node.kind == FILE for _, node in reading.nodes),
-            "bytes": sum(node.size for _, node in reading.nodes),
+            "files": sum(node.kind == FILE for _, node in stream.nodes),
+            "bytes": sum(node.size for _, node in stream.nodes),
             "new_bytes": writer.new_bytes,
-            "digest": digest_of(node for _, node in reading.nodes),
-            "torn": reading.torn[:NAMED_MAX],
-            "torn_count": len(reading.torn),
-            "skipped": reading.skipped,
+            "digest": tree_digest(node for _, node in stream.nodes),
+            "torn": stream.torn[:NAMED_MAX],
+            "torn_count": len(stream.torn),
+            "skipped": stream.skipped,
             "list_objects": len(parts),
         }
-        taken = Backup(
+        snapshot = Backup(
             backup_id, store, source, BackupKind.FULL, None, "files", now, max(now, datetime.now(UTC)), "", "",
-            parts + unique(writer.table), facts,
+            parts + unique_objects(writer.table), facts,
         )  # fmt: skip
-        catalogue.publish(taken)
-    return taken
+        catalogue.publish(snapshot)
+    return snapshot
 
 
 def backup_if_changed(
     catalogue: Catalogue, store: StoreName, sources: SnapshotSources, now: datetime, *, source: str = "main"
 ) -> Backup | None:
     """Take a snapshot, or return None if it would equal the newest usable one."""
-    usable = [taken for taken in catalogue.backups(store, source) if not taken.is_dated_after(now)]
-    if usable and digest_of(read_nodes(sources)) == usable[-1].facts["digest"]:
+    snapshots = [snapshot for snapshot in catalogue.backups(store, source) if not snapshot.is_dated_after(now)]
+    if snapshots and tree_digest(read_nodes(sources)) == snapshots[-1].facts["digest"]:
         return None
-    return backup(catalogue, store, sources, now, source=source)
+    return take_snapshot(catalogue, store, sources, now, source=source)
 
 
 def read_nodes(sources: SnapshotSources) -> list[TreeNode]:
     """Read and hash the sources without storing anything."""
-    reading = SourceStream(sources)
-    for _ in reading.blocks():
+    stream = SourceStream(sources)
+    for _ in stream.blocks():
         pass
-    return [node for _, node in reading.nodes]
+    return [node for _, node in stream.nodes]
 
 
 class SourceStream:
@@ -135,28 +143,30 @@ class SourceStream:
         for path, root in sorted(self._sources.trees.items()):
             self._make_parents(path)
             if root.is_file():
-                yield from self._file(root, _plain(path, root.stat().st_size))
+                yield from self._read_file(root, _file_node(path, root.stat().st_size))
                 continue
-            for visited in walk(root):
-                if visited is None:
+            for entry in walk_tree(root):
+                if entry is None:
                     self.skipped += 1
                     continue
-                place, node = visited
-                here = replace(node, path="/".join(part for part in (path, node.path) if part))
+                file_path, node = entry
+                rebased_node = replace(node, path="/".join(part for part in (path, node.path) if part))
                 if node.kind == FILE:
-                    yield from self._file(place, here)
-                elif here.path not in self._made:
-                    self._made.add(here.path)
-                    self.nodes.append((self._done, here))
+                    yield from self._read_file(file_path, rebased_node)
+                elif rebased_node.path not in self._made:
+                    self._made.add(rebased_node.path)
+                    self.nodes.append((self._done, rebased_node))
         for path, text in sorted(self._sources.texts.items()):
             self._make_parents(path)
-            self.nodes.append((self._done, replace(_plain(path, len(text)), sha256=hashlib.sha256(text).hexdigest())))
+            self.nodes.append(
+                (self._done, replace(_file_node(path, len(text)), sha256=hashlib.sha256(text).hexdigest()))
+            )
             self._done += len(text)
             yield text
 
-    def _file(self, place: Path, node: TreeNode) -> Iterator[bytes]:
-        began = self._done
-        file = RetryingReader(place, node)
+    def _read_file(self, file_path: Path, node: TreeNode) -> Iterator[bytes]:
+        offset = self._done
+        file = RetryingReader(file_path, node)
         for block in file.blocks():
             self._done += len(block)
             self._progress(len(block), node.path)
@@ -165,7 +175,7 @@ class SourceStream:
             return
         if file.node.is_torn:
             self.torn.append(node.path)
-        self.nodes.append((began + file.begin, file.node))
+        self.nodes.append((offset + file.begin, file.node))
 
     def _make_parents(self, path: str) -> None:
         """Add the parent directories of a path that are not part of any tree."""
@@ -176,19 +186,19 @@ class SourceStream:
                 self.nodes.append((self._done, TreeNode(parent, DIRECTORY, 0o700, 0, 0, 0)))
 
 
-def _plain(path: str, size: int) -> TreeNode:
+def _file_node(path: str, size: int) -> TreeNode:
     return TreeNode(path, FILE, 0o600, 0, 0, 0, size)
 
 
-def digest_of(nodes: Iterable[TreeNode]) -> str:
+def tree_digest(nodes: Iterable[TreeNode]) -> str:
     """Hash a tree's paths, kinds, permissions, contents and link targets. Times and owners are excluded."""
-    described = sorted((n.path, n.kind, n.mode & 0o777 if n.kind != "link" else 0, n.sha256, n.target) for n in nodes)
-    return hashlib.sha256(json.dumps(described).encode()).hexdigest()
+    fields = sorted((n.path, n.kind, n.mode & 0o777 if n.kind != "link" else 0, n.sha256, n.target) for n in nodes)
+    return hashlib.sha256(json.dumps(fields).encode()).hexdigest()
 
 
-def list_of(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[SnapshotEntry]]:
+def read_snapshot_listing(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[SnapshotEntry]]:
     """Read a snapshot's chunk table and file list; raise CorruptCopy if they are damaged."""
-    table, lines = read_list(vault, backup)
+    table, lines = read_listing(vault, backup)
     try:
         return table, [
             SnapshotEntry(TreeNode(**node), tuple(ChunkRange(*piece) for piece in pieces)) for node, pieces in lines

@@ -14,12 +14,12 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
-from tiering.backup.lake.restore import check_tables, restore
-from tiering.backup.lake.take import backup as take_backup
-from tiering.backup.lake.take import inventory
-from tiering.backup.lake.upload import find_lost_buckets, upload
-from tiering.backup.stores.lake import pointers
-from tiering.backup.vault.opening import bucket_of
+from tiering.backup.lake.restore import check_tables, restore_in_place
+from tiering.backup.lake.take import read_inventory
+from tiering.backup.lake.take import take_inventory as take_backup
+from tiering.backup.lake.upload import find_lost_buckets, upload_inventory
+from tiering.backup.stores.lake import read_table_pointers
+from tiering.backup.vault.opening import open_bucket
 from tiering.embedded.scratch.servers import scratch_objects
 from tiering.errors import BadArgument, HeldError, NotFound, PermanentError
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
@@ -52,14 +52,14 @@ class LakeBackups(StoreBackups):
         names = {role: bucket.bucket for role, bucket in buckets.items()}
         with closing(LedgerDatabase(settings.warm_pg_url)) as warm:
             return take_backup(
-                self.catalogue, buckets, partial(pointers, warm), now, source=self.source, names=names,
+                self.catalogue, buckets, partial(read_table_pointers, warm), now, source=self.source, names=names,
                 progress=progress,
             )  # fmt: skip
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Read every table from the vault alone, starting at the catalog pointers that the backup recorded."""
-        with self.catalogue.checking(backup, BackupState.PROVEN, now) as details:
+        with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details:
             details.update(objects=check_tables(self.catalogue.vault, backup))
         return details
 
@@ -68,13 +68,15 @@ class LakeBackups(StoreBackups):
         """Objects that already exist in another object store are kept; a restore in place validates them."""
         if request.into == IN_PLACE:
             return RestoreResult(self._restore_in_place(load_settings(), request))
-        endpoint = _endpoint(request.into)
-        backup = self.newest(request.now if request.to == LATEST else parse_instant(request.to)).backup
-        if (occupant := self.occupant(request.into)) and not request.is_approved:
+        endpoint = _parse_endpoint(request.into)
+        backup = self.newest_entry(request.now if request.to == LATEST else parse_instant(request.to)).backup
+        if (contents := self.describe_contents(request.into)) and not request.is_approved:
             hint = "Choose an empty object store, or approve writing to this one."
-            raise HeldError("recover", self.redact(request.into), occupant, hint)
-        done = upload(self.catalogue.vault, backup, _buckets(backup, endpoint), progress=request.progress)
-        return RestoreResult(f"{done}, as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC")
+            raise HeldError("recover", self.redact(request.into), contents, hint)
+        result = upload_inventory(
+            self.catalogue.vault, backup, _open_recorded_buckets(backup, endpoint), progress=request.progress
+        )
+        return RestoreResult(f"{result}, as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC")
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
@@ -82,49 +84,53 @@ class LakeBackups(StoreBackups):
         if place != IN_PLACE:
             return super().recover(at, place, is_approved=is_approved)
         settings, vault = load_settings(), self.catalogue.vault
-        backup = self.newest(max(at, self.window().begins)).backup
+        backup = self.newest_entry(max(at, self.window().begins)).backup
         buckets = buckets_of(settings)
-        lost = {role: buckets[role] for role in find_lost_buckets(inventory(vault, backup)[1], buckets)}
-        done = upload(vault, backup, lost)
-        text = self._restore_in_place(settings, RestoreRequest(LATEST, place, at, is_approved), may_lack=True)
-        return RestoreResult(f"{done} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC; {text}" if done.objects else text)
+        lost_buckets = {role: buckets[role] for role in find_lost_buckets(read_inventory(vault, backup)[1], buckets)}
+        result = upload_inventory(vault, backup, lost_buckets)
+        text = self._restore_in_place(settings, RestoreRequest(LATEST, place, at, is_approved), allow_missing=True)
+        return RestoreResult(
+            f"{result} as of {backup.began_at:%Y-%m-%d %H:%M:%S} UTC; {text}" if result.objects else text
+        )
 
-    def _restore_in_place(self, settings: Settings, request: RestoreRequest, *, may_lack: bool = False) -> str:
+    def _restore_in_place(self, settings: Settings, request: RestoreRequest, *, allow_missing: bool = False) -> str:
         if request.to != LATEST:
             hint = "Restore PostgreSQL to the target first: the bucket is repaired to match the catalog stored there."
             cause = f"{request.to!r}: a restore in place supports only `{LATEST}`"
             raise BadArgument("restore", f"lake {IN_PLACE}", cause, hint)
         with closing(LedgerDatabase(settings.warm_pg_url)) as warm:
-            done = restore(
-                self.catalogue, warm, bucket_of(settings, settings.lake_bucket), source=self.source,
-                is_approved=request.is_approved, may_lack=may_lack, progress=request.progress,
+            result = restore_in_place(
+                self.catalogue, warm, open_bucket(settings, settings.lake_bucket), source=self.source,
+                is_approved=request.is_approved, allow_missing=allow_missing, progress=request.progress,
             )  # fmt: skip
-        text = f"{plural(done.objects, 'object')} of {plural(done.tables, 'table')}: {done.present} intact"
-        text += f", {done.from_versions} from older versions, {done.from_vault} from backups"
-        return text + (f"; {done.missing} more in no backup" if done.missing else "")
+        text = f"{plural(result.objects, 'object')} of {plural(result.tables, 'table')}: {result.present} intact"
+        text += f", {result.from_versions} from older versions, {result.from_vault} from backups"
+        return text + (f"; {result.missing} more in no backup" if result.missing else "")
 
     @override
-    def occupant(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str:
         if place == IN_PLACE:  # only missing objects are written without approval
             return ""
-        buckets = _buckets(self.newest().backup, _endpoint(place))
-        used = [bucket.bucket for bucket in buckets.values() if _has_objects(bucket)]
-        return f"buckets with objects: {', '.join(used)}" if used else ""
+        buckets = _open_recorded_buckets(self.newest_entry().backup, _parse_endpoint(place))
+        used_buckets = [bucket.bucket for bucket in buckets.values() if _has_objects(bucket)]
+        return f"buckets with objects: {', '.join(used_buckets)}" if used_buckets else ""
 
     @override
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
-        backup = self.newest(at).backup
+        backup = self.newest_entry(at).backup
         with scratch_objects(self.scratch_dir) as endpoint:
-            done = upload(self.catalogue.vault, backup, _buckets(backup, endpoint), with_attributes=False)
-            facts = {"objects": done.objects, "bytes": done.size_bytes, "uncopied": backup.facts["uncopied_count"]}
+            result = upload_inventory(
+                self.catalogue.vault, backup, _open_recorded_buckets(backup, endpoint), with_attributes=False
+            )
+            facts = {"objects": result.objects, "bytes": result.size_bytes, "uncopied": backup.facts["uncopied_count"]}
             facts.update(zip(("s3_url", "s3_access_key", "s3_secret_key"), endpoint, strict=True))
             yield RestoredStore(self.store, self.source, backup.began_at, SecretStr(""), None, backup.backup_id, facts)
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
         """Report objects that the backup could not copy. The contents of the others were checked on upload."""
-        _, versions = inventory(self.catalogue.vault, self.catalogue.entry(restored.backup_id).backup)
+        _, versions = read_inventory(self.catalogue.vault, self.catalogue.entry(restored.backup_id).backup)
         missing = [version for version in versions if version.is_current and version.problem]
         if not missing:
             return ()
@@ -134,10 +140,10 @@ class LakeBackups(StoreBackups):
 
 def buckets_of(settings: Settings) -> dict[str, S3Objects]:
     """Open the configured lake and files buckets, by role."""
-    return {"lake": bucket_of(settings, settings.lake_bucket), "files": bucket_of(settings, settings.files_bucket)}
+    return {"lake": open_bucket(settings, settings.lake_bucket), "files": open_bucket(settings, settings.files_bucket)}
 
 
-def _buckets(backup: Backup, endpoint: Endpoint) -> dict[str, S3Objects]:
+def _open_recorded_buckets(backup: Backup, endpoint: Endpoint) -> dict[str, S3Objects]:
     """Open, by role, the buckets that have the names recorded in a backup."""
     names: Any = backup.facts["buckets"]
     if not names:
@@ -153,10 +159,10 @@ def _has_objects(bucket: S3Objects) -> bool:
         return False
 
 
-def _endpoint(url: str) -> Endpoint:
+def _parse_endpoint(url: str) -> Endpoint:
     if "://" not in url:
         hint = f"Use {IN_PLACE}, or http://access:secret@host:port (pass it as env:NAME)."
         raise BadArgument("restore", "lake", f"{url!r} is not the URL of an object store", hint)
     parts = urlsplit(url)
-    bare = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
-    return bare, SecretStr(unquote(parts.username or "")), SecretStr(unquote(parts.password or ""))
+    bare_url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
+    return bare_url, SecretStr(unquote(parts.username or "")), SecretStr(unquote(parts.password or ""))

@@ -17,12 +17,12 @@ from typing import IO
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import LAKE, InventoryVersion, inventory
+from tiering.backup.lake.take import LAKE, InventoryVersion, read_inventory
 from tiering.backup.vault.encrypted import Vault
 from tiering.model.backup import StoreName
 from tiering.stores.lake.commit import lock_publisher
-from tiering.stores.ledger.object_checks import LiveObject, is_live, put_repair
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.object_checks import LiveObject, is_live_object, put_repair
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.limits import fetch_into
 from tiering.stores.objects.client import TIMEOUT_SECONDS
 from tiering.stores.objects.s3 import MIRRORED_ATTRIBUTES, S3Objects
@@ -59,17 +59,19 @@ class ObjectRepair:
         """Repair as many of these missing or damaged objects as possible."""
         if not objects:
             return
-        places: dict[str, Callable[[Sequence[LiveObject]], Candidates]] = {OLDER_VERSION: self._older_versions}
-        places |= {region: partial(self._mirrored, mirror) for region, mirror in self.stores.open_regions().items()}
-        places[VAULT] = self._backed_up
-        for place, search in places.items():
-            if wanted := [live for live in objects if live.location not in self.sources]:
-                for live, file, attributes in self._intact_copies(place, search(wanted)):
-                    if self.dry_run or self._put(live, file, attributes, place):
-                        self.sources[live.location] = place
+        searches: dict[str, Callable[[Sequence[LiveObject]], Candidates]] = {OLDER_VERSION: self._older_versions}
+        searches |= {
+            region: partial(self._mirror_copies, mirror) for region, mirror in self.stores.open_regions().items()
+        }
+        searches[VAULT] = self._vault_copies
+        for origin, search in searches.items():
+            if to_repair := [live for live in objects if live.location not in self.sources]:
+                for live, file, attributes in self._intact_copies(origin, search(to_repair)):
+                    if self.dry_run or self._put_copy(live, file, attributes, origin):
+                        self.sources[live.location] = origin
 
     def _intact_copies(
-        self, place: str, candidates: Candidates
+        self, origin: str, candidates: Candidates
     ) -> Iterator[tuple[LiveObject, IO[bytes], Mapping[str, str] | None]]:
         try:
             for live, download in candidates:
@@ -81,43 +83,43 @@ class ObjectRepair:
                     if hashlib.file_digest(file, "sha256").hexdigest() == live.sha256:
                         yield live, file, attributes
         except _UNREACHABLE as exc:
-            log.warning("cannot search %s for intact lake objects: %s", place, exc)
-            self.unreachable.append(place)
+            log.warning("cannot search %s for intact lake objects: %s", origin, exc)
+            self.unreachable.append(origin)
 
-    def _older_versions(self, wanted: Sequence[LiveObject]) -> Candidates:
+    def _older_versions(self, to_repair: Sequence[LiveObject]) -> Candidates:
         bucket = self.stores.objects
 
         def download(key: str, version_id: str, file: IO[bytes]) -> Mapping[str, str]:
             bucket.fetch(key, file, version_id)
             return bucket.read_attributes(key, version_id)
 
-        for live in wanted if bucket.is_versioned() else ():
+        for live in to_repair if bucket.is_versioned() else ():
             for version in bucket.versions_of(self.stores.key(live.location)):
                 if not version.is_latest and version.size == live.size_bytes:
                     yield live, partial(download, version.key, version.version_id)
 
-    def _mirrored(self, mirror: S3Objects, wanted: Sequence[LiveObject]) -> Candidates:
+    def _mirror_copies(self, mirror: S3Objects, to_repair: Sequence[LiveObject]) -> Candidates:
         def download(live: LiveObject, file: IO[bytes]) -> Mapping[str, str]:
             key = self.stores.key(live.location)
             fetch_into(mirror, key, file, live.size_bytes)
             return mirror.read_attributes(key) | MIRRORED_ATTRIBUTES
 
-        return ((live, partial(download, live)) for live in wanted)
+        return ((live, partial(download, live)) for live in to_repair)
 
-    def _backed_up(self, wanted: Sequence[LiveObject]) -> Candidates:
+    def _vault_copies(self, to_repair: Sequence[LiveObject]) -> Candidates:
         """Search the inventories from the newest, until one is older than the object and does not list it."""
-        opened = self.stores.open_backups(TIMEOUT_SECONDS)
-        if opened is None:
+        vault_parts = self.stores.open_backups(TIMEOUT_SECONDS)
+        if vault_parts is None:
             return
-        catalogue = Catalogue(Vault(*opened))
+        catalogue = Catalogue(Vault(*vault_parts))
         backups = []
         with suppress(errors.NotFound):  # the backup bucket does not exist
-            backups = [entry.backup for entry in catalogue.readable(StoreName.LAKE)]
-        by_key = {self.stores.key(live.location): live for live in wanted}
+            backups = [entry.backup for entry in catalogue.readable_entries(StoreName.LAKE)]
+        by_key = {self.stores.key(live.location): live for live in to_repair}
         while backups and by_key:
             backup = backups.pop()
             try:
-                chunks, versions = inventory(catalogue.vault, backup)
+                chunks, versions = read_inventory(catalogue.vault, backup)
             except (*_UNUSABLE, KeyError):
                 continue  # a corrupt inventory must not hide the others
             with ChunkReader(catalogue.vault, chunks) as reader:
@@ -125,26 +127,26 @@ class ObjectRepair:
                     live = by_key.get(version.key)
                     if live and version.bucket == LAKE and version.sha256 == live.sha256:
                         yield live, partial(_download_from_vault, reader, version)
-            listed = {version.key for version in versions}
+            listed_keys = {version.key for version in versions}
             for key, live in list(by_key.items()):
                 is_older = live.recorded_at is not None and backup.ended_at < live.recorded_at
-                if live.location in self.sources or (is_older and key not in listed):
+                if live.location in self.sources or (is_older and key not in listed_keys):
                     del by_key[key]
 
-    def _put(self, live: LiveObject, file: IO[bytes], attributes: Mapping[str, str] | None, place: str) -> bool:
+    def _put_copy(self, live: LiveObject, file: IO[bytes], attributes: Mapping[str, str] | None, origin: str) -> bool:
         """Write the copy, unless the object has been superseded meanwhile: an erasure may just have deleted it."""
         stores = self.stores
         with stores.warm.transaction("repair", live.location) as connection:
             lock_publisher(connection, live.dataset)
-            if not is_live(connection, live.location):
+            if not is_live_object(connection, live.location):
                 return False
             stores.objects.put_intact(stores.key(live.location), file, live.size_bytes, live.sha256, attributes)
             put_repair(connection, live.location)
-            details = {"location": live.location, "from": place}
-            audit(
+            details = {"location": live.location, "from": origin}
+            append_audit(
                 connection, self.actor, "repair-object", live.dataset, live.unit.begin if live.unit else None, details
             )
-        log.info("repaired location=%s from=%s", live.location, place)
+        log.info("repaired location=%s from=%s", live.location, origin)
         return True
 
 

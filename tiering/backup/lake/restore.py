@@ -16,8 +16,8 @@ from functools import partial
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import LAKE, InventoryVersion, inventory
-from tiering.backup.stores.lake import ObjectReference, ledger_references, pointers, table_references
+from tiering.backup.lake.take import LAKE, InventoryVersion, read_inventory
+from tiering.backup.stores.lake import ObjectReference, ledger_references, read_table_pointers, table_references
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AccessDenied, CorruptCopy, HeldError, InDeepArchive, NotFound, VerificationError
 from tiering.model.backup import Backup, StoredObject, StoreName
@@ -51,7 +51,7 @@ class RestoredLake:
     missing: int = 0
 
 
-def restore(
+def restore_in_place(
     catalogue: Catalogue,
     database: Postgres,
     target: S3Objects,
@@ -59,14 +59,14 @@ def restore(
     source: str = "main",
     is_approved: bool = False,
     dry_run: bool = False,
-    may_lack: bool = False,
+    allow_missing: bool = False,
     progress: Progress = no_progress,
 ) -> RestoredLake:
     """Restore every missing or damaged object that the catalog and the ledger reference.
 
     `target` is what remains of the lake bucket, or an empty bucket with the same name. `is_approved` allows overwriting
     damaged objects, which requires a versioned bucket. With `dry_run`, objects are located but not written. With
-    `may_lack`, the objects that can be found are restored even if others cannot; a reconcile must follow.
+    `allow_missing`, the objects that can be found are restored even if others cannot; a reconcile must follow.
 
     Raises:
         NotFound: an object is neither in the bucket nor in the vault; nothing was written.
@@ -74,46 +74,50 @@ def restore(
         KeyMissing: the vault's key is not configured.
     """
     search = _CopySearch(catalogue, target, source)
-    named = pointers(database)
-    wanted: dict[str, ObjectReference] = {}
+    table_pointers = read_table_pointers(database)
+    references: dict[str, ObjectReference] = {}
     missing: list[str] = []
-    for location in named.values():
+    for location in table_pointers.values():
         try:
             for reference in table_references(location, search.read):
-                _add(wanted, reference)
+                _merge_reference(references, reference)
         except (NotFound, CorruptCopy) as exc:
             missing.append(exc.subject)
     for named_by_ledger in ledger_references(database):
-        _add(wanted, named_by_ledger)
-    located = [search.find(reference) for reference in wanted.values()]
-    missing += [item.reference.location for item in located if item.where == "" and item.reference.is_needed]
-    if missing and not may_lack:
+        _merge_reference(references, named_by_ledger)
+    copies = [search.find(reference) for reference in references.values()]
+    missing += [copy.reference.location for copy in copies if copy.where == "" and copy.reference.is_needed]
+    if missing and not allow_missing:
         text = ", ".join(sorted(set(missing))[:NAMED_MAX])
         hint = (
             "Run `tiering recover --to latest --into lake=in-place`, which restores the others and reconciles, or "
-            f"restore the catalog to {search.newest_moment() or 'the time of an inventory'} or earlier."
+            f"restore the catalog to {search.newest_inventory_time() or 'the time of an inventory'} or earlier."
         )
         raise NotFound("restore", "lake", f"no copy was found of {plural(len(set(missing)), 'object')}: {text}", hint)
-    wrong = [item for item in located if item.is_over]
-    if wrong and not is_approved:
-        cause = f"found {plural(len(wrong), 'object')} with wrong contents, including {wrong[0].reference.location}"
+    damaged = [copy for copy in copies if copy.is_over]
+    if damaged and not is_approved:
+        cause = f"found {plural(len(damaged), 'object')} with wrong contents, including {damaged[0].reference.location}"
         raise HeldError("restore", "lake", cause, "Approve overwriting them with intact versions.")
     if not dry_run:
-        for item in located:
-            if item.where in ("version", "vault"):
-                progress(search.put(item), item.reference.location)
-    counts = {where: sum(item.where == where for item in located) for where in ("present", "version", "vault", "")}
+        for copy in copies:
+            if copy.where in ("version", "vault"):
+                progress(search.put(copy), copy.reference.location)
+    counts = {where: sum(copy.where == where for copy in copies) for where in ("present", "version", "vault", "")}
     # Superseded copies that no longer exist hold no live data, and are not counted.
-    objects = len(located) - counts[""]
-    return RestoredLake(len(named), objects, counts["present"], counts["version"], counts["vault"], len(set(missing)))
+    objects = len(copies) - counts[""]
+    return RestoredLake(
+        len(table_pointers), objects, counts["present"], counts["version"], counts["vault"], len(set(missing))
+    )
 
 
-def _add(wanted: dict[str, ObjectReference], reference: ObjectReference) -> None:
-    """Merge a reference into `wanted`, combining what the references to one object know."""
-    known = wanted.get(reference.location, reference)
-    size = max(known.size, reference.size)
-    needed = known.is_needed or reference.is_needed
-    wanted[reference.location] = ObjectReference(reference.location, size, known.sha256 or reference.sha256, needed)
+def _merge_reference(references: dict[str, ObjectReference], reference: ObjectReference) -> None:
+    """Merge a reference into `references`, combining what the references to one object know."""
+    existing = references.get(reference.location, reference)
+    size = max(existing.size, reference.size)
+    is_needed = existing.is_needed or reference.is_needed
+    references[reference.location] = ObjectReference(
+        reference.location, size, existing.sha256 or reference.sha256, is_needed
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,53 +145,61 @@ class _CopySearch:
     def find(self, reference: ObjectReference) -> _CopyLocation:
         key = self.target.key(reference.location)
         sha256 = reference.sha256 or self._known_hash(key, reference.size)
-        is_over = False
+        must_overwrite = False
         try:
             data = self._fetch(key)
-            if _fits(data, reference.size, sha256):
+            if _data_matches(data, reference.size, sha256):
                 return _CopyLocation(reference, "present")
-            is_over = True
+            must_overwrite = True
         except NotFound:
             pass
         except CorruptCopy:
-            is_over = True
+            must_overwrite = True
         except InDeepArchive:
             return _CopyLocation(reference, "present")  # checking it would need a retrieval, which takes days
         for version in self.target.versions_of(key):
-            if not version.is_delete_marker and self._is_right(key, version.version_id, reference.size, sha256):
+            if not version.is_delete_marker and self._is_version_intact(
+                key, version.version_id, reference.size, sha256
+            ):
                 read = partial(self._attributes_of, key, version.version_id)
-                return _CopyLocation(reference, "version", partial(self._fetch, key, version.version_id), is_over, read)
-        for vault_version, table in self._copies(key):
-            if _matches(vault_version, reference.size, sha256):
+                return _CopyLocation(
+                    reference, "version", partial(self._fetch, key, version.version_id), must_overwrite, read
+                )
+        for vault_version, table in self._vault_copies(key):
+            if _version_matches(vault_version, reference.size, sha256):
                 try:
-                    bytes_of(self.catalogue.vault, table, vault_version)
+                    read_version(self.catalogue.vault, table, vault_version)
                 except (CorruptCopy, NotFound):
                     continue
-                copied = partial(bytes_of, self.catalogue.vault, table, vault_version)
+                read_copy = partial(read_version, self.catalogue.vault, table, vault_version)
                 return _CopyLocation(
-                    reference, "vault", copied, is_over, partial(self._recorded, key, vault_version.sha256)
+                    reference,
+                    "vault",
+                    read_copy,
+                    must_overwrite,
+                    partial(self._recorded_attributes, key, vault_version.sha256),
                 )
         return _CopyLocation(reference, "")
 
     def read(self, location: str) -> bytes:
         """Return the intact contents of a metadata object."""
-        located = self.find(ObjectReference(location))
-        if located.where == "present":
+        copy = self.find(ObjectReference(location))
+        if copy.where == "present":
             return self._fetch(self.target.key(location))
-        if located.data is None:
+        if copy.data is None:
             raise NotFound("read", location, "it is neither in the bucket nor in the vault")
-        return located.data()
+        return copy.data()
 
-    def put(self, located: _CopyLocation) -> int:
-        assert located.data is not None
-        key, data = self.target.key(located.reference.location), located.data()
-        attributes = located.attributes()
+    def put(self, copy: _CopyLocation) -> int:
+        assert copy.data is not None
+        key, data = self.target.key(copy.reference.location), copy.data()
+        attributes = copy.attributes()
         may_lock = has_lock(attributes) and self.target.is_lockable()
         if has_lock(attributes) and not may_lock:
-            log.warning("%s is restored without its lock: the bucket has no Object Lock", located.reference.location)
+            log.warning("%s is restored without its lock: the bucket has no Object Lock", copy.reference.location)
         self.target.put_restored(
             key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest(), attributes, may_lock=may_lock,
-            over=located.is_over,
+            over=copy.is_over,
         )  # fmt: skip
         return len(data)
 
@@ -198,21 +210,21 @@ class _CopySearch:
             log.warning("a lock may not be restored: %s", exc)
             return None
 
-    def _recorded(self, key: str, sha256: str) -> Mapping[str, str] | None:
+    def _recorded_attributes(self, key: str, sha256: str) -> Mapping[str, str] | None:
         """Return the attributes that the newest inventory has recorded for these contents."""
-        copies = (version for version, _ in self._copies(key) if version.sha256 == sha256)
+        copies = (version for version, _ in self._vault_copies(key) if version.sha256 == sha256)
         return next((version.attributes for version in copies if version.attributes is not None), None)
 
-    def newest_moment(self) -> str:
+    def newest_inventory_time(self) -> str:
         """Return the time of the newest inventory."""
         return max((str(backup.facts["moment"]) for backup, _, _ in self._inventories()), default="")
 
     def _known_hash(self, key: str, size: int) -> str:
         """Return the hash of the oldest copy: lake keys are written once, so any later version is wrong."""
-        fitting = [version for version, _ in self._copies(key) if size in (-1, version.size)]
-        return min(fitting, key=lambda version: version.modified_at).sha256 if fitting else ""
+        same_size = [version for version, _ in self._vault_copies(key) if size in (-1, version.size)]
+        return min(same_size, key=lambda version: version.modified_at).sha256 if same_size else ""
 
-    def _copies(self, key: str) -> list[tuple[InventoryVersion, list[StoredObject]]]:
+    def _vault_copies(self, key: str) -> list[tuple[InventoryVersion, list[StoredObject]]]:
         return [(version, table) for _, table, by_key in self._inventories() for version in by_key.get(key, ())]
 
     def _inventories(self) -> list[tuple[Backup, list[StoredObject], dict[str, list[InventoryVersion]]]]:
@@ -221,7 +233,7 @@ class _CopySearch:
             for entry in reversed(self.catalogue.entries(StoreName.LAKE, self.source)):
                 by_key: dict[str, list[InventoryVersion]] = {}
                 try:
-                    table, versions = inventory(self.catalogue.vault, entry.backup)
+                    table, versions = read_inventory(self.catalogue.vault, entry.backup)
                 except (CorruptCopy, NotFound, KeyError):
                     continue  # a corrupt inventory must not hide the others
                 for version in versions:
@@ -235,22 +247,22 @@ class _CopySearch:
         self.target.fetch(key, body, version_id)
         return body.getvalue()
 
-    def _is_right(self, key: str, version_id: str, size: int, sha256: str) -> bool:
+    def _is_version_intact(self, key: str, version_id: str, size: int, sha256: str) -> bool:
         try:
-            return _fits(self._fetch(key, version_id), size, sha256)
+            return _data_matches(self._fetch(key, version_id), size, sha256)
         except (CorruptCopy, NotFound, InDeepArchive):
             return False
 
 
-def _fits(data: bytes, size: int, sha256: str) -> bool:
+def _data_matches(data: bytes, size: int, sha256: str) -> bool:
     return size in (-1, len(data)) and (not sha256 or hashlib.sha256(data).hexdigest() == sha256)
 
 
-def _matches(version: InventoryVersion, size: int, sha256: str) -> bool:
+def _version_matches(version: InventoryVersion, size: int, sha256: str) -> bool:
     return size in (-1, version.size) and (not sha256 or version.sha256 == sha256)
 
 
-def bytes_of(vault: Vault, table: Sequence[StoredObject], version: InventoryVersion) -> bytes:
+def read_version(vault: Vault, table: Sequence[StoredObject], version: InventoryVersion) -> bytes:
     """Read an object version from the vault; raise CorruptCopy if its size or hash is wrong."""
     with ChunkReader(vault, table) as reader:
         data = b"".join(reader.read(version.pieces))
@@ -265,30 +277,30 @@ def check_tables(vault: Vault, backup: Backup) -> int:
     Raises:
         NotFound, VerificationError: an object that a table needs is missing or wrong.
     """
-    table, versions = inventory(vault, backup)
+    table, versions = read_inventory(vault, backup)
     names = backup.facts["buckets"]
     assert isinstance(names, dict)
     latest = [version for version in versions if version.bucket == LAKE and version.is_current]
-    held = {f"s3://{names.get(LAKE, LAKE)}/{version.key}": version for version in latest}
+    by_location = {f"s3://{names.get(LAKE, LAKE)}/{version.key}": version for version in latest}
 
     def read(location: str) -> bytes:
-        if location not in held or held[location].problem:
-            why = held[location].problem if location in held else "it was not in the lake bucket"
+        if location not in by_location or by_location[location].problem:
+            reason = by_location[location].problem if location in by_location else "it was not in the lake bucket"
             hint = "Run `tiering fsck --deep`, repair the lake as it says, and take another backup."
-            raise NotFound("prove", location, f"the inventory has no copy of it: {why}", hint)
-        return bytes_of(vault, table, held[location])
+            raise NotFound("prove", location, f"the inventory has no copy of it: {reason}", hint)
+        return read_version(vault, table, by_location[location])
 
-    pointed = backup.facts["pointers"]
-    assert isinstance(pointed, dict)
-    wanted: dict[str, ObjectReference] = {}
-    for location in pointed.values():
+    table_pointers = backup.facts["pointers"]
+    assert isinstance(table_pointers, dict)
+    references: dict[str, ObjectReference] = {}
+    for location in table_pointers.values():
         for reference in table_references(location, read):
-            _add(wanted, reference)
-    for reference in wanted.values():
-        if reference.is_needed and not _fits(read(reference.location), reference.size, ""):
+            _merge_reference(references, reference)
+    for reference in references.values():
+        if reference.is_needed and not _data_matches(read(reference.location), reference.size, ""):
             cause = f"its copy does not have the {reference.size} bytes that the table metadata states"
             raise VerificationError("prove", reference.location, cause)
     for version in versions:
         if version.sha256:
-            bytes_of(vault, table, version)
-    return len(wanted)
+            read_version(vault, table, version)
+    return len(references)

@@ -22,7 +22,15 @@ from datetime import UTC, datetime
 from typing import IO, Any, cast
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.chunks import ChunkRange, ChunkWriter, corrupt_chunks, place_of, put_list, read_list, unique
+from tiering.backup.chunks import (
+    ChunkRange,
+    ChunkWriter,
+    chunk_prefix,
+    corrupt_chunks,
+    put_listing,
+    read_listing,
+    unique_objects,
+)
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AccessDenied, CorruptCopy, InDeepArchive, NotFound
 from tiering.model.backup import Backup, BackupKind, BackupState, StoredObject, StoreName
@@ -33,9 +41,9 @@ log = logging.getLogger(__name__)
 
 LAKE = "lake"
 LIST = "list."
-BLOCK = 1 << 20
-AT_ONCE = 4
-IN_MEMORY = 16 << 20
+BLOCK_BYTES = 1 << 20
+PARALLEL_REQUESTS = 4
+SPOOL_BYTES = 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +83,7 @@ class InventoryVersion:
         return self.bucket, self.key, self.etag or self.modified_at, self.size
 
 
-def backup(
+def take_inventory(
     catalogue: Catalogue,
     buckets: Mapping[str, ObjectStore],
     pointers: Callable[[], Mapping[str, str]],
@@ -97,58 +105,58 @@ def backup(
     backup_id = new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{StoreName.LAKE}/{source}/{backup_id}/"
     with catalogue.lease(StoreName.LAKE, source, backup_id, now):
-        entries = catalogue.readable(StoreName.LAKE, source)
-        avoid = corrupt_chunks(catalogue, entries)
-        usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
+        entries = catalogue.readable_entries(StoreName.LAKE, source)
+        corrupt_names = corrupt_chunks(catalogue, entries)
+        backups = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
         # Chunks outlive the rotation of their key. If that key is lost, the objects are copied again.
-        key_ids = set(cast(list[str], usable[-1].facts.get("key_ids", catalogue.vault.key_ids)) if usable else ())
+        key_ids = set(cast(list[str], backups[-1].facts.get("key_ids", catalogue.vault.key_ids)) if backups else ())
         if not key_ids <= set(catalogue.vault.key_ids):
-            usable, key_ids = [], set()
-        earlier_table, earlier = inventory(catalogue.vault, usable[-1]) if usable else ([], [])
-        known = _known(earlier_table, earlier, avoid)
-        pointed = dict(pointers())
-        listed = [version for role in sorted(buckets) for version in _list(role, buckets[role])]
-        fresh = [version for version in listed if not version.is_deletion and version.identity not in known]
-        writer = ChunkWriter(catalogue.vault, place_of(StoreName.LAKE, source), avoid)
-        reading = _VersionStream(buckets, fresh, progress)
-        writer.put(reading.blocks())
-        listed = [version for version in listed if version.identity not in reading.gone]
-        fresh = [version for version in fresh if version.identity not in reading.gone]
-        known |= _renamed(buckets, fresh, reading.done, known)
-        table, versions = _assemble(_with_attributes(buckets, listed, earlier), known, reading.done, writer)
-        parts = put_list(catalogue.vault, f"{prefix}{LIST}", table, (astuple(version) for version in versions))
+            backups, key_ids = [], set()
+        earlier_table, earlier = read_inventory(catalogue.vault, backups[-1]) if backups else ([], [])
+        copies = _intact_copies(earlier_table, earlier, corrupt_names)
+        table_pointers = dict(pointers())
+        listing = [version for role in sorted(buckets) for version in _list_versions(role, buckets[role])]
+        new_versions = [version for version in listing if not version.is_deletion and version.identity not in copies]
+        writer = ChunkWriter(catalogue.vault, chunk_prefix(StoreName.LAKE, source), corrupt_names)
+        stream = _VersionStream(buckets, new_versions, progress)
+        writer.put(stream.blocks())
+        listing = [version for version in listing if version.identity not in stream.gone]
+        new_versions = [version for version in new_versions if version.identity not in stream.gone]
+        copies |= _match_archived_versions(buckets, new_versions, stream.done, copies)
+        table, versions = _assemble_inventory(_with_attributes(buckets, listing, earlier), copies, stream.done, writer)
+        parts = put_listing(catalogue.vault, f"{prefix}{LIST}", table, (astuple(version) for version in versions))
         problems = [version for version in versions if version.problem]
         facts: dict[str, object] = {
             "moment": now.isoformat(),
-            "pointers": pointed,
+            "pointers": table_pointers,
             "buckets": dict(names or {}),
             "versions": len(versions),
             "bytes": sum(version.size for version in versions),
-            "copied": len(reading.done),
+            "copied": len(stream.done),
             "new_bytes": writer.new_bytes,
             "uncopied": [f"{version.bucket}/{version.key}: {version.problem}" for version in problems[:20]],
             "uncopied_count": len(problems),
             "list_objects": len(parts),
             "key_ids": sorted({catalogue.vault.key_ids[0], *key_ids}),
         }
-        taken = Backup(
+        new_backup = Backup(
             backup_id, StoreName.LAKE, source, BackupKind.FULL, None, "lake", now, max(now, datetime.now(UTC)), "", "",
-            parts + unique(table), facts,
+            parts + unique_objects(table), facts,
         )  # fmt: skip
-        catalogue.publish(taken)
-    return taken
+        catalogue.publish(new_backup)
+    return new_backup
 
 
-def inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[InventoryVersion]]:
+def read_inventory(vault: Vault, backup: Backup) -> tuple[list[StoredObject], list[InventoryVersion]]:
     """Read an inventory's chunk table and object versions; raise CorruptCopy if they are damaged."""
-    table, lines = read_list(vault, backup)
+    table, lines = read_listing(vault, backup)
     try:
-        return table, [_version(*line) for line in lines]
+        return table, [_parse_version(*line) for line in lines]
     except (TypeError, IndexError) as exc:
         raise CorruptCopy("read", backup.backup_id, f"its list cannot be parsed: {exc}") from exc
 
 
-def _version(*line: Any) -> InventoryVersion:
+def _parse_version(*line: Any) -> InventoryVersion:
     *fields, pieces = line
     return replace(InventoryVersion(*fields), pieces=tuple(ChunkRange(*piece) for piece in pieces))
 
@@ -161,69 +169,74 @@ class _CopiedVersion:
     chunks: tuple[StoredObject, ...]
 
 
-def _known(
-    table: list[StoredObject], versions: list[InventoryVersion], avoid: set[str]
+def _intact_copies(
+    table: list[StoredObject], versions: list[InventoryVersion], corrupt_names: set[str]
 ) -> dict[tuple[object, ...], _CopiedVersion]:
     """Return the versions of which an earlier inventory has an intact copy."""
-    kept = {}
+    copies = {}
     for version in versions:
         chunks = tuple(table[piece.chunk] for piece in version.pieces)
-        if version.sha256 and not any(chunk.name in avoid for chunk in chunks):
-            kept[version.identity] = _CopiedVersion(version, chunks)
-    return kept
+        if version.sha256 and not any(chunk.name in corrupt_names for chunk in chunks):
+            copies[version.identity] = _CopiedVersion(version, chunks)
+    return copies
 
 
 def _with_attributes(
-    buckets: Mapping[str, ObjectStore], listed: list[InventoryVersion], earlier: list[InventoryVersion]
+    buckets: Mapping[str, ObjectStore], listing: list[InventoryVersion], earlier: list[InventoryVersion]
 ) -> list[InventoryVersion]:
     """Add the attributes of the current versions. Each takes a request, so those of the last inventory are reused."""
-    known = {(one.identity, one.version_id, one.modified_at): one.attributes for one in earlier}
-    versions = [replace(one, attributes=known.get((one.identity, one.version_id, one.modified_at))) for one in listed]
-    denied: list[AccessDenied] = []
+    recorded = {(version.identity, version.version_id, version.modified_at): version.attributes for version in earlier}
+    versions = [
+        replace(version, attributes=recorded.get((version.identity, version.version_id, version.modified_at)))
+        for version in listing
+    ]
+    denials: list[AccessDenied] = []
 
-    def read(version: InventoryVersion) -> InventoryVersion:
+    def add_attributes(version: InventoryVersion) -> InventoryVersion:
         bucket = buckets[version.bucket]
         try:
-            if isinstance(bucket, S3Objects) and not denied:
+            if isinstance(bucket, S3Objects) and not denials:
                 return replace(version, attributes=bucket.read_attributes(version.key, version.version_id))
         except AccessDenied as exc:
-            denied.append(exc)
+            denials.append(exc)
         except NotFound:  # deleted since it was copied
             pass
         return version
 
-    unknown = [at for at, one in enumerate(versions) if one.is_current and one.attributes is None]
-    with ThreadPoolExecutor(AT_ONCE, "lake") as pool:
-        for at, version in zip(unknown, pool.map(read, [versions[at] for at in unknown]), strict=True):
-            versions[at] = version
-    if denied:
-        log.warning("the backup does not record object locks: %s", denied[0])
+    unknown = [index for index, version in enumerate(versions) if version.is_current and version.attributes is None]
+    with ThreadPoolExecutor(PARALLEL_REQUESTS, "lake") as pool:
+        for index, version in zip(
+            unknown, pool.map(add_attributes, [versions[index] for index in unknown]), strict=True
+        ):
+            versions[index] = version
+    if denials:
+        log.warning("the backup does not record object locks: %s", denials[0])
     return versions
 
 
-def _renamed(
+def _match_archived_versions(
     buckets: Mapping[str, ObjectStore],
-    fresh: list[InventoryVersion],
-    done: Mapping[tuple[object, ...], tuple[int, str, str]],
-    known: Mapping[tuple[object, ...], _CopiedVersion],
+    new_versions: list[InventoryVersion],
+    outcomes: Mapping[tuple[object, ...], tuple[int, str, str]],
+    copies: Mapping[tuple[object, ...], _CopiedVersion],
 ) -> dict[tuple[object, ...], _CopiedVersion]:
     """Match unreadable objects that were moved to an archive class with their earlier copies in the vault.
 
     The move changes an object's ETag if the bucket uses KMS encryption or the object was a multipart upload.
     """
-    by_version = {(kept.version.bucket, kept.version.key, kept.version.version_id): kept for kept in known.values()}
-    found = {}
-    for version in fresh:
-        if done[version.identity][2]:
+    by_version = {(copy.version.bucket, copy.version.key, copy.version.version_id): copy for copy in copies.values()}
+    matches = {}
+    for version in new_versions:
+        if outcomes[version.identity][2]:
             with suppress(NotFound):
                 source_version = buckets[version.bucket].source_version(version.key, version.version_id)
-                kept = by_version.get((version.bucket, version.key, source_version))
-                if kept and source_version and kept.version.size == version.size:
-                    found[version.identity] = kept
-    return found
+                copy = by_version.get((version.bucket, version.key, source_version))
+                if copy and source_version and copy.version.size == version.size:
+                    matches[version.identity] = copy
+    return matches
 
 
-def _list(role: str, bucket: ObjectStore) -> Iterator[InventoryVersion]:
+def _list_versions(role: str, bucket: ObjectStore) -> Iterator[InventoryVersion]:
     for version in bucket.versions():
         at = version.modified_at.isoformat()
         yield InventoryVersion(
@@ -240,10 +253,12 @@ class _VersionStream:
         gone: versions that were permanently deleted after the listing, and are excluded from the backup.
     """
 
-    def __init__(self, buckets: Mapping[str, ObjectStore], fresh: list[InventoryVersion], progress: Progress) -> None:
+    def __init__(
+        self, buckets: Mapping[str, ObjectStore], new_versions: list[InventoryVersion], progress: Progress
+    ) -> None:
         self._buckets, self._progress = buckets, progress
         self._alike: dict[tuple[object, ...], list[InventoryVersion]] = {}
-        for version in fresh:
+        for version in new_versions:
             self._alike.setdefault(version.identity, []).append(version)
         self.done: dict[tuple[object, ...], tuple[int, str, str]] = {}
         self.gone: set[tuple[object, ...]] = set()
@@ -251,19 +266,19 @@ class _VersionStream:
 
     def blocks(self) -> Iterator[bytes]:
         """Yield the stream."""
-        with ThreadPoolExecutor(AT_ONCE, "lake") as pool:
-            left = deque(alike.pop() for alike in self._alike.values())
-            waiting = deque[tuple[InventoryVersion, Future[IO[bytes]]]]()
-            while left or waiting:
-                while left and len(waiting) < AT_ONCE:
-                    upcoming = left.popleft()
-                    waiting.append((upcoming, pool.submit(self._fetch, upcoming)))
-                version, future = waiting.popleft()
+        with ThreadPoolExecutor(PARALLEL_REQUESTS, "lake") as pool:
+            queue = deque(duplicates.pop() for duplicates in self._alike.values())
+            downloads = deque[tuple[InventoryVersion, Future[IO[bytes]]]]()
+            while queue or downloads:
+                while queue and len(downloads) < PARALLEL_REQUESTS:
+                    upcoming = queue.popleft()
+                    downloads.append((upcoming, pool.submit(self._fetch, upcoming)))
+                version, future = downloads.popleft()
                 try:
                     file = future.result()
                 except NotFound as exc:
-                    if alike := self._alike[version.identity]:
-                        left.append(alike.pop())
+                    if duplicates := self._alike[version.identity]:
+                        queue.append(duplicates.pop())
                     elif self._is_listed(version):
                         self.done[version.identity] = (self._at, "", exc.cause)
                     else:
@@ -275,57 +290,57 @@ class _VersionStream:
                 yield from self._stream(version, file)
 
     def _is_listed(self, version: InventoryVersion) -> bool:
-        found = self._buckets[version.bucket].versions(version.key)
-        return any((one.key, one.version_id) == (version.key, version.version_id) for one in found)
+        versions = self._buckets[version.bucket].versions(version.key)
+        return any((other.key, other.version_id) == (version.key, version.version_id) for other in versions)
 
     def _stream(self, version: InventoryVersion, file: IO[bytes]) -> Iterator[bytes]:
-        began, digest = self._at, hashlib.sha256()
+        offset, digest = self._at, hashlib.sha256()
         with file:
-            while block := file.read(BLOCK):
+            while block := file.read(BLOCK_BYTES):
                 digest.update(block)
                 self._at += len(block)
                 self._progress(len(block), version.key)
                 yield block
-        self.done[version.identity] = (began, digest.hexdigest(), "")
+        self.done[version.identity] = (offset, digest.hexdigest(), "")
 
     def _fetch(self, version: InventoryVersion) -> IO[bytes]:
-        file = cast(IO[bytes], tempfile.SpooledTemporaryFile(max_size=IN_MEMORY))  # noqa: SIM115 (closed when streamed)
-        with ExitStack() as unless_whole:
-            unless_whole.push(file)
+        file = cast(IO[bytes], tempfile.SpooledTemporaryFile(max_size=SPOOL_BYTES))  # noqa: SIM115 (closed when streamed)
+        with ExitStack() as cleanup:
+            cleanup.push(file)
             self._buckets[version.bucket].fetch(version.key, file, version.version_id)
             if file.tell() != version.size:
                 raise CorruptCopy("copy", version.key, f"it has {file.tell()} bytes, but is listed with {version.size}")
-            unless_whole.pop_all()
+            cleanup.pop_all()
         file.seek(0)
         return file
 
 
-def _assemble(
-    listed: list[InventoryVersion],
-    known: Mapping[tuple[object, ...], _CopiedVersion],
-    done: Mapping[tuple[object, ...], tuple[int, str, str]],
+def _assemble_inventory(
+    listing: list[InventoryVersion],
+    copies: Mapping[tuple[object, ...], _CopiedVersion],
+    outcomes: Mapping[tuple[object, ...], tuple[int, str, str]],
     writer: ChunkWriter,
 ) -> tuple[list[StoredObject], list[InventoryVersion]]:
     """Build one table from the new and the reused chunks, and locate every version in it."""
     table, numbers = list(writer.table), {stored.name: at for at, stored in enumerate(writer.table)}
-    copied = [(identity, outcome) for identity, outcome in done.items() if outcome[1]]
+    copied = [(identity, outcome) for identity, outcome in outcomes.items() if outcome[1]]
     copied.sort(key=lambda pair: pair[1][0])
-    sizes = {version.identity: version.size for version in listed}
-    where = writer.locate([(outcome[0], sizes[identity]) for identity, outcome in copied])
-    pieces = {identity: located for (identity, _), located in zip(copied, where, strict=True)}
+    sizes = {version.identity: version.size for version in listing}
+    locations = writer.locate([(outcome[0], sizes[identity]) for identity, outcome in copied])
+    pieces = {identity: located for (identity, _), located in zip(copied, locations, strict=True)}
     versions = []
-    for version in listed:
+    for version in listing:
         if version.is_deletion:
             versions.append(version)
-        elif kept := known.get(version.identity):
-            for chunk in kept.chunks:
+        elif copy := copies.get(version.identity):
+            for chunk in copy.chunks:
                 if chunk.name not in numbers:
                     numbers[chunk.name] = len(table)
                     table.append(chunk)
-            pairs = zip(kept.version.pieces, kept.chunks, strict=True)
-            moved = tuple(replace(piece, chunk=numbers[chunk.name]) for piece, chunk in pairs)
-            versions.append(replace(version, sha256=kept.version.sha256, pieces=moved))
+            pairs = zip(copy.version.pieces, copy.chunks, strict=True)
+            new_pieces = tuple(replace(piece, chunk=numbers[chunk.name]) for piece, chunk in pairs)
+            versions.append(replace(version, sha256=copy.version.sha256, pieces=new_pieces))
         else:
-            _, sha256, problem = done[version.identity]
+            _, sha256, problem = outcomes[version.identity]
             versions.append(replace(version, sha256=sha256, problem=problem, pieces=pieces.get(version.identity, ())))
     return table, versions

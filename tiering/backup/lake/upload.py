@@ -13,7 +13,7 @@ from typing import IO
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.chunks import ChunkReader
-from tiering.backup.lake.take import AT_ONCE, IN_MEMORY, LAKE, InventoryVersion, inventory
+from tiering.backup.lake.take import LAKE, PARALLEL_REQUESTS, SPOOL_BYTES, InventoryVersion, read_inventory
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import AlreadyExists
 from tiering.model.backup import Backup
@@ -45,7 +45,7 @@ class UploadResult:
         return text + (f" ({self.uncopied:,} more are missing from the backup)" if self.uncopied else "")
 
 
-def upload(
+def upload_inventory(
     vault: Vault,
     backup: Backup,
     buckets: Mapping[str, S3Objects],
@@ -61,30 +61,38 @@ def upload(
     Raises:
         CorruptCopy: a copy in the vault is damaged.
     """
-    table, versions = inventory(vault, backup)
-    current = [one for one in versions if one.is_current and one.bucket in buckets and is_wanted(one)]
-    copied = [one if with_attributes else replace(one, attributes=None) for one in current if not one.problem]
-    present, lockable = set[tuple[str, str]](), set[str]()
+    table, versions = read_inventory(vault, backup)
+    current = [
+        version for version in versions if version.is_current and version.bucket in buckets and is_wanted(version)
+    ]
+    copied = [
+        version if with_attributes else replace(version, attributes=None) for version in current if not version.problem
+    ]
+    existing_keys, lockable_roles = set[tuple[str, str]](), set[str]()
     for role, bucket in buckets.items():
-        needs_locks = any(has_lock(one.attributes) for one in copied if one.bucket == role)
+        needs_locks = any(has_lock(version.attributes) for version in copied if version.bucket == role)
         bucket.ensure_bucket(versioned=role != LAKE, lockable=role == LAKE or needs_locks)
-        present.update((role, stat.key) for stat in bucket.list())
+        existing_keys.update((role, stat.key) for stat in bucket.list())
         if needs_locks and bucket.is_lockable():
-            lockable.add(role)
-    missing = [one for one in copied if (one.bucket, one.key) not in present]
-    missing.sort(key=lambda one: [(piece.chunk, piece.begin) for piece in one.pieces[:1]])  # reads each chunk once
-    with ChunkReader(vault, table) as reader, ThreadPoolExecutor(AT_ONCE, "lake") as pool:
-        running = deque[Future[None]]()
+            lockable_roles.add(role)
+    missing = [version for version in copied if (version.bucket, version.key) not in existing_keys]
+    missing.sort(
+        key=lambda version: [(piece.chunk, piece.begin) for piece in version.pieces[:1]]
+    )  # reads each chunk once
+    with ChunkReader(vault, table) as reader, ThreadPoolExecutor(PARALLEL_REQUESTS, "lake") as pool:
+        uploads = deque[Future[None]]()
         for version in missing:
-            file = _buffered(reader, version)
-            running.append(pool.submit(_put, buckets[version.bucket], version, file, version.bucket in lockable))
+            file = _spool_version(reader, version)
+            uploads.append(
+                pool.submit(_put_version, buckets[version.bucket], version, file, version.bucket in lockable_roles)
+            )
             progress(version.size, version.key)
-            if len(running) > AT_ONCE:
-                running.popleft().result()
-        for future in running:
+            if len(uploads) > PARALLEL_REQUESTS:
+                uploads.popleft().result()
+        for future in uploads:
             future.result()
-    unlocked = sum(has_lock(one.attributes) for one in missing if one.bucket not in lockable)
-    return UploadResult(len(copied), sum(one.size for one in missing), unlocked, len(current) - len(copied))
+    unlocked = sum(has_lock(version.attributes) for version in missing if version.bucket not in lockable_roles)
+    return UploadResult(len(copied), sum(version.size for version in missing), unlocked, len(current) - len(copied))
 
 
 def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str, S3Objects]) -> list[str]:
@@ -92,24 +100,24 @@ def find_lost_buckets(versions: Sequence[InventoryVersion], buckets: Mapping[str
 
     Only table files count in the lake bucket, because a running platform writes its own records there again.
     """
-    lost = []
+    lost_roles = []
     for role, bucket in buckets.items():
-        keys = {one.key for one in versions if one.is_current and one.bucket == role}
+        keys = {version.key for version in versions if version.is_current and version.bucket == role}
         keys = {key for key in keys if not key.startswith(OWNER_PREFIX)}
         keys = {key for key in keys if role == LAKE and key.startswith(f"{LAKE}/")} or keys
         if not bucket.describe_bucket()[0] or not any(stat.key in keys for stat in bucket.list()):
-            lost.append(role)
-    return lost
+            lost_roles.append(role)
+    return lost_roles
 
 
-def _buffered(reader: ChunkReader, version: InventoryVersion) -> IO[bytes]:
-    file = tempfile.SpooledTemporaryFile(max_size=IN_MEMORY)  # noqa: SIM115 (closed by _put)
+def _spool_version(reader: ChunkReader, version: InventoryVersion) -> IO[bytes]:
+    file = tempfile.SpooledTemporaryFile(max_size=SPOOL_BYTES)  # noqa: SIM115 (closed by _put)
     for data in reader.read(version.pieces):
         file.write(data)
     return file
 
 
-def _put(bucket: S3Objects, version: InventoryVersion, file: IO[bytes], may_lock: bool) -> None:
+def _put_version(bucket: S3Objects, version: InventoryVersion, file: IO[bytes], may_lock: bool) -> None:
     with file, suppress(AlreadyExists):  # written since the listing, or by an attempt whose response was lost
         file.seek(0)
         sha256 = version.sha256 or hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]

@@ -17,12 +17,11 @@ from typing_extensions import override
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.mongo import standalone
-from tiering.backup.mongo.restore import reach_of, restore
+from tiering.backup.mongo.restore import contiguous_end, restore_server
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import DumpedCollection, collections_of, ensure_incarnation
-from tiering.backup.mongo.take import backup as take_backup
-from tiering.backup.mongo.timelines import archived_until, ends_wall, survey
-from tiering.backup.mongo.window import read_window
+from tiering.backup.mongo.take import DumpedCollection, collections_of, ensure_incarnation, take_backup
+from tiering.backup.mongo.timelines import archived_until, consistent_at, read_timelines
+from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.backup.plan.timelines import EARLIEST, NEVER, Timelines
 from tiering.backup.primary import confirm_primary
@@ -62,33 +61,35 @@ class MongoBackups(StoreBackups):
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
         with MongoServer(url, self.source) as server:
             if self.source == PLATFORM or server.is_standalone():  # the platform's server is only read
-                return standalone.backup(self.catalogue, server, settings.warm_pg_url, now, progress)
+                return standalone.take_backup(self.catalogue, server, settings.warm_pg_url, now, progress)
         return take_backup(self.catalogue, url, self.source, now, progress)
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+        with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
             layout.shapes_from_json(self.catalogue.vault.fetch(backup.objects[0]))
-            for dumped in collections_of(backup):
-                self._verify_collection(backup, dumped, progress)
-            count = sum(map(len, read_window(self.catalogue.vault, backup)))
+            for collection in collections_of(backup):
+                self._verify_collection(backup, collection, progress)
+            count = sum(map(len, read_dump_oplog(self.catalogue.vault, backup)))
             if count != backup.facts["oplog_entries"]:
                 cause = f"found {plural(count, 'entry', 'entries')}, expected {backup.facts['oplog_entries']}"
                 raise FingerprintMismatch("verify", f"{backup.backup_id} oplog", cause, "Take a new backup.")
             details.update(objects=len(backup.objects), bytes=backup.size_bytes)
         return details
 
-    def _verify_collection(self, backup: Backup, dumped: DumpedCollection, progress: Progress) -> None:
+    def _verify_collection(self, backup: Backup, collection: DumpedCollection, progress: Progress) -> None:
         count, total = 0, 0
-        if dumped.objects:
-            with self.catalogue.vault.stream(dumped.objects) as stream:
-                for batch in layout.cut(stream):
+        if collection.objects:
+            with self.catalogue.vault.stream(collection.objects) as stream:
+                for batch in layout.split_batches(stream):
                     fingerprint = hash_batches([batch])
                     count, total = count + fingerprint.row_count, (total + fingerprint.columns[0].hash_sum) % 2**64
-                    progress(batch.size_bytes, dumped.namespace)
-        if (count, total) != (dumped.count, dumped.hash_sum):
-            cause = f"the count or checksum differs: found {plural(count, 'document')}, expected {dumped.count:,}"
-            raise FingerprintMismatch("verify", f"{backup.backup_id} {dumped.namespace}", cause, "Take a new backup.")
+                    progress(batch.size_bytes, collection.namespace)
+        if (count, total) != (collection.count, collection.hash_sum):
+            cause = f"the count or checksum differs: found {plural(count, 'document')}, expected {collection.count:,}"
+            raise FingerprintMismatch(
+                "verify", f"{backup.backup_id} {collection.namespace}", cause, "Take a new backup."
+            )
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
@@ -97,49 +98,58 @@ class MongoBackups(StoreBackups):
         Every document is read back, the indexes are built, and the heartbeat chain must be unbroken.
         """
         with (
-            self.catalogue.checking(backup, BackupState.PROVEN, now) as details,
+            self.catalogue.record_check(backup, BackupState.PROVEN, now) as details,
             self.scratch_server(self.scratch_dir) as url,
         ):
             with _unsupported_on_other_version(backup, url):
-                reach = reach_of(backup, self.catalogue.logs(self.store, backup.source, backup.incarnation))
-                done = restore(
+                reach = contiguous_end(backup, self.catalogue.logs(self.store, backup.source, backup.incarnation))
+                result = restore_server(
                     self.catalogue, str(max(OplogPosition.parse(backup.ends), reach.preceding)), url, now=now,
                     source=backup.source, backup_id=backup.backup_id, progress=progress,
                 )  # fmt: skip
-            details.update(at=done.at, documents=done.documents, entries=done.entries, beats=_check_heartbeats(url))
+            details.update(
+                at=result.at, documents=result.documents, entries=result.entries, beats=_check_heartbeats(url)
+            )
         return details
 
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
-        done = restore(
+        result = restore_server(
             self.catalogue, request.to, SecretStr(request.into), now=request.now, source=self.source,
             is_approved=request.is_approved, backup_id=request.backup_id, timeline=self.timeline,
             is_side_copy=request.is_side_copy, progress=request.progress,
         )  # fmt: skip
-        documents, entries = plural(done.documents, "document"), plural(done.entries, "oplog entry", "oplog entries")
-        if is_standalone(self.catalogue.entry(done.backup_id).backup):
-            return RestoreResult(f"{documents} from {done.backup_id}, which has no oplog; every document was read back")
+        documents, entries = (
+            plural(result.documents, "document"),
+            plural(result.entries, "oplog entry", "oplog entries"),
+        )
+        if is_standalone(self.catalogue.entry(result.backup_id).backup):
+            return RestoreResult(
+                f"{documents} from {result.backup_id}, which has no oplog; every document was read back"
+            )
         return RestoreResult(
-            f"{documents} as of {done.at}, from {done.backup_id} and {entries}; every document was read back"
+            f"{documents} as of {result.at}, from {result.backup_id} and {entries}; every document was read back"
         )
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        return self.restore(RestoreRequest(self._target(at), place, at, is_approved))
+        return self.restore(RestoreRequest(self._recovery_target(at), place, at, is_approved))
 
-    def _target(self, at: datetime) -> str:
+    def _recovery_target(self, at: datetime) -> str:
         """Convert a time to a recovery target. The exact end of a backup becomes a position: it needs no archive.
 
         So does a later time if the backup has no oplog, as for any store without PITR.
         """
-        backups = [entry.backup for entry in self.catalogue.usable(self.store, self.source)]
-        last = max((backup for backup in reversed(backups) if ends_wall(backup) <= at), key=ends_wall, default=None)
-        return last.ends if last and (ends_wall(last) == at or is_standalone(last)) else at.isoformat()
+        backups = [entry.backup for entry in self.catalogue.usable_entries(self.store, self.source)]
+        last = max(
+            (backup for backup in reversed(backups) if consistent_at(backup) <= at), key=consistent_at, default=None
+        )
+        return last.ends if last and (consistent_at(last) == at or is_standalone(last)) else at.isoformat()
 
     @override
-    def occupant(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str:
         with MongoServer(SecretStr(place), "destination MongoDB") as server:
-            names = [shape.namespace for shape in server.shapes()]
+            names = [shape.namespace for shape in server.collection_shapes()]
         return f"{plural(len(names), 'collection')}, including {names[0]}" if names else ""
 
     @override
@@ -150,17 +160,17 @@ class MongoBackups(StoreBackups):
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         with self.scratch_server(self.scratch_dir) as url:
-            done = restore(self.catalogue, self._target(at), url, now=at, source=self.source)
-            facts = {"documents": done.documents, "entries": done.entries, "position": done.at}
-            backup = self.catalogue.entry(done.backup_id).backup
+            result = restore_server(self.catalogue, self._recovery_target(at), url, now=at, source=self.source)
+            facts = {"documents": result.documents, "entries": result.entries, "position": result.at}
+            backup = self.catalogue.entry(result.backup_id).backup
             complete_at = backup.began_at if is_standalone(backup) else at
-            yield RestoredStore(self.store, self.source, complete_at, url, None, done.backup_id, facts)
+            yield RestoredStore(self.store, self.source, complete_at, url, None, result.backup_id, facts)
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
         """Count the documents again: a TTL index may have deleted some since the restore."""
         with MongoServer(restored.url, "restored MongoDB") as server:
-            collections = [shape.namespace for shape in server.shapes() if shape.kind == "collection"]
+            collections = [shape.namespace for shape in server.collection_shapes() if shape.kind == "collection"]
             count = sum(server.collection(namespace).count_documents({}) for namespace in collections)
         if count == (expected := restored.facts["documents"]):
             return ()
@@ -182,39 +192,41 @@ class MongoBackups(StoreBackups):
     @override
     def window(self) -> Window:
         """The window spans from the end of the oldest backup to the last archived operation."""
-        usable, timelines = self.catalogue.usable(self.store, self.source), self.timelines()
-        if is_standalone(usable[-1].backup):
-            moments = tuple(sorted(ends_wall(entry.backup) for entry in usable if is_standalone(entry.backup)))
+        entries, timelines = self.catalogue.usable_entries(self.store, self.source), self.timelines()
+        if is_standalone(entries[-1].backup):
+            moments = tuple(sorted(consistent_at(entry.backup) for entry in entries if is_standalone(entry.backup)))
             return Window(self.store, self.source, moments[0], moments[-1], moments)
         strays = {timeline.name for timeline in timelines.all if timelines.state_of(timeline) == "stray"}
-        backups = sorted((entry.backup for entry in usable), key=ends_wall)
+        backups = sorted((entry.backup for entry in entries), key=consistent_at)
         backups = [backup for backup in backups if backup.incarnation not in strays] or backups
         logs = defaultdict[str, list[LogRange]](list)
         for span in self.catalogue.logs(self.store, self.source):
             logs[span.incarnation].append(span)
-        holes = list(timelines.holes())
+        holes = list(timelines.unrecoverable_intervals())
         for name in {backup.incarnation for backup in backups}:
             for older, newer in pairwise(backup for backup in backups if backup.incarnation == name):
-                if (reach := reach_of(older, logs[name])) <= OplogPosition.parse(newer.ends):
-                    reached = [span for span in logs[name] if OplogPosition.parse(span.ends) == reach]
-                    holes.append((self._latest_time(older, reached), ends_wall(newer)))
+                if (reach := contiguous_end(older, logs[name])) <= OplogPosition.parse(newer.ends):
+                    last_ranges = [span for span in logs[name] if OplogPosition.parse(span.ends) == reach]
+                    holes.append((self._latest_time(older, last_ranges), consistent_at(newer)))
         current = timelines.current
-        own = [backup for backup in backups if current is None or backup.incarnation == current.name]
-        newest = (own or backups)[-1]
+        on_timeline = [backup for backup in backups if current is None or backup.incarnation == current.name]
+        newest = (on_timeline or backups)[-1]
         return Window(
-            self.store, self.source, ends_wall(backups[0]), self._latest_time(newest, logs[newest.incarnation]),
-            holes=tuple(sorted(holes)), abandoned=timelines.abandoned(current) if own else ((EARLIEST, NEVER),),
+            self.store, self.source, consistent_at(backups[0]), self._latest_time(newest, logs[newest.incarnation]),
+            holes=tuple(sorted(holes)), abandoned=timelines.abandoned_intervals(current) if on_timeline else ((EARLIEST, NEVER),),
             timelines=str(timelines) if len(timelines.all) > 1 else "",
         )  # fmt: skip
 
     def _latest_time(self, backup: Backup, ranges: Sequence[LogRange]) -> datetime:
         """Return the latest time that is recoverable from a backup and these oplog ranges."""
-        later = [span for span in ranges if OplogPosition.parse(span.ends) > OplogPosition.parse(backup.ends).following]
-        return max([ends_wall(backup), *archived_until(self.catalogue, later)])
+        later_ranges = [
+            span for span in ranges if OplogPosition.parse(span.ends) > OplogPosition.parse(backup.ends).following
+        ]
+        return max([consistent_at(backup), *archived_until(self.catalogue, later_ranges)])
 
     @override
     def timelines(self) -> Timelines:
-        return survey(self.catalogue, self.source)
+        return read_timelines(self.catalogue, self.source)
 
     @override
     def make_primary(self, url: SecretStr) -> None:
@@ -229,14 +241,18 @@ class MongoBackups(StoreBackups):
     @override
     def find_gaps(self, newest: Backup) -> list[str]:
         if self.timeline not in ("", newest.incarnation):
-            own = [one for one in self.catalogue.backups(self.store, self.source) if one.incarnation == self.timeline]
-            if not own:
+            on_timeline = [
+                backup
+                for backup in self.catalogue.backups(self.store, self.source)
+                if backup.incarnation == self.timeline
+            ]
+            if not on_timeline:
                 return [f"a new full backup is needed: timeline {self.timeline} has none"]
-            newest = own[-1]
+            newest = on_timeline[-1]
         logs = self.catalogue.logs(self.store, self.source, newest.incarnation)
-        reach = reach_of(newest, logs)
-        later = [log for log in logs if OplogPosition.parse(log.begins) > reach]
-        return [f"{reach} to {later[0].begins}"] if later else []
+        reach = contiguous_end(newest, logs)
+        later_ranges = [log for log in logs if OplogPosition.parse(log.begins) > reach]
+        return [f"{reach} to {later_ranges[0].begins}"] if later_ranges else []
 
     @override
     def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
@@ -256,7 +272,7 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
         yield
     except (PermanentError, FingerprintMismatch) as exc:
         with MongoServer(url, "scratch") as server:
-            scratch, original = _product(server.facts()), _product(backup.facts)
+            scratch, original = _product_name(server.read_server_info()), _product_name(backup.facts)
         if scratch == original or type(exc) not in (PermanentError, FingerprintMismatch):
             raise
         cause = f"it was taken from {original}, and {scratch} cannot store its data: {exc.subject}: {exc.cause}"
@@ -264,7 +280,7 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
         raise Unsupported("prove", backup.backup_id, cause, hint) from exc
 
 
-def _product(facts: Mapping[str, object]) -> str:
+def _product_name(facts: Mapping[str, object]) -> str:
     """Name the server product. Earlier releases set the fact `embedded` in backups of SecantusDB."""
     return "SecantusDB" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
 
@@ -273,7 +289,7 @@ def _check_heartbeats(url: SecretStr) -> int:
     """Validate the heartbeat chain of every database that has one, and return the number of heartbeats."""
     count = 0
     with MongoServer(url, "scratch") as server:
-        databases = [shape.database for shape in server.shapes() if shape.name == COLLECTION]
+        databases = [shape.database for shape in server.collection_shapes() if shape.name == COLLECTION]
     for database in databases:
         with _connect(url, database) as documents:
             beats = MongoBeats(f"mongodb/{database}", documents).read(BEATS_MAX)

@@ -21,22 +21,22 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.mongo.ranges import read_range
-from tiering.backup.mongo.restore import reach_of
+from tiering.backup.mongo.restore import contiguous_end
 from tiering.backup.mongo.take import ensure_incarnation
-from tiering.backup.mongo.window import read_window
-from tiering.backup.plan.wal import choose_run
+from tiering.backup.mongo.window import read_dump_oplog
+from tiering.backup.plan.wal import choose_merge_run
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
 from tiering.model.backup import LogRange, StoreName
-from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition, joined, merged, parse, wall_of_raw
+from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
+from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries, parse_entry, raw_wall_time
 
 BATCH_SECONDS = 0.5
 QUIET_SECONDS = 5.0
 SMALL_COUNT, MERGED_BYTES_MAX = 120, 8 << 20
 """Small ranges are merged after this many: one day of them would cost a restore 100,000 requests."""
 
-RETRY_SECONDS, PATIENCE_SECONDS = 0.5, 1.0
+RETRY_SECONDS, TIMEOUT_SECONDS = 0.5, 1.0
 _NOOP_BYTES_MAX = 300
 _READERS = 8
 LAST_ROUNDS = 6
@@ -79,7 +79,7 @@ class OplogProgress:
     stored_at: datetime
 
     @property
-    def behind(self) -> timedelta:
+    def lag(self) -> timedelta:
         """The latency of the last entry from the server to the vault."""
         return self.stored_at - self.written_at if self.written_at else timedelta(0)
 
@@ -93,7 +93,7 @@ class _ArchiveEnd:
     last: list[bytes]
 
 
-def stream(
+def stream_oplog(
     catalogue: Catalogue,
     url: SecretStr,
     source: str,
@@ -102,34 +102,34 @@ def stream(
     stop: threading.Event,
     on_archived: Callable[[OplogProgress], None] = lambda _: None,
     on_gap: Callable[[OplogGap], None] = lambda _: None,
-    on_trouble: Callable[[TransientError], None] = lambda _: None,
+    on_error: Callable[[TransientError], None] = lambda _: None,
 ) -> None:
     """Archive until `stop` is set, then store the entries already received and return.
 
-    `on_gap` is called when entries are missing from the archive; it should alert and take a full backup. `on_trouble`
+    `on_gap` is called when entries are missing from the archive; it should alert and take a full backup. `on_error`
     is called when the server, the bucket or the lease is unavailable, and archiving is then retried.
     """
     while not stop.is_set():
         try:
             with (
-                MongoServer(url, source, PATIENCE_SECONDS) as server,
+                MongoServer(url, source, TIMEOUT_SECONDS) as server,
                 catalogue.lease(StoreName.MONGODB, f"{source}.oplog", f"archiver {threading.get_native_id()}", clock()),
             ):
                 _OplogArchiver(catalogue, server, source, clock, on_archived, on_gap).run(stop)
         except TransientError as exc:
-            on_trouble(exc)
+            on_error(exc)
             stop.wait(RETRY_SECONDS)
 
 
-def needs_backup(catalogue: Catalogue, archived: OplogProgress) -> bool:
+def needs_backup(catalogue: Catalogue, progress: OplogProgress) -> bool:
     """Return whether no usable backup reaches this point of the archive without a gap."""
-    backups = catalogue.backups(StoreName.MONGODB, archived.source)
-    logs = catalogue.logs(StoreName.MONGODB, archived.source, archived.incarnation)
-    own = [backup for backup in reversed(backups) if backup.incarnation == archived.incarnation]
-    return not any(reach_of(backup, logs) >= OplogPosition.parse(archived.through) for backup in own)
+    backups = catalogue.backups(StoreName.MONGODB, progress.source)
+    logs = catalogue.logs(StoreName.MONGODB, progress.source, progress.incarnation)
+    on_timeline = [backup for backup in reversed(backups) if backup.incarnation == progress.incarnation]
+    return not any(contiguous_end(backup, logs) >= OplogPosition.parse(progress.through) for backup in on_timeline)
 
 
-def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT) -> int:
+def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT) -> int:
     """Merge `count` or more contiguous small ranges into one object, and return how many were replaced.
 
     The new object is read back before the ranges are deleted. A crash in between leaves harmless duplicates. The newest
@@ -142,32 +142,36 @@ def merge(catalogue: Catalogue, source: str, incarnation: str, count: int = SMAL
         catalogue.logs(StoreName.MONGODB, source, incarnation), key=lambda span: OplogPosition.parse(span.ends)
     )
     try:
-        return _merge(catalogue, ranges[:-1], count)
+        return _merge_run(catalogue, ranges[:-1], count)
     except KeyMissing:
         # What follows a readable backup was stored after the key was replaced.
-        own = [backup for backup in catalogue.backups(StoreName.MONGODB, source) if backup.incarnation == incarnation]
-        later = [
-            span for span in ranges[:-1] if own and OplogPosition.parse(span.begins) > OplogPosition.parse(own[-1].ends)
+        on_timeline = [
+            backup for backup in catalogue.backups(StoreName.MONGODB, source) if backup.incarnation == incarnation
+        ]
+        later_ranges = [
+            span
+            for span in ranges[:-1]
+            if on_timeline and OplogPosition.parse(span.begins) > OplogPosition.parse(on_timeline[-1].ends)
         ]
         with suppress(KeyMissing):
-            return _merge(catalogue, later, count)
+            return _merge_run(catalogue, later_ranges, count)
         return 0
 
 
-def _merge(catalogue: Catalogue, ranges: list[LogRange], count: int) -> int:
-    run = choose_run(ranges, count, MERGED_BYTES_MAX)
+def _merge_run(catalogue: Catalogue, ranges: list[LogRange], count: int) -> int:
+    run = choose_merge_run(ranges, count, MERGED_BYTES_MAX)
     if not run:
         return 0
     with ThreadPoolExecutor(_READERS, "oplog") as pool:
-        entries = merged(pool.map(lambda span: read_range(catalogue, span), run))
+        entries = merge_entries(pool.map(lambda span: read_range(catalogue, span), run))
     ends = max((span.ends for span in run), key=OplogPosition.parse)
     if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
         return 0  # one range contains the others (archives of SecantusDB), so the merged name is taken
-    data = joined(entries)
-    made = catalogue.put_log(StoreName.MONGODB, run[0].source, run[0].incarnation, 0, run[0].begins, ends, data)
-    if read_range(catalogue, made) != data:
-        raise CorruptCopy("merge", made.stored.name, "it differs from what was written", "Nothing was deleted.")
-    catalogue.vault.discard([span.stored.name for span in run if span.stored.name != made.stored.name])
+    data = join_entries(entries)
+    merged_range = catalogue.put_log(StoreName.MONGODB, run[0].source, run[0].incarnation, 0, run[0].begins, ends, data)
+    if read_range(catalogue, merged_range) != data:
+        raise CorruptCopy("merge", merged_range.stored.name, "it differs from what was written", "Nothing was deleted.")
+    catalogue.vault.discard([span.stored.name for span in run if span.stored.name != merged_range.stored.name])
     return len(run)
 
 
@@ -190,14 +194,14 @@ class _OplogArchiver:
             TransientError: the server or the bucket is unavailable, or the server has a new incarnation. Reconnect.
         """
         incarnation = ensure_incarnation(self.catalogue, self.server, self.source, self.clock()).name
-        archived = self._resume(incarnation)
-        ends = self.server.now()
-        if archived is not None and ends < archived.at:
+        archive_end = self._find_resume_point(incarnation)
+        ends = self.server.committed_position()
+        if archive_end is not None and ends < archive_end.at:
             self.server.await_majority()  # a new primary may have the entry and not yet know that a majority does
-        with OplogCursor(self.server, archived.at if archived else ends) as cursor:
-            waiting: list[RawEntry] = []
-            if archived is not None:
-                waiting, ends = self._overlapping(cursor, archived, incarnation)
+        with OplogCursor(self.server, archive_end.at if archive_end else ends) as cursor:
+            pending: list[RawEntry] = []
+            if archive_end is not None:
+                pending, ends = self._check_overlap(cursor, archive_end, incarnation)
             elif self.catalogue.logs(StoreName.MONGODB, self.source):
                 reason = "the archive cannot be continued: the server was restored or replaced, or the key is lost"
                 self.on_gap(OplogGap(self.source, incarnation, "", str(ends), reason))
@@ -205,115 +209,115 @@ class _OplogArchiver:
             while True:
                 is_stopping = stop.is_set()
                 try:
-                    waiting += cursor.take(BATCH_SECONDS)
+                    pending += cursor.read_entries(BATCH_SECONDS)
                 except TransientError:
                     # The server may never come back, so store the entries that it has sent.
-                    if waiting:
-                        self._store(incarnation, ends, waiting)
+                    if pending:
+                        self._store_entries(incarnation, ends, pending)
                     raise
-                is_quiet = all(_is_noop(raw) for _, raw in waiting)
-                if waiting and (is_stopping or not is_quiet or time.monotonic() - stored_at > QUIET_SECONDS):
-                    ends = self._store(incarnation, ends, waiting)
-                    waiting, stored_at = [], time.monotonic()
+                is_quiet = all(_is_noop(raw) for _, raw in pending)
+                if pending and (is_stopping or not is_quiet or time.monotonic() - stored_at > QUIET_SECONDS):
+                    ends = self._store_entries(incarnation, ends, pending)
+                    pending, stored_at = [], time.monotonic()
                 if self.stored >= SMALL_COUNT:
-                    merge(self.catalogue, self.source, incarnation)
+                    merge_small_ranges(self.catalogue, self.source, incarnation)
                     self.stored = 0
                 if is_stopping:
                     rounds -= 1
                     if cursor.has_all or not rounds:
                         return
 
-    def _resume(self, incarnation: str) -> _ArchiveEnd | None:
+    def _find_resume_point(self, incarnation: str) -> _ArchiveEnd | None:
         """Find where to resume: at the end of this incarnation's archive, or else of its newest backup."""
         ranges = self.catalogue.logs(StoreName.MONGODB, self.source, incarnation)
         if not ranges:
-            return self._resume_backup(incarnation)
+            return self._find_backup_end(incarnation)
         newest = max(ranges, key=lambda span: OplogPosition.parse(span.ends))
         try:
-            entries = merged([read_range(self.catalogue, newest)])
+            entries = merge_entries([read_range(self.catalogue, newest)])
         except KeyMissing:
-            return self._resume_backup(incarnation)
+            return self._find_backup_end(incarnation)
         if not entries:
             raise CorruptCopy("read", newest.stored.name, "the last range of the archive is empty")
         at = entries[-1][0]
         # A forced failover can lose entries that a backup has and the archive lacks. The oplog must not continue it.
-        if (backed_up := self._resume_backup(incarnation, at)) and not self._has(backed_up):
-            return backed_up
+        if (backup_end := self._find_backup_end(incarnation, at)) and not self._oplog_contains(backup_end):
+            return backup_end
         return _ArchiveEnd(at, OplogPosition.parse(newest.ends), [raw for position, raw in entries if position == at])
 
-    def _has(self, archived: _ArchiveEnd) -> bool:
+    def _oplog_contains(self, archive_end: _ArchiveEnd) -> bool:
         """Return whether the server's oplog has the entries at a position."""
         self.server.await_majority()
-        with OplogCursor(self.server, archived.at) as cursor:
-            return [raw for position, raw in _first_entries(cursor) if position == archived.at] == archived.last
+        with OplogCursor(self.server, archive_end.at) as cursor:
+            return [raw for position, raw in _first_entries(cursor) if position == archive_end.at] == archive_end.last
 
-    def _resume_backup(self, incarnation: str, after: OplogPosition | None = None) -> _ArchiveEnd | None:
+    def _find_backup_end(self, incarnation: str, after: OplogPosition | None = None) -> _ArchiveEnd | None:
         backups = self.catalogue.backups(StoreName.MONGODB, self.source)
         usable = [backup for backup in backups if backup.incarnation == incarnation]
         if not usable or (after is not None and OplogPosition.parse(usable[-1].ends) <= after):
             return None
         ends = OplogPosition.parse(usable[-1].ends)
         last: list[RawEntry] = []
-        for part in read_window(self.catalogue.vault, usable[-1]):
+        for part in read_dump_oplog(self.catalogue.vault, usable[-1]):
             last = [entry for entry in (*last, *part) if entry[0] == part[-1][0]]
         return _ArchiveEnd(last[0][0] if last else ends, ends.following, [raw for _, raw in last])
 
-    def _overlapping(
-        self, cursor: OplogCursor, archived: _ArchiveEnd, incarnation: str
+    def _check_overlap(
+        self, cursor: OplogCursor, archive_end: _ArchiveEnd, incarnation: str
     ) -> tuple[list[RawEntry], OplogPosition]:
         """Check that the oplog still has the last archived entry. Return the later ones, and the next range's start."""
         entries = _first_entries(cursor)
-        at_last = [raw for position, raw in entries if position == archived.at]
-        if at_last == archived.last and (at_last or self.server.oldest() <= archived.at):
-            return [entry for entry in entries if entry[0] > archived.at], archived.ends
-        resumes = entries[0][0] if entries else self.server.now()
-        has_last = bool(entries) and entries[0][0] == archived.at
+        at_last = [raw for position, raw in entries if position == archive_end.at]
+        if at_last == archive_end.last and (at_last or self.server.oldest_position() <= archive_end.at):
+            return [entry for entry in entries if entry[0] > archive_end.at], archive_end.ends
+        resumes = entries[0][0] if entries else self.server.committed_position()
+        has_last = bool(entries) and entries[0][0] == archive_end.at
         reason = "the oplog has a different entry there" if has_last else "the oplog no longer reaches back to it"
-        self.on_gap(OplogGap(self.source, incarnation, str(archived.at), str(resumes), reason))
+        self.on_gap(OplogGap(self.source, incarnation, str(archive_end.at), str(resumes), reason))
         # The next range must not touch the last one, or a restore would replay across the gap.
-        return entries, max(resumes, archived.ends.following)
+        return entries, max(resumes, archive_end.ends.following)
 
-    def _store(self, incarnation: str, ends: OplogPosition, entries: list[RawEntry]) -> OplogPosition:
+    def _store_entries(self, incarnation: str, ends: OplogPosition, entries: list[RawEntry]) -> OplogPosition:
         """Store entries in the vault, and return the new end of the archive."""
         entries = [entry for entry in entries if entry[0] >= ends]
         if not entries:
             return ends
-        kept = list(takewhile(lambda entry: not self._is_other_history(entry[1], incarnation), entries))
-        if kept:
-            ends = self._put(incarnation, ends, kept[-1][0].following, kept)
-        if len(kept) < len(entries):
+        own_entries = list(takewhile(lambda entry: not self._is_other_history(entry[1], incarnation), entries))
+        if own_entries:
+            ends = self._put_range(incarnation, ends, own_entries[-1][0].following, own_entries)
+        if len(own_entries) < len(entries):
             hint = "Archiving resumes with its new history."
             raise StoreUnavailable("archive", self.source, "the server is being restored", hint)
         return ends
 
     def _is_other_history(self, raw: bytes, incarnation: str) -> bool:
-        if RECOVERY.encode() not in raw or parse(raw).database != RECOVERY:
+        if RECOVERY_DATABASE.encode() not in raw or parse_entry(raw).database != RECOVERY_DATABASE:
             return False
         current = self.server.incarnation()
         return current is None or current.is_restoring or current.name != incarnation
 
-    def _put(
+    def _put_range(
         self, incarnation: str, begins: OplogPosition, ends: OplogPosition, entries: list[RawEntry]
     ) -> OplogPosition:
-        data = joined(entries)
+        data = join_entries(entries)
         try:
             self.catalogue.put_log(StoreName.MONGODB, self.source, incarnation, 0, str(begins), str(ends), data)
         except AlreadyExists as exc:
             hint = "Check for a second archiver of this server. Only one can hold the lease."
             raise CommitConflict("archive", self.source, f"range {begins} already exists", hint) from exc
         self.stored += 1
-        wall = wall_of_raw(entries[-1][1])
-        self.on_archived(OplogProgress(self.source, incarnation, str(ends), len(entries), wall, self.clock()))
+        written_at = raw_wall_time(entries[-1][1])
+        self.on_archived(OplogProgress(self.source, incarnation, str(ends), len(entries), written_at, self.clock()))
         return ends
 
 
 def _first_entries(cursor: OplogCursor) -> list[RawEntry]:
     entries: list[RawEntry] = []
     while not entries and not cursor.has_all:
-        entries = cursor.take(0)
+        entries = cursor.read_entries(0)
     return entries
 
 
 def _is_noop(raw: bytes) -> bool:
     """Return whether an entry is a periodic no-op, which need not be archived promptly."""
-    return len(raw) < _NOOP_BYTES_MAX and parse(raw).kind == "n"
+    return len(raw) < _NOOP_BYTES_MAX and parse_entry(raw).kind == "n"

@@ -9,7 +9,7 @@ from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.errors import NotFound
 from tiering.model.backup import LogRange
 from tiering.stores.limits import LOG_RATIO_MAX
-from tiering.stores.mongo.server.entries import OplogPosition, merged
+from tiering.stores.mongo.server.entries import OplogPosition, merge_entries
 
 
 def read_range(catalogue: Catalogue, span: LogRange) -> bytes:
@@ -17,7 +17,7 @@ def read_range(catalogue: Catalogue, span: LogRange) -> bytes:
     return catalogue.vault.read(span.stored.name, ratio=LOG_RATIO_MAX)
 
 
-def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEntry]:
+def read_newest_range(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEntry]:
     """Read the newest of the listed ranges or, if it has been merged since, the newest one now.
 
     Raises:
@@ -25,20 +25,23 @@ def read_newest(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[RawEnt
     """
     last = max(ranges, key=lambda span: OplogPosition.parse(span.ends))
     try:
-        return merged([read_range(catalogue, last)])
+        return merge_entries([read_range(catalogue, last)])
     except NotFound:
         if find_successor(catalogue, last, {last.stored.name}) is None:
             raise
-        return read_newest(catalogue, catalogue.logs(last.store, last.source, last.incarnation))
+        return read_newest_range(catalogue, catalogue.logs(last.store, last.source, last.incarnation))
 
 
-def find_successor(catalogue: Catalogue, gone: LogRange, known: Collection[str]) -> LogRange | None:
+def find_successor(catalogue: Catalogue, deleted_range: LogRange, known_names: Collection[str]) -> LogRange | None:
     """Find the new range into which the archiver has merged a range since it was listed."""
-    every = catalogue.logs(gone.store, gone.source, gone.incarnation)
-    return next((other for other in every if contains(other, gone) and other.stored.name not in known), None)
+    ranges = catalogue.logs(deleted_range.store, deleted_range.source, deleted_range.incarnation)
+    return next(
+        (other for other in ranges if range_contains(other, deleted_range) and other.stored.name not in known_names),
+        None,
+    )
 
 
-def contains(outer: LogRange, inner: LogRange) -> bool:
+def range_contains(outer: LogRange, inner: LogRange) -> bool:
     """Return whether one range includes another."""
     begins, ends = OplogPosition.parse(outer.begins), OplogPosition.parse(outer.ends)
     return begins <= OplogPosition.parse(inner.begins) and OplogPosition.parse(inner.ends) <= ends

@@ -17,11 +17,11 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import LATEST
-from tiering.backup.mongo.ranges import contains, find_successor, read_range
+from tiering.backup.mongo.ranges import find_successor, range_contains, read_range
 from tiering.backup.mongo.standalone import is_standalone
 from tiering.backup.mongo.take import collections_of
-from tiering.backup.mongo.timelines import ends_wall, survey
-from tiering.backup.mongo.window import read_window
+from tiering.backup.mongo.timelines import consistent_at, read_timelines
+from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.oplog import RawEntry
 from tiering.backup.stores.mongo.replay import OplogReplay
@@ -30,8 +30,15 @@ from tiering.model.backup import Backup, BackupState, LogRange, StoreName
 from tiering.model.text import plural
 from tiering.policy.instants import EXAMPLE, parse_instant
 from tiering.stores.mongo.server.connection import Incarnation, MongoServer
-from tiering.stores.mongo.server.dump import clear
-from tiering.stores.mongo.server.entries import OplogPosition, is_command, joined, merged, touched, wall_of_raw
+from tiering.stores.mongo.server.dump import drop_user_databases
+from tiering.stores.mongo.server.entries import (
+    OplogPosition,
+    affected_documents,
+    is_command,
+    join_entries,
+    merge_entries,
+    raw_wall_time,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +104,7 @@ class RestoredServer:
     entries: int
 
 
-def restore(
+def restore_server(
     catalogue: Catalogue,
     target: str,
     into: SecretStr,
@@ -121,17 +128,17 @@ def restore(
         CorruptCopy: an object is damaged. This is detected before anything is written, unless only replay reveals it.
         FingerprintMismatch: the documents read back differ from those written.
     """
-    plan = prepare(catalogue, OplogTarget.parse(target), source, backup_id, progress, timeline)
+    plan = plan_restore(catalogue, OplogTarget.parse(target), source, backup_id, progress, timeline)
     with MongoServer(into, "restore") as server:
         _require_approval(server, is_approved)
         incarnation = _next_incarnation(catalogue, server, plan, is_side_copy)
         note = f"restore of {source} to {plan.until} from {plan.backup.backup_id}"
         # First, so that a running archiver does not store the drops as part of the old timeline.
         server.record_incarnation(replace(incarnation, is_restoring=True), note=note, now=now)
-        clear(server)
+        drop_user_databases(server)
         replay = OplogReplay(server)
         load_backup(catalogue, plan.backup, replay, progress)
-        for entries in read_log(catalogue, plan):
+        for entries in read_oplog(catalogue, plan):
             replay.apply(entries, may_be_newer=False)
             progress(len(entries), "oplog")
         replay.flush()
@@ -159,14 +166,14 @@ def _build_indexes(replay: OplogReplay, backup: Backup) -> None:
 def _next_incarnation(
     catalogue: Catalogue, server: MongoServer, plan: MongoRestorePlan, is_side_copy: bool
 ) -> Incarnation:
-    if is_side_copy and (present := server.incarnation()):
+    if is_side_copy and (incarnation := server.incarnation()):
         backups = catalogue.backups(StoreName.MONGODB, plan.backup.source)
-        is_side_copy = all(backup.incarnation != present.name for backup in backups)
+        is_side_copy = all(backup.incarnation != incarnation.name for backup in backups)
     fork = {"parent": plan.backup.incarnation, "position": str(plan.until), "at": plan.until_at.isoformat()}
     return Incarnation(uuid4().hex[:16], is_side_copy=is_side_copy, fork=fork)
 
 
-def prepare(
+def plan_restore(
     catalogue: Catalogue,
     target: OplogTarget,
     source: str,
@@ -180,68 +187,80 @@ def prepare(
         NotFound: the target cannot be reached exactly.
         CorruptCopy: an object is damaged.
     """
-    backup = _choose(catalogue, target, source, backup_id, timeline)
+    backup = _choose_backup(catalogue, target, source, backup_id, timeline)
     if is_standalone(backup):
         if target not in (
             OplogTarget(),
             OplogTarget(OplogPosition.parse(backup.ends)),
-            OplogTarget(time=ends_wall(backup)),
+            OplogTarget(time=consistent_at(backup)),
         ):
-            hint = f"Omit --to, and use --backup {backup.backup_id}, which ended at {ends_wall(backup).isoformat()}."
-            raise _unreachable(target, source, "the server was backed up without an oplog, so there is no PITR", hint)
+            hint = (
+                f"Omit --to, and use --backup {backup.backup_id}, which ended at {consistent_at(backup).isoformat()}."
+            )
+            raise _unreachable_error(
+                target, source, "the server was backed up without an oplog, so there is no PITR", hint
+            )
         target = OplogTarget()
-    ranges, reach = _reach(backup, _logs_of(catalogue, backup), target)
+    ranges, reach = _contiguous_ranges(backup, _logs_of(catalogue, backup), target)
     with ThreadPoolExecutor(4, "verify") as pool:
         for size_bytes in pool.map(lambda part: len(catalogue.vault.fetch(part)), backup.objects):
             progress(size_bytes, "verify")
-    until, until_at = _last(catalogue, backup, ranges, reach, target, progress)
-    kept = tuple(span for span in ranges if OplogPosition.parse(span.begins) <= until)
-    return MongoRestorePlan(backup, kept, until, until_at)
+    until, until_at = _find_stop_position(catalogue, backup, ranges, reach, target, progress)
+    needed_ranges = tuple(span for span in ranges if OplogPosition.parse(span.begins) <= until)
+    return MongoRestorePlan(backup, needed_ranges, until, until_at)
 
 
-def _choose(catalogue: Catalogue, target: OplogTarget, source: str, backup_id: str | None, timeline: str) -> Backup:
+def _choose_backup(
+    catalogue: Catalogue, target: OplogTarget, source: str, backup_id: str | None, timeline: str
+) -> Backup:
     if backup_id is not None:
         backup = catalogue.entry(backup_id).backup
-        if not _is_before(backup, target):
-            raise _unreachable(target, source, f"backup {backup_id} ends at {backup.ends}, after the target")
+        if not _ends_before_target(backup, target):
+            raise _unreachable_error(target, source, f"backup {backup_id} ends at {backup.ends}, after the target")
         if timeline not in ("", backup.incarnation):
-            raise _unreachable(target, source, f"backup {backup_id} is on timeline {backup.incarnation}")
+            raise _unreachable_error(target, source, f"backup {backup_id} is on timeline {backup.incarnation}")
         return backup
     entries = catalogue.entries(StoreName.MONGODB, source)
     usable = [entry.backup for entry in entries if entry.state is not BackupState.FAILED]
-    fitting = [backup for backup in usable if _is_before(backup, target)]
-    if not fitting:
+    earlier = [backup for backup in usable if _ends_before_target(backup, target)]
+    if not earlier:
         oldest = min((backup.ends for backup in usable), key=OplogPosition.parse, default="")
         cause = f"the oldest backup ends at {oldest}, after the target" if usable else "there is no backup"
-        raise _unreachable(target, source, cause)
-    timelines = survey(catalogue, source)
+        raise _unreachable_error(target, source, cause)
+    timelines = read_timelines(catalogue, source)
     if target.position is not None and not timeline:
         # Positions are times, so two timelines have the same one only if they were archived at the same time.
-        own = [backup for backup in fitting if timelines.state_of(timelines.named(backup.incarnation)) != "stray"]
-        newest = {backup.incarnation: backup for backup in own}.values()
-        reaching = [backup for backup in newest if target.position < reach_of(backup, _logs_of(catalogue, backup))]
+        candidates = [
+            backup for backup in earlier if timelines.state_of(timelines.by_name(backup.incarnation)) != "stray"
+        ]
+        newest = {backup.incarnation: backup for backup in candidates}.values()
+        reaching = [
+            backup for backup in newest if target.position < contiguous_end(backup, _logs_of(catalogue, backup))
+        ]
         if len({backup.incarnation for backup in reaching}) > 1:
-            raise timelines.refusal(target, "more than one timeline has this position")
-        own = reaching or own or fitting
+            raise timelines.ambiguity_error(target, "more than one timeline has this position")
+        candidates = reaching or candidates or earlier
     else:
         chosen = timelines.choose(target.time, timeline)
-        if not (own := [backup for backup in fitting if backup.incarnation == chosen.name]):
+        if not (candidates := [backup for backup in earlier if backup.incarnation == chosen.name]):
             cause = f"the server has started another history, timeline {chosen.name}, which has no backup by then"
-            raise _unreachable(target, source, f"{cause}: {timelines}", "Take a full backup, or choose another target.")
-    return max(own, key=lambda backup: OplogPosition.parse(backup.ends))
+            raise _unreachable_error(
+                target, source, f"{cause}: {timelines}", "Take a full backup, or choose another target."
+            )
+    return max(candidates, key=lambda backup: OplogPosition.parse(backup.ends))
 
 
 def _logs_of(catalogue: Catalogue, backup: Backup) -> list[LogRange]:
     return catalogue.logs(StoreName.MONGODB, backup.source, backup.incarnation)
 
 
-def _is_before(backup: Backup, target: OplogTarget) -> bool:
+def _ends_before_target(backup: Backup, target: OplogTarget) -> bool:
     if target.position is not None:
         return OplogPosition.parse(backup.ends) <= target.position
-    return target.time is None or ends_wall(backup) <= target.time
+    return target.time is None or consistent_at(backup) <= target.time
 
 
-def reach_of(backup: Backup, logs: Sequence[LogRange]) -> OplogPosition:
+def contiguous_end(backup: Backup, logs: Sequence[LogRange]) -> OplogPosition:
     """Return the exclusive end of the oplog that is archived without a gap from the end of a backup."""
     reach = OplogPosition.parse(backup.ends).following
     for span in sorted(logs, key=lambda span: OplogPosition.parse(span.begins)):
@@ -250,7 +269,9 @@ def reach_of(backup: Backup, logs: Sequence[LogRange]) -> OplogPosition:
     return reach
 
 
-def _reach(backup: Backup, logs: Sequence[LogRange], target: OplogTarget) -> tuple[list[LogRange], OplogPosition]:
+def _contiguous_ranges(
+    backup: Backup, logs: Sequence[LogRange], target: OplogTarget
+) -> tuple[list[LogRange], OplogPosition]:
     """Return the contiguous ranges that follow a backup, and their end. Refuse a target beyond them."""
     reach, ranges = OplogPosition.parse(backup.ends).following, []
     for span in sorted(logs, key=lambda span: OplogPosition.parse(span.begins)):
@@ -259,18 +280,18 @@ def _reach(backup: Backup, logs: Sequence[LogRange], target: OplogTarget) -> tup
             if target == OplogTarget() or (target.position is not None and target.position >= begins):
                 cause = f"the archived oplog has a gap from {reach} to {begins}"
                 hint = f"Choose a target before {reach}, or one after the next backup."
-                raise _unreachable(target, backup.source, cause, hint)
+                raise _unreachable_error(target, backup.source, cause, hint)
             break
         if ends > OplogPosition.parse(backup.ends).following:
             ranges.append(span)
             reach = max(reach, ends)
     if target.position is not None and target.position >= reach and target.position > OplogPosition.parse(backup.ends):
         cause = f"the archived oplog ends before {reach}"
-        raise _unreachable(target, backup.source, cause, "Use `latest` to restore to the end of the archive.")
+        raise _unreachable_error(target, backup.source, cause, "Use `latest` to restore to the end of the archive.")
     return ranges, reach
 
 
-def _last(
+def _find_stop_position(
     catalogue: Catalogue,
     backup: Backup,
     ranges: list[LogRange],
@@ -279,90 +300,94 @@ def _last(
     progress: Progress,
 ) -> tuple[OplogPosition, datetime]:
     """Read the ranges, and return the last position to apply, and when the last entry was written."""
-    last, last_raw, ended_at = OplogPosition.parse(backup.ends), b"", ends_wall(backup)
-    for entries in read_log(catalogue, MongoRestorePlan(backup, tuple(ranges), target.position or reach, ended_at)):
+    last, last_raw, ended_at = OplogPosition.parse(backup.ends), b"", consistent_at(backup)
+    for entries in read_oplog(catalogue, MongoRestorePlan(backup, tuple(ranges), target.position or reach, ended_at)):
         progress(len(entries), "verify oplog")
         for position, raw in entries:
-            if target.time is not None and (wall := wall_of_raw(raw)) is not None and wall > target.time:
-                return last, (last_raw and wall_of_raw(last_raw)) or ended_at
+            if target.time is not None and (wall := raw_wall_time(raw)) is not None and wall > target.time:
+                return last, (last_raw and raw_wall_time(last_raw)) or ended_at
             last, last_raw = position, raw
     if target.time is not None:
-        raise _unreachable(target, backup.source, f"the archived oplog ends with {last}, before that time")
-    return target.position or last, (last_raw and wall_of_raw(last_raw)) or ended_at
+        raise _unreachable_error(target, backup.source, f"the archived oplog ends with {last}, before that time")
+    return target.position or last, (last_raw and raw_wall_time(last_raw)) or ended_at
 
 
-def read_log(catalogue: Catalogue, plan: MongoRestorePlan) -> Iterator[list[RawEntry]]:
+def read_oplog(catalogue: Catalogue, plan: MongoRestorePlan) -> Iterator[list[RawEntry]]:
     """Yield the entries between a plan's backup and its target, in order. Overlapping ranges are merged."""
     begins = OplogPosition.parse(plan.backup.ends)
-    for cluster in _clusters(plan.ranges):
-        entries = merged([_checked(catalogue, span, plan) for span in cluster])
+    for group in _overlapping_groups(plan.ranges):
+        entries = merge_entries([_read_checked_range(catalogue, span, plan) for span in group])
         yield [(position, raw) for position, raw in entries if begins < position <= plan.until]
 
 
-def _checked(catalogue: Catalogue, span: LogRange, plan: MongoRestorePlan) -> bytes:
+def _read_checked_range(catalogue: Catalogue, span: LogRange, plan: MongoRestorePlan) -> bytes:
     begins, ends = OplogPosition.parse(span.begins), OplogPosition.parse(span.ends)
     try:
         data = read_range(catalogue, span)
     except NotFound:
         others = [other for other in plan.ranges if other.stored.name != span.stored.name]
         successor = find_successor(catalogue, span, {span.stored.name, *(other.stored.name for other in others)})
-        if successor is None and any(contains(one, span) and one.stored_at >= span.stored_at for one in others):
+        if successor is None and any(
+            range_contains(other, span) and other.stored_at >= span.stored_at for other in others
+        ):
             return b""  # listed after its merge but before its deletion, so the merged range is in the plan too
         if successor is None:
             raise
-        entries = merged([read_range(catalogue, successor)])
-        return joined([entry for entry in entries if begins <= entry[0] < ends])
-    if any(not begins <= position < ends for position, _ in merged([data])):
+        entries = merge_entries([read_range(catalogue, successor)])
+        return join_entries([entry for entry in entries if begins <= entry[0] < ends])
+    if any(not begins <= position < ends for position, _ in merge_entries([data])):
         raise CorruptCopy("read", span.stored.name, "an entry lies outside the range in the object's name")
     return data
 
 
-def _clusters(ranges: Sequence[LogRange]) -> Iterator[list[LogRange]]:
-    cluster: list[LogRange] = []
+def _overlapping_groups(ranges: Sequence[LogRange]) -> Iterator[list[LogRange]]:
+    group: list[LogRange] = []
     ends = OplogPosition(0, 0)
     for span in ranges:
-        if cluster and OplogPosition.parse(span.begins) >= ends:
-            yield cluster
-            cluster = []
-        cluster.append(span)
+        if group and OplogPosition.parse(span.begins) >= ends:
+            yield group
+            group = []
+        group.append(span)
         ends = max(ends, OplogPosition.parse(span.ends))
-    if cluster:
-        yield cluster
+    if group:
+        yield group
 
 
 def _require_approval(server: MongoServer, is_approved: bool) -> None:
     """Raise HeldError if a server has collections, and dropping them was not approved."""
-    present = [shape.namespace for shape in server.shapes()]
-    if present and not is_approved:
-        cause = f"it has {plural(len(present), 'collection')}, including {present[0]}"
+    namespaces = [shape.namespace for shape in server.collection_shapes()]
+    if namespaces and not is_approved:
+        cause = f"it has {plural(len(namespaces), 'collection')}, including {namespaces[0]}"
         raise HeldError("restore", server.name, cause, "Restore into an empty server, or approve replacing its data.")
 
 
 def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progress: Progress) -> None:
     """Load the dump, and replay the oplog entries that were written during the dump."""
     for shape in layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
-        replay.begin(shape)
-    twice = set()
+        replay.create_collection(shape)
+    duplicates = set()
     for collection in collections_of(backup):
         if collection.objects:
             with catalogue.vault.stream(collection.objects) as stream:
-                for batch in layout.cut(stream):
-                    twice |= {(collection.namespace, identity) for identity in replay.load(collection.namespace, batch)}
+                for batch in layout.split_batches(stream):
+                    duplicates |= {
+                        (collection.namespace, identity) for identity in replay.load(collection.namespace, batch)
+                    }
                     progress(batch.size_bytes, collection.namespace)
     begins = OplogPosition.parse(backup.begins)
-    for part in read_window(catalogue.vault, backup):
-        if twice:
-            twice -= touched(raw for _, raw in part)
+    for part in read_dump_oplog(catalogue.vault, backup):
+        if duplicates:
+            duplicates -= affected_documents(raw for _, raw in part)
         # The dump already reflects the first entry, and a rename is the only entry that is not idempotent.
         entries = [(at, raw) for at, raw in part if at > begins or not is_command(raw, b"renameCollection")]
         replay.apply(entries, may_be_newer=True)
         progress(len(part), "oplog of the dump")
-    if twice:
+    if duplicates:
         cause = "the dump has duplicate documents that the oplog does not explain"
         raise CorruptCopy("restore", backup.backup_id, cause)
     replay.flush()
 
 
-def _unreachable(target: OplogTarget, source: str, cause: str, hint: str = "") -> NotFound:
+def _unreachable_error(target: OplogTarget, source: str, cause: str, hint: str = "") -> NotFound:
     hint = hint or "`tiering backups --store mongodb` lists the backups and gaps."
     return NotFound("restore", f"mongodb {source} to {target}", cause, hint)

@@ -11,7 +11,7 @@ from typing_extensions import override
 from tiering import errors
 from tiering.backup.catalogue import open_catalogue
 from tiering.backup.mongo import oplog
-from tiering.backup.mongo.take import backup
+from tiering.backup.mongo.take import take_backup
 from tiering.backup.sources import choose_source
 from tiering.model.backup import StoreName
 from tiering.service import Reporter, Service
@@ -43,47 +43,47 @@ class OplogArchiveService(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
-        if self._is_standalone(so_far=False):
+        if self._is_standalone(default=False):
             self._report(f"not archiving until MongoDB {self.source} is a replica set: it has only full backups")
-            while not stop.wait(self._again_seconds) and self._is_standalone(so_far=True):
+            while not stop.wait(self._again_seconds) and self._is_standalone(default=True):
                 pass
             if stop.is_set():
                 return
         self._report(f"archiving the oplog of MongoDB {self.source}; press Ctrl-C to stop")
 
-        def on_archived(archived: oplog.OplogProgress) -> None:
-            self._archived = archived
+        def on_archived(progress: oplog.OplogProgress) -> None:
+            self._archived = progress
             if self._is_check_due:  # only now: a backup taken earlier would not reach the archive
                 self._is_check_due = False
                 threading.Thread(target=self._ensure_backup, args=[stop], name="full backup", daemon=True).start()
 
-        oplog.stream(
+        oplog.stream_oplog(
             self._catalogue, self._url, self.source, clock=lambda: datetime.now(UTC), stop=stop,
-            on_archived=on_archived, on_gap=self._on_gap, on_trouble=self._on_trouble,
+            on_archived=on_archived, on_gap=self._on_gap, on_error=self._on_error,
         )  # fmt: skip
 
     @override
     def status(self) -> str:
         if self._archived is None:
             return "nothing archived yet"
-        return f"archived through {self._archived.through}, {self._archived.behind.total_seconds():.1f} s behind"
+        return f"archived through {self._archived.through}, {self._archived.lag.total_seconds():.1f} s behind"
 
     @override
     def result(self) -> dict[str, object]:
         through = self._archived.through if self._archived else ""
         return {"source": self.source, "through": through, "gaps": self._gaps}
 
-    def _is_standalone(self, *, so_far: bool) -> bool:
-        with suppress(errors.TransientError), MongoServer(self._url, self.source, oplog.PATIENCE_SECONDS) as server:
+    def _is_standalone(self, *, default: bool) -> bool:
+        with suppress(errors.TransientError), MongoServer(self._url, self.source, oplog.TIMEOUT_SECONDS) as server:
             return server.is_standalone()
-        return so_far
+        return default
 
     def _on_gap(self, gap: oplog.OplogGap) -> None:
         self._gaps += 1
         self._report(f"ALARM {self.source}: a gap in the archive after {gap.after or 'its end'}: {gap.reason}")
         self._is_check_due = self._full
 
-    def _on_trouble(self, error: errors.TransientError) -> None:
+    def _on_error(self, error: errors.TransientError) -> None:
         if str(error) != self._trouble:
             self._trouble = str(error)
             self._report(f"{self.source}: {error}")
@@ -94,8 +94,8 @@ class OplogArchiveService(Service):
             while not stop.is_set():
                 try:
                     if self._archived and oplog.needs_backup(self._catalogue, self._archived):
-                        taken = backup(self._catalogue, self._url, self.source, datetime.now(UTC))
-                        self._report(f"{self.source}: took full backup {taken.backup_id}")
+                        new_backup = take_backup(self._catalogue, self._url, self.source, datetime.now(UTC))
+                        self._report(f"{self.source}: took full backup {new_backup.backup_id}")
                     return
                 except errors.LeaseHeld as exc:
                     self._report(f"{self.source}: the full backup has to wait: {exc}")

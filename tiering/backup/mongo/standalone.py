@@ -13,8 +13,8 @@ from datetime import datetime
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
-from tiering.backup.interface import refuse_side_copy
-from tiering.backup.mongo.take import DumpedCollection, dump_collection, facts_of, refuse_restoring
+from tiering.backup.interface import side_copy_error
+from tiering.backup.mongo.take import DumpedCollection, collection_facts, dump_collection, restoring_error
 from tiering.backup.stores.mongo import layout
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
 from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
@@ -41,7 +41,7 @@ def is_standalone(backup: Backup) -> bool:
     return backup.incarnation == TIMELINE
 
 
-def backup(
+def take_backup(
     catalogue: Catalogue, server: MongoServer, ledger_url: SecretStr, now: datetime, progress: Progress
 ) -> Backup:
     """Take a full backup of the databases that the user may read.
@@ -53,46 +53,46 @@ def backup(
     source, backup_id = server.name, new_backup_id(BackupKind.FULL, now)
     prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
     with catalogue.lease(StoreName.MONGODB, source, backup_id, now):
-        incarnation, began_at = _incarnation(server), server.clock()
-        with _without_trims(server, ledger_url):
-            shapes, dumped = _dump(catalogue, server, prefix, progress)
-        if _incarnation(server) != incarnation:
+        incarnation, began_at = _read_incarnation(server), server.clock()
+        with _lock_out_trims(server, ledger_url):
+            shapes, dumps = _dump_collections(catalogue, server, prefix, progress)
+        if _read_incarnation(server) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         ended_at = server.clock()
         facts: dict[str, object] = {
-            **server.facts(),
-            "collections": [facts_of(dump) for dump in dumped],
+            **server.read_server_info(),
+            "collections": [collection_facts(dump) for dump in dumps],
             "oplog_objects": 0,
             "oplog_entries": 0,
             "ends_wall": ended_at.isoformat(),
             "consistency": CONSISTENCY,
         }
-        head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
-        objects = (head, *(part for dump in dumped for part in dump.objects))
+        shapes_object = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
+        objects = (shapes_object, *(part for dump in dumps for part in dump.objects))
         begins, ends = (str(OplogPosition(int(at.timestamp()), at.microsecond // 1000)) for at in (began_at, ended_at))
-        taken = Backup(
+        new_backup = Backup(
             backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, TIMELINE, now, max(ended_at, now),
             begins, ends, objects, facts,
         )  # fmt: skip
-        catalogue.publish(taken)
-    return taken
+        catalogue.publish(new_backup)
+    return new_backup
 
 
-def _dump(
+def _dump_collections(
     catalogue: Catalogue, server: MongoServer, prefix: str, progress: Progress
 ) -> tuple[list[CollectionShape], list[DumpedCollection]]:
-    shapes = sorted(server.shapes(), key=_rank)
+    shapes = sorted(server.collection_shapes(), key=_dump_order)
     collections = [shape for shape in shapes if shape.kind == "collection"]
-    dumped = [dump_collection(catalogue, server, prefix, shape, progress, by_id=True) for shape in collections]
-    after = {shape.namespace: shape.uuid for shape in server.shapes()}
-    for shape, dump in zip(collections, dumped, strict=True):
-        if dump.is_gone or after.get(shape.namespace) != shape.uuid:
+    dumps = [dump_collection(catalogue, server, prefix, shape, progress, by_id=True) for shape in collections]
+    final_uuids = {shape.namespace: shape.uuid for shape in server.collection_shapes()}
+    for shape, dump in zip(collections, dumps, strict=True):
+        if dump.is_gone or final_uuids.get(shape.namespace) != shape.uuid:
             cause = f"{shape.namespace} was dropped or renamed during the backup"
             raise CommitConflict("back up", server.name, cause, "No backup was published. Retry.")
-    return shapes, dumped
+    return shapes, dumps
 
 
-def _rank(shape: CollectionShape) -> tuple[bool, bool, bool]:
+def _dump_order(shape: CollectionShape) -> tuple[bool, bool, bool]:
     """Order the collections so that a document that moves during the dump is found twice rather than never.
 
     High-water marks and the gateway's records come first: they must not claim more than the later collections have.
@@ -101,30 +101,30 @@ def _rank(shape: CollectionShape) -> tuple[bool, bool, bool]:
     return not is_record, shape.name.startswith("trash_"), shape.name.startswith("warm_")
 
 
-def _incarnation(server: MongoServer) -> Incarnation | None:
+def _read_incarnation(server: MongoServer) -> Incarnation | None:
     """Return what a restore has recorded on the server, and refuse an unfinished restore or a side copy."""
     incarnation = None
     with suppress(AccessDenied):  # the user may be limited to the application's databases
         incarnation = server.incarnation()
     if incarnation and incarnation.is_restoring:
-        raise refuse_restoring(server)
+        raise restoring_error(server)
     if incarnation and incarnation.is_side_copy:
-        raise refuse_side_copy(StoreName.MONGODB, server.name)
+        raise side_copy_error(StoreName.MONGODB, server.name)
     return incarnation
 
 
 @contextmanager
-def _without_trims(server: MongoServer, ledger_url: SecretStr) -> Iterator[None]:
+def _lock_out_trims(server: MongoServer, ledger_url: SecretStr) -> Iterator[None]:
     """Hold the lock of `adopt` and trims, if the server has a gateway. The dump would lack what a trim removes."""
     if GATEWAY not in server.databases():
         yield
         if GATEWAY in server.databases():
             raise CommitConflict("back up", server.name, "a gateway was started during the backup", "Retry.")
         return
-    with closing(Postgres(ledger_url, "warm PostgreSQL")) as ledger, ExitStack() as held:
+    with closing(Postgres(ledger_url, "warm PostgreSQL")) as ledger, ExitStack() as locks:
         for _ in range(LOCK_ATTEMPTS):
             with suppress(LeaseHeld):
-                held.enter_context(ledger.exclusive("adopt", server.name, ""))
+                locks.enter_context(ledger.lock_operation("adopt", server.name, ""))
                 break
         else:
             raise CommitConflict("back up", server.name, "`tiering adopt` or a trim is still running", "Retry.")

@@ -19,7 +19,7 @@ from uuid import uuid4
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
-from tiering.backup.interface import refuse_side_copy
+from tiering.backup.interface import side_copy_error
 from tiering.backup.mongo.window import OplogWindow
 from tiering.backup.stores.mongo import layout
 from tiering.errors import CommitConflict, StoreUnavailable
@@ -47,7 +47,7 @@ class DumpedCollection:
     is_gone: bool = False
 
 
-def backup(
+def take_backup(
     catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress
 ) -> Backup:
     """Take a full backup of a server's user databases. The user must be allowed to read them and `local`.
@@ -60,35 +60,35 @@ def backup(
     backup_id = new_backup_id(BackupKind.FULL, now)
     with MongoServer(url, source) as server, catalogue.lease(StoreName.MONGODB, source, backup_id, now):
         incarnation = ensure_incarnation(catalogue, server, source, now)
-        begins = server.oldest_transaction() or server.now()
+        begins = server.oldest_transaction() or server.committed_position()
         prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
         with OplogWindow(server, begins, catalogue.vault, prefix) as window:
-            shapes, dumped = [], []
-            for shape in server.shapes():
+            shapes, dumps = [], []
+            for shape in server.collection_shapes():
                 shapes.append(shape)
                 if shape.kind == "collection":
-                    dumped.append(dump_collection(catalogue, server, prefix, shape, progress))
+                    dumps.append(dump_collection(catalogue, server, prefix, shape, progress))
             ends = window.finish()
         if ensure_incarnation(catalogue, server, source, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
-        _check_window(source, window, dumped)
+        _check_window(source, window, dumps)
         head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
         tail, last = window.objects, window.written_at
         progress(sum(part.size_bytes for part in tail), layout.OPLOG)
         facts: dict[str, object] = {
-            **server.facts(),
-            "collections": [facts_of(dump) for dump in dumped],
+            **server.read_server_info(),
+            "collections": [collection_facts(dump) for dump in dumps],
             "oplog_objects": len(tail),
             "oplog_entries": window.count,
             "ends_wall": (last or now).isoformat(),
             "fork": dict(incarnation.fork),
         }
-        taken = Backup(
+        new_backup = Backup(
             backup_id, StoreName.MONGODB, source, BackupKind.FULL, None, incarnation.name, now, max(last or now, now),
-            str(begins), str(ends), (head, *(part for dump in dumped for part in dump.objects), *tail), facts,
+            str(begins), str(ends), (head, *(part for dump in dumps for part in dump.objects), *tail), facts,
         )  # fmt: skip
-        catalogue.publish(taken)
-    return taken
+        catalogue.publish(new_backup)
+    return new_backup
 
 
 def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, now: datetime) -> Incarnation:
@@ -98,16 +98,16 @@ def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, n
         StoreUnavailable: a restore is writing to the server.
         PermanentError: the server is a side copy of this source.
     """
-    incarnation = server.incarnation() or server.first_incarnation(uuid4().hex[:16], now)
+    incarnation = server.incarnation() or server.ensure_incarnation(uuid4().hex[:16], now)
     if incarnation.is_restoring:
-        raise refuse_restoring(server)
+        raise restoring_error(server)
     backups = catalogue.backups(StoreName.MONGODB, source) if incarnation.is_side_copy else []
     if any(backup.incarnation != incarnation.name for backup in backups):
-        raise refuse_side_copy(StoreName.MONGODB, source)
+        raise side_copy_error(StoreName.MONGODB, source)
     return incarnation
 
 
-def refuse_restoring(server: MongoServer) -> StoreUnavailable:
+def restoring_error(server: MongoServer) -> StoreUnavailable:
     """Build the error for a backup of a server whose restore has not finished."""
     hint = "Wait for the restore to finish. If it was aborted, repeat it: the server's data is inconsistent."
     return StoreUnavailable("back up", server.name, "a restore is writing to the server", hint)
@@ -151,9 +151,9 @@ class _DocumentStream:
             self.size_bytes += batch.size_bytes
             self.progress(batch.size_bytes)
             self._now = memoryview(batch.data)
-        taken, self._now = self._now[: len(buffer)], self._now[len(buffer) :]
-        buffer[: len(taken)] = taken
-        return len(taken)
+        block, self._now = self._now[: len(buffer)], self._now[len(buffer) :]
+        buffer[: len(block)] = block
+        return len(block)
 
 
 def dump_collection(
@@ -168,7 +168,7 @@ def dump_collection(
     """Store a collection's documents. `by_id` reads each `_id` once, even if it is deleted and inserted meanwhile."""
     name = shape.namespace
     by_id = by_id and not shape.options.keys() & {"capped", "clusteredIndex"}  # these have an order of their own
-    stream = _DocumentStream(mongo_dump.documents(server, name, by_id=by_id), lambda size: progress(size, name))
+    stream = _DocumentStream(mongo_dump.read_documents(server, name, by_id=by_id), lambda size: progress(size, name))
     path = f"{layout.file_stem(shape.database)}/{layout.file_stem(shape.name)}.bson."
     try:
         parts = catalogue.vault.put_stream(f"{prefix}dump/{path}", stream)
@@ -177,17 +177,17 @@ def dump_collection(
     return DumpedCollection(name, stream.count, stream.hash_sum, stream.size_bytes, parts)
 
 
-def _check_window(source: str, window: OplogWindow, dumped: list[DumpedCollection]) -> None:
+def _check_window(source: str, window: OplogWindow, dumps: list[DumpedCollection]) -> None:
     """Refuse a dump that its oplog cannot make consistent."""
     if window.renamed:
         cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
         raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
-    for dump in dumped:
+    for dump in dumps:
         if dump.is_gone and dump.namespace.partition(".")[0] not in window.dropped:
             raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Retry.")
 
 
-def facts_of(collection: DumpedCollection) -> dict[str, object]:
+def collection_facts(collection: DumpedCollection) -> dict[str, object]:
     """Describe a collection for the catalogue."""
     names = ["dump/" + part.name.partition("/dump/")[2] for part in collection.objects]
     return {

@@ -8,44 +8,44 @@ from datetime import UTC, datetime, timedelta
 from typing import cast
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.mongo.ranges import read_newest
+from tiering.backup.mongo.ranges import read_newest_range
 from tiering.backup.plan.clusters import clusters_by_incarnation
 from tiering.backup.plan.timelines import Timeline, Timelines
 from tiering.backup.primary import find_primary
 from tiering.errors import CorruptCopy, KeyMissing
 from tiering.model.backup import Backup, LogRange, StoreName
-from tiering.stores.mongo.server.entries import OplogPosition, wall_of_raw
+from tiering.stores.mongo.server.entries import OplogPosition, raw_wall_time
 
 
-def survey(catalogue: Catalogue, source: str) -> Timelines:
+def read_timelines(catalogue: Catalogue, source: str) -> Timelines:
     """Find the times that each incarnation covers, from its first backup to its last archived operation."""
     backups, logs = defaultdict[str, list[Backup]](list), defaultdict[str, list[LogRange]](list)
-    entries = catalogue.readable(StoreName.MONGODB, source)
+    entries = catalogue.readable_entries(StoreName.MONGODB, source)
     for entry in entries:
         backups[entry.backup.incarnation].append(entry.backup)
     for span in catalogue.logs(StoreName.MONGODB, source):
         logs[span.incarnation].append(span)
-    forks = {name: cast(Mapping[str, str], own[0].facts.get("fork") or {}) for name, own in backups.items()}
+    forks = {name: cast(Mapping[str, str], group[0].facts.get("fork") or {}) for name, group in backups.items()}
     timelines = []
     for name in backups.keys() | logs.keys():
-        ended = [ends_wall(backup) for backup in backups[name]]
-        moments = list(ended)
+        end_times = [consistent_at(backup) for backup in backups[name]]
+        times = list(end_times)
         try:
-            moments += archived_until(catalogue, logs[name])
+            times += archived_until(catalogue, logs[name])
         except (KeyMissing, CorruptCopy):  # unreadable oplog must not block the other timelines
-            moments.append(
+            times.append(
                 datetime.fromtimestamp(max(OplogPosition.parse(span.ends) for span in logs[name]).seconds, UTC)
             )
-        if not moments:
+        if not times:
             continue
         fork, ancestors = forks.get(name, {}), [name]
         while (parent := forks.get(ancestors[0], {}).get("parent")) and parent not in ancestors:
             ancestors.insert(0, parent)
         timelines.append(
             Timeline(
-                name, min(ended or moments), max(moments), tuple(ancestors[:-1]),
+                name, min(end_times or times), max(times), tuple(ancestors[:-1]),
                 fork.get("position", ""), datetime.fromisoformat(fork["at"]) if fork else None,
-                is_one_backup=ended == [max(moments)],
+                is_one_backup=end_times == [max(times)],
             )
         )  # fmt: skip
     clusters = clusters_by_incarnation([entry.backup for entry in entries])
@@ -58,11 +58,13 @@ def survey(catalogue: Catalogue, source: str) -> Timelines:
 
 def archived_until(catalogue: Catalogue, ranges: Sequence[LogRange]) -> list[datetime]:
     """Return the last time that the newest of these oplog ranges has completely, or nothing if it has no time."""
-    walls = [wall for _, raw in (read_newest(catalogue, ranges) if ranges else ()) if (wall := wall_of_raw(raw))]
+    wall_times = [
+        wall for _, raw in (read_newest_range(catalogue, ranges) if ranges else ()) if (wall := raw_wall_time(raw))
+    ]
     # An entry shows only that the millisecond before it is complete.
-    return [max(walls) - timedelta(milliseconds=1)] if walls else []
+    return [max(wall_times) - timedelta(milliseconds=1)] if wall_times else []
 
 
-def ends_wall(backup: Backup) -> datetime:
+def consistent_at(backup: Backup) -> datetime:
     """Return the time at which a backup is consistent, by the server's clock."""
     return datetime.fromisoformat(str(backup.facts["ends_wall"]))

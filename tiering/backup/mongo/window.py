@@ -14,7 +14,14 @@ from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
 from tiering.stores.activity import ignore_this_thread
 from tiering.stores.mongo.server.connection import MongoServer
-from tiering.stores.mongo.server.entries import OplogPosition, is_command, joined, merged, parse, wall_of_raw
+from tiering.stores.mongo.server.entries import (
+    OplogPosition,
+    is_command,
+    join_entries,
+    merge_entries,
+    parse_entry,
+    raw_wall_time,
+)
 
 PART_BYTES = 16 << 20
 _WAIT_SECONDS = 60.0
@@ -36,14 +43,14 @@ class OplogWindow:
         self._goal: OplogPosition | None = None
         self._problem: TieringError | None = None
         self._is_given_up, self._is_ending = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._collect, name="oplog window", daemon=True)
+        self._thread = threading.Thread(target=self._tail_oplog, name="oplog window", daemon=True)
         self.objects: list[StoredObject] = []
         self.count = 0
         self.written_at: datetime | None = None
         self.renamed, self.dropped = set[str](), set[str]()
 
     def __enter__(self) -> OplogWindow:
-        self._read()  # a missing privilege fails here, not after the dump
+        self._read_entries()  # a missing privilege fails here, not after the dump
         self._thread.start()
         return self
 
@@ -61,51 +68,51 @@ class OplogWindow:
         self._is_ending.set()  # before the end is chosen, so that no later entry is stored
         ends = self._goal = self._server.await_majority()
         while self._thread.is_alive():
-            reached = self._cursor.through
+            position = self._cursor.through
             self._thread.join(_WAIT_SECONDS)
-            if self._thread.is_alive() and self._cursor.through == reached:
+            if self._thread.is_alive() and self._cursor.through == position:
                 raise StoreUnavailable("read oplog", str(ends), f"no entry arrived for {_WAIT_SECONDS:.0f} s")
         if self._problem is not None:
             raise self._problem
-        self._store([entry for entry in self._waiting if entry[0] <= ends])
+        self._store_part([entry for entry in self._waiting if entry[0] <= ends])
         return ends
 
-    def _collect(self) -> None:
+    def _tail_oplog(self) -> None:
         ignore_this_thread()
         try:
             # An idle cursor may not have caught up: it stays on a former primary, and that member may lag.
             while not self._is_given_up.is_set() and (self._goal is None or self._cursor.through < self._goal):
-                self._read()
+                self._read_entries()
         except TieringError as exc:
             self._problem = exc
 
-    def _read(self) -> None:
-        entries = self._cursor.take(0)
+    def _read_entries(self) -> None:
+        entries = self._cursor.read_entries(0)
         self._waiting += entries
         self._waiting_bytes += sum(len(raw) for _, raw in entries)
         if self._waiting_bytes >= PART_BYTES and not self._is_ending.is_set():
-            self._store(self._waiting)
+            self._store_part(self._waiting)
             self._waiting, self._waiting_bytes = [], 0
 
-    def _store(self, part: list[RawEntry]) -> None:
+    def _store_part(self, part: list[RawEntry]) -> None:
         if not part:
             return
         for position, raw in part:
             if position > self._since and is_command(raw, b"renameCollection"):
-                self.renamed.add(parse(raw).database)
+                self.renamed.add(parse_entry(raw).database)
             elif is_command(raw, b"drop") or is_command(raw, b"dropDatabase"):
-                self.dropped.add(parse(raw).database)
+                self.dropped.add(parse_entry(raw).database)
         prefix = f"{self._prefix}{layout.OPLOG}.{f'{len(self.objects):05d}.' if self.objects else ''}"
-        self.objects += self._vault.put_stream(prefix, io.BytesIO(joined(part)))
+        self.objects += self._vault.put_stream(prefix, io.BytesIO(join_entries(part)))
         self.count += len(part)
-        self.written_at = wall_of_raw(part[-1][1])
+        self.written_at = raw_wall_time(part[-1][1])
 
 
-def read_window(vault: Vault, backup: Backup) -> Iterator[list[RawEntry]]:
+def read_dump_oplog(vault: Vault, backup: Backup) -> Iterator[list[RawEntry]]:
     """Yield the oplog entries stored with a backup, in order and in batches of a few megabytes."""
     count = int(str(backup.facts["oplog_objects"]))
     if not count:
         return
     with vault.stream(backup.objects[len(backup.objects) - count :]) as stream:
-        for batch in layout.cut(stream):
-            yield merged([bytes(batch.data)])
+        for batch in layout.split_batches(stream):
+            yield merge_entries([bytes(batch.data)])

@@ -17,34 +17,40 @@ REGULAR_SILENCE_MAX = timedelta(days=35)
 """Backups by hand or by an edited schedule may be weekly or monthly. Such a silence is no jump if it repeats."""
 
 
-def doubt_clock(
-    entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], now: datetime, longest: timedelta, since: datetime
+def detect_clock_jump(
+    entries: Sequence[CatalogueEntry],
+    logs: Sequence[LogRange],
+    now: datetime,
+    max_retention: timedelta,
+    since: datetime,
 ) -> str:
     """Return why the clock may be ahead, or "".
 
-    `longest` is the longest retention period. A silence that ended before `since` is ignored: expiry leaves some too.
+    `max_retention` is the longest retention period. A silence that ended before `since` is ignored: expiry leaves some too.
     """
     if not entries:
         return ""
-    moments = sorted(times_of(entries, logs))
-    if now - moments[-1] > CLOCK_AHEAD_MAX:
-        return f"the newest backup is from {_text(moments[-1])}: either none was taken since, or the clock is wrong"
+    times = sorted(stored_times(entries, logs))
+    if now - times[-1] > CLOCK_AHEAD_MAX:
+        return (
+            f"the newest backup is from {_format_time(times[-1])}: either none was taken since, or the clock is wrong"
+        )
     newest = max((entry.backup for entry in entries), key=lambda backup: backup.ended_at)
-    if newest.ended_at - wal.ended_at(newest) > CLOCK_AHEAD_MAX:
-        return f"the clock is wrong: the database's was at {_text(wal.ended_at(newest))} when {newest.backup_id} ended"
+    if newest.ended_at - wal.consistent_at(newest) > CLOCK_AHEAD_MAX:
+        return f"the clock is wrong: the database's was at {_format_time(wal.consistent_at(newest))} when {newest.backup_id} ended"
     # A backup that was taken after the jump agrees with the wrong clock, but leaves a silence before it.
-    for before, after in reversed(_irregular_silences(moments)):
-        resumes_at = after + min(after - before, longest)
+    for before, after in reversed(_irregular_gaps(times)):
+        resumes_at = after + min(after - before, max_retention)
         if since < after and now < resumes_at:
-            silence = f"nothing was stored from {_text(before)} to {_text(after)}"
-            return f"{silence}, so the clock may have jumped; retention resumes on {_text(resumes_at)}"
+            silence = f"nothing was stored from {_format_time(before)} to {_format_time(after)}"
+            return f"{silence}, so the clock may have jumped; retention resumes on {_format_time(resumes_at)}"
     return ""
 
 
-def _irregular_silences(moments: Sequence[datetime]) -> list[tuple[datetime, datetime]]:
+def _irregular_gaps(times: Sequence[datetime]) -> list[tuple[datetime, datetime]]:
     """List the silences, except those that are at most half as long again as the previous one."""
     silences, previous = [], timedelta()
-    for before, after in pairwise(moments):
+    for before, after in pairwise(times):
         if (length := after - before) > SILENCE_MAX:
             if length > min(1.5 * previous, REGULAR_SILENCE_MAX):
                 silences.append((before, after))
@@ -52,12 +58,12 @@ def _irregular_silences(moments: Sequence[datetime]) -> list[tuple[datetime, dat
     return silences
 
 
-def times_of(entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) -> list[datetime]:
+def stored_times(entries: Sequence[CatalogueEntry], logs: Sequence[LogRange]) -> list[datetime]:
     """Return the times from which retention counts the age of these backups and ranges."""
     return [entry.backup.ended_at for entry in entries] + [log.stored_at for log in logs]
 
 
-def redate(
+def clamp_future_dates(
     entries: Sequence[CatalogueEntry], logs: Sequence[LogRange], now: datetime, noticed: Mapping[datetime, datetime]
 ) -> tuple[list[CatalogueEntry], list[LogRange]]:
     """Date what is in the future to when that was first noticed, because it cannot have been stored later.
@@ -65,16 +71,16 @@ def redate(
     `noticed` maps the furthest date that an earlier run has seen to the time of that run.
     """
 
-    def corrected(at: datetime) -> datetime:
+    def clamp(at: datetime) -> datetime:
         if at - now <= CLOCK_AHEAD_MAX:
             return at
         return min([now, *(noticed_at for furthest, noticed_at in noticed.items() if at <= furthest)])
 
     return (
-        [replace(entry, backup=replace(entry.backup, ended_at=corrected(entry.backup.ended_at))) for entry in entries],
-        [replace(log, stored_at=corrected(log.stored_at)) for log in logs],
+        [replace(entry, backup=replace(entry.backup, ended_at=clamp(entry.backup.ended_at))) for entry in entries],
+        [replace(log, stored_at=clamp(log.stored_at)) for log in logs],
     )
 
 
-def _text(at: datetime) -> str:
+def _format_time(at: datetime) -> str:
     return f"{at:%Y-%m-%d %H:%M}Z"

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import cast
 
-from tiering.backup.plan.timelines import SETTLED_AFTER, time_text
+from tiering.backup.plan.timelines import SETTLED_AFTER, format_target_time
 from tiering.errors import NotFound
 from tiering.model.backup import Backup, StoreName
 
@@ -55,7 +55,7 @@ class ArchivedCluster:
 
     def __str__(self) -> str:
         product = f"PostgreSQL {self.version}" if self.version else "no backup"
-        return f"cluster {self.system_id} ({product}) covers {time_text(self.begins_at)} to {time_text(self.ends_at)}"
+        return f"cluster {self.system_id} ({product}) covers {format_target_time(self.begins_at)} to {format_target_time(self.ends_at)}"
 
 
 class ArchivedClusters:
@@ -64,7 +64,7 @@ class ArchivedClusters:
     def __init__(self, subject: str, clusters: Sequence[ArchivedCluster], primary: str) -> None:
         self.subject = subject
         self.all = sorted(clusters, key=lambda cluster: cluster.begins_at)
-        self._primary = self.named(primary)
+        self._primary = self.by_system_id(primary)
 
     def __str__(self) -> str:
         return "; ".join(map(str, self.all))
@@ -90,18 +90,24 @@ class ArchivedClusters:
         """
         if at is None:
             if any(self.state_of(cluster) == "unconfirmed" for cluster in self.all):
-                raise self._refusal("latest", f"another cluster than {self._primary.system_id} was archived last")
+                raise self._ambiguity_error(
+                    "latest", f"another cluster than {self._primary.system_id} was archived last"
+                )
             return self._primary
         covering = [cluster for cluster in self.all if cluster.begins_at <= at <= cluster.ends_at]
         if self._primary in covering:
             covering = [cluster for cluster in covering if self.state_of(cluster) != "stray"]
         if len(covering) != 1:
-            raise self._refusal(time_text(at), f"{'more than one' if covering else 'no'} cluster covers that time")
+            raise self._ambiguity_error(
+                format_target_time(at), f"{'more than one' if covering else 'no'} cluster covers that time"
+            )
         if must_be_confirmed and self.state_of(covering[0]) in ("unconfirmed", "stray"):
-            raise self._refusal(time_text(at), "only a cluster that was never confirmed as the primary covers it")
+            raise self._ambiguity_error(
+                format_target_time(at), "only a cluster that was never confirmed as the primary covers it"
+            )
         return covering[0]
 
-    def named(self, system_id: str) -> ArchivedCluster:
+    def by_system_id(self, system_id: str) -> ArchivedCluster:
         """Return a cluster; raise NotFound if the vault has nothing of it."""
         for cluster in self.all:
             if cluster.system_id == system_id:
@@ -109,7 +115,7 @@ class ArchivedClusters:
         cause = f"the vault has no cluster {system_id}: {self}"
         raise NotFound("restore", self.subject, cause, "Name one of these with --cluster.")
 
-    def _refusal(self, target: str, cause: str) -> NotFound:
+    def _ambiguity_error(self, target: str, cause: str) -> NotFound:
         hint = (
             "Name the cluster with --cluster. If a new cluster has replaced the primary, as after pg_upgrade, "
             "run `tiering backup postgresql --primary` on it."

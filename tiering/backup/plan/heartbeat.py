@@ -36,20 +36,20 @@ def validate_chain(store: str, beats: Sequence[Beat]) -> ChainVerdict:
     if not beats:
         return ChainVerdict(store, None, None, "there is no heartbeat")
     newest = beats[-1].chain
-    own = sorted((beat for beat in beats if beat.chain == newest), key=lambda beat: beat.seq)
-    previous = own[0]
+    chain = sorted((beat for beat in beats if beat.chain == newest), key=lambda beat: beat.seq)
+    previous = chain[0]
     if previous.seq == 1 and previous.digest != _digest(GENESIS, newest, 1, previous.at):
-        return ChainVerdict(store, own[0], None, "the first beat has a wrong digest")
-    for beat in own[1:]:
+        return ChainVerdict(store, chain[0], None, "the first beat has a wrong digest")
+    for beat in chain[1:]:
         if beat.seq == previous.seq:
-            return ChainVerdict(store, own[0], previous, f"beat {beat.seq} appears twice")
+            return ChainVerdict(store, chain[0], previous, f"beat {beat.seq} appears twice")
         if beat.seq != previous.seq + 1:
             missing = f"{previous.seq + 1}" if beat.seq == previous.seq + 2 else f"{previous.seq + 1} to {beat.seq - 1}"
-            return ChainVerdict(store, own[0], previous, f"beats {missing} are missing, but later ones exist")
+            return ChainVerdict(store, chain[0], previous, f"beats {missing} are missing, but later ones exist")
         if beat.digest != _digest(previous.digest, newest, beat.seq, beat.at):
-            return ChainVerdict(store, own[0], previous, f"beat {beat.seq} does not follow from the one before")
+            return ChainVerdict(store, chain[0], previous, f"beat {beat.seq} does not follow from the one before")
         previous = beat
-    return ChainVerdict(store, own[0], previous)
+    return ChainVerdict(store, chain[0], previous)
 
 
 def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]:
@@ -58,38 +58,38 @@ def common_beat(chains: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, str]
         return None, "a store has no heartbeat"
     by_store = {store: {(beat.chain, beat.seq): beat for beat in beats} for store, beats in chains.items()}
     stores = list(by_store)
-    shared = set.intersection(*(set(beats) for beats in by_store.values()))
-    for place in sorted(shared):
-        digests = {store: by_store[store][place].digest for store in stores}
+    shared_keys = set.intersection(*(set(beats) for beats in by_store.values()))
+    for key in sorted(shared_keys):
+        digests = {store: by_store[store][key].digest for store in stores}
         if len(set(digests.values())) > 1:
-            return None, f"beat {place[1]} differs between {' and '.join(stores)}"
-    if not shared:
+            return None, f"beat {key[1]} differs between {' and '.join(stores)}"
+    if not shared_keys:
         return None, f"{' and '.join(stores)} share no beat"
-    newest = max((by_store[stores[0]][place] for place in shared), key=lambda beat: (beat.at, beat.seq))
+    newest = max((by_store[stores[0]][key] for key in shared_keys), key=lambda beat: (beat.at, beat.seq))
     return newest, ""
 
 
-def continue_from(ledgers: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, dict[str, list[Beat]], str]:
+def plan_resume(beats_by_store: Mapping[str, Sequence[Beat]]) -> tuple[Beat | None, dict[str, list[Beat]], str]:
     """Decide how the heartbeat service resumes after a pause.
 
     Returns:
         The newest beat of all stores, the beats that each store lacks in order, and a reason not to resume, if any. New
             beats must not hide that stores disagree about the past.
     """
-    every: dict[tuple[str, int], Beat] = {}
-    for store, beats in ledgers.items():
+    all_beats: dict[tuple[str, int], Beat] = {}
+    for store, beats in beats_by_store.items():
         for beat in beats:
-            known = every.setdefault((beat.chain, beat.seq), beat)
-            if known.digest != beat.digest:
+            first_seen = all_beats.setdefault((beat.chain, beat.seq), beat)
+            if first_seen.digest != beat.digest:
                 return None, {}, f"beat {beat.seq} in {store} differs from that in another store"
-    if not every:
-        return None, {store: [] for store in ledgers}, ""
-    newest = max(every.values(), key=lambda beat: (beat.at, beat.seq))
+    if not all_beats:
+        return None, {store: [] for store in beats_by_store}, ""
+    newest = max(all_beats.values(), key=lambda beat: (beat.at, beat.seq))
     missing: dict[str, list[Beat]] = {}
-    for store, beats in ledgers.items():
+    for store, beats in beats_by_store.items():
         last = max((beat.seq for beat in beats if beat.chain == newest.chain), default=0)
-        later = [beat for (chain, seq), beat in every.items() if chain == newest.chain and seq > last]
-        missing[store] = sorted(later, key=lambda beat: beat.seq)
+        later_beats = [beat for (chain, seq), beat in all_beats.items() if chain == newest.chain and seq > last]
+        missing[store] = sorted(later_beats, key=lambda beat: beat.seq)
     return newest, missing, ""
 
 

@@ -30,7 +30,7 @@ def select_parent(
         hint = "ALTER SYSTEM SET summarize_wal = on; SELECT pg_reload_conf(); then take a full backup."
         raise PermanentError("back up", source, "an incremental backup needs summarize_wal, which is off", hint)
 
-    def fits(entry: CatalogueEntry) -> bool:
+    def can_be_parent(entry: CatalogueEntry) -> bool:
         full = entry.backup
         return (
             entry.state is not BackupState.FAILED
@@ -40,5 +40,5 @@ def select_parent(
             and full.facts.get("data_checksums") == facts["data_checksums"]
         )
 
-    fulls = [entry.backup for entry in entries if fits(entry)]
+    fulls = [entry.backup for entry in entries if can_be_parent(entry)]
     return max(fulls, key=lambda full: lsn_number(full.ends), default=None)

@@ -55,9 +55,9 @@ class Timeline:
         return self.ancestors[-1] if self.ancestors else ""
 
     def __str__(self) -> str:
-        as_of = f", as of {time_text(self.forked_at)}" if self.forked_at else ""
+        as_of = f", as of {format_target_time(self.forked_at)}" if self.forked_at else ""
         fork = f" (forked from {self.parent} at {self.fork}{as_of})" if self.parent else ""
-        return f"timeline {self.name}{fork} covers {time_text(self.begins_at)} to {time_text(self.ends_at)}"
+        return f"timeline {self.name}{fork} covers {format_target_time(self.begins_at)} to {format_target_time(self.ends_at)}"
 
 
 class Timelines:
@@ -81,7 +81,7 @@ class Timelines:
         return "; ".join(map(str, self.all))
 
     def state_of(self, timeline: Timeline) -> str:
-        """Return `current`, `ancestor` (of the current one), `abandoned`, `stray`, `unconfirmed` or `ambiguous`."""
+        """Return `current`, `ancestor` (of the current one), `abandoned_intervals`, `stray`, `unconfirmed` or `ambiguous`."""
         if timeline not in self._of_primary:
             return "stray"
         if self.current is None:
@@ -99,9 +99,11 @@ class Timelines:
         if not self.all:
             raise NotFound("restore", self.subject, "the archive has no commit or backup", "Take a full backup.")
         if name:
-            chosen = self.named(name)
-            if at is not None and any(begins < at < ends for begins, ends in self.abandoned(chosen)):
-                raise self.refusal(at, f"timeline {name} has no state of that time, which falls between two timelines")
+            chosen = self.by_name(name)
+            if at is not None and any(begins < at < ends for begins, ends in self.abandoned_intervals(chosen)):
+                raise self.ambiguity_error(
+                    at, f"timeline {name} has no state of that time, which falls between two timelines"
+                )
             return chosen
         if at is None:
             if self.unconfirmed:
@@ -112,46 +114,50 @@ class Timelines:
                 )
                 raise NotFound("restore", f"{self.subject} to latest", cause, hint)
             if self.current is None:
-                raise self.refusal(at, "two timelines were archived at the same time, and either may be the primary's")
+                raise self.ambiguity_error(
+                    at, "two timelines were archived at the same time, and either may be the primary's"
+                )
             return self.current
-        match self._at(at):
+        match self._candidates_at(at):
             case [chosen]:
                 return chosen
             case []:
-                raise self.refusal(at, "the archive has a gap from the end of one timeline to the start of the next")
+                raise self.ambiguity_error(
+                    at, "the archive has a gap from the end of one timeline to the start of the next"
+                )
             case _:
-                raise self.refusal(at, "more than one timeline covers that time")
+                raise self.ambiguity_error(at, "more than one timeline covers that time")
 
-    def named(self, name: str) -> Timeline:
+    def by_name(self, name: str) -> Timeline:
         """Return a timeline; raise NotFound if it has no archived commit or backup."""
         for timeline in self.all:
             if timeline.name == name:
                 return timeline
-        raise self.refusal(f"timeline {name}", "the archive has no commit or backup on it")
+        raise self.ambiguity_error(f"timeline {name}", "the archive has no commit or backup on it")
 
-    def holes(self) -> tuple[Interval, ...]:
+    def unrecoverable_intervals(self) -> tuple[Interval, ...]:
         """Return the times between the first and the last timeline that `choose` refuses."""
         edges = sorted({edge for timeline in self._of_primary for edge in (timeline.begins_at, timeline.ends_at)})
         holes = []
         for begins, ends in pairwise(edges):
-            if (count := len(self._at(begins + (ends - begins) / 2))) != 1:
+            if (count := len(self._candidates_at(begins + (ends - begins) / 2))) != 1:
                 holes.append((begins - _MARGIN, ends + _MARGIN) if count else (begins, ends))
         return tuple(holes)
 
-    def abandoned(self, timeline: Timeline | None) -> tuple[Interval, ...]:
+    def abandoned_intervals(self, timeline: Timeline | None) -> tuple[Interval, ...]:
         """Return the times that a timeline's history skips, from each fork to the first commit after it.
 
         For None, which is `current` while two timelines compete, these are the times since they do.
         """
         if timeline is None:
             return ((self._of_primary[-1].begins_at - _MARGIN, NEVER),) if self.all else ()
-        path = [one for one in self.all if one is timeline or one.name in timeline.ancestors]
-        forks = [one for one in path if one.parent and not (one.continues and one.is_promotion)]
-        return tuple((one.forked_at or EARLIEST, one.begins_at) for one in forks)
+        path = [branch for branch in self.all if branch is timeline or branch.name in timeline.ancestors]
+        forks = [branch for branch in path if branch.parent and not (branch.continues and branch.is_promotion)]
+        return tuple((branch.forked_at or EARLIEST, branch.begins_at) for branch in forks)
 
-    def refusal(self, target: object, cause: str) -> NotFound:
+    def ambiguity_error(self, target: object, cause: str) -> NotFound:
         """Build the error for a target that needs the operator's choice."""
-        text = time_text(target) if isinstance(target, datetime) else target or "latest"
+        text = format_target_time(target) if isinstance(target, datetime) else target or "latest"
         hint = "Choose a target that one timeline covers, or name the timeline with --timeline."
         return NotFound("restore", f"{self.subject} to {text}", f"{cause}: {self}", hint)
 
@@ -172,20 +178,24 @@ class Timelines:
         is_settled = all(not last.is_one_backup and last.ends_at - other.ends_at > SETTLED_AFTER for other in rivals)
         return last if is_settled else None
 
-    def _at(self, at: datetime) -> list[Timeline]:
+    def _candidates_at(self, at: datetime) -> list[Timeline]:
         """Return the timelines that may have the primary's state at a time. Outside them all, return the nearest."""
         covering = [timeline for timeline in self._of_primary if timeline.begins_at <= at <= timeline.ends_at]
         if covering:
             # The clocks of two servers differ, so a timeline may seem to begin before its parent has ended.
             parents = {child.parent for child in covering if child.continues}
             return [timeline for timeline in covering if timeline.name not in parents]
-        before = max((one for one in self._of_primary if one.ends_at < at), key=lambda one: one.ends_at, default=None)
-        after = next((one for one in self._of_primary if one.begins_at > at), None)
+        before = max(
+            (branch for branch in self._of_primary if branch.ends_at < at),
+            key=lambda branch: branch.ends_at,
+            default=None,
+        )
+        after = next((branch for branch in self._of_primary if branch.begins_at > at), None)
         if before is None or after is None:
             return [timeline for timeline in (before, after) if timeline is not None]
         return [after] if after.is_promotion and after.continues and after.parent == before.name else []
 
 
-def time_text(at: datetime) -> str:
+def format_target_time(at: datetime) -> str:
     """Format a time so that `--to` accepts it."""
     return f"{at.astimezone(UTC):%Y-%m-%dT%H:%M:%S.%f}Z"

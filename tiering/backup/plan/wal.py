@@ -26,7 +26,7 @@ from tiering.model.backup import (
 )
 from tiering.policy.instants import EXAMPLE, parse_instant
 
-END = 1 << 64
+LSN_MAX = 1 << 64
 
 Spans = Mapping[int, Sequence[tuple[int, int]]]
 """The archived LSN ranges of each timeline, sorted and coalesced."""
@@ -97,7 +97,7 @@ def merge_spans(ranges: Sequence[LogRange]) -> Spans:
     by_timeline: dict[int, list[tuple[int, int]]] = {}
     for log in ranges:
         by_timeline.setdefault(log.timeline, []).append((lsn_number(log.begins), lsn_number(log.ends)))
-    return {timeline: _joined(sorted(spans)) for timeline, spans in by_timeline.items()}
+    return {timeline: _coalesce_spans(sorted(spans)) for timeline, spans in by_timeline.items()}
 
 
 def parse_target(text: str, *, inclusive: bool = True, timeline: int = 0) -> RecoveryTarget:
@@ -128,7 +128,7 @@ def parse_history(timeline: int, text: str) -> tuple[WalRange, ...]:
             ends = lsn_number(words[1])
             path.append(WalRange(int(words[0]), begins, ends))
             begins = ends
-    return (*path, WalRange(timeline, begins, END))
+    return (*path, WalRange(timeline, begins, LSN_MAX))
 
 
 def with_ancestors(histories: Mapping[int, str]) -> dict[int, str]:
@@ -146,15 +146,15 @@ def choose_path(ranges: Sequence[LogRange], histories: Mapping[int, str], timeli
     Raises:
         NotFound: the archive lacks that timeline or its history file.
     """
-    known = {log.timeline for log in ranges} | set(histories)
-    wanted = timeline or max(known, default=1)
-    if timeline and known and timeline not in known:
-        timelines = ", ".join(map(str, sorted(known)))
+    archived_ids = {log.timeline for log in ranges} | set(histories)
+    timeline_id = timeline or max(archived_ids, default=1)
+    if timeline and archived_ids and timeline not in archived_ids:
+        timelines = ", ".join(map(str, sorted(archived_ids)))
         raise NotFound("find", f"timeline {timeline}", f"the archive has timelines {timelines}", "Choose one of them.")
-    if wanted > 1 and wanted not in histories:
+    if timeline_id > 1 and timeline_id not in histories:
         hint = "Run `tiering stream postgresql` to archive it."
-        raise NotFound("find", f"history of timeline {wanted}", "it is not in the bucket", hint)
-    return parse_history(wanted, histories.get(wanted, ""))
+        raise NotFound("find", f"history of timeline {timeline_id}", "it is not in the bucket", hint)
+    return parse_history(timeline_id, histories.get(timeline_id, ""))
 
 
 def covered_until(spans: Spans, path: Sequence[WalRange], begins: int) -> int:
@@ -163,16 +163,16 @@ def covered_until(spans: Spans, path: Sequence[WalRange], begins: int) -> int:
     for wal_range in path:
         if position >= wal_range.ends:
             continue
-        there = spans.get(wal_range.timeline, ())
-        at = bisect_right(there, position, key=lambda span: span[0]) - 1
-        if at >= 0 and position < there[at][1]:
-            position = min(there[at][1], wal_range.ends)
+        own_spans = spans.get(wal_range.timeline, ())
+        at = bisect_right(own_spans, position, key=lambda span: span[0]) - 1
+        if at >= 0 and position < own_spans[at][1]:
+            position = min(own_spans[at][1], wal_range.ends)
         if position < wal_range.ends:
             break
     return position
 
 
-def resume_at(ranges: Sequence[LogRange], wal_range: WalRange, restart: int, segment_bytes: int) -> int:
+def resume_lsn(ranges: Sequence[LogRange], wal_range: WalRange, restart: int, segment_bytes: int) -> int:
     """Return the LSN at which to resume streaming a timeline without leaving a gap.
 
     Args:
@@ -195,8 +195,8 @@ def find_gaps(spans: Spans, path: Sequence[WalRange], begins: int) -> tuple[WalR
     gaps: list[WalRange] = []
     position = begins
     for wal_range in path:
-        there = spans.get(wal_range.timeline, ())
-        for low, high in [span for span in there if span[1] > position and span[0] < wal_range.ends]:
+        own_spans = spans.get(wal_range.timeline, ())
+        for low, high in [span for span in own_spans if span[1] > position and span[0] < wal_range.ends]:
             if low > position:
                 gaps.append(WalRange(wal_range.timeline, position, low))
             position = max(position, min(high, wal_range.ends))
@@ -207,7 +207,7 @@ def find_gaps(spans: Spans, path: Sequence[WalRange], begins: int) -> tuple[WalR
     return tuple(gaps)
 
 
-def is_on(backup: Backup, path: Sequence[WalRange]) -> bool:
+def is_on_path(backup: Backup, path: Sequence[WalRange]) -> bool:
     """Return whether a backup ended on this timeline path."""
     ends = lsn_number(backup.ends)
     timeline = int(str(backup.facts.get("timeline", 1)))
@@ -215,33 +215,33 @@ def is_on(backup: Backup, path: Sequence[WalRange]) -> bool:
 
 
 def usable_bases(
-    entries: Sequence[CatalogueEntry], path: Sequence[WalRange], incarnation: str, named: str | None = None
+    entries: Sequence[CatalogueEntry], path: Sequence[WalRange], incarnation: str, named_id: str | None = None
 ) -> list[Backup]:
     """Return the backups on this path that are not FAILED and whose parent is usable, newest first.
 
-    The `named` backup and its chain are included even if FAILED, because the cause may have been outside the backup or
+    The `named_id` backup and its chain are included even if FAILED, because the cause may have been outside the backup or
     fixed since. An incremental backup that was never checked for missing blocks is included only if it is named.
     """
     named_links = {
-        link.backup_id for e in entries if e.backup.backup_id == named for link in links_of(e.backup, entries)
+        link.backup_id for e in entries if e.backup.backup_id == named_id for link in backup_chain(e.backup, entries)
     }
-    good = {
+    candidates = {
         entry.backup.backup_id: entry.backup
         for entry in entries
         if (entry.state is not BackupState.FAILED or entry.backup.backup_id in named_links)
         and entry.backup.incarnation == incarnation
-        and is_on(entry.backup, path)
+        and is_on_path(entry.backup, path)
     }
-    whole = [
+    restorable = [
         backup
-        for backup in good.values()
+        for backup in candidates.values()
         if backup.parent_id is None
-        or (backup.parent_id in good and (not backup.may_lack_blocks or backup.backup_id == named))
+        or (backup.parent_id in candidates and (not backup.may_lack_blocks or backup.backup_id == named_id))
     ]
-    return sorted(whole, key=lambda backup: (lsn_number(backup.ends), backup.sort_key), reverse=True)
+    return sorted(restorable, key=lambda backup: (lsn_number(backup.ends), backup.sort_key), reverse=True)
 
 
-def links_of(backup: Backup, entries: Sequence[CatalogueEntry]) -> tuple[Backup, ...]:
+def backup_chain(backup: Backup, entries: Sequence[CatalogueEntry]) -> tuple[Backup, ...]:
     """Return a backup's chain, starting with the full backup; raise NotFound if an ancestor is missing."""
     by_id = {entry.backup.backup_id: entry.backup for entry in entries}
     links = [backup]
@@ -252,7 +252,7 @@ def links_of(backup: Backup, entries: Sequence[CatalogueEntry]) -> tuple[Backup,
     return tuple(links)
 
 
-def ended_at(backup: Backup) -> datetime:
+def consistent_at(backup: Backup) -> datetime:
     """Return when a backup became consistent, by its server's clock. It contains all earlier commits."""
     server_ended_at = backup.facts.get("server_ended_at")
     return datetime.fromisoformat(str(server_ended_at)) if server_ended_at else backup.ended_at
@@ -260,17 +260,17 @@ def ended_at(backup: Backup) -> datetime:
 
 def bases_before(bases: Sequence[Backup], target: RecoveryTarget) -> list[Backup]:
     """Exclude the backups that ended after a time target, because they contain later commits."""
-    return [base for base in bases if target.at is None or ended_at(base) <= target.at]
+    return [base for base in bases if target.at is None or consistent_at(base) <= target.at]
 
 
-def refuse_late(target: RecoveryTarget, ends: int, last_commit: datetime | None) -> NotFound:
+def target_too_late_error(target: RecoveryTarget, ends: int, last_commit: datetime | None) -> NotFound:
     """Build the error for a target after the end of the archive."""
     commit = f", and its last commit is at {last_commit:%Y-%m-%d %H:%M:%S.%f}Z" if last_commit else ""
     cause = f"the recoverable WAL ends at {lsn_text(ends)}{commit}"
     return NotFound("restore", str(target), cause, "Choose an earlier target, or `latest` for the end of the archive.")
 
 
-def refuse_holes(gaps: Sequence[WalRange], target: RecoveryTarget) -> None:
+def require_no_gaps(gaps: Sequence[WalRange], target: RecoveryTarget) -> None:
     """Raise NotFound if the archive has a gap: `latest` would otherwise silently restore an earlier state."""
     if gaps:
         cause = f"the WAL archive has a gap from {lsn_text(gaps[0].begins)} to {lsn_text(gaps[0].ends)}"
@@ -278,7 +278,7 @@ def refuse_holes(gaps: Sequence[WalRange], target: RecoveryTarget) -> None:
         raise NotFound("restore", str(target), cause, hint)
 
 
-def refuse_early(bases: Sequence[Backup], target: RecoveryTarget) -> NotFound:
+def target_too_early_error(bases: Sequence[Backup], target: RecoveryTarget) -> NotFound:
     """Build the error for a target before the recovery window."""
     if not bases:
         return NotFound("restore", str(target), "there is no usable backup", "Take one: `tiering backup postgresql`.")
@@ -286,7 +286,7 @@ def refuse_early(bases: Sequence[Backup], target: RecoveryTarget) -> NotFound:
         cause = "it is not in the WAL that was archived since the oldest backup"
         return NotFound("restore", str(target), cause, "Check the source name, or specify a time instead.")
     oldest = min(bases, key=lambda base: lsn_number(base.ends))
-    ends = f"{oldest.ends} ({ended_at(oldest):%F %T.%f}Z)"
+    ends = f"{oldest.ends} ({consistent_at(oldest):%F %T.%f}Z)"
     cause = f"it is before the oldest backup {oldest.backup_id}, which ends at {ends}"
     return NotFound("restore", str(target), cause, "A backup can only be restored to its end or later.")
 
@@ -312,8 +312,8 @@ def evaluate_archive(
     if not fulls:
         return LogReport(timeline, ends, gaps, "there is no full backup of this history")
     if ends < newest:
-        why = f"the WAL archive has a gap at {lsn_text(ends)}, and no backup can restore what follows it"
-        return LogReport(timeline, ends, gaps, why)
+        reason = f"the WAL archive has a gap at {lsn_text(ends)}, and no backup can restore what follows it"
+        return LogReport(timeline, ends, gaps, reason)
     return LogReport(timeline, ends, gaps, "")
 
 
@@ -326,25 +326,25 @@ def choose_merges(ranges: Sequence[LogRange], segment_bytes: int, small_count_ma
     for log in ranges:
         groups.setdefault((log.timeline, lsn_number(log.begins) // segment_bytes), []).append(log)
     newest = max(groups, default=None)
-    chosen = []
+    runs = []
     for key, group in groups.items():
-        run = _chain(group)
+        run = _contiguous_run(group)
         if len(run) < 2:
             continue
         is_whole = lsn_number(run[0].begins) % segment_bytes == 0 and lsn_number(run[-1].ends) % segment_bytes == 0
         if (is_whole and key != newest) or len(run) > small_count_max:
-            chosen.append(tuple(run))
-    return chosen
+            runs.append(tuple(run))
+    return runs
 
 
-def choose_run(ranges: Sequence[LogRange], count: int, bytes_max: int) -> tuple[LogRange, ...]:
+def choose_merge_run(ranges: Sequence[LogRange], count: int, bytes_max: int) -> tuple[LogRange, ...]:
     """Return the first run of at least `count` contiguous small ranges that total at most `bytes_max`, if any.
 
     Only the names are known here. A range inside another one may hold entries that arrived late, so it joins the run.
     """
-    small = [log for log in ranges if log.stored.stored_bytes < bytes_max // 2]
+    small_ranges = [log for log in ranges if log.stored.stored_bytes < bytes_max // 2]
     run, reach, size_bytes = list[LogRange](), "", 0
-    for log in sorted(small, key=lambda log: (encode_position(log.begins), encode_position(log.ends))):
+    for log in sorted(small_ranges, key=lambda log: (encode_position(log.begins), encode_position(log.ends))):
         size_bytes += log.stored.stored_bytes
         if encode_position(log.begins) > reach or size_bytes > bytes_max:
             if len(run) >= count:
@@ -355,7 +355,7 @@ def choose_run(ranges: Sequence[LogRange], count: int, bytes_max: int) -> tuple[
     return tuple(run) if len(run) >= count else ()
 
 
-def superseded(ranges: Sequence[LogRange]) -> list[LogRange]:
+def superseded_ranges(ranges: Sequence[LogRange]) -> list[LogRange]:
     """Return the redundant ranges: those contained in one other range of the same timeline."""
     contained: list[LogRange] = []
     groups: dict[tuple[str, int], list[LogRange]] = {}
@@ -371,7 +371,7 @@ def superseded(ranges: Sequence[LogRange]) -> list[LogRange]:
     return contained
 
 
-def _chain(group: Sequence[LogRange]) -> list[LogRange]:
+def _contiguous_run(group: Sequence[LogRange]) -> list[LogRange]:
     """Select the contiguous ranges of a segment, starting with the first."""
     run: list[LogRange] = []
     for log in sorted(group, key=lambda log: (lsn_number(log.begins), -lsn_number(log.ends))):
@@ -383,11 +383,11 @@ def _chain(group: Sequence[LogRange]) -> list[LogRange]:
     return run
 
 
-def _joined(spans: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    joined: list[tuple[int, int]] = []
+def _coalesce_spans(spans: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    merged_spans: list[tuple[int, int]] = []
     for low, high in spans:
-        if joined and low <= joined[-1][1]:
-            joined[-1] = (joined[-1][0], max(high, joined[-1][1]))
+        if merged_spans and low <= merged_spans[-1][1]:
+            merged_spans[-1] = (merged_spans[-1][0], max(high, merged_spans[-1][1]))
         else:
-            joined.append((low, high))
-    return joined
+            merged_spans.append((low, high))
+    return merged_spans

@@ -21,20 +21,26 @@ from tiering.backup.plan.wal import (
     RecoveryTarget,
     TargetKind,
     choose_path,
-    ended_at,
+    consistent_at,
     parse_target,
-    refuse_early,
+    target_too_early_error,
     usable_bases,
 )
-from tiering.backup.postgres.clusters import choose_cluster, has_several_clusters, scan_of, survey_clusters
-from tiering.backup.postgres.restore import RestoredDirectory, RestorePurpose, check_reached, restore, verify_backup
-from tiering.backup.postgres.take import backup as take_backup
-from tiering.backup.postgres.timelines import survey
-from tiering.backup.postgres.wal.archive import LogArchive, histories, inspect_archive, segment_bytes_of
+from tiering.backup.postgres.clusters import choose_cluster, has_several_clusters, open_wal_scan, read_clusters
+from tiering.backup.postgres.restore import (
+    RestoredDirectory,
+    RestorePurpose,
+    check_target_reached,
+    restore_directory,
+    verify_backup,
+)
+from tiering.backup.postgres.take import take_backup
+from tiering.backup.postgres.timelines import read_timelines
+from tiering.backup.postgres.wal.archive import LogArchive, inspect_archive, read_histories, segment_bytes_of
 from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.primary import confirm_primary, find_primary
-from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFindings, inspect
+from tiering.backup.stores.postgres.inspect import UNCHECKED_MAX, InspectionFindings, inspect_server
 from tiering.backup.stores.postgres.programs import PgTools, find_programs
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
 from tiering.embedded.binaries import find_postgres_bin
@@ -66,7 +72,7 @@ class PostgresBackups(StoreBackups):
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
+        with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
             verify_backup(self.catalogue, backup)
             segment_bytes = segment_bytes_of(backup)
             timeline = int(str(backup.facts["timeline"]))
@@ -76,30 +82,30 @@ class PostgresBackups(StoreBackups):
                 cause = f"it needs WAL up to {backup.ends}, but the archive ends at {lsn_text(reach)}"
                 raise VerificationError("verify", backup.backup_id, cause, "Take a new full backup.")
             for start in range(begins, lsn_number(backup.ends), segment_bytes):
-                archive.segment(start)
+                archive.read_segment(start)
             details.update(bytes=backup.size_bytes)
         return details
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Restore the backup chain to a scratch server, replay WAL to the backup's end, and check every relation."""
-        tools, scratch = _tools(), self._scratch()  # missing programs must not mark the backup FAILED
+        tools, scratch = _pg_tools(), self._scratch_postgres()  # missing programs must not mark the backup FAILED
         timeline = int(str(backup.facts["timeline"]))
         target = RecoveryTarget(TargetKind.LSN, None, backup.ends, inclusive=False, timeline=timeline)
-        with self.catalogue.checking(backup, BackupState.PROVEN, now) as details, scratch.directory() as private:
-            began = time.monotonic()
+        with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details, scratch.directory() as temp_dir:
+            started_at = time.monotonic()
             tools = tools.of_version(int(str(backup.facts["server_version"])), backup.backup_id)
-            restored = restore(
-                self.catalogue, target, private / "data", backup.source, tools, incarnation=backup.incarnation,
+            restored = restore_directory(
+                self.catalogue, target, temp_dir / "data", backup.source, tools, incarnation=backup.incarnation,
                 backup_id=backup.backup_id, progress=progress,
             )  # fmt: skip
             details.update(moment=str(restored.moment), links=[link.backup_id for link in restored.moment.links])
-            details["restore_seconds"] = round(time.monotonic() - began, 3)
-            began = time.monotonic()
+            details["restore_seconds"] = round(time.monotonic() - started_at, 3)
+            started_at = time.monotonic()
             with scratch.start(restored.directory, *_login_of(backup)) as server:
-                details["start_seconds"] = round(time.monotonic() - began, 3)
-                check_reached(restored, server)
-                findings = _inspect(server.url())
+                details["start_seconds"] = round(time.monotonic() - started_at, 3)
+                check_target_reached(restored, server)
+                findings = _inspect_and_warn(server.url())
                 if findings.problems:
                     hint = "Keep the backup for investigation, and run a test restore of an older one."
                     raise VerificationError("prove", backup.backup_id, "; ".join(findings.problems[:5]), hint)
@@ -111,9 +117,9 @@ class PostgresBackups(StoreBackups):
     @override
     def restore(self, request: RestoreRequest) -> RestoreResult:
         purpose = RestorePurpose.SIDE_COPY if request.is_side_copy else RestorePurpose.PRIMARY
-        restored = restore(
-            self.catalogue, parse_target(request.to, timeline=self._number()), Path(request.into), self.source,
-            _tools(), purpose=purpose, incarnation=self.cluster, backup_id=request.backup_id,
+        restored = restore_directory(
+            self.catalogue, parse_target(request.to, timeline=self._timeline_number()), Path(request.into), self.source,
+            _pg_tools(), purpose=purpose, incarnation=self.cluster, backup_id=request.backup_id,
             progress=request.progress,
         )  # fmt: skip
         return self._result(restored)
@@ -121,25 +127,25 @@ class PostgresBackups(StoreBackups):
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         """An existing directory is moved aside, not deleted. One with a running server is refused."""
-        occupant, moved_aside = self.occupant(place), list[Path]()
-        if occupant and (not is_approved or "running" in occupant):
+        contents, moved_aside = self.describe_contents(place), list[Path]()
+        if contents and (not is_approved or "running" in contents):
             hint = "Stop the server first." if is_approved else "Replacing it requires approval."
-            raise HeldError("recover", place, occupant, hint)
-        restored = restore(
+            raise HeldError("recover", place, contents, hint)
+        restored = restore_directory(
             self.catalogue,
-            RecoveryTarget(TargetKind.TIME, at, timeline=self._number()),
+            RecoveryTarget(TargetKind.TIME, at, timeline=self._timeline_number()),
             Path(place),
             self.source,
-            _tools(),
+            _pg_tools(),
             purpose=RestorePurpose.PRIMARY,
             incarnation=self.choose_cluster(at),
-            vacate=(lambda: moved_aside.append(move_aside(Path(place)))) if occupant else None,
+            vacate=(lambda: moved_aside.append(move_aside(Path(place)))) if contents else None,
         )
         mark_as_replacement(restored.directory)
         return self._result(restored, *moved_aside)
 
     @override
-    def occupant(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str:
         directory = Path(place)
         if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
             return ""
@@ -151,19 +157,21 @@ class PostgresBackups(StoreBackups):
     @override
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
-        scratch = self._scratch()
-        with scratch.directory() as private:
+        scratch = self._scratch_postgres()
+        with scratch.directory() as temp_dir:
             target, cluster = RecoveryTarget(TargetKind.TIME, at), self._followed_cluster()
-            done = restore(self.catalogue, target, private / "data", self.source, _tools(), incarnation=cluster)
-            base = done.moment.links[-1]
-            with scratch.start(done.directory, *_login_of(base)) as server:
-                check_reached(done, server)
-                facts = {"stop": lsn_text(done.moment.stop), "timeline": done.moment.timeline, "backup": base.facts}
+            result = restore_directory(
+                self.catalogue, target, temp_dir / "data", self.source, _pg_tools(), incarnation=cluster
+            )
+            base = result.moment.links[-1]
+            with scratch.start(result.directory, *_login_of(base)) as server:
+                check_target_reached(result, server)
+                facts = {"stop": lsn_text(result.moment.stop), "timeline": result.moment.timeline, "backup": base.facts}
                 yield RestoredStore(self.store, self.source, at, server.url(), None, base.backup_id, facts)
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        findings = _inspect(restored.url)
+        findings = _inspect_and_warn(restored.url)
         return [Defect("failed_verification", self.subject, problem) for problem in findings.problems]
 
     @override
@@ -183,50 +191,52 @@ class PostgresBackups(StoreBackups):
     @override
     def window(self) -> Window:
         """The window spans from the end of the oldest backup to the last archived commit or backup."""
-        with self._scan(self.choose_cluster(None)) as scan:
-            timelines = survey(scan)
-            followed = timelines.named(str(self._number())) if self.timeline else timelines.current
+        with self._open_scan(self.choose_cluster(None)) as scan:
+            timelines = read_timelines(scan)
+            followed = timelines.by_name(str(self._timeline_number())) if self.timeline else timelines.current
             last = followed or max(timelines.all, key=lambda timeline: timeline.ends_at, default=None)
-            with scan.along(int(last.name) if last else 0) as branch:
+            with scan.open_timeline(int(last.name) if last else 0) as branch:
                 path, entries = branch.archive.path, self.catalogue.entries(self.store, self.source)
                 if not (bases := usable_bases(entries, path, scan.incarnation)):
-                    raise refuse_early(bases, RecoveryTarget(TargetKind.LATEST))
+                    raise target_too_early_error(bases, RecoveryTarget(TargetKind.LATEST))
                 commit = branch.last_commit(lsn_number(bases[0].begins))
-        ends = max(ended_at(bases[0]), commit.ended_at if commit else EARLIEST)
-        begins = min(map(ended_at, bases))
+        ends = max(consistent_at(bases[0]), commit.ended_at if commit else EARLIEST)
+        begins = min(map(consistent_at, bases))
         report = inspect_archive(self.catalogue, self.source, scan.incarnation, path)
         gaps = [f"WAL is missing from {lsn_text(gap.begins)} to {lsn_text(gap.ends)}" for gap in report.gaps]
-        abandoned = timelines.abandoned(followed)
+        abandoned = timelines.abandoned_intervals(followed)
         return Window(
             self.store, self.source, begins, ends, gap=report.needs_full or "; ".join(gaps),
-            holes=abandoned if self.timeline else timelines.holes(), abandoned=abandoned,
+            holes=abandoned if self.timeline else timelines.unrecoverable_intervals(), abandoned=abandoned,
             timelines=str(timelines) if len(timelines.all) > 1 else "",
         )  # fmt: skip
 
     @override
     def timelines(self) -> Timelines:
-        with self._scan(self._followed_cluster()) as scan:
-            return survey(scan)
+        with self._open_scan(self._followed_cluster()) as scan:
+            return read_timelines(scan)
 
     @override
-    def newest(self, at: datetime | None = None) -> CatalogueEntry:
-        usable, cluster = self.catalogue.usable(self.store, self.source, at), self._followed_cluster()
-        if own := [entry for entry in usable if entry.backup.incarnation == cluster]:
-            return own[-1]
+    def newest_entry(self, at: datetime | None = None) -> CatalogueEntry:
+        entries, cluster = self.catalogue.usable_entries(self.store, self.source, at), self._followed_cluster()
+        if cluster_entries := [entry for entry in entries if entry.backup.incarnation == cluster]:
+            return cluster_entries[-1]
         raise NotFound("find", self.subject, f"cluster {cluster} has no usable backup", "`tiering backups` lists them.")
 
     @override
     def clusters(self) -> ArchivedClusters | None:
         if not has_several_clusters(self.catalogue, self.source):
             return None
-        with self._scratch().directory() as near:
-            return survey_clusters(self.catalogue, self.source, _tools(), near)
+        with self._scratch_postgres().directory() as temp_dir:
+            return read_clusters(self.catalogue, self.source, _pg_tools(), temp_dir)
 
     @override
     def choose_cluster(self, at: datetime | None) -> str:
-        with self._scratch().directory() as near:
-            tools, named = _tools(), self.cluster
-            return choose_cluster(self.catalogue, self.source, tools, near, at, named=named, must_be_confirmed=True)
+        with self._scratch_postgres().directory() as temp_dir:
+            tools, named_id = _pg_tools(), self.cluster
+            return choose_cluster(
+                self.catalogue, self.source, tools, temp_dir, at, named=named_id, must_be_confirmed=True
+            )
 
     @override
     def make_primary(self, url: SecretStr) -> None:
@@ -236,13 +246,15 @@ class PostgresBackups(StoreBackups):
 
     @override
     def find_gaps(self, newest: Backup) -> list[str]:
-        where = (self.source, self._followed_cluster() or newest.incarnation)
+        archive_key = (self.source, self._followed_cluster() or newest.incarnation)
         try:
-            stored = histories(self.catalogue, *where)
-            path = choose_path(self.catalogue.covered(self.store, *where), stored, self._number())
+            history_files = read_histories(self.catalogue, *archive_key)
+            path = choose_path(
+                self.catalogue.covered_ranges(self.store, *archive_key), history_files, self._timeline_number()
+            )
         except NotFound as exc:
             return [str(exc)]
-        report = inspect_archive(self.catalogue, *where, path)
+        report = inspect_archive(self.catalogue, *archive_key, path)
         gaps = [f"{lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}" for gap in report.gaps]
         return gaps + ([f"a new full backup is needed: {report.needs_full}"] if report.needs_full else [])
 
@@ -254,7 +266,7 @@ class PostgresBackups(StoreBackups):
     def _site_key(self) -> str:
         return "warm_pg" if self.source == "warm" else "hot_pg"
 
-    def _number(self) -> int:
+    def _timeline_number(self) -> int:
         """Return the number of the chosen timeline, or 0 if none was chosen."""
         if self.timeline and not (self.timeline.isdecimal() and int(self.timeline)):
             cause = f"{self.timeline!r} is not the number of a timeline"
@@ -262,8 +274,11 @@ class PostgresBackups(StoreBackups):
         return int(self.timeline or 0)
 
     @contextmanager
-    def _scan(self, cluster: str) -> Iterator[WalScan]:
-        with self._scratch().directory() as near, scan_of(self.catalogue, self.source, _tools(), near, cluster) as scan:
+    def _open_scan(self, cluster: str) -> Iterator[WalScan]:
+        with (
+            self._scratch_postgres().directory() as temp_dir,
+            open_wal_scan(self.catalogue, self.source, _pg_tools(), temp_dir, cluster) as scan,
+        ):
             yield scan
 
     def _followed_cluster(self) -> str:
@@ -277,11 +292,11 @@ class PostgresBackups(StoreBackups):
             remarks.append(f"this is cluster {backup.incarnation}, of PostgreSQL {version}")
         return RestoreResult("; ".join([str(restored.moment), *remarks]), restored.directory, previous_contents)
 
-    def _scratch(self) -> LocalScratchPostgres:
+    def _scratch_postgres(self) -> LocalScratchPostgres:
         return LocalScratchPostgres(self.scratch_dir, find_programs)
 
 
-def _tools() -> PgTools:
+def _pg_tools() -> PgTools:
     return PgTools(find_postgres_bin())
 
 
@@ -289,11 +304,11 @@ def _login_of(backup: Backup) -> tuple[str, Sequence[str]]:
     return str(backup.facts["superuser"]), cast(Sequence[str], backup.facts.get("databases", ()))
 
 
-def _inspect(url: SecretStr) -> InspectionFindings:
-    findings = inspect(url)
+def _inspect_and_warn(url: SecretStr) -> InspectionFindings:
+    findings = inspect_server(url)
     if skipped := findings.unchecked:
-        listed = "; ".join(skipped[:UNCHECKED_MAX])
-        log.warning("%s could not be checked on this machine: %s", plural(len(skipped), "relation"), listed)
+        names = "; ".join(skipped[:UNCHECKED_MAX])
+        log.warning("%s could not be checked on this machine: %s", plural(len(skipped), "relation"), names)
     return findings
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.plan.clusters import ArchivedCluster, ArchivedClusters
-from tiering.backup.postgres.timelines import survey
-from tiering.backup.postgres.wal.archive import STORE, LogArchive, newest_of, readable_backups, segment_bytes_of
+from tiering.backup.postgres.timelines import read_timelines
+from tiering.backup.postgres.wal.archive import STORE, LogArchive, newest_backup, readable_backups, segment_bytes_of
 from tiering.backup.postgres.wal.scan import WalScan
 from tiering.backup.primary import find_primary
 from tiering.backup.stores.postgres.programs import PgTools
@@ -20,7 +20,7 @@ from tiering.stores.temporary import temporary_directory
 
 
 def choose_cluster(
-    catalogue: Catalogue, source: str, tools: PgTools, near: Path | None, at: datetime | None,
+    catalogue: Catalogue, source: str, tools: PgTools, temp_parent: Path | None, at: datetime | None,
     *, named: str = "", must_be_confirmed: bool = False,
 ) -> str:  # fmt: skip
     """Return the system identifier of the cluster to restore to a time, or to `latest` if that is None.
@@ -35,9 +35,9 @@ def choose_cluster(
         return named
     if len(system_ids) == 1 and not named:
         return system_ids[0]
-    clusters = survey_clusters(catalogue, source, tools, near)
-    chosen = clusters.named(named) if named else clusters.choose(at, must_be_confirmed=must_be_confirmed)
-    return chosen.system_id
+    clusters = read_clusters(catalogue, source, tools, temp_parent)
+    cluster = clusters.by_system_id(named) if named else clusters.choose(at, must_be_confirmed=must_be_confirmed)
+    return cluster.system_id
 
 
 def has_several_clusters(catalogue: Catalogue, source: str) -> bool:
@@ -45,43 +45,43 @@ def has_several_clusters(catalogue: Catalogue, source: str) -> bool:
     return len(_list_clusters(catalogue, source)) > 1
 
 
-def survey_clusters(catalogue: Catalogue, source: str, tools: PgTools, near: Path | None) -> ArchivedClusters:
-    """Find the times that each cluster covers. WAL is fetched into a temporary directory in `near`."""
-    backups = [entry.backup for entry in catalogue.readable(STORE, source)]
+def read_clusters(catalogue: Catalogue, source: str, tools: PgTools, temp_parent: Path | None) -> ArchivedClusters:
+    """Find the times that each cluster covers. WAL is fetched into a temporary directory in `temp_parent`."""
+    backups = [entry.backup for entry in catalogue.readable_entries(STORE, source)]
     clusters = []
     for system_id in _list_clusters(catalogue, source):
-        own = [backup for backup in backups if backup.incarnation == system_id]
-        moments, version = [wal.ended_at(backup) for backup in own], 0
+        own_backups = [backup for backup in backups if backup.incarnation == system_id]
+        times, version = [wal.consistent_at(backup) for backup in own_backups], 0
         timelines = []
-        if own:
-            version = int(str(own[-1].facts["server_version"])) // 10_000
+        if own_backups:
+            version = int(str(own_backups[-1].facts["server_version"])) // 10_000
             # The programs of a former major version may be uninstalled, which must not block the other clusters.
-            with suppress(SettingsError), scan_of(catalogue, source, tools, near, system_id) as scan:
-                timelines = survey(scan).all
+            with suppress(SettingsError), open_wal_scan(catalogue, source, tools, temp_parent, system_id) as scan:
+                timelines = read_timelines(scan).all
         if timelines:
-            moments += [timeline.ends_at for timeline in timelines]
+            times += [timeline.ends_at for timeline in timelines]
         else:
-            stored = [span.stored_at for span in catalogue.logs(STORE, source, system_id)]
-            moments += sorted(stored)[-1:] if own else stored
-        if moments:  # retention may have deleted its last WAL meanwhile
-            clusters.append(ArchivedCluster(system_id, version, min(moments), max(moments)))
+            stored_times = [span.stored_at for span in catalogue.logs(STORE, source, system_id)]
+            times += sorted(stored_times)[-1:] if own_backups else stored_times
+        if times:  # retention may have deleted its last WAL meanwhile
+            clusters.append(ArchivedCluster(system_id, version, min(times), max(times)))
     return ArchivedClusters(f"{STORE}/{source}", clusters, find_primary(catalogue, STORE, source))
 
 
 @contextmanager
-def scan_of(
-    catalogue: Catalogue, source: str, tools: PgTools, near: Path | None, incarnation: str | None = None
+def open_wal_scan(
+    catalogue: Catalogue, source: str, tools: PgTools, temp_parent: Path | None, incarnation: str | None = None
 ) -> Iterator[WalScan]:
     """Open a cluster's archived WAL for searching, by default the primary's. The fetched segments are deleted on exit.
 
     Raises:
         NotFound: the cluster has no backup.
     """
-    newest = newest_of(catalogue, source, incarnation)
+    newest = newest_backup(catalogue, source, incarnation)
     tools = tools.of_version(int(str(newest.facts["server_version"])), f"postgresql/{source}")
     archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes_of(newest))
-    with temporary_directory(".tiering-log-", near) as private:
-        yield WalScan(archive, tools, Path(private), newest.incarnation)
+    with temporary_directory(".tiering-log-", temp_parent) as temp_dir:
+        yield WalScan(archive, tools, Path(temp_dir), newest.incarnation)
 
 
 def _list_clusters(catalogue: Catalogue, source: str) -> list[str]:

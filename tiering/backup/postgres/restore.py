@@ -21,11 +21,11 @@ from pathlib import Path
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.plan import wal
 from tiering.backup.plan.wal import RecoveryTarget, TargetKind
-from tiering.backup.postgres.clusters import choose_cluster, scan_of
-from tiering.backup.postgres.timelines import reserve, survey
+from tiering.backup.postgres.clusters import choose_cluster, open_wal_scan
+from tiering.backup.postgres.timelines import read_timelines, reserve_timeline
 from tiering.backup.postgres.wal.scan import CommitRecord, WalScan
-from tiering.backup.stores.postgres.base_tar import unpack
-from tiering.backup.stores.postgres.inspect import reached
+from tiering.backup.stores.postgres.base_tar import unpack_backup
+from tiering.backup.stores.postgres.inspect import read_replay_position
 from tiering.backup.stores.postgres.manifest import verify_directory
 from tiering.backup.stores.postgres.programs import PgTools, configure_libraries, remove_visibility_maps
 from tiering.backup.stores.postgres.tablespaces import redirect_tablespaces
@@ -83,7 +83,7 @@ class RestoredDirectory:
     tablespaces: tuple[str, ...] = ()
 
 
-def restore(
+def restore_directory(
     catalogue: Catalogue,
     target: RecoveryTarget,
     into: Path,
@@ -120,55 +120,57 @@ def restore(
         incarnation = choose_cluster(catalogue, source, tools, into.parent, target.at, named=incarnation or "")
     with (
         _raising_store_full(into),
-        scan_of(catalogue, source, tools, into.parent, incarnation) as whole,
-        whole.along(_choose_timeline(whole, target, backup_id)) as scan,
+        open_wal_scan(catalogue, source, tools, into.parent, incarnation) as full_scan,
+        full_scan.open_timeline(_choose_timeline(full_scan, target, backup_id)) as scan,
     ):
         try:
-            moment = resolve(catalogue, scan, target, source, backup_id)
+            stop_point = resolve_target(catalogue, scan, target, source, backup_id)
         except NotFound as exc:
-            if len(whole.archive.spans) < 2 or purpose is RestorePurpose.SCRATCH:
+            if len(full_scan.archive.spans) < 2 or purpose is RestorePurpose.SCRATCH:
                 raise
-            raise NotFound(exc.operation, exc.subject, f"{exc.cause}; {survey(whole)}", exc.hint) from exc
-        _check_disk_space(moment, into, scan)
-        progress(0, str(moment))
+            raise NotFound(exc.operation, exc.subject, f"{exc.cause}; {read_timelines(full_scan)}", exc.hint) from exc
+        _check_disk_space(stop_point, into, scan)
+        progress(0, str(stop_point))
         if vacate is not None:
             vacate()
-        _put_base(catalogue, moment.links, into, scan.tools, progress)
+        _write_base_backup(catalogue, stop_point.links, into, scan.tools, progress)
         (into / "pg_wal").mkdir(mode=0o700, exist_ok=True)
-        ends = moment.beyond or scan.archive.covered_until(moment.stop)
-        scan.deliver(into / "pg_wal", lsn_number(moment.links[-1].begins), ends, moment.timeline)
+        ends = stop_point.beyond or scan.archive.covered_until(stop_point.stop)
+        scan.write_segments(into / "pg_wal", lsn_number(stop_point.links[-1].begins), ends, stop_point.timeline)
         tablespaces = redirect_tablespaces(into / "pg_wal", scan.archive.segment_bytes)
-        scan.archive.put_histories(into / "pg_wal", 0 if purpose is RestorePurpose.SCRATCH else reserve(scan.archive))
+        scan.archive.put_histories(
+            into / "pg_wal", 0 if purpose is RestorePurpose.SCRATCH else reserve_timeline(scan.archive)
+        )
         _mark_archived(into / "pg_wal")
         configure_recovery(
-            into, lsn_text(moment.stop), moment.timeline, is_side_copy=purpose is not RestorePurpose.PRIMARY
+            into, lsn_text(stop_point.stop), stop_point.timeline, is_side_copy=purpose is not RestorePurpose.PRIMARY
         )
-        configure_libraries(into, str(moment.links[-1].facts.get("preload", "")), scan.tools)
+        configure_libraries(into, str(stop_point.links[-1].facts.get("preload", "")), scan.tools)
         if tablespaces:
             allow_in_place_tablespaces(into)
-    return RestoredDirectory(into, moment, tuple(tablespaces))
+    return RestoredDirectory(into, stop_point, tuple(tablespaces))
 
 
 def _choose_timeline(scan: WalScan, target: RecoveryTarget, backup_id: str | None) -> int:
     """Return the timeline to follow to a target; raise NotFound if that needs the operator's choice."""
     if len(scan.archive.spans) < 2 or (target.timeline and target.at is None):
         return target.timeline or max(scan.archive.spans, default=0)
-    timelines = survey(scan)
+    timelines = read_timelines(scan)
     if target.kind in (TargetKind.LATEST, TargetKind.TIME):
         return int(timelines.choose(target.at, str(target.timeline or "")).name)
     # LSNs and transaction ids are used again after a fork, so each branch may have the target.
     stops = {}
     for timeline in timelines.all:
         if timelines.state_of(timeline) != "stray":
-            with suppress(NotFound), scan.along(int(timeline.name)) as branch:
-                moment = resolve(scan.archive.catalogue, branch, target, scan.archive.source, backup_id)
-                stops[moment.timeline, moment.stop] = int(timeline.name)
+            with suppress(NotFound), scan.open_timeline(int(timeline.name)) as branch:
+                stop_point = resolve_target(scan.archive.catalogue, branch, target, scan.archive.source, backup_id)
+                stops[stop_point.timeline, stop_point.stop] = int(timeline.name)
     if len(stops) > 1:
-        raise timelines.refusal(target, "more than one timeline has this target")
+        raise timelines.ambiguity_error(target, "more than one timeline has this target")
     return next(iter(stops.values())) if stops else int(timelines.choose(None).name)
 
 
-def resolve(
+def resolve_target(
     catalogue: Catalogue, scan: WalScan, target: RecoveryTarget, source: str, backup_id: str | None = None
 ) -> ResolvedTarget:
     """Resolve a target to a backup chain and a WAL record; raise NotFound if it cannot be reached."""
@@ -182,13 +184,15 @@ def resolve(
             raise NotFound("restore", backup_id, "no usable backup has this id on this timeline and cluster", hint)
     for base in wal.bases_before(bases, target):
         reach = scan.archive.covered_until(lsn_number(base.begins))
-        complete_at = max(wal.ended_at(other) for other in bases if other is base or lsn_number(other.ends) <= reach)
-        boundary = scan.find(target, lsn_number(base.begins), lsn_number(base.ends), complete_at)
+        complete_at = max(
+            wal.consistent_at(other) for other in bases if other is base or lsn_number(other.ends) <= reach
+        )
+        boundary = scan.find_boundary(target, lsn_number(base.begins), lsn_number(base.ends), complete_at)
         if boundary is not None:
-            links = wal.links_of(base, entries)
+            links = wal.backup_chain(base, entries)
             timeline = next(wal_range.timeline for wal_range in path if boundary.stop < wal_range.ends)
             return ResolvedTarget(links, timeline, boundary.stop, boundary.beyond, boundary.included, boundary.excluded)
-    raise wal.refuse_early(bases, target)
+    raise wal.target_too_early_error(bases, target)
 
 
 def verify_backup(catalogue: Catalogue, backup: Backup) -> None:
@@ -197,35 +201,37 @@ def verify_backup(catalogue: Catalogue, backup: Backup) -> None:
     Raises:
         CorruptCopy, KeyMissing, NotFound: an object is damaged, cannot be decrypted, or is missing.
     """
-    _unpack(catalogue, backup, None)
+    _unpack_backup(catalogue, backup, None)
 
 
-def check_reached(restored: RestoredDirectory, server: ScratchServer) -> None:
+def check_target_reached(restored: RestoredDirectory, server: ScratchServer) -> None:
     """Check that a server recovered exactly to the target: pg_ctl reports success while recovery may still end early.
 
     Raises:
         VerificationError: recovery stopped at another LSN, or the server has another system identifier.
     """
-    moment, (replayed, system_id) = restored.moment, reached(server.url())
-    is_short = replayed <= moment.stop
-    is_far = bool(moment.beyond) and replayed > moment.beyond
-    if is_short or is_far or system_id != moment.links[-1].incarnation:
-        cause = f"it recovered to {lsn_text(replayed)} of system {system_id}, but should have recovered {moment}"
+    stop_point, (replayed, system_id) = restored.moment, read_replay_position(server.url())
+    is_short = replayed <= stop_point.stop
+    is_past_target = bool(stop_point.beyond) and replayed > stop_point.beyond
+    if is_short or is_past_target or system_id != stop_point.links[-1].incarnation:
+        cause = f"it recovered to {lsn_text(replayed)} of system {system_id}, but should have recovered {stop_point}"
         raise VerificationError("restore", str(restored.directory), cause, "Do not use this directory.")
 
 
-def _put_base(catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools: PgTools, progress: Progress) -> None:
+def _write_base_backup(
+    catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools: PgTools, progress: Progress
+) -> None:
     if len(links) == 1:
         into.mkdir(mode=0o700, exist_ok=True)
         into.chmod(0o700)
-        _unpack(catalogue, links[0], into, progress)
+        _unpack_backup(catalogue, links[0], into, progress)
         return
-    with temporary_directory(".tiering-links-", into.parent) as private:
-        directories = [Path(private) / link.backup_id for link in links]
+    with temporary_directory(".tiering-links-", into.parent) as temp_dir:
+        directories = [Path(temp_dir) / link.backup_id for link in links]
         for link, directory in zip(links, directories, strict=True):
             directory.mkdir(mode=0o700)
-            _unpack(catalogue, link, directory, progress)
-        tools.combine(directories, into)
+            _unpack_backup(catalogue, link, directory, progress)
+        tools.combine_backups(directories, into)
         into.chmod(0o700)
         verify_directory(into, links[-1].backup_id)
         remove_visibility_maps(into)
@@ -239,11 +245,13 @@ def _mark_archived(directory: Path) -> None:
         (directory / "archive_status" / f"{file.name}.done").touch(mode=0o600)
 
 
-def _unpack(catalogue: Catalogue, backup: Backup, directory: Path | None, progress: Progress = no_progress) -> None:
+def _unpack_backup(
+    catalogue: Catalogue, backup: Backup, directory: Path | None, progress: Progress = no_progress
+) -> None:
     manifest, *parts = backup.objects
     data = catalogue.vault.fetch(manifest)
     with catalogue.vault.stream(parts) as stream:
-        unpack(stream, data, directory, backup.backup_id)
+        unpack_backup(stream, data, directory, backup.backup_id)
     if directory is not None:
         (directory / "backup_manifest").write_bytes(data)
     progress(backup.size_bytes, backup.backup_id)
@@ -261,12 +269,12 @@ def _raising_store_full(into: Path) -> Iterator[None]:
         raise StoreFull("restore", str(into), "its file system is full", hint) from exc
 
 
-def _check_disk_space(moment: ResolvedTarget, into: Path, scan: WalScan) -> None:
+def _check_disk_space(stop_point: ResolvedTarget, into: Path, scan: WalScan) -> None:
     """Require free space for the backup chain, the files that combining rewrites, and twice the WAL."""
-    log_bytes = moment.stop - lsn_number(moment.links[-1].begins) + 2 * scan.archive.segment_bytes
-    links = [link.size_bytes for link in moment.links]
-    needed = sum(links) + sum(links[1:]) + 2 * log_bytes
-    free = shutil.disk_usage(into.parent).free
-    if free < needed:
-        cause = f"it needs about {needed >> 20} MiB, but only {free >> 20} MiB are free"
+    log_bytes = stop_point.stop - lsn_number(stop_point.links[-1].begins) + 2 * scan.archive.segment_bytes
+    links = [link.size_bytes for link in stop_point.links]
+    needed_bytes = sum(links) + sum(links[1:]) + 2 * log_bytes
+    free_bytes = shutil.disk_usage(into.parent).free
+    if free_bytes < needed_bytes:
+        cause = f"it needs about {needed_bytes >> 20} MiB, but only {free_bytes >> 20} MiB are free"
         raise StoreFull("restore", str(into), cause, "Restore into another file system. Nothing was written.")

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from typing_extensions import override
 
 from tiering.backup.catalogue import open_catalogue
-from tiering.backup.postgres.take import backup
+from tiering.backup.postgres.take import take_backup
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.postgres.wal.watch import ArchiveWatch
 from tiering.backup.sources import choose_source
@@ -16,7 +16,7 @@ from tiering.errors import TieringError
 from tiering.model.backup import BackupKind, StoreName
 from tiering.service import Reporter, Service
 from tiering.settings import load_settings
-from tiering.stores.operators.patroni import Patroni, patroni_of
+from tiering.stores.operators.patroni import Patroni, open_patroni
 
 PATRONI_RETRY_SECONDS = 60.0
 SHUTDOWN_SECONDS = 5.0
@@ -41,7 +41,7 @@ class WalArchiveService(Service):
         self._report = report
         settings = load_settings()
         self.source, self._url = choose_source(settings, StoreName.POSTGRESQL, source)
-        self._patroni = patroni_of(settings, self.source)
+        self._patroni = open_patroni(settings, self.source)
         self._catalogue = open_catalogue(settings)
         self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report=report)
         take_full = self._take_full if full else None
@@ -50,15 +50,17 @@ class WalArchiveService(Service):
     @override
     def run(self, stop: threading.Event) -> None:
         self._report(f"streaming the WAL of PostgreSQL {self.source}; press Ctrl-C to stop")
-        ending = threading.Event()
-        watcher = threading.Thread(target=self._watch.run, args=(ending,), name="watch", daemon=True)
+        stop_threads = threading.Event()
+        watcher = threading.Thread(target=self._watch.run, args=(stop_threads,), name="watch", daemon=True)
         watcher.start()
         if self._patroni:
-            threading.Thread(target=self._declare_slot, args=(self._patroni, ending), name="slot", daemon=True).start()
+            threading.Thread(
+                target=self._declare_slot, args=(self._patroni, stop_threads), name="slot", daemon=True
+            ).start()
         try:
             self._receiver.run(stop)
         finally:
-            ending.set()
+            stop_threads.set()
             watcher.join(SHUTDOWN_SECONDS)
 
     @override
@@ -83,5 +85,5 @@ class WalArchiveService(Service):
                     stop.wait(PATRONI_RETRY_SECONDS)
 
     def _take_full(self) -> None:
-        taken = backup(self._catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC))
-        self._report(f"{self.source}: took full backup {taken.backup_id}")
+        new_backup = take_backup(self._catalogue, self._url, self.source, BackupKind.FULL, datetime.now(UTC))
+        self._report(f"{self.source}: took full backup {new_backup.backup_id}")

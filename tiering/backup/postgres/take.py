@@ -17,10 +17,10 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.plan.incremental import select_parent
 from tiering.backup.plan.wal import WalRange
-from tiering.backup.postgres.wal.admit import admit
+from tiering.backup.postgres.wal.admit import admit_server
 from tiering.backup.postgres.wal.archive import stored_until
-from tiering.backup.postgres.wal.stream import fill
-from tiering.backup.stores.postgres.base_backup import base_backup
+from tiering.backup.postgres.wal.stream import archive_range
+from tiering.backup.stores.postgres.base_backup import open_base_backup
 from tiering.backup.stores.postgres.base_tar import HashedTar
 from tiering.backup.stores.postgres.incremental import incomplete_files
 from tiering.backup.stores.postgres.manifest import BackupManifest, parse_manifest
@@ -35,7 +35,7 @@ STREAM_SECONDS = 5.0
 _POLL_SECONDS = 0.2
 
 
-def backup(
+def take_backup(
     catalogue: Catalogue,
     url: SecretStr,
     source: str,
@@ -59,71 +59,71 @@ def backup(
         server = WalServer(url)
         facts = server.facts()
         with closing(WalStream(url, "tiering backup")) as stream:
-            here, _ = admit(catalogue, url, source, stream)
+            position, _ = admit_server(catalogue, url, source, stream)
         if kind is BackupKind.INCREMENTAL:
-            entries = catalogue.readable(StoreName.POSTGRESQL, source)
-            parent = select_parent(entries, source, here.system_id, here.timeline, facts)
+            entries = catalogue.readable_entries(StoreName.POSTGRESQL, source)
+            parent = select_parent(entries, source, position.system_id, position.timeline, facts)
         try:
-            return _take(catalogue, url, source, parent, facts, here, now, progress)
-        except _MissingBlocks as left_out:
-            progress(0, str(left_out))
-            return _take(catalogue, url, source, None, facts, here, now, progress)
+            return _stream_base_backup(catalogue, url, source, parent, facts, position, now, progress)
+        except _MissingBlocks as exc:
+            progress(0, str(exc))
+            return _stream_base_backup(catalogue, url, source, None, facts, position, now, progress)
 
 
 class _MissingBlocks(Exception):
     """The server omitted changed blocks from an incremental backup, which must be discarded."""
 
 
-def _take(
+def _stream_base_backup(
     catalogue: Catalogue,
     url: SecretStr,
     source: str,
     parent: Backup | None,
     facts: dict[str, Any],
-    here: ServerPosition,
+    position: ServerPosition,
     now: datetime,
     progress: Progress,
 ) -> Backup:
     """Take an incremental backup based on `parent`, or a full backup if there is no parent."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     kind = BackupKind.INCREMENTAL if parent else BackupKind.FULL
     server = WalServer(url)
     backup_id = new_backup_id(kind, now)
     prefix = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/"
-    known = catalogue.vault.fetch(parent.objects[0]) if parent else None
+    parent_manifest = catalogue.vault.fetch(parent.objects[0]) if parent else None
     tar = HashedTar(lambda count: progress(count, backup_id), backup_id)
-    with base_backup(url, backup_id, known) as stream:
-        parts = catalogue.vault.put_stream(f"{prefix}base.", stream, tar.keep)
-        listed, end = tar.end(stream.manifest())
+    with open_base_backup(url, backup_id, parent_manifest) as stream:
+        parts = catalogue.vault.put_stream(f"{prefix}base.", stream, tar.consume_block)
+        manifest_data, end = tar.finish(stream.manifest())
     facts = facts | {"server_ended_at": server.now().isoformat()}
-    manifest = parse_manifest(listed, backup_id)
-    wal_range = _wal_range(manifest, here, backup_id)
+    manifest = parse_manifest(manifest_data, backup_id)
+    wal_range = _wal_range(manifest, position, backup_id)
     if parent:
-        if lacking := incomplete_files(server, tar.sent, parent, wal_range.timeline, wal_range.begins):
-            files = plural(len(lacking), "file")
+        if bad_files := incomplete_files(server, tar.sent, parent, wal_range.timeline, wal_range.begins):
+            files = plural(len(bad_files), "file")
             raise _MissingBlocks(f"taking a full backup instead: the incremental backup lacks blocks of {files}")
         facts[HAS_ALL_BLOCKS] = True
     parts += (catalogue.vault.put(f"{prefix}base.{len(parts):05d}", end),)
-    kept = catalogue.vault.put(f"{prefix}manifest", listed)
-    _await_wal(catalogue, url, source, here, wal_range, int(facts["wal_segment_bytes"]), progress)
-    ended_at = now + timedelta(seconds=time.monotonic() - began)
+    manifest_object = catalogue.vault.put(f"{prefix}manifest", manifest_data)
+    _await_wal(catalogue, url, source, position, wal_range, int(facts["wal_segment_bytes"]), progress)
+    ended_at = now + timedelta(seconds=time.monotonic() - started_at)
     facts |= {"timeline": wal_range.timeline, "file_count": len(manifest.files), "file_bytes": manifest.size_bytes}
-    taken = Backup(
-        backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, here.system_id, now,
-        ended_at, lsn_text(wal_range.begins), lsn_text(wal_range.ends), (kept, *parts), facts,
+    new_backup = Backup(
+        backup_id, StoreName.POSTGRESQL, source, kind, parent.backup_id if parent else None, position.system_id, now,
+        ended_at, lsn_text(wal_range.begins), lsn_text(wal_range.ends), (manifest_object, *parts), facts,
     )  # fmt: skip
-    catalogue.publish(taken)
-    return taken
+    catalogue.publish(new_backup)
+    return new_backup
 
 
-def _wal_range(manifest: BackupManifest, here: ServerPosition, backup_id: str) -> WalRange:
+def _wal_range(manifest: BackupManifest, position: ServerPosition, backup_id: str) -> WalRange:
     """Return the WAL range that makes the backup consistent.
 
     Raises:
         VerificationError: the server was replaced or promoted during the backup.
     """
-    is_same = manifest.system_id in ("", here.system_id)
-    if not is_same or len(manifest.ranges) != 1 or manifest.ranges[0].timeline != here.timeline:
+    is_same_system = manifest.system_id in ("", position.system_id)
+    if not is_same_system or len(manifest.ranges) != 1 or manifest.ranges[0].timeline != position.timeline:
         cause = "the server's system identifier or timeline changed during the backup"
         raise VerificationError("back up", backup_id, cause, "Repeat the backup.")
     return manifest.ranges[0]
@@ -133,7 +133,7 @@ def _await_wal(
     catalogue: Catalogue,
     url: SecretStr,
     source: str,
-    here: ServerPosition,
+    position: ServerPosition,
     wal_range: WalRange,
     segment_bytes: int,
     progress: Progress,
@@ -143,16 +143,16 @@ def _await_wal(
     This precedes publishing, because a server cannot start on a backup whose WAL is incomplete.
     """
 
-    def is_there() -> bool:
+    def is_wal_archived() -> bool:
         begins = wal_range.begins - wal_range.begins % segment_bytes
-        return stored_until(catalogue, source, here.system_id, wal_range.timeline, begins) >= wal_range.ends
+        return stored_until(catalogue, source, position.system_id, wal_range.timeline, begins) >= wal_range.ends
 
     deadline = time.monotonic() + STREAM_SECONDS
-    while not is_there():
+    while not is_wal_archived():
         if time.monotonic() > deadline:
             progress(0, "fetching the backup's WAL, because no receiver has archived it")
-            fill(catalogue, url, source, here.system_id, wal_range)
-            if not is_there():
+            archive_range(catalogue, url, source, position.system_id, wal_range)
+            if not is_wal_archived():
                 hint = "Run `tiering stream postgresql`."
                 raise NotFound("back up", source, f"its WAL up to {lsn_text(wal_range.ends)} is not archived", hint)
             return

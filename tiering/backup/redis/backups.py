@@ -19,11 +19,10 @@ from tiering.backup.interface import (
     RestoreRequest,
     RestoreResult,
     StoreBackups,
-    read_back,
+    verify_objects,
 )
-from tiering.backup.redis.restore import Servers, check_map, load, restore
-from tiering.backup.redis.take import backup as take_backup
-from tiering.backup.redis.take import moment_of, parts_of, snapshot_at
+from tiering.backup.redis.restore import Servers, check_slot_map, open_loaded_backup, restore_keys
+from tiering.backup.redis.take import master_parts, snapshot_at, snapshot_time, take_backup
 from tiering.backup.stores.redis.keys import count_keys
 from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName
@@ -51,17 +50,17 @@ class RedisBackups(StoreBackups):
 
     @override
     def verify(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
-        with self.catalogue.checking(backup, BackupState.VERIFIED, now) as details:
-            check_map(backup, parts_of(backup))
-            read_back(self.catalogue.vault, backup, details)
+        with self.catalogue.record_check(backup, BackupState.VERIFIED, now) as details:
+            check_slot_map(backup, master_parts(backup))
+            verify_objects(self.catalogue.vault, backup, details)
         return details
 
     @override
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Start scratch servers on the backup, and compare their key counts and slots with those recorded."""
         with (
-            self.catalogue.checking(backup, BackupState.PROVEN, now) as details,
-            load(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy,
+            self.catalogue.record_check(backup, BackupState.PROVEN, now) as details,
+            open_loaded_backup(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy,
         ):
             details.update(keys=copy.keys, expired=copy.expired, servers=len(copy.urls))
         return details
@@ -71,19 +70,19 @@ class RedisBackups(StoreBackups):
         if request.backup_id is not None:
             backup = self.catalogue.entry(request.backup_id).backup
         elif request.to == LATEST:
-            backup = self.newest().backup
+            backup = self.newest_entry().backup
         else:
             backup = snapshot_at(self.catalogue, self.source, parse_instant(request.to))
-        keys = restore(
+        keys = restore_keys(
             self.catalogue, backup, SecretStr(request.into), self.scratch_servers, is_approved=request.is_approved,
             scratch=self.scratch_dir, progress=request.progress,
         )  # fmt: skip
         return RestoreResult(
-            f"{plural(keys, 'key')} as of {moment_of(backup):%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
+            f"{plural(keys, 'key')} as of {snapshot_time(backup):%Y-%m-%d %H:%M:%S} UTC, from {backup.backup_id}"
         )
 
     @override
-    def occupant(self, place: str) -> str:
+    def describe_contents(self, place: str) -> str:
         keys = count_keys(SecretStr(place))
         return plural(keys, "key") if keys else ""
 
@@ -95,10 +94,12 @@ class RedisBackups(StoreBackups):
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         backup = snapshot_at(self.catalogue, self.source, at)
-        with load(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy:
+        with open_loaded_backup(self.catalogue, backup, self.scratch_servers, self.scratch_dir) as copy:
             is_cluster = bool(backup.facts["is_cluster"])
             facts = {"keys": copy.keys, "expired": copy.expired, "is_cluster": is_cluster, "ended_at": backup.ended_at}
-            yield RestoredStore(self.store, self.source, moment_of(backup), copy.urls[0], None, backup.backup_id, facts)
+            yield RestoredStore(
+                self.store, self.source, snapshot_time(backup), copy.urls[0], None, backup.backup_id, facts
+            )
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
@@ -115,5 +116,5 @@ class RedisBackups(StoreBackups):
 
     @override
     def window(self) -> Window:
-        moments = tuple(sorted(moment_of(entry.backup) for entry in self.snapshots()))
+        moments = tuple(sorted(snapshot_time(entry.backup) for entry in self.snapshots()))
         return Window(self.store, self.source, moments[0], moments[-1], moments)

@@ -16,8 +16,8 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
-from tiering.backup.redis.take import MasterPart, parts_of
-from tiering.backup.stores.redis.keys import copy_keys, count_keys, loaded
+from tiering.backup.redis.take import MasterPart, master_parts
+from tiering.backup.stores.redis.keys import copy_keys, count_keys, read_loaded_keys
 from tiering.errors import CorruptCopy, HeldError, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoredObject
 from tiering.model.hash_slots import SLOTS, Slots
@@ -45,7 +45,7 @@ class LoadedRedisBackup:
 
 
 @contextmanager
-def load(
+def open_loaded_backup(
     catalogue: Catalogue, backup: Backup, servers: Servers, scratch: Path | None = None
 ) -> Iterator[LoadedRedisBackup]:
     """Start scratch servers on a backup, and compare them with the key counts and slots that it recorded.
@@ -54,19 +54,21 @@ def load(
         CorruptCopy: an object is damaged, in which case no server was started, or a key count differs.
         VerificationError: the slot map is incomplete or does not match the keys.
     """
-    parts = parts_of(backup)
+    parts = master_parts(backup)
     is_cluster = bool(backup.facts["is_cluster"])
-    check_map(backup, parts)
+    check_slot_map(backup, parts)
     with ExitStack() as stack:
-        home = Path(stack.enter_context(temporary_directory("tiering-redis-", scratch)))
-        files = [_fetch(catalogue, part, home / f"master-{number}") for number, part in enumerate(parts)]
+        temp_dir = Path(stack.enter_context(temporary_directory("tiering-redis-", scratch)))
+        files = [
+            _fetch_master_files(catalogue, part, temp_dir / f"master-{number}") for number, part in enumerate(parts)
+        ]
         slots = [part.slots for part in parts] if is_cluster else []
         urls = tuple(stack.enter_context(servers(files, slots, scratch)))
-        expired = sum(_check_loaded(backup, part, url) for part, url in zip(parts, urls, strict=True))
+        expired = sum(_check_loaded_keys(backup, part, url) for part, url in zip(parts, urls, strict=True))
         yield LoadedRedisBackup(backup, urls, sum(part.keys for part in parts) - expired, expired)
 
 
-def check_map(backup: Backup, parts: Sequence[MasterPart]) -> None:
+def check_slot_map(backup: Backup, parts: Sequence[MasterPart]) -> None:
     """Raise VerificationError unless every slot of a cluster backup belongs to exactly one master."""
     if not backup.facts["is_cluster"]:
         return
@@ -76,7 +78,7 @@ def check_map(backup: Backup, parts: Sequence[MasterPart]) -> None:
         raise VerificationError("load", backup.backup_id, cause, "Choose another backup: `tiering backups`.")
 
 
-def restore(
+def restore_keys(
     catalogue: Catalogue,
     backup: Backup,
     into: SecretStr,
@@ -92,34 +94,38 @@ def restore(
 
     Raises:
         HeldError: the destination has keys, and replacing them was not approved; nothing was written.
-        VerificationError: as `load`, or the destination's key count is wrong afterwards.
+        VerificationError: as `open_loaded_backup`, or the destination's key count is wrong afterwards.
     """
-    present = count_keys(into)
-    if present and not is_approved:
+    keys_before = count_keys(into)
+    if keys_before and not is_approved:
         hint = "Choose an empty destination, or approve replacing keys with the same names."
-        raise HeldError("restore", f"redis/{backup.source}", f"the destination has {plural(present, 'key')}", hint)
-    with load(catalogue, backup, servers, scratch) as copy:
+        raise HeldError("restore", f"redis/{backup.source}", f"the destination has {plural(keys_before, 'key')}", hint)
+    with open_loaded_backup(catalogue, backup, servers, scratch) as copy:
         for number, url in enumerate(copy.urls):
             progress(copy_keys(url, into), f"master {number}")
-        after, least = count_keys(into), count_keys(copy.urls[0])  # each counts all masters
+        keys_after, source_keys = count_keys(into), count_keys(copy.urls[0])  # each counts all masters
     # Keys keep expiring on both sides. Only those may be missing, and an empty destination must gain no others.
-    if after < least - sum(part.expiring for part in parts_of(backup)) or (not present and after > copy.keys):
-        raise VerificationError("restore", backup.backup_id, f"found {plural(after, 'key')} after copying {least:,}")
-    return after
+    if keys_after < source_keys - sum(part.expiring for part in master_parts(backup)) or (
+        not keys_before and keys_after > copy.keys
+    ):
+        raise VerificationError(
+            "restore", backup.backup_id, f"found {plural(keys_after, 'key')} after copying {source_keys:,}"
+        )
+    return keys_after
 
 
-def _fetch(catalogue: Catalogue, part: MasterPart, path: Path) -> Path:
+def _fetch_master_files(catalogue: Catalogue, part: MasterPart, path: Path) -> Path:
     if not part.files:
-        return _write(catalogue, part.objects, path)
+        return _write_file(catalogue, part.objects, path)
     path.mkdir(mode=0o700)
     for name, objects in part.files:
         if name != os.path.basename(name) or name.startswith("."):
             raise CorruptCopy("load", name, "it is not a valid name for an append-only file")
-        _write(catalogue, objects, path / name)
+        _write_file(catalogue, objects, path / name)
     return path
 
 
-def _write(catalogue: Catalogue, objects: Sequence[StoredObject], path: Path) -> Path:
+def _write_file(catalogue: Catalogue, objects: Sequence[StoredObject], path: Path) -> Path:
     try:
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
             for stored in objects:
@@ -132,19 +138,21 @@ def _write(catalogue: Catalogue, objects: Sequence[StoredObject], path: Path) ->
     return path
 
 
-def _check_loaded(backup: Backup, part: MasterPart, url: SecretStr) -> int:
+def _check_loaded_keys(backup: Backup, part: MasterPart, url: SecretStr) -> int:
     """Compare a server's keys with its snapshot's record, and return how many have expired."""
-    state = loaded(url)
+    state = read_loaded_keys(url)
     subject = f"{backup.backup_id} master {part.node_id[:8]}"
     # Redis replays an AOF in full and then removes the expired keys, without counting them.
     expired = part.keys - state.keys if part.files else state.expired
-    is_whole = 0 <= expired <= part.expiring if part.files else state.loaded + expired == part.keys
-    if not is_whole:
-        there = plural(state.keys if part.files else state.loaded, "key was", "keys were")
-        cause = f"{there} loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"
+    is_complete = 0 <= expired <= part.expiring if part.files else state.loaded + expired == part.keys
+    if not is_complete:
+        key_count = plural(state.keys if part.files else state.loaded, "key was", "keys were")
+        cause = f"{key_count} loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"
         raise CorruptCopy("load", subject, cause, "Choose another backup: `tiering backups`.")
-    foreign = state.slots - {slot for begin, end in part.slots for slot in range(begin, end + 1)}
-    if foreign:
-        cause = f"it has keys in {plural(len(foreign), 'slot')} of other masters, including slot {min(foreign)}"
+    foreign_slots = state.slots - {slot for begin, end in part.slots for slot in range(begin, end + 1)}
+    if foreign_slots:
+        cause = (
+            f"it has keys in {plural(len(foreign_slots), 'slot')} of other masters, including slot {min(foreign_slots)}"
+        )
         raise VerificationError("load", subject, cause, "The slot map does not belong to these snapshots.")
     return expired

@@ -19,7 +19,7 @@ from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavai
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.model.hash_slots import SLOTS, Slots
 from tiering.stores.redis.slots import read_topology
-from tiering.stores.redis.snapshot import snapshot
+from tiering.stores.redis.snapshot import open_snapshot
 from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, node_url
 
 
@@ -44,7 +44,7 @@ class MasterPart:
     files: tuple[tuple[str, tuple[StoredObject, ...]], ...] = ()
 
 
-def backup(
+def take_backup(
     catalogue: Catalogue, url: SecretStr, source: str, now: datetime, progress: Progress = no_progress, *,
     kind: BackupKind = BackupKind.FULL,
 ) -> Backup:  # fmt: skip
@@ -59,30 +59,30 @@ def backup(
         CommitConflict: slots migrated during the backup, or a master kept rewriting its AOF. Retry later.
         PermanentError: AOF is disabled on a master, or its files are on another machine.
     """
-    take = _take if kind is BackupKind.FULL else _take_aof
+    take_part = _take_rdb if kind is BackupKind.FULL else _take_aof
     backup_id = new_backup_id(kind, now)
     prefix = f"backups/{StoreName.REDIS}/{source}/{backup_id}/"
     with catalogue.lease(StoreName.REDIS, source, backup_id, now):
         before = read_topology(url)
-        check_stable(before, source)
+        check_slots_stable(before, source)
         parts, moments = [], []
         for number, master in enumerate(before.masters):
             moments.append(datetime.now(UTC))
-            parts.append(take(catalogue, url, master, f"{prefix}master-{number:03d}.", progress))
+            parts.append(take_part(catalogue, url, master, f"{prefix}master-{number:03d}.", progress))
         after = read_topology(url)
-        check_stable(after, source)
+        check_slots_stable(after, source)
         if (before.masters, before.epoch) != (after.masters, after.epoch):
             raise CommitConflict("back up", f"redis/{source}", "masters or slots changed during the backup", "Retry.")
-        taken = Backup(
+        new_backup = Backup(
             backup_id, StoreName.REDIS, source, kind, None, "cluster" if before.is_cluster else "single",
             now, max(now, datetime.now(UTC)), "", "", tuple(stored for part in parts for stored in part.objects),
-            _facts(before, parts, min(moments)),
+            _backup_facts(before, parts, min(moments)),
         )  # fmt: skip
-        catalogue.publish(taken)
-    return taken
+        catalogue.publish(new_backup)
+    return new_backup
 
 
-def check_stable(topology: ClusterTopology, source: str) -> None:
+def check_slots_stable(topology: ClusterTopology, source: str) -> None:
     """Refuse to back up a cluster with unassigned or migrating slots.
 
     Raises:
@@ -98,7 +98,7 @@ def check_stable(topology: ClusterTopology, source: str) -> None:
         raise StoreUnavailable("back up", subject, cause, "`redis-cli --cluster check` shows the missing slots.")
 
 
-def parts_of(backup: Backup) -> list[MasterPart]:
+def master_parts(backup: Backup) -> list[MasterPart]:
     """Parse the masters' parts from a backup's facts; raise PermanentError if it is not a Redis backup."""
     objects = {stored.name: stored for stored in backup.objects}
     try:
@@ -114,26 +114,28 @@ def parts_of(backup: Backup) -> list[MasterPart]:
         raise PermanentError("read", backup.backup_id, f"its facts are not those of a Redis backup: {exc}") from exc
 
 
-def moment_of(backup: Backup) -> datetime:
+def snapshot_time(backup: Backup) -> datetime:
     """Return the time up to which all snapshots of a backup are complete."""
     return datetime.fromisoformat(str(backup.facts["moment"]))
 
 
 def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
     """Return the newest usable backup taken at or before `at`; raise NotFound if there is none."""
-    before = [backup for backup in catalogue.backups(StoreName.REDIS, source) if moment_of(backup) <= at]
-    if not before:
+    candidates = [backup for backup in catalogue.backups(StoreName.REDIS, source) if snapshot_time(backup) <= at]
+    if not candidates:
         cause = f"there is no usable backup from {at:%Y-%m-%d %H:%M:%S} UTC or before"
         raise NotFound("find", f"redis/{source}", cause, "`tiering backups` lists the backups.")
-    return max(before, key=moment_of)
+    return max(candidates, key=snapshot_time)
 
 
-def _take(catalogue: Catalogue, url: SecretStr, master: ClusterMaster, prefix: str, progress: Progress) -> MasterPart:
+def _take_rdb(
+    catalogue: Catalogue, url: SecretStr, master: ClusterMaster, prefix: str, progress: Progress
+) -> MasterPart:
     subject = f"{master.host}:{master.port}"
-    with snapshot(node_url(url, master), subject) as (about, stream):
+    with open_snapshot(node_url(url, master), subject) as (info, stream):
         objects = catalogue.vault.put_stream(f"{prefix}rdb.", stream)
     progress(sum(stored.size_bytes for stored in objects), subject)
-    return MasterPart(master.node_id, master.slots, about.keys, about.expiring, about.offset, objects)
+    return MasterPart(master.node_id, master.slots, info.keys, info.expiring, info.offset, objects)
 
 
 def _take_aof(
@@ -142,17 +144,17 @@ def _take_aof(
     subject = f"{master.host}:{master.port}"
     with open_aof_files(node_url(url, master), subject) as aof:
         vault = catalogue.vault
-        listed = vault.put(f"{prefix}aof.manifest", aof.manifest)
-        files: list[tuple[str, tuple[StoredObject, ...]]] = [(aof.manifest_name, (listed,))]
+        manifest = vault.put(f"{prefix}aof.manifest", aof.manifest)
+        files: list[tuple[str, tuple[StoredObject, ...]]] = [(aof.manifest_name, (manifest,))]
         for number, file in enumerate(aof.files):
             parts = vault.put_stream(f"{prefix}aof-{number:03d}.", FilePrefix(file, subject))
             files.append((file.name, parts))
-    objects = tuple(stored for _, those in files for stored in those)
+    objects = tuple(stored for _, file_parts in files for stored in file_parts)
     progress(sum(stored.size_bytes for stored in objects), subject)
     return MasterPart(master.node_id, master.slots, aof.keys, aof.expiring, aof.offset, objects, tuple(files))
 
 
-def _facts(topology: ClusterTopology, parts: list[MasterPart], moment: datetime) -> Mapping[str, object]:
+def _backup_facts(topology: ClusterTopology, parts: list[MasterPart], moment: datetime) -> Mapping[str, object]:
     masters = [
         {
             "node_id": part.node_id,
@@ -162,7 +164,7 @@ def _facts(topology: ClusterTopology, parts: list[MasterPart], moment: datetime)
             "expiring": part.expiring,
             "offset": part.offset,
             "objects": [stored.name for stored in part.objects],
-            "files": [[name, [stored.name for stored in those]] for name, those in part.files],
+            "files": [[name, [stored.name for stored in file_parts]] for name, file_parts in part.files],
         }
         for part, master in zip(parts, topology.masters, strict=True)
     ]

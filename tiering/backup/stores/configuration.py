@@ -9,7 +9,7 @@ from pydantic import SecretStr
 from redis.exceptions import ResponseError
 
 from tiering.stores.postgres.connection import Postgres, fetch
-from tiering.stores.redis.errors import connect_node, redis_mapped
+from tiering.stores.redis.errors import connect_node, map_redis_errors
 
 HIDDEN = "(hidden)"
 _SECRET_NAMES = re.compile(r"pass|auth$|secret|key-file-pass|^user$", re.IGNORECASE)
@@ -22,7 +22,7 @@ _SETTINGS = """
       AND name !~ '^(config_file|data_directory|hba_file|ident_file|external_pid_file|application_name)$'
     ORDER BY name
 """
-_OF_ROLES = """
+_ROLE_SETTINGS = """
     SELECT coalesce(d.datname, '*'), coalesce(r.rolname, '*'), setting FROM pg_db_role_setting s
     LEFT JOIN pg_database d ON d.oid = s.setdatabase LEFT JOIN pg_roles r ON r.oid = s.setrole,
     unnest(s.setconfig) setting ORDER BY 1, 2, 3
@@ -32,34 +32,36 @@ _OF_ROLES = """
 def postgres_settings(database: Postgres) -> bytes:
     """List the non-default settings of the server, its databases and its roles."""
     with database.transaction("read settings of", database.name, read_only=True) as connection:
-        settings, roles = fetch(connection, _SETTINGS), fetch(connection, _OF_ROLES)
-    lines = [f"{name} = {redact(str(name), f'{value}{unit}')}  # {source}" for name, value, unit, source in settings]
+        settings, roles = fetch(connection, _SETTINGS), fetch(connection, _ROLE_SETTINGS)
+    lines = [
+        f"{name} = {redact_setting(str(name), f'{value}{unit}')}  # {source}" for name, value, unit, source in settings
+    ]
     for database_name, role, setting in roles:
         name, _, value = str(setting).partition("=")
-        lines.append(f"{database_name}/{role}: {name} = {redact(name, value)}")
-    return _text(lines)
+        lines.append(f"{database_name}/{role}: {name} = {redact_setting(name, value)}")
+    return _encode_lines(lines)
 
 
 def redis_settings(url: SecretStr) -> bytes:
     """List the settings and ACL rules of one Redis node. The other nodes of a cluster are assumed to match."""
-    with redis_mapped("read settings of", "Redis"), closing(connect_node(url)) as client:
+    with map_redis_errors("read settings of", "Redis"), closing(connect_node(url)) as client:
         try:
             settings = client.config_get("*")
             users = [str(line) for line in client.acl_list()]
         except ResponseError as exc:
             if not str(exc).startswith("unknown command"):
                 raise
-            return _text(["# This service keeps its settings to itself."])
-    lines = [f"{name} {redact(str(name), str(value))}" for name, value in sorted(settings.items())]
-    return _text([*lines, *(re.sub(r" [#>]\S+", f" #{HIDDEN}", line) for line in users)])
+            return _encode_lines(["# This service keeps its settings to itself."])
+    lines = [f"{name} {redact_setting(str(name), str(value))}" for name, value in sorted(settings.items())]
+    return _encode_lines([*lines, *(re.sub(r" [#>]\S+", f" #{HIDDEN}", line) for line in users)])
 
 
-def redact(name: str, value: str) -> str:
+def redact_setting(name: str, value: str) -> str:
     """Return a setting's value with its secrets redacted."""
     if value and _SECRET_NAMES.search(name):
         return HIDDEN
     return _SECRET_WORDS.sub(lambda match: "://" if match[0].startswith("://") else f"{match[1]}={HIDDEN}", value)
 
 
-def _text(lines: list[str]) -> bytes:
+def _encode_lines(lines: list[str]) -> bytes:
     return "".join(line + "\n" for line in lines).encode()

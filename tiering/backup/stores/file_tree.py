@@ -49,7 +49,7 @@ class TreeNode:
     is_torn: bool = False
 
 
-def walk(root: Path) -> Iterator[tuple[Path, TreeNode] | None]:
+def walk_tree(root: Path) -> Iterator[tuple[Path, TreeNode] | None]:
     """Yield a directory's entries recursively, parents first and sorted by name, and None for each special file.
 
     Entries that are deleted during the walk are skipped.
@@ -59,40 +59,40 @@ def walk(root: Path) -> Iterator[tuple[Path, TreeNode] | None]:
         AccessDenied: a directory is not readable.
     """
     try:
-        facts = os.stat(root)
-        if not stat.S_ISDIR(facts.st_mode):
+        info = os.stat(root)
+        if not stat.S_ISDIR(info.st_mode):
             raise NotADirectoryError
     except (FileNotFoundError, NotADirectoryError) as exc:
         raise errors.NotFound("read", str(root), "no such directory", "Check the path.") from exc
-    yield root, _node("", DIRECTORY, facts)
+    yield root, _node_from_stat("", DIRECTORY, info)
     yield from _walk_children(root, "")
 
 
 def _walk_children(directory: Path, path: str) -> Iterator[tuple[Path, TreeNode] | None]:
     try:
-        with os.scandir(directory) as listed:
-            entries = sorted(listed, key=lambda entry: entry.name)
+        with os.scandir(directory) as listing:
+            entries = sorted(listing, key=lambda entry: entry.name)
     except FileNotFoundError:
         return
     except PermissionError as exc:
-        raise _mapped(exc, str(directory), "read") from exc
+        raise _translate_os_error(exc, str(directory), "read") from exc
     for entry in entries:
         entry_path, name = Path(entry.path), f"{path}{entry.name}"
         with suppress(FileNotFoundError):
-            facts = entry.stat(follow_symlinks=False)
-            if stat.S_ISLNK(facts.st_mode):
-                yield entry_path, _node(name, LINK, facts, target=os.readlink(entry_path))
-            elif stat.S_ISDIR(facts.st_mode):
-                yield entry_path, _node(name, DIRECTORY, facts)
+            info = entry.stat(follow_symlinks=False)
+            if stat.S_ISLNK(info.st_mode):
+                yield entry_path, _node_from_stat(name, LINK, info, target=os.readlink(entry_path))
+            elif stat.S_ISDIR(info.st_mode):
+                yield entry_path, _node_from_stat(name, DIRECTORY, info)
                 yield from _walk_children(entry_path, f"{name}/")
             else:
-                yield (entry_path, _node(name, FILE, facts)) if stat.S_ISREG(facts.st_mode) else None
+                yield (entry_path, _node_from_stat(name, FILE, info)) if stat.S_ISREG(info.st_mode) else None
 
 
-def _node(path: str, kind: str, facts: os.stat_result, target: str = "") -> TreeNode:
-    size = facts.st_size if kind == FILE else 0
+def _node_from_stat(path: str, kind: str, info: os.stat_result, target: str = "") -> TreeNode:
+    size = info.st_size if kind == FILE else 0
     return TreeNode(
-        path, kind, stat.S_IMODE(facts.st_mode), facts.st_mtime_ns, facts.st_uid, facts.st_gid, size, "", target
+        path, kind, stat.S_IMODE(info.st_mode), info.st_mtime_ns, info.st_uid, info.st_gid, size, "", target
     )
 
 
@@ -105,8 +105,8 @@ class RetryingReader:
         is_gone: the file no longer exists.
     """
 
-    def __init__(self, place: Path, node: TreeNode) -> None:
-        self._place = place
+    def __init__(self, path: Path, node: TreeNode) -> None:
+        self._place = path
         self.begin, self.node = 0, node
         self.is_gone = False
 
@@ -117,33 +117,33 @@ class RetryingReader:
             AccessDenied: the file is not readable.
             PermanentError: an I/O error occurred.
         """
-        done = 0
+        offset = 0
         for _ in range(ATTEMPTS):
             descriptor = self._open()
             if descriptor is None:
                 self.is_gone = True
                 return
-            self.begin, digest = done, hashlib.sha256()
+            self.begin, digest = offset, hashlib.sha256()
             with os.fdopen(descriptor, "rb", buffering=0) as file:
                 before = os.fstat(descriptor)
                 if time.time_ns() - before.st_ctime_ns < _TICK_NS:
                     time.sleep(_TICK_NS / 1e9)
-                while block := self._block(file):
+                while block := self._read_block(file):
                     digest.update(block)
-                    done += len(block)
+                    offset += len(block)
                     yield block
                 after = os.fstat(descriptor)
-            is_torn = _signature(before) != _signature(after) or after.st_size != done - self.begin
-            last = _node(self.node.path, FILE, after)
-            self.node = replace(last, size=done - self.begin, sha256=digest.hexdigest(), is_torn=is_torn)
+            is_torn = _change_signature(before) != _change_signature(after) or after.st_size != offset - self.begin
+            last = _node_from_stat(self.node.path, FILE, after)
+            self.node = replace(last, size=offset - self.begin, sha256=digest.hexdigest(), is_torn=is_torn)
             if not is_torn:
                 return
 
-    def _block(self, file: IO[bytes]) -> bytes:
+    def _read_block(self, file: IO[bytes]) -> bytes:
         try:
             return file.read(BLOCK)
         except OSError as exc:
-            raise _mapped(exc, str(self._place), "read") from exc
+            raise _translate_os_error(exc, str(self._place), "read") from exc
 
     def _open(self) -> int | None:
         """Open the file; return None if it has been deleted or is no longer a regular file."""
@@ -153,15 +153,15 @@ class RetryingReader:
         except OSError as exc:
             if exc.errno in (ENOENT, ELOOP):
                 return None
-            raise _mapped(exc, str(self._place), "read") from exc
+            raise _translate_os_error(exc, str(self._place), "read") from exc
         if not stat.S_ISREG(os.fstat(descriptor).st_mode):
             os.close(descriptor)
             return None
         return descriptor
 
 
-def _signature(facts: os.stat_result) -> tuple[int, ...]:
-    return facts.st_ino, facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns
+def _change_signature(info: os.stat_result) -> tuple[int, ...]:
+    return info.st_ino, info.st_size, info.st_mtime_ns, info.st_ctime_ns
 
 
 class TreeWriter:
@@ -179,7 +179,7 @@ class TreeWriter:
                 raise errors.AlreadyExists("restore", str(root), "the directory is not empty", hint)
             self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         except OSError as exc:
-            raise _mapped(exc, str(root)) from exc
+            raise _translate_os_error(exc, str(root)) from exc
         self._directories: dict[str, TreeNode] = {}
         self._links: list[TreeNode] = []
         self._seen: set[str] = set()
@@ -201,25 +201,25 @@ class TreeWriter:
         try:
             if node.kind == DIRECTORY:
                 if node.path:
-                    with self._parent(node.path) as (parent, name):
+                    with self._open_parent(node.path) as (parent, name):
                         os.mkdir(name, 0o700, dir_fd=parent)
                 self._directories[node.path] = node
             elif node.kind == LINK:
                 self._links.append(node)
             else:
-                self._write(node, blocks)
+                self._write_file(node, blocks)
         except OSError as exc:
-            raise _mapped(exc, node.path) from exc
+            raise _translate_os_error(exc, node.path) from exc
 
     def finish(self, *, outside_links: bool) -> list[str]:
         """Create the links and set the directories' metadata. Return the links skipped for pointing outside."""
-        left_out = []
+        skipped_links = []
         try:
             for node in self._links:
                 if not outside_links and _points_outside(node):
-                    left_out.append(node.path)
+                    skipped_links.append(node.path)
                     continue
-                with self._parent(node.path) as (parent, name):
+                with self._open_parent(node.path) as (parent, name):
                     os.symlink(node.target, name, dir_fd=parent)
                     if os.geteuid() == 0:
                         os.chown(name, node.uid, node.gid, dir_fd=parent, follow_symlinks=False)
@@ -228,12 +228,12 @@ class TreeWriter:
                 with self._open_directory(path) as descriptor:
                     _apply_metadata(descriptor, self._directories[path])
         except OSError as exc:
-            raise _mapped(exc, "links and directories") from exc
-        return left_out
+            raise _translate_os_error(exc, "links and directories") from exc
+        return skipped_links
 
-    def _write(self, node: TreeNode, blocks: Iterable[bytes]) -> None:
+    def _write_file(self, node: TreeNode, blocks: Iterable[bytes]) -> None:
         digest, size = hashlib.sha256(), 0
-        with self._parent(node.path) as (parent, name):
+        with self._open_parent(node.path) as (parent, name):
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
             with os.fdopen(os.open(name, flags, 0o600, dir_fd=parent), "wb") as file:
                 for block in blocks:
@@ -249,13 +249,13 @@ class TreeWriter:
     def _check_path(self, node: TreeNode) -> None:
         parts = node.path.split("/") if node.path else []
         parent = node.path.rpartition("/")[0]
-        is_odd = any(part in ("", ".", "..") for part in parts) or "\0" in node.path or node.path in self._seen
-        if is_odd or (node.path and parent not in self._directories) or (not node.path and node.kind != DIRECTORY):
+        is_invalid = any(part in ("", ".", "..") for part in parts) or "\0" in node.path or node.path in self._seen
+        if is_invalid or (node.path and parent not in self._directories) or (not node.path and node.kind != DIRECTORY):
             raise errors.CorruptCopy("restore", repr(node.path), "it is not a valid path inside the directory")
         self._seen.add(node.path)
 
     @contextmanager
-    def _parent(self, path: str) -> Iterator[tuple[int, str]]:
+    def _open_parent(self, path: str) -> Iterator[tuple[int, str]]:
         directory, _, name = path.rpartition("/")
         with self._open_directory(directory) as parent:
             yield parent, name
@@ -287,11 +287,11 @@ def _apply_metadata(descriptor: int, node: TreeNode) -> None:
 def _points_outside(node: TreeNode) -> bool:
     """Return whether a link may point outside the tree. A `..` after a name may, since that name can be a link."""
     parts = PurePosixPath(node.target).parts
-    up = len(parts) - len([part for part in parts if part != ".."])
-    return node.target.startswith("/") or up > node.path.count("/") or ".." in parts[up:]
+    levels_up = len(parts) - len([part for part in parts if part != ".."])
+    return node.target.startswith("/") or levels_up > node.path.count("/") or ".." in parts[levels_up:]
 
 
-def _mapped(exc: OSError, subject: str, operation: str = "restore") -> errors.TieringError:
+def _translate_os_error(exc: OSError, subject: str, operation: str = "restore") -> errors.TieringError:
     if exc.errno in (ENOSPC, EDQUOT):
         return errors.StoreFull(operation, subject, "no space left", "Free some space, then use an empty directory.")
     if isinstance(exc, PermissionError):

@@ -45,7 +45,7 @@ class ObjectReference:
     is_needed: bool = True
 
 
-def pointers(database: Postgres) -> dict[str, str]:
+def read_table_pointers(database: Postgres) -> dict[str, str]:
     """Return the metadata location of every lake table, by dataset."""
     with database.transaction("read", "lake catalog", read_only=True) as connection:
         if fetch(connection, "SELECT to_regclass('tiering.iceberg_tables')") == [(None,)]:
@@ -67,7 +67,7 @@ def table_references(metadata_location: str, read: Read) -> list[ObjectReference
     Raises:
         NotFound, CorruptCopy: a metadata file is missing or damaged.
     """
-    files: Any = _Files(read)
+    files: Any = _ReadOnlyFileIO(read)
     references = {metadata_location: ObjectReference(metadata_location)}
     try:
         metadata = FromInputFile.table_metadata(files.new_input(metadata_location))
@@ -76,16 +76,16 @@ def table_references(metadata_location: str, read: Read) -> list[ObjectReference
         manifests, current = dict[str, ManifestFile](), set[str]()  # snapshots share most of them: each is read once
         for snapshot in metadata.snapshots:
             references[snapshot.manifest_list] = ObjectReference(snapshot.manifest_list)
-            own = {manifest.manifest_path: manifest for manifest in snapshot.manifests(files)}
-            manifests |= own
+            by_path = {manifest.manifest_path: manifest for manifest in snapshot.manifests(files)}
+            manifests |= by_path
             if snapshot.snapshot_id == metadata.current_snapshot_id:
-                current = set(own)
+                current = set(by_path)
         for path, manifest in manifests.items():
             references[path] = ObjectReference(path, manifest.manifest_length)
             for manifest_entry in manifest.fetch_manifest_entry(files, discard_deleted=True):
                 file = manifest_entry.data_file
-                known = references.get(file.file_path)
-                needed = path in current or (known is not None and known.is_needed)
+                existing = references.get(file.file_path)
+                needed = path in current or (existing is not None and existing.is_needed)
                 references[file.file_path] = ObjectReference(file.file_path, file.file_size_in_bytes, is_needed=needed)
     except TieringError:
         raise
@@ -94,7 +94,7 @@ def table_references(metadata_location: str, read: Read) -> list[ObjectReference
     return list(references.values())
 
 
-class _Files(FileIO):
+class _ReadOnlyFileIO(FileIO):
     def __init__(self, read: Read) -> None:
         super().__init__({})
         self._read = read

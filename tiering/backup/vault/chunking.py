@@ -26,35 +26,35 @@ _MASK = ((1 << CHUNK_BITS) - 1) << (64 - CHUNK_BITS)
 
 
 @compiled
-def _find_cut(data, gear, least, mask):
+def _find_cut(data, gear, min_length, mask):
     """Return the length of the first chunk, or of all the data if it has no boundary."""
-    rolled = uint64(0)
-    for at in range(max(0, least - _WINDOW), data.size):
-        rolled = (rolled << uint64(1)) + gear[data[at]]
-        if at >= least and (rolled & mask) == uint64(0):
-            return at + 1
+    rolling_hash = uint64(0)
+    for offset in range(max(0, min_length - _WINDOW), data.size):
+        rolling_hash = (rolling_hash << uint64(1)) + gear[data[offset]]
+        if offset >= min_length and (rolling_hash & mask) == uint64(0):
+            return offset + 1
     return data.size
 
 
-def gear_of(secret: bytes) -> np.ndarray:
+def gear_table(secret: bytes) -> np.ndarray:
     """Derive the gear table from a secret."""
     return np.frombuffer(hashlib.shake_256(secret).digest(256 * 8), dtype="<u8").astype(np.uint64)
 
 
-def cut(blocks: Iterable[bytes], gear: np.ndarray) -> Iterator[bytes]:
+def split_chunks(blocks: Iterable[bytes], gear: np.ndarray) -> Iterator[bytes]:
     """Split a stream into chunks."""
-    held = bytearray()
+    buffer = bytearray()
     for block in blocks:
-        held += block
-        while len(held) >= CHUNK_BYTES_MAX:
-            yield _take(held, gear)
-    while held:
-        yield _take(held, gear)
+        buffer += block
+        while len(buffer) >= CHUNK_BYTES_MAX:
+            yield _pop_chunk(buffer, gear)
+    while buffer:
+        yield _pop_chunk(buffer, gear)
 
 
-def _take(held: bytearray, gear: np.ndarray) -> bytes:
-    head = np.frombuffer(bytes(held[:CHUNK_BYTES_MAX]), dtype=np.uint8)
+def _pop_chunk(buffer: bytearray, gear: np.ndarray) -> bytes:
+    head = np.frombuffer(bytes(buffer[:CHUNK_BYTES_MAX]), dtype=np.uint8)
     length = int(_find_cut(head, gear, CHUNK_BYTES_MIN, np.uint64(_MASK)))
-    chunk = bytes(held[:length])
-    del held[:length]
+    chunk = bytes(buffer[:length])
+    del buffer[:length]
     return chunk

@@ -29,10 +29,10 @@ def compress(frame: memoryview) -> Compressed:
     return min((PLAIN, frame), method(frame), key=lambda result: len(result[1]))
 
 
-def decompress(method: int, body: bytes, size: int, most: int) -> bytes:
-    """Decompress a frame of `size` bytes; raise ValueError if it is damaged or larger than `most`."""
-    if size > most:
-        raise ValueError(f"it states {size:,} bytes, but the limit is {most:,}")
+def decompress(method: int, body: bytes, size: int, limit: int) -> bytes:
+    """Decompress a frame of `size` bytes; raise ValueError if it is damaged or larger than `limit`."""
+    if size > limit:
+        raise ValueError(f"it states {size:,} bytes, but the limit is {limit:,}")
     try:
         if method == PLAIN:
             plain = body
@@ -40,8 +40,8 @@ def decompress(method: int, body: bytes, size: int, most: int) -> bytes:
             plain = cast(bytes, _codec("zstd").decompress(body, size, asbytes=True))
         elif method == SNAPPY_ZSTD:
             (inner_size,) = _INNER.unpack_from(body)
-            if inner_size > 2 * most:  # snappy expands its input by at most a sixth
-                raise ValueError(f"it states {inner_size:,} bytes of snappy data, but the limit is {2 * most:,}")
+            if inner_size > 2 * limit:  # snappy expands its input by at most a sixth
+                raise ValueError(f"it states {inner_size:,} bytes of snappy data, but the limit is {2 * limit:,}")
             inner = _codec("zstd").decompress(memoryview(body)[_INNER.size :], inner_size)
             plain = cast(bytes, _codec("snappy").decompress(inner, size, asbytes=True))
         else:

@@ -44,7 +44,7 @@ from tiering.errors import (
 from tiering.model.backup import StoredObject
 from tiering.stores.keyring import KEY_BYTES
 from tiering.stores.keyring import Keyring as Keyring
-from tiering.stores.limits import RECORD_RATIO_MAX, fetch_bytes, over_limit, plain_limit
+from tiering.stores.limits import RECORD_RATIO_MAX, decompressed_limit, fetch_bytes, over_limit_error
 from tiering.stores.objects.directory import BackupDirectory
 from tiering.stores.ports import ObjectStat, ObjectStore
 
@@ -52,7 +52,7 @@ MAGIC = b"TIERBK1\n"
 HEADER = struct.Struct("<8s8s16s")
 FRAME = struct.Struct("<IBI")
 FRAME_BYTES = 4 << 20
-LAST = 1 << 31
+LAST_FRAME_BIT = 1 << 31
 PART_BYTES = 64 << 20
 TAG_BYTES = 16
 THREADS = 4
@@ -101,12 +101,17 @@ class Vault:
         """
         encryptor, view = _Encryptor(self._keys, name), memoryview(data)
         begins = range(0, len(data) or 1, FRAME_BYTES)
-        blocks = (view[at : at + FRAME_BYTES] for at in begins)
+        blocks = (view[offset : offset + FRAME_BYTES] for offset in begins)
         last = len(begins) - 1
-        return self._store(encryptor, (encryptor.frame(n, block, n == last) for n, block in enumerate(blocks)))
+        return self._store_frames(
+            encryptor, (encryptor.encrypt_frame(n, block, n == last) for n, block in enumerate(blocks))
+        )
 
     def put_stream(
-        self, prefix: str, stream: ReadableStream, keep: Callable[[memoryview], memoryview] = lambda block: block
+        self,
+        prefix: str,
+        stream: ReadableStream,
+        filter_block: Callable[[memoryview], memoryview] = lambda block: block,
     ) -> tuple[StoredObject, ...]:
         """Store a stream of any length as the parts `<prefix>00000`, `<prefix>00001` and so on, in parallel.
 
@@ -116,44 +121,44 @@ class Vault:
         Args:
             prefix: the prefix of the parts' names.
             stream: is read into a small pool of reused buffers.
-            keep: receives every block in order while the next is being read, and returns the part to store.
+            filter_block: receives every block in order while the next is being read, and returns the part to store.
         """
-        stored: list[StoredObject] = []
-        storing: deque[Future[StoredObject]] = deque()
+        parts: list[StoredObject] = []
+        uploads: deque[Future[StoredObject]] = deque()
         frames: deque[Future[bytes]] = deque()
-        free: SimpleQueue[memoryview] = SimpleQueue()
+        buffers: SimpleQueue[memoryview] = SimpleQueue()
         for _ in range(THREADS + 2):
-            free.put(np.empty(FRAME_BYTES, np.uint8).data)
+            buffers.put(np.empty(FRAME_BYTES, np.uint8).data)
         with ThreadPoolExecutor(THREADS, "vault") as pool:
-            for block, is_last in _blocks(stream, keep, free):
+            for block, is_last in _read_blocks(stream, filter_block, buffers):
                 if not frames:
-                    encryptor = _Encryptor(self._keys, f"{prefix}{len(stored) + len(storing):05d}")
-                frames.append(pool.submit(_encrypt_and_free, encryptor, len(frames), block, is_last, free))
+                    encryptor = _Encryptor(self._keys, f"{prefix}{len(parts) + len(uploads):05d}")
+                frames.append(pool.submit(_encrypt_and_free, encryptor, len(frames), block, is_last, buffers))
                 if is_last:
                     # _store waits for its frames. They were submitted first, so this cannot deadlock.
-                    storing.append(pool.submit(self._store, encryptor, _results(frames)))
+                    uploads.append(pool.submit(self._store_frames, encryptor, _drain_results(frames)))
                     frames = deque()
-                if len(storing) > THREADS:
-                    stored.append(storing.popleft().result())
-            stored += [future.result() for future in storing]
-        return tuple(stored)
+                if len(uploads) > THREADS:
+                    parts.append(uploads.popleft().result())
+            parts += [future.result() for future in uploads]
+        return tuple(parts)
 
-    def read(self, name: str, *, ratio: int = RECORD_RATIO_MAX, most: int = 0) -> bytes:
+    def read(self, name: str, *, ratio: int = RECORD_RATIO_MAX, limit: int = 0) -> bytes:
         """Return the plaintext of a small object.
 
-        The plaintext of a large object may be `ratio` times its stored size. Up to `most` bytes are always accepted.
+        The plaintext of a large object may be `ratio` times its stored size. Up to `limit` bytes are always accepted.
 
         Raises:
             NotFound: the object does not exist.
             CorruptCopy: it fails authentication under this name, or exceeds the size limit.
             KeyMissing: its key is not in the keyring.
         """
-        return self._plaintext(name, self._load(name), ratio, most)
+        return self._decrypt_object(name, self._load_ciphertext(name), ratio, limit)
 
-    def recall(self, name: str) -> tuple[StoredObject, bytes]:
+    def read_with_metadata(self, name: str) -> tuple[StoredObject, bytes]:
         """Return what `put` returned for a small object, and its plaintext. Raises as `read`."""
-        body = self._load(name)
-        data = self._plaintext(name, body)
+        body = self._load_ciphertext(name)
+        data = self._decrypt_object(name, body)
         return StoredObject(name, len(data), len(body), hashlib.sha256(body).hexdigest()), data
 
     def fetch(self, stored: StoredObject) -> bytes:
@@ -161,11 +166,11 @@ class Vault:
 
         Raises as `read`, and CorruptCopy if the object is an older one with the same name.
         """
-        body = self._load(stored.name)
-        data = self._plaintext(stored.name, body)
+        body = self._load_ciphertext(stored.name)
+        data = self._decrypt_object(stored.name, body)
         # Early builds recorded the hash of the plaintext, and their backups remain valid.
         if stored.sha256 and all(hashlib.sha256(content).hexdigest() != stored.sha256 for content in (body, data)):
-            raise _corrupt(stored.name, "its hash differs from the one in the catalogue")
+            raise _corrupt_error(stored.name, "its hash differs from the one in the catalogue")
         return data
 
     def stream(self, objects: Sequence[StoredObject]) -> BinaryIO:
@@ -175,7 +180,7 @@ class Vault:
         """
         return cast(BinaryIO, io.BufferedReader(_PartStream(self, objects), buffer_size=1 << 20))
 
-    def names(self, prefix: str, *, after: str = "") -> Iterator[ObjectStat]:
+    def list_objects(self, prefix: str, *, after: str = "") -> Iterator[ObjectStat]:
         """List the objects under a prefix whose names sort after `after`, in order."""
         return self._objects.list(prefix, after=after)
 
@@ -189,84 +194,84 @@ class Vault:
         if isinstance(self._objects, BackupDirectory):
             self._objects.drop_unfinished(older_than)
 
-    def derive(self, purpose: bytes) -> bytes:
+    def derive_secret(self, purpose: bytes) -> bytes:
         """Derive a 32-byte secret for one purpose, such as naming chunks, from the newest key."""
-        return HKDF(SHA256(), KEY_BYTES, None, b"tiering vault " + purpose).derive(self._keys.newest()[1])
+        return HKDF(SHA256(), KEY_BYTES, None, b"tiering vault " + purpose).derive(self._keys.newest_key()[1])
 
-    def _store(self, encryptor: _Encryptor, frames: Iterable[bytes]) -> StoredObject:
+    def _store_frames(self, encryptor: _Encryptor, frames: Iterable[bytes]) -> StoredObject:
         body, digest, size = io.BytesIO(), hashlib.sha256(), 0
         for piece in chain((encryptor.header,), frames):
             body.write(piece)
             digest.update(piece)
             size += FRAME.unpack_from(piece)[2] if piece is not encryptor.header else 0
-        stored, sha256 = body.tell(), digest.hexdigest()
+        stored_bytes, sha256 = body.tell(), digest.hexdigest()
         try:
-            _WITH_RETRIES(self._objects.put_new, encryptor.name, body, stored, sha256)
+            _WITH_RETRIES(self._objects.put_new, encryptor.name, body, stored_bytes, sha256)
         except AlreadyExists:
             # Our own upload, if its response was lost: no other writer produces the same ciphertext.
-            if not self._has(encryptor.name, sha256):
+            if not self._has_object(encryptor.name, sha256):
                 raise
-        return StoredObject(encryptor.name, size, stored, sha256)
+        return StoredObject(encryptor.name, size, stored_bytes, sha256)
 
-    def _has(self, name: str, sha256: str) -> bool:
+    def _has_object(self, name: str, sha256: str) -> bool:
         try:
             return self._objects.stat(name).sha256 == sha256
         except NotFound:
             return False
 
-    def _load(self, name: str) -> memoryview:
+    def _load_ciphertext(self, name: str) -> memoryview:
         return memoryview(fetch_bytes(self._objects, name))  # one request; `open` asks for the size first
 
-    def _plaintext(self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, most: int = 0) -> bytes:
+    def _decrypt_object(self, name: str, body: memoryview, ratio: int = RECORD_RATIO_MAX, limit: int = 0) -> bytes:
         """Concatenate the decrypted frames, enforcing the limit on the plaintext size."""
-        plain, most = io.BytesIO(), max(most, plain_limit(len(body), ratio))
+        plain, limit = io.BytesIO(), max(limit, decompressed_limit(len(body), ratio))
         for block in self._decrypt_frames(name, body):
-            if plain.tell() + len(block) > most:
-                raise over_limit("decrypt", name, "bytes or more", plain.tell() + len(block), most, _HINT)
+            if plain.tell() + len(block) > limit:
+                raise over_limit_error("decrypt", name, "bytes or more", plain.tell() + len(block), limit, _HINT)
             plain.write(block)
         return plain.getvalue()
 
     def _decrypt_frames(self, name: str, body: memoryview) -> Iterator[bytes]:
         if len(body) < HEADER.size or bytes(body[:8]) != MAGIC:
-            raise _corrupt(name, "it has no vault header")
+            raise _corrupt_error(name, "it has no vault header")
         header = bytes(body[: HEADER.size])
         _, key_id, salt = HEADER.unpack(header)
         cipher = AESGCM(_object_key(self._keys.find(key_id, name), salt))
-        at, number, last = HEADER.size, 0, False
+        offset, number, last = HEADER.size, 0, False
         while not last:
-            if at + FRAME.size > len(body):
-                raise _corrupt(name, "it is truncated")
-            frame = bytes(body[at : at + FRAME.size])
+            if offset + FRAME.size > len(body):
+                raise _corrupt_error(name, "it is truncated")
+            frame = bytes(body[offset : offset + FRAME.size])
             length, method, plain_bytes = FRAME.unpack(frame)
-            last, length = bool(length & LAST), length & ~LAST
-            at += FRAME.size
+            last, length = bool(length & LAST_FRAME_BIT), length & ~LAST_FRAME_BIT
+            offset += FRAME.size
             try:
-                block = cipher.decrypt(_nonce(number), body[at : at + length], header + frame + name.encode())
+                block = cipher.decrypt(_nonce(number), body[offset : offset + length], header + frame + name.encode())
             except (InvalidTag, ValueError):
-                raise _corrupt(name, f"frame {number} failed authentication") from None
+                raise _corrupt_error(name, f"frame {number} failed authentication") from None
             try:
                 plain = decompress(method, block, plain_bytes, FRAME_BYTES)
             except ValueError as exc:
-                raise _corrupt(name, f"frame {number} cannot be decompressed: {exc}") from None
+                raise _corrupt_error(name, f"frame {number} cannot be decompressed: {exc}") from None
             yield plain
-            at, number = at + length, number + 1
-        if at != len(body):
-            raise _corrupt(name, "there are bytes after its last frame")
+            offset, number = offset + length, number + 1
+        if offset != len(body):
+            raise _corrupt_error(name, "there are bytes after its last frame")
 
 
 class _Encryptor:
     """Encrypts the frames of one object with a per-object key. Thread-safe."""
 
     def __init__(self, keys: Keyring, name: str) -> None:
-        key_id, master = keys.newest()
+        key_id, master = keys.newest_key()
         salt = os.urandom(16)
         self.name, self.header = name, HEADER.pack(MAGIC, key_id, salt)
         self._cipher = AESGCM(_object_key(master, salt))
 
-    def frame(self, number: int, block: memoryview, is_last: bool) -> bytes:
+    def encrypt_frame(self, number: int, block: memoryview, is_last: bool) -> bytes:
         """Compress and encrypt one frame. Numbers start at zero, and each may be used only once."""
         method, body = compress(block)
-        head = FRAME.pack(len(body) + TAG_BYTES | (LAST if is_last else 0), method, len(block))
+        head = FRAME.pack(len(body) + TAG_BYTES | (LAST_FRAME_BIT if is_last else 0), method, len(block))
         return head + self._cipher.encrypt(_nonce(number), body, self.header + head + self.name.encode())
 
 
@@ -280,7 +285,7 @@ class _PartStream(io.RawIOBase):
         self._left = deque(objects)
         self._waiting: deque[Future[bytes]] = deque()
         self._now = memoryview(b"")
-        self._ahead()
+        self._read_ahead()
 
     def readable(self) -> bool:
         return True
@@ -290,7 +295,7 @@ class _PartStream(io.RawIOBase):
             if not self._waiting:
                 return 0
             self._now = memoryview(self._waiting.popleft().result())
-            self._ahead()
+            self._read_ahead()
         count = min(len(buffer), len(self._now))
         buffer[:count] = self._now[:count]
         self._now = self._now[count:]
@@ -300,48 +305,48 @@ class _PartStream(io.RawIOBase):
         self._pool.shutdown(wait=False, cancel_futures=True)
         super().close()
 
-    def _ahead(self) -> None:
+    def _read_ahead(self) -> None:
         while self._left and len(self._waiting) < 2:
             self._waiting.append(self._pool.submit(self._vault.fetch, self._left.popleft()))
 
 
-def _blocks(
-    stream: ReadableStream, keep: Callable[[memoryview], memoryview], free: SimpleQueue[memoryview]
+def _read_blocks(
+    stream: ReadableStream, filter_block: Callable[[memoryview], memoryview], buffers: SimpleQueue[memoryview]
 ) -> Iterator[tuple[memoryview, bool]]:
     """Read a stream into buffers as they become free, and yield each block with whether it ends a part."""
     reader, size = ThreadPoolExecutor(1, "vault-read"), 0
     try:
-        coming = reader.submit(_fill, stream, free.get())
-        while block := coming.result():
-            coming = reader.submit(_fill, stream, free.get())
-            kept = keep(block)
-            size += len(kept)
-            is_last = size >= PART_BYTES or not coming.result()
-            yield kept, is_last
+        next_read = reader.submit(_fill_buffer, stream, buffers.get())
+        while block := next_read.result():
+            next_read = reader.submit(_fill_buffer, stream, buffers.get())
+            data = filter_block(block)
+            size += len(data)
+            is_last = size >= PART_BYTES or not next_read.result()
+            yield data, is_last
             size = 0 if is_last else size
     finally:
         # Do not wait for a read from a stalled server: that thread exits when the stream is closed.
         reader.shutdown(wait=False)
 
 
-def _fill(stream: ReadableStream, buffer: memoryview) -> memoryview:
+def _fill_buffer(stream: ReadableStream, buffer: memoryview) -> memoryview:
     """Read until the buffer is full or the stream ends, because a single read may be short."""
     count = 0
-    while count < len(buffer) and (more := stream.readinto(buffer[count:])):
-        count += more
+    while count < len(buffer) and (read_bytes := stream.readinto(buffer[count:])):
+        count += read_bytes
     return buffer[:count]
 
 
 def _encrypt_and_free(
-    encryptor: _Encryptor, number: int, block: memoryview, is_last: bool, free: SimpleQueue[memoryview]
+    encryptor: _Encryptor, number: int, block: memoryview, is_last: bool, buffers: SimpleQueue[memoryview]
 ) -> bytes:
     try:
-        return encryptor.frame(number, block, is_last)
+        return encryptor.encrypt_frame(number, block, is_last)
     finally:
-        free.put(cast(np.ndarray, block.obj).data)
+        buffers.put(cast(np.ndarray, block.obj).data)
 
 
-def _results(frames: deque[Future[bytes]]) -> Iterator[bytes]:
+def _drain_results(frames: deque[Future[bytes]]) -> Iterator[bytes]:
     """Yield the results in order, releasing each one."""
     while frames:
         yield frames.popleft().result()
@@ -356,5 +361,5 @@ def _nonce(number: int) -> bytes:
     return number.to_bytes(12, "big")
 
 
-def _corrupt(name: str, cause: str) -> CorruptCopy:
+def _corrupt_error(name: str, cause: str) -> CorruptCopy:
     return CorruptCopy("decrypt", name, cause, _HINT)

@@ -7,24 +7,24 @@ from dataclasses import replace
 from tiering import errors
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.settings import RecoverySettings, Settings
-from tiering.stores.objects.backups import backup_objects
+from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.owner.guard import kit_guard, standalone_guard
+from tiering.stores.owner.guard import recovery_kit_guard, standalone_guard
 from tiering.stores.owner.plan import FILES, LAKE, VAULT
 
 
-def vault_of(settings: Settings | RecoverySettings) -> Vault:
+def open_vault(settings: Settings | RecoverySettings) -> Vault:
     """Open the configured vault; raise SettingsError if the encryption key is missing or malformed."""
     if settings.backup_key is None:
         hint = "Set it to 32 random bytes in base64, and keep a copy off site. `tiering stack up` generates a key."
         raise errors.SettingsError("open the vault", "TIERING_BACKUP_KEY", "not set", hint)
     keys = Keyring(settings.backup_key)
-    keys.newest()
-    guard = standalone_guard(settings, VAULT) if isinstance(settings, Settings) else kit_guard(settings)
-    return Vault(replace(backup_objects(settings), guard=guard), keys)
+    keys.newest_key()
+    guard = standalone_guard(settings, VAULT) if isinstance(settings, Settings) else recovery_kit_guard(settings)
+    return Vault(replace(open_backup_location(settings), guard=guard), keys)
 
 
-def bucket_of(settings: Settings | RecoverySettings, name: str) -> S3Objects:
+def open_bucket(settings: Settings | RecoverySettings, name: str) -> S3Objects:
     """Open a bucket at the lake's endpoint. With full settings, only the owner can write to it."""
     bucket = S3Objects(settings.s3_url, name, settings.s3_access_key, settings.s3_secret_key, settings.s3_region)
     if isinstance(settings, Settings):

@@ -14,8 +14,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Json, actor, instant
-from tiering.context import opened
+from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.context import open_current_stores
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
@@ -54,20 +54,26 @@ def survey(platform: Source = None, as_json: Json = False) -> None:
 
     began = time.monotonic()
     with _connect(platform) as source, output.progress("reading") as advance:
-        found, counts = reading.survey(source, advance)
-    size_bytes = sum(one.size_bytes for one in found)
+        collections, counts = reading.survey(source, advance)
+    size_bytes = sum(info.size_bytes for info in collections)
     estimate = reading.estimate_copy(size_bytes, time.monotonic() - began)
-    becomes = {count.collection: count.dataset for count in counts}
+    datasets = {count.collection: count.dataset for count in counts}
     rows = [
-        (one.name, one.documents, format_bytes(one.size_bytes), becomes.get(one.name, ""),
-         reading.reason_to_stay(one.name))
-        for one in found
+        (info.name, info.documents, format_bytes(info.size_bytes), datasets.get(info.name, ""),
+         reading.reason_to_stay(info.name))
+        for info in collections
     ]  # fmt: skip
-    heads = ["collection", "documents", "size", "dataset", "why not converted"]
-    document = {"collections": found, "adopted": counts, "estimate": estimate}
-    needs = [(f"{estimate.seconds / 60:,.0f} min", format_bytes(estimate.size_bytes))]
-    needed = output.Table("estimate for a copy", ["time", "disk space in the hot tier"], needs)
-    output.emit(document, as_json, output.Table("source database", heads, rows), flaws_table(counts), needed)
+    headers = ["collection", "documents", "size", "dataset", "why not converted"]
+    document = {"collections": collections, "adopted": counts, "estimate": estimate}
+    estimate_rows = [(f"{estimate.seconds / 60:,.0f} min", format_bytes(estimate.size_bytes))]
+    estimate_table = output.Table("estimate for a copy", ["time", "disk space in the hot tier"], estimate_rows)
+    output.emit(
+        document,
+        as_json,
+        output.Table("source database", headers, rows),
+        invalid_documents_table(counts),
+        estimate_table,
+    )
 
 
 @app.command()
@@ -85,7 +91,7 @@ def copy(
     Examples:
         tiering adopt copy ../TradingAgents-CN/.env
     """
-    _run(platform, as_json, is_copy=True, is_replaced=replaced)
+    _copy_or_verify(platform, as_json, is_copy=True, is_replaced=replaced)
 
 
 @app.command()
@@ -106,13 +112,13 @@ def follow(
     from tiering.ingest.platform import api
 
     limit_heaps()
-    with _connect(platform) as source, opened() as stores, _until_signalled() as stop:
-        api.make_ready(stores)
+    with _connect(platform) as source, open_current_stores() as stores, _stop_on_signal() as stop:
+        api.install_targets(stores)
         while True:
             try:
                 with output.progress("following") as advance:
-                    done = api.follow_once(stores, source, advance)
-                output.emit_text(done, as_json, str(done), wrap=True)
+                    result = api.follow_once(stores, source, advance)
+                output.emit_text(result, as_json, str(result), wrap=True)
             except errors.TransientError as exc:
                 if once:
                     raise
@@ -122,7 +128,7 @@ def follow(
 
 
 @contextmanager
-def _until_signalled() -> Iterator[threading.Event]:
+def _stop_on_signal() -> Iterator[threading.Event]:
     """Yield an event that the first Ctrl-C or SIGTERM sets. A second signal interrupts immediately."""
     stop = threading.Event()
 
@@ -131,11 +137,11 @@ def _until_signalled() -> Iterator[threading.Event]:
         signal.signal(number, signal.default_int_handler)
         output.note("Stopping after this round. Press Ctrl-C again to stop now; no data will be lost.")
 
-    before = {number: signal.signal(number, handle) for number in (signal.SIGTERM, signal.SIGINT)}
+    old_handlers = {number: signal.signal(number, handle) for number in (signal.SIGTERM, signal.SIGINT)}
     try:
         yield stop
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
 
 
@@ -149,7 +155,7 @@ def verify(platform: Source = None, as_json: Json = False) -> None:
     Examples:
         tiering adopt verify ../TradingAgents-CN/.env
     """
-    if not _run(platform, as_json, is_copy=False):
+    if not _copy_or_verify(platform, as_json, is_copy=False):
         raise typer.Exit(output.DIFFERENCES)
 
 
@@ -166,12 +172,14 @@ def restore(platform: Source = None, as_json: Json = False) -> None:
     from tiering.ingest.platform import api
 
     limit_heaps()
-    with _connect(platform) as target, opened() as stores, output.progress("restoring") as advance:
-        done = api.restore(stores, target, instant(None), advance)
-    rows = [(one.namespace, one.kind, one.documents, one.indexes, one.missing, "; ".join(one.problems)) for one in done]
-    heads = ["name", "kind", "documents", "indexes", "missing", "problems"]
-    is_complete = not any(one.missing or one.problems for one in done)
-    output.emit({"collections": done, "complete": is_complete}, as_json, output.Table("restored", heads, rows))
+    with _connect(platform) as target, open_current_stores() as stores, output.progress("restoring") as advance:
+        results = api.restore(stores, target, parse_time_option(None), advance)
+    rows = [
+        (row.namespace, row.kind, row.documents, row.indexes, row.missing, "; ".join(row.problems)) for row in results
+    ]
+    headers = ["name", "kind", "documents", "indexes", "missing", "problems"]
+    is_complete = not any(row.missing or row.problems for row in results)
+    output.emit({"collections": results, "complete": is_complete}, as_json, output.Table("restored", headers, rows))
     if not is_complete:
         output.note("The restore is incomplete; see docs/guides/adopting.md#restoring-the-platforms-database.")
         raise typer.Exit(output.DIFFERENCES)
@@ -194,13 +202,13 @@ def rederive(
     from tiering.ingest.platform.rederive import rederive
 
     limit_heaps()
-    with _connect(platform) as source, opened() as stores, output.progress("converting") as advance:
+    with _connect(platform) as source, open_current_stores() as stores, output.progress("converting") as advance:
         if not dry_run:
-            api.make_ready(stores)
-        found, deleted = rederive(stores, source, instant(None), actor(), advance, is_dry=dry_run)
+            api.install_targets(stores)
+        results, deleted = rederive(stores, source, parse_time_option(None), actor(), advance, is_dry=dry_run)
     rows = [(d.dataset, d.row_count, f"tiering undo --delete {d.number}" if d.number else "") for d in deleted]
-    wrong = output.Table("rows to delete" if dry_run else "deleted rows", ["dataset", "rows", "to undo"], rows)
-    output.emit({"datasets": found, "deleted": deleted}, as_json, datasets_table(found), wrong)
+    deleted_table = output.Table("rows to delete" if dry_run else "deleted rows", ["dataset", "rows", "to undo"], rows)
+    output.emit({"datasets": results, "deleted": deleted}, as_json, datasets_table(results), deleted_table)
 
 
 @app.command()
@@ -215,12 +223,17 @@ def switch(platform: Source = None, at: At = None, as_json: Json = False) -> Non
     from tiering.ingest.platform import api
 
     limit_heaps()
-    now = instant(at)
-    with _connect(platform) as source, opened() as stores, output.progress("switching") as advance:
-        api.make_ready(stores)
-        done, found = api.switch(stores, source, now, advance)
-    tables = [datasets_table(found)] if found else []
-    output.emit({"switched_at": done.at, "datasets": found}, as_json, *tables, output.record("", {"cutover": done.at}))
+    now = parse_time_option(at)
+    with _connect(platform) as source, open_current_stores() as stores, output.progress("switching") as advance:
+        api.install_targets(stores)
+        cutover, results = api.switch(stores, source, now, advance)
+    tables = [datasets_table(results)] if results else []
+    output.emit(
+        {"switched_at": cutover.at, "datasets": results},
+        as_json,
+        *tables,
+        output.record_table("", {"cutover": cutover.at}),
+    )
 
 
 @app.command()
@@ -235,11 +248,11 @@ def back(platform: Source = None, as_json: Json = False) -> None:
     """
     from tiering.ingest.platform import api
 
-    with _connect(platform) as source, opened() as stores:
-        done, since = api.go_back(stores, source)
-    rows = output.Table("rows that the platform does not have", ["dataset", "rows since the cutover"], since.items())
-    document = {"switched_at": done.at, "rows_since": since}
-    output.emit(document, as_json, rows, output.record("", {"cutover": done.at}))
+    with _connect(platform) as source, open_current_stores() as stores:
+        cutover, new_rows = api.undo_switchover(stores, source)
+    rows = output.Table("rows that the platform does not have", ["dataset", "rows since the cutover"], new_rows.items())
+    document = {"switched_at": cutover.at, "rows_since": new_rows}
+    output.emit(document, as_json, rows, output.record_table("", {"cutover": cutover.at}))
 
 
 def _connect(platform: str | None) -> closing[PlatformServer]:
@@ -258,44 +271,50 @@ def limit_heaps() -> None:
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 2)
 
 
-def _run(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: bool = False) -> bool:
+def _copy_or_verify(platform: str | None, as_json: bool, *, is_copy: bool, is_replaced: bool = False) -> bool:
     from tiering.ingest.platform import api, checks
 
     limit_heaps()
     title = "copying" if is_copy else "comparing"
-    with _connect(platform) as source, opened() as stores, output.progress(title) as advance:
+    with _connect(platform) as source, open_current_stores() as stores, output.progress(title) as advance:
         if is_copy:
-            api.make_ready(stores)
-            found, counts = api.copy(stores, source, advance, is_replaced=is_replaced)
+            api.install_targets(stores)
+            results, counts = api.copy(stores, source, advance, is_replaced=is_replaced)
         else:
-            found, counts = api.verify(stores, source, advance)
+            results, counts = api.verify(stores, source, advance)
         findings = [] if is_copy else checks.check(stores, source, advance)
-        past_retention = past_retention_after_copy(stores, found)
-    rows = [(one.dataset, one.problem, one.count, "; ".join(one.examples)) for one in findings]
-    failed = [output.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
-    document = {"datasets": found, "collections": counts} | ({} if is_copy else {"findings": findings})
+        past_retention = past_retention_after_copy(stores, results)
+    rows = [(check.dataset, check.problem, check.count, "; ".join(check.examples)) for check in findings]
+    check_tables = [output.Table("failed checks", ["dataset", "problem", "cases", "examples"], rows)] if rows else []
+    document = {"datasets": results, "collections": counts} | ({} if is_copy else {"findings": findings})
     output.emit(
-        document | {"past_retention": past_retention}, as_json, datasets_table(found), flaws_table(counts), *failed
+        document | {"past_retention": past_retention},
+        as_json,
+        datasets_table(results),
+        invalid_documents_table(counts),
+        *check_tables,
     )
     output.notes(past_retention)
-    return not findings and not any(one.missing or one.different for one in found)
+    return not findings and not any(result.missing or result.different for result in results)
 
 
-def past_retention_after_copy(stores: Stores, found: list[ComparisonResult]) -> list[PastRetention]:
+def past_retention_after_copy(stores: Stores, results: list[ComparisonResult]) -> list[PastRetention]:
     """List the rows past their retention in the datasets that were copied into."""
     from tiering.lifecycle.retention.past_retention import find_past_retention
 
-    names = {compared.dataset for compared in found}
-    return find_past_retention(stores, (d for d in stores.policies.datasets if d.name in names), instant(None))
+    names = {compared.dataset for compared in results}
+    return find_past_retention(
+        stores, (d for d in stores.policies.datasets if d.name in names), parse_time_option(None)
+    )
 
 
-def datasets_table(found: list[ComparisonResult]) -> output.Table:
+def datasets_table(results: list[ComparisonResult]) -> output.Table:
     """Tabulate the expected, written, missing and different rows of each dataset."""
-    rows = [(one.dataset, one.expected, one.written, one.missing, one.different) for one in found]
+    rows = [(result.dataset, result.expected, result.written, result.missing, result.different) for result in results]
     return output.Table("datasets", ["dataset", "expected", "written now", "missing", "different"], rows)
 
 
-def flaws_table(counts: list[ConversionCounts]) -> output.Table:
+def invalid_documents_table(counts: list[ConversionCounts]) -> output.Table:
     """Tabulate the invalid documents and how they were handled."""
     rows = [(count.collection, text, number, "repaired") for count in counts for text, number in count.mended.items()]
     rows += [(count.collection, "duplicate", count.twice, "kept once") for count in counts if count.twice]

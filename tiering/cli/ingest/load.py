@@ -11,9 +11,9 @@ import typer
 
 from tiering import errors
 from tiering.cli import output as out
-from tiering.cli.common import At, Class, Json, instant
-from tiering.cli.ingest.adopt import datasets_table, flaws_table, limit_heaps, past_retention_after_copy
-from tiering.context import opened, select_datasets
+from tiering.cli.common import At, DataClassOption, Json, parse_time_option
+from tiering.cli.ingest.adopt import datasets_table, invalid_documents_table, limit_heaps, past_retention_after_copy
+from tiering.context import open_current_stores, select_datasets
 from tiering.model import Form, Policies
 from tiering.model.text import plural
 
@@ -97,79 +97,86 @@ def load(
     from tiering.lifecycle.retention.past_retention import find_past_retention
 
     limit_heaps()
-    is_zone_given, is_dataset_given = (_is_given(context, name) for name in ("zone", "dataset"))
+    is_zone_given, is_dataset_given = (_is_option_given(context, name) for name in ("zone", "dataset"))
     if on_conflict not in api.CONFLICTS:
         raise typer.BadParameter(f"one of {', '.join(api.CONFLICTS)}", param_hint="--on-conflict")
-    paths, others = find_files(file)
-    if others:
-        out.note(f"skipped because of their file extension: {_abbreviate([path.name for path in others])}")
-    wanted = dataset if is_dataset_given else ""
-    if documents := collections_in(paths, wanted, source_kind):
+    paths, skipped_paths = find_files(file)
+    if skipped_paths:
+        out.note(f"skipped because of their file extension: {_abbreviate([path.name for path in skipped_paths])}")
+    named_dataset = dataset if is_dataset_given else ""
+    if documents := collections_in(paths, named_dataset, source_kind):
         if constants or maps or ignored or header:
             cause = "not supported for exports of TradingAgents-CN"
             raise typer.BadParameter(cause, param_hint="--set, --map, --ignore, --header")
-        _load_documents(documents, wanted, on_conflict, dry_run=dry_run, as_json=as_json)
+        _load_documents(documents, named_dataset, on_conflict, dry_run=dry_run, as_json=as_json)
         return
     names = [name.strip() for name in header.split(",")] if header else []
-    options = ColumnOptions(_pairs(constants, "--set"), _pairs(maps, "--map"), ignored or (), source_kind, header=names)
+    options = ColumnOptions(
+        _parse_pairs(constants, "--set"), _parse_pairs(maps, "--map"), ignored or (), source_kind, header=names
+    )
     times = {"time_format": time_format, "repeated_hour": repeated_hour}
     given_zone = require_zone(zone) if is_zone_given else None
     notation = parse_notation(decimal, date_order, given_zone, is_rounded, first_year=first_year or 0, **times)
     codec = codec_named(encoding)
-    with opened() as stores:
+    with open_current_stores() as stores:
         dataset = dataset if is_dataset_given else _default_dataset(stores.policies, dataset)
         selected = select_datasets(stores.policies, dataset)
-        target = api.target_of(stores, dataset)
+        target = api.describe_target(stores, dataset)
         with out.progress("reading") as advance:
-            ready = api.prepare_all(paths, target, options, notation, encoding=codec, progress=advance)
-        every = [table for tables in ready for table in tables]
-        _print_remarks(every)
-        if (units := api.count_units(stores, every)) > UNITS_USUAL and _has_daily_bars(stores.policies, dataset):
+            by_file = api.validate_files(paths, target, options, notation, encoding=codec, progress=advance)
+        all_tables = [table for tables in by_file for table in tables]
+        _print_remarks(all_tables)
+        if (units := api.count_units(stores, all_tables)) > UNITS_USUAL and _has_daily_bars(stores.policies, dataset):
             out.note(f"the rows span {units:,} partitions of {dataset}; daily bars load faster into index_bars")
         if dry_run:
-            counts, notes = api.rehearse(stores, every, on_conflict)
-            arriving = api.rows_by_hour(every) if counts.inserted else {}
-            _show(
-                dataset, every, counts, notes, find_past_retention(stores, selected, instant(None), arriving), as_json
+            counts, notes = api.dry_run_load(stores, all_tables, on_conflict)
+            new_rows = api.rows_by_hour(all_tables) if counts.inserted else {}
+            _show_dry_run(
+                dataset,
+                all_tables,
+                counts,
+                notes,
+                find_past_retention(stores, selected, parse_time_option(None), new_rows),
+                as_json,
             )
             return
-        total, files = _load_files(stores, dataset, paths, ready, on_conflict)
-        past_retention = find_past_retention(stores, selected, instant(None))
+        total, files = _load_files(stores, dataset, paths, by_file, on_conflict)
+        past_retention = find_past_retention(stores, selected, parse_time_option(None))
     fields = out.plain(total)
-    out.emit(fields | {"files": files, "past_retention": past_retention}, as_json, out.record("loaded", fields))
+    out.emit(fields | {"files": files, "past_retention": past_retention}, as_json, out.record_table("loaded", fields))
     out.notes(past_retention)
 
 
 def _load_files(
-    stores: Stores, dataset: str, paths: Sequence[Path], ready: Sequence[Sequence[ValidatedTable]], on_conflict: str
+    stores: Stores, dataset: str, paths: Sequence[Path], by_file: Sequence[Sequence[ValidatedTable]], on_conflict: str
 ) -> tuple[Loaded, list[dict[str, Any]]]:
     """Load validated files one by one. Return the total counts, and those of each file."""
     from tiering.ingest.files import api
 
     total = api.Loaded(dataset)
     files: list[dict[str, Any]] = []
-    with out.progress("loading", sum(table.summary.rows for tables in ready for table in tables)) as advance:
-        for path, tables in zip(paths, ready, strict=True):
+    with out.progress("loading", sum(table.summary.rows for tables in by_file for table in tables)) as advance:
+        for path, tables in zip(paths, by_file, strict=True):
             try:
                 loaded = api.load(stores, tables, on_conflict, partial(advance, text=path.name), partial(advance, 0))
             except errors.TieringError:
                 if files:
-                    done = f"{len(files)} of {len(paths)} files were loaded before this one"
-                    out.note(f"{done}. You can load them all again; existing rows are skipped.")
+                    message = f"{len(files)} of {len(paths)} files were loaded before this one"
+                    out.note(f"{message}. You can load them all again; existing rows are skipped.")
                 raise
             total += loaded
             files.append({"file": str(path)} | out.plain(loaded) | {"held": _violations(tables)})
     return total, files
 
 
-def _is_given(context: typer.Context, name: str) -> bool:
+def _is_option_given(context: typer.Context, name: str) -> bool:
     source = context.get_parameter_source(name)
     return source is not None and source.name != "DEFAULT"
 
 
 def _default_dataset(policies: Policies, shipped: str) -> str:
     """Return the target of a load without --dataset: the shipped policy's bars, or else the policy's only table."""
-    tables = [one.name for one in select_datasets(policies) if one.form is Form.TABLE]
+    tables = [dataset.name for dataset in select_datasets(policies) if dataset.form is Form.TABLE]
     if policies.dataset(shipped):
         return shipped
     if len(tables) != 1:
@@ -184,44 +191,44 @@ def _has_daily_bars(policies: Policies, dataset: str) -> bool:
 def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, dry_run: bool, as_json: bool) -> None:
     """Load exports of TradingAgents-CN and print the result."""
     from tiering.ingest.platform import exports
-    from tiering.ingest.platform.api import make_ready
-    from tiering.ingest.platform.plan.routes import BECOMES
+    from tiering.ingest.platform.api import install_targets
+    from tiering.ingest.platform.plan.routes import DATASET_OF
     from tiering.ingest.platform.reading import survey
 
     with (
-        opened() as stores,
+        open_current_stores() as stores,
         out.progress("loading") as advance,
         exports.read_documents(stores, files, dataset, advance) as exported,
     ):
         if exported.left_out and not dataset:
-            listed = [f"{name} ({count:,})" for name, count in exported.left_out.items()]
-            out.note(f"collections skipped: {_abbreviate(listed)}; `tiering adopt survey` shows why")
+            names = [f"{name} ({count:,})" for name, count in exported.left_out.items()]
+            out.note(f"collections skipped: {_abbreviate(names)}; `tiering adopt survey` shows why")
         if dry_run:
             _, counts = survey(exported, advance)
-            rows = [(one.collection, one.documents, one.dataset, one.usable) for one in counts]
-            shown = out.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
-            out.emit({"dry_run": True, "collections": counts}, as_json, shown, flaws_table(counts))
+            rows = [(info.collection, info.documents, info.dataset, info.usable) for info in counts]
+            table = out.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
+            out.emit({"dry_run": True, "collections": counts}, as_json, table, invalid_documents_table(counts))
             return
-        there = {BECOMES[one.name] for one in exported.collections()}
-        make_ready(stores, [name for name in dict.fromkeys(BECOMES.values()) if name in there])
-        found, counts = exports.load(stores, exported, on_conflict, advance)
-        past_retention = past_retention_after_copy(stores, found)
-    document = {"datasets": found, "collections": counts, "past_retention": past_retention}
-    out.emit(document, as_json, datasets_table(found), flaws_table(counts))
+        targets = {DATASET_OF[info.name] for info in exported.collections()}
+        install_targets(stores, [name for name in dict.fromkeys(DATASET_OF.values()) if name in targets])
+        results, counts = exports.load(stores, exported, on_conflict, advance)
+        past_retention = past_retention_after_copy(stores, results)
+    document = {"datasets": results, "collections": counts, "past_retention": past_retention}
+    out.emit(document, as_json, datasets_table(results), invalid_documents_table(counts))
     out.notes(past_retention)
 
 
-def _pairs(texts: Words, option: str) -> dict[str, str]:
+def _parse_pairs(texts: Words, option: str) -> dict[str, str]:
     pairs = [text.partition("=") if option == "--set" else text.rpartition("=") for text in texts or []]
-    if bad := [text for text, (name, equals, _) in zip(texts or [], pairs, strict=True) if not (name and equals)]:
+    if malformed := [text for text, (name, equals, _) in zip(texts or [], pairs, strict=True) if not (name and equals)]:
         form = "COLUMN=VALUE" if option == "--set" else "FILE_COLUMN=COLUMN"
-        raise typer.BadParameter(f"{bad[0]!r} is not {form}", param_hint=option)
+        raise typer.BadParameter(f"{malformed[0]!r} is not {form}", param_hint=option)
     return {name: value for name, _, value in pairs}
 
 
 def _abbreviate(names: Sequence[str]) -> str:
-    more = f" and {len(names) - FILES_SHOWN} more" if len(names) > FILES_SHOWN else ""
-    return ", ".join(names[:FILES_SHOWN]) + more
+    suffix = f" and {len(names) - FILES_SHOWN} more" if len(names) > FILES_SHOWN else ""
+    return ", ".join(names[:FILES_SHOWN]) + suffix
 
 
 def _print_remarks(tables: Sequence[ValidatedTable]) -> None:
@@ -237,17 +244,17 @@ def _print_remarks(tables: Sequence[ValidatedTable]) -> None:
 
 
 def _remarks(table: ValidatedTable) -> list[str]:
-    found, remarks = table.reader, []
-    if found.layout.is_inferred:
-        remarks.append(f"no header; the columns were read as {','.join(name or '-' for name in found.layout.header)}")
-    if left_out := found.matched.left_out:
-        unfilled = ", ".join(found.matched.unfilled)
+    reader, remarks = table.reader, []
+    if reader.layout.is_inferred:
+        remarks.append(f"no header; the columns were read as {','.join(name or '-' for name in reader.layout.header)}")
+    if left_out := reader.matched.left_out:
+        unfilled = ", ".join(reader.matched.unfilled)
         advice = f"; no column was found for {unfilled} (use --map NAME=COLUMN if it is one of these)"
         remarks.append(f"columns skipped: {_abbreviate(left_out)}{advice if unfilled else ''}")
-    if found.sheet.notes:
-        remarks.append(f"sheets without a table skipped: {_abbreviate(found.sheet.notes)}")
-    remarks += [f"{column}: {read}" for column, read in found.inferred.items()]
-    return [*remarks, *table.summary.remarks, *map(_warning, _violations([table]))]
+    if reader.sheet.notes:
+        remarks.append(f"sheets without a table skipped: {_abbreviate(reader.sheet.notes)}")
+    remarks += [f"{column}: {read_as}" for column, read_as in reader.inferred.items()]
+    return [*remarks, *table.summary.remarks, *map(_violation_warning, _violations([table]))]
 
 
 def _violations(tables: Sequence[ValidatedTable]) -> list[dict[str, Any]]:
@@ -259,7 +266,7 @@ def _violations(tables: Sequence[ValidatedTable]) -> list[dict[str, Any]]:
     ]
 
 
-def _warning(rule: dict[str, Any]) -> str:
+def _violation_warning(rule: dict[str, Any]) -> str:
     lines = ", ".join(map(str, rule["lines"])) + (" …" if rule["rows"] > len(rule["lines"]) else "")
     return (
         f"{plural(rule['rows'], 'row breaks', 'rows break')} the rule «{rule['rule']}» (lines {lines}), so a "
@@ -267,7 +274,7 @@ def _warning(rule: dict[str, Any]) -> str:
     )
 
 
-def _show(
+def _show_dry_run(
     dataset: str,
     tables: Sequence[ValidatedTable],
     counts: Loaded,
@@ -279,15 +286,15 @@ def _show(
     documents: list[dict[str, Any]] = []
     output: list[out.Table] = []
     for table in tables:
-        found, summary = table.reader, table.summary
-        columns = found.describe_columns()
+        reader, summary = table.reader, table.summary
+        columns = reader.describe_columns()
         documents.append(
             {
-                "file": found.sheet.name,
-                "format": found.sheet.format_name,
+                "file": reader.sheet.name,
+                "format": reader.sheet.format_name,
                 "rows": summary.rows,
-                "columns": [{"column": name, "from": taken, "read_as": read} for name, taken, read in columns],
-                "left_out": found.matched.left_out,
+                "columns": [{"column": name, "from": origin, "read_as": read_as} for name, origin, read_as in columns],
+                "left_out": reader.matched.left_out,
                 "remarks": _remarks(table),
                 "first_rows": summary.preview,
                 "held": _violations([table]),
@@ -295,21 +302,26 @@ def _show(
         )
         if len(documents) > FILES_SHOWN:
             continue
-        title = f"{found.sheet.name}: {found.sheet.format_name}, {plural(summary.rows, 'row')}"
+        title = f"{reader.sheet.name}: {reader.sheet.format_name}, {plural(summary.rows, 'row')}"
         output.append(out.Table(title, ["column", "source", "read as"], columns))
         if summary.preview:
-            heads = [name.replace("line_number", "line") for name in summary.preview[0]]
-            output.append(out.Table("", heads, [[_exact(cell) for cell in row.values()] for row in summary.preview]))
+            headers = [name.replace("line_number", "line") for name in summary.preview[0]]
+            output.append(
+                out.Table("", headers, [[_cell_text(cell) for cell in row.values()] for row in summary.preview])
+            )
     document = {"dataset": dataset, "dry_run": True, "files": documents, "would_load": counts, "notes": notes}
     out.emit(
-        document | {"past_retention": past_retention}, as_json, *output, out.record("would load", out.plain(counts))
+        document | {"past_retention": past_retention},
+        as_json,
+        *output,
+        out.record_table("would load", out.plain(counts)),
     )
     out.notes([*notes[:FILES_SHOWN], *past_retention])
     if len(documents) > FILES_SHOWN:
         out.note(f"{FILES_SHOWN} of {len(documents)} tables shown; --json shows all.")
 
 
-def _exact(cell: Any) -> str:
+def _cell_text(cell: Any) -> str:
     return "" if cell is None else str(cell)
 
 
@@ -318,7 +330,7 @@ def seed(
     days: Annotated[int, typer.Option(min=1, help="Days (or units) in each age range: hot, warm, cold, expired.")] = 5,
     rows: Annotated[int | None, typer.Option(min=1, help="Minimum number of minute bars; replaces --days.")] = None,
     number: Annotated[int, typer.Option("--seed", help="Random seed; the same seed gives the same rows.")] = 1,
-    data_class: Class = None,
+    data_class: DataClassOption = None,
     at: At = None,
     as_json: Json = False,
 ) -> None:
@@ -333,12 +345,12 @@ def seed(
     """
     from tiering.ingest.seed import api
 
-    now = instant(at)
-    with opened() as stores, out.progress("seeding") as advance:
+    now = parse_time_option(at)
+    with open_current_stores() as stores, out.progress("seeding") as advance:
         scale = api.SeedScale(symbols, days, rows, number)
         if data_class:
             select_datasets(stores.policies, data_class=data_class)
-        seeded = api.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)
-    heads = ["dataset", "units", "units skipped", "rows"]
-    table = out.Table("seeded", heads, [(s.dataset, s.units, s.units_left_alone, s.rows) for s in seeded])
-    out.emit({"at": now, "seeded": seeded}, as_json, table)
+        results = api.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)
+    headers = ["dataset", "units", "units skipped", "rows"]
+    table = out.Table("seeded", headers, [(s.dataset, s.units, s.units_left_alone, s.rows) for s in results])
+    out.emit({"at": now, "seeded": results}, as_json, table)

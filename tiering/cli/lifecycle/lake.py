@@ -9,8 +9,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Json, OneDataset, actor, instant
-from tiering.context import opened, select_datasets
+from tiering.cli.common import At, Json, OneDataset, actor, parse_time_option
+from tiering.context import open_current_stores, select_datasets
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ def list_tables(as_json: Json = False) -> None:
     Examples:
         tiering lake tables
     """
-    with opened() as stores:
+    with open_current_stores() as stores:
         locations = {name: stores.lake.metadata_location(name) for name in stores.lake.datasets()}
     rows = [{"table": name, "metadata": location} for name, location in locations.items()]
     output.emit({"tables": rows}, as_json, output.Table("", ["table", "metadata"], locations.items()))
@@ -58,13 +58,13 @@ def register(
     """
     from tiering.stores.lake.registered import register_tables
 
-    with opened() as stores:
+    with open_current_stores() as stores:
         for name in stores.lake.datasets():
             stores.lake.forbid_purge(name)
         locations = {name: stores.lake.metadata_location(name) for name in stores.lake.datasets()}
-        done = register_tables(catalog, namespace, locations)
-    rows = [{"table": name, "result": result} for name, result in done.items()]
-    output.emit({"catalog": catalog, "tables": rows}, as_json, output.Table("", ["table", "result"], done.items()))
+        results = register_tables(catalog, namespace, locations)
+    rows = [{"table": name, "result": result} for name, result in results.items()]
+    output.emit({"catalog": catalog, "tables": rows}, as_json, output.Table("", ["table", "result"], results.items()))
 
 
 def compact(
@@ -83,25 +83,25 @@ def compact(
     from tiering.lifecycle.integrity import marks
     from tiering.lifecycle.maintenance import compact
 
-    joined: list[CompactionResult] = []
+    results: list[CompactionResult] = []
     problems: list[errors.TieringError] = []
-    with opened() as stores:
+    with open_current_stores() as stores:
         if dry_run:
             marks.warn_if_diverged(stores)
         for target in select_datasets(stores.policies, dataset):
             try:
-                joined += compact.compact(stores, target, actor(), dry_run=dry_run)
+                results += compact.compact_dataset(stores, target, actor(), dry_run=dry_run)
             except errors.TieringError as exc:
                 problems.append(exc)
-    heads = ["dataset", "from", "to", "files", "rows", "size", "new size"]
+    headers = ["dataset", "from", "to", "files", "rows", "size", "new size"]
     rows = []
-    for group in joined:
+    for group in results:
         sizes = map(format_bytes, (group.bytes_before, group.bytes_after))
         days = f"{group.begin:%Y-%m-%d}", f"{group.end:%Y-%m-%d}"
         rows.append((group.dataset, *days, group.files, group.row_count, *sizes))
-    document = {"dry_run": dry_run, "joined": joined, "failed": [str(problem) for problem in problems]}
+    document = {"dry_run": dry_run, "joined": results, "failed": [str(problem) for problem in problems]}
     title = "would compact" if dry_run else "compacted"
-    output.emit(document, as_json, output.Table(title, heads, rows))
+    output.emit(document, as_json, output.Table(title, headers, rows))
     output.exit_on_problems(problems)
 
 
@@ -114,7 +114,7 @@ def list_objects(
     Examples:
         tiering objects list --dataset chart_images --from 2024-01-01T00:00Z
     """
-    _show(_find_objects(dataset, prefix, begin, end), as_json, "objects")
+    _show_objects(_find_objects(dataset, prefix, begin, end), as_json, "objects")
 
 
 @objects_app.command()
@@ -142,9 +142,11 @@ def restore(
         hint = "Give --dataset or --prefix: restores are billed per gigabyte."
         raise errors.PermanentError("request restore", "everything", "no objects were selected", hint)
     records = _find_objects(dataset, prefix, begin, end)
-    with opened() as stores:
-        requested = deep_archive.request(stores, records, instant(at), actor(), days=days, speed=speed)
-    _show(requested, as_json, f"restores requested among {plural(len(records), 'object')}")
+    with open_current_stores() as stores:
+        requested = deep_archive.request_restores(
+            stores, records, parse_time_option(at), actor(), days=days, speed=speed
+        )
+    _show_objects(requested, as_json, f"restores requested among {plural(len(records), 'object')}")
 
 
 @objects_app.command()
@@ -156,25 +158,27 @@ def status(dataset: OneDataset = None, prefix: _Prefix = "", at: At = None, as_j
     """
     from tiering.lifecycle.lake import deep_archive
 
-    with opened() as stores:
-        changes = deep_archive.poll(stores, instant(at), actor(), dataset=dataset)
+    with open_current_stores() as stores:
+        changes = deep_archive.poll_restores(stores, parse_time_option(at), actor(), dataset=dataset)
     for change in changes:
         output.note(f"{change.record.location}: {change.record.restore_state.value.lower() or 'archived again'}")
     records = [record for record in _find_objects(dataset, prefix, None, None) if record.restore_state.value]
-    _show(records, as_json, "restores")
+    _show_objects(records, as_json, "restores")
 
 
 def _find_objects(dataset: str | None, prefix: str, begin: str | None, end: str | None) -> list[ObjectRecord]:
     from tiering.lifecycle.lake import deep_archive
-    from tiering.lifecycle.planning.survey import dataset_named
+    from tiering.lifecycle.planning.survey import require_dataset
 
-    first, last = (instant(text, option) if text else None for text, option in ((begin, "--from"), (end, "--to")))
-    with opened() as stores:
-        chosen = dataset_named(stores, dataset) if dataset else None
-        return deep_archive.find(stores, dataset=chosen, begin=first, end=last, prefix=prefix)
+    first, last = (
+        parse_time_option(text, option) if text else None for text, option in ((begin, "--from"), (end, "--to"))
+    )
+    with open_current_stores() as stores:
+        target = require_dataset(stores, dataset) if dataset else None
+        return deep_archive.find_objects(stores, dataset=target, begin=first, end=last, prefix=prefix)
 
 
-def _show(records: Sequence[ObjectRecord], as_json: bool, title: str) -> None:
+def _show_objects(records: Sequence[ObjectRecord], as_json: bool, title: str) -> None:
     objects = [
         {
             "location": record.location,
@@ -189,6 +193,6 @@ def _show(records: Sequence[ObjectRecord], as_json: bool, title: str) -> None:
         }
         for record in records
     ]
-    heads = ["object", "dataset", "class", "bytes", "created", "restore", "expected", "until"]
+    headers = ["object", "dataset", "class", "bytes", "created", "restore", "expected", "until"]
     rows = [[value for key, value in fields.items() if key != "begin"] for fields in objects]
-    output.emit({"objects": objects}, as_json, output.Table(title, heads, rows, ["dataset", "created"]))
+    output.emit({"objects": objects}, as_json, output.Table(title, headers, rows, ["dataset", "created"]))

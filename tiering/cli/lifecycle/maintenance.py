@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from tiering.cli import output
-from tiering.cli.common import At, Class, Json, Yes, actor, confirm_future, instant
-from tiering.context import lint_policies, load_policies, opened, select_datasets
+from tiering.cli.common import At, DataClassOption, Json, Yes, actor, confirm_future, parse_time_option
+from tiering.context import lint_policies, load_policies, open_current_stores, select_datasets
 from tiering.model import Form, TimeFormat
 from tiering.model.text import format_bytes, plural
 
@@ -23,7 +23,7 @@ DEFAULT_POLICIES = Path("deployments/policies.yaml")
 
 
 def install(
-    data_class: Class = None,
+    data_class: DataClassOption = None,
     enables_lock: Annotated[
         bool, typer.Option("--enable-object-lock", help="Enable it on an existing lake bucket. This cannot be undone.")
     ] = False,
@@ -49,8 +49,8 @@ def install(
     from tiering.lifecycle.schema import creation
     from tiering.settings import load_settings
 
-    now = instant(at)
-    with opened() as stores:
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
         moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
         datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
         creation.require_sources(stores, datasets)
@@ -60,13 +60,13 @@ def install(
         if backed_up_stores(settings := load_settings()):
             location.create_bucket(settings)
         creation.require_own_stores(stores)  # claims the new buckets
-        holds.reapply(stores, actor())
-        erased.synchronize(stores)
+        holds.reapply_holds(stores, actor())
+        erased.synchronize_records(stores)
         rows = []
         for dataset in datasets:
             columns = install.install_dataset(stores, dataset)
             install.evolve_lake_table(stores, dataset)
-            unusual_expiry.note_retention(stores, dataset)
+            unusual_expiry.record_retention(stores, dataset)
             adopted = install.prepare_units(stores, dataset, now)
             rows.append({"dataset": dataset.name, "columns": len(columns), "units_adopted": len(adopted)})
     table = output.Table("installed", ["dataset", "columns", "units adopted"], map(dict.values, rows))
@@ -89,24 +89,24 @@ def fsck(
     """
     from tiering.lifecycle import fsck
 
-    now = instant(at)
-    with opened() as stores, output.progress("checking") as advance:
-        checked = fsck.fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
-        if deep and checked.is_complete:
+    now = parse_time_option(at)
+    with open_current_stores() as stores, output.progress("checking") as advance:
+        report = fsck.fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
+        if deep and report.is_complete:
             from tiering.query.reused_keys import find_reused_keys
 
-            checked = replace(checked, findings=(*checked.findings, *find_reused_keys(stores)))
+            report = replace(report, findings=(*report.findings, *find_reused_keys(stores)))
     rows = [
         {"code": f.code, "subject": f.subject, "finding": f.text, "remedy": f.remedy, "note": f.is_note}
-        for f in checked.findings
+        for f in report.findings
     ]
-    counts = f"{plural(checked.units, 'unit')}, {plural(checked.objects, 'object')} and {plural(checked.rows, 'row')}"
+    counts = f"{plural(report.units, 'unit')}, {plural(report.objects, 'object')} and {plural(report.rows, 'row')}"
     cells = [list(row.values())[:4] for row in rows]
     table = output.Table(f"checked {counts}; findings", ["code", "subject", "finding", "remedy"], cells)
-    document = {"clean": checked.is_clean, "units": checked.units, "objects": checked.objects, "rows": checked.rows}
+    document = {"clean": report.is_clean, "units": report.units, "objects": report.objects, "rows": report.rows}
     output.emit(document | {"findings": rows}, as_json, table)
-    if not checked.is_clean:
-        raise typer.Exit(output.DIFFERENCES if checked.is_complete else output.FAILED)
+    if not report.is_clean:
+        raise typer.Exit(output.DIFFERENCES if report.is_complete else output.FAILED)
 
 
 def sweep(
@@ -131,27 +131,29 @@ def sweep(
         tiering sweep --accept-expiry index_bars
     """
     from tiering.lifecycle import sweep
-    from tiering.lifecycle.planning.survey import dataset_named
+    from tiering.lifecycle.planning.survey import require_dataset
     from tiering.lifecycle.retention import unusual_expiry
 
-    now = instant(at)
+    now = parse_time_option(at)
     if dry_run and accept_expiry is not None:
         raise typer.BadParameter("cannot be combined with --dry-run", param_hint="--accept-expiry")
-    with opened() as stores:
+    with open_current_stores() as stores:
         if accept_expiry is not None:
-            count = unusual_expiry.accept(stores, dataset_named(stores, accept_expiry), actor())
+            count = unusual_expiry.accept_expiries(stores, require_dataset(stores, accept_expiry), actor())
             output.note(f"Accepted the expiry of {plural(count, 'unit')}; the undo window alone applies to them now.")
         confirm_future(
-            now, yes or dry_run, "Delete", lambda: _deleted(sweep.sweep(stores, now, "", dry_run=True), True)
+            now, yes or dry_run, "Delete", lambda: _deleted_table(sweep.sweep(stores, now, "", dry_run=True), True)
         )
-        swept = sweep.sweep(stores, now, actor(), dry_run=dry_run)
-    kept = [(s.store, s.location, s.reason.removeprefix("kept: ")) for s in swept if s.is_kept]
-    tables = [output.Table(f"kept ({len(kept):,})", ["store", "location", "reason"], kept)] if kept else []
-    output.emit({"now": now, "dry_run": dry_run, "swept": swept}, as_json, _deleted(swept, dry_run), *tables)
+        results = sweep.sweep(stores, now, actor(), dry_run=dry_run)
+    kept_rows = [(s.store, s.location, s.reason.removeprefix("kept: ")) for s in results if s.is_kept]
+    tables = (
+        [output.Table(f"kept ({len(kept_rows):,})", ["store", "location", "reason"], kept_rows)] if kept_rows else []
+    )
+    output.emit({"now": now, "dry_run": dry_run, "swept": results}, as_json, _deleted_table(results, dry_run), *tables)
 
 
-def _deleted(swept: Sequence[SweepResult], dry_run: bool) -> output.Table:
-    rows = [(s.store, s.location, format_bytes(s.size_bytes), s.reason) for s in swept if not s.is_kept]
+def _deleted_table(results: Sequence[SweepResult], dry_run: bool) -> output.Table:
+    rows = [(s.store, s.location, format_bytes(s.size_bytes), s.reason) for s in results if not s.is_kept]
     title = f"{'would delete' if dry_run else 'deleted'}{f' ({len(rows):,})' if rows else ''}"
     return output.Table(title, ["store", "location", "size", "reason"], rows)
 
@@ -179,12 +181,12 @@ def policies_lint(
     if file == DEFAULT_POLICIES:
         source = context.get_parameter_source("file")
         file = configured_policies() if source and source.name == "DEFAULT" else find_policies()
-    policies, more = load_policies(file), []
+    policies, linters = load_policies(file), []
     if any(dataset.suite_file for dataset in policies.datasets):
         from tiering.lifecycle.checkpoints.trial import lint_suites  # takes seconds; the shipped suites are valid
 
-        more.append(lint_suites)
-    findings = lint_policies(file, *more)
+        linters.append(lint_suites)
+    findings = lint_policies(file, *linters)
     problems = sum(finding.severity is LintSeverity.PROBLEM for finding in findings)
     rows = [
         {
@@ -199,17 +201,17 @@ def policies_lint(
         }
         for d in policies.datasets
     ]
-    heads = list(rows[0]) if rows else ["dataset"]
+    headers = list(rows[0]) if rows else ["dataset"]
     title = f"{file} has {plural(problems, 'problem')}" if problems else f"{file} is valid"
-    table = output.Table(title, heads, map(dict.values, rows), ["class", "unit"], keep_empty=True)
+    table = output.Table(title, headers, map(dict.values, rows), ["class", "unit"], keep_empty=True)
     formats = {d.name: str(d.time_format) for d in policies.datasets if d.form is Form.DOCUMENTS}
     document = {"file": file, "version": policies.version, "datasets": rows, "time_formats": formats}
     output.emit(document | {"findings": findings, "problems": problems}, as_json, table)
     for finding in findings:
         output.note(f"{finding.severity}: {finding.key}: {finding.text}. {finding.remedy}")
-    if not as_json and (dated := [name for name, one in formats.items() if one == TimeFormat.DATE]):
+    if not as_json and (date_only := [name for name, form in formats.items() if form == TimeFormat.DATE]):
         output.note(
-            f"Only BSON dates count as times in {plural(len(dated), 'dataset')} of documents. Where times are numbers "
+            f"Only BSON dates count as times in {plural(len(date_only), 'dataset')} of documents. Where times are numbers "
             "or ISO text, set `time_format`; `tiering doctor` finds such documents."
         )
     if problems:

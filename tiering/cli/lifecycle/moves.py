@@ -11,11 +11,11 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, instant, parse_unit
-from tiering.context import opened, select_datasets
+from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, parse_time_option, parse_unit
+from tiering.context import open_current_stores, select_datasets
 from tiering.model import State, Transition
 from tiering.model.text import format_bytes
-from tiering.policy.spans import add, parse_span
+from tiering.policy.spans import add_span, parse_span
 
 if TYPE_CHECKING:
     from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
@@ -31,7 +31,7 @@ Reason = Annotated[str, typer.Option("--reason", help="The reason, recorded in t
 if TYPE_CHECKING:
     Planned = Transition
 else:
-    Planned = StrEnum("Planned", {one.name: one.value for one in Transition if one not in ("delete", "untier")})
+    Planned = StrEnum("Planned", {kind.name: kind.value for kind in Transition if kind not in ("delete", "untier")})
 
 
 def run(
@@ -50,24 +50,24 @@ def run(
         tiering run hot-to-warm
         tiering run warm-to-cold --dataset market_bars
     """
-    now, transition = instant(at), Transition(transition)
+    now, transition = parse_time_option(at), Transition(transition)
     receipts: list[Receipt] = []
     problems: list[errors.TieringError] = []
     warnings: list[str] = []
-    with opened() as stores:
+    with open_current_stores() as stores:
         targets = select_datasets(stores.policies, dataset)
         if transition is Transition.EXPIRE:
-            confirm_future(now, yes, "Expire", lambda: _expiring(stores, targets, now))
+            confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
         for target in targets:
             try:
                 warnings += filter(None, [_run_dataset(stores, target, transition, now, receipts, problems)])
             except errors.TieringError as exc:
                 # Still run and report the other datasets.
                 problems.append(exc)
-    heads = ["unit", "state", "rows", "size", "new size", "seconds"]
+    headers = ["unit", "state", "rows", "size", "new size", "seconds"]
     rows = [
         (r.unit, r.state, r.row_count, *map(format_bytes, (r.bytes_before, r.bytes_after)), r.seconds)
-        for r in {one.unit: one for one in receipts}.values()  # a unit's last move
+        for r in {receipt.unit: receipt for receipt in receipts}.values()  # a unit's last move
     ]
     document = {
         "now": now,
@@ -76,7 +76,7 @@ def run(
         "warnings": warnings,
     }
     title = f"{transition} moves at {now:%Y-%m-%d %H:%M}Z"
-    output.emit(document, as_json, output.Table(title, heads, rows, ["seconds", "size"]))
+    output.emit(document, as_json, output.Table(title, headers, rows, ["seconds", "size"]))
     for warning in warnings:
         output.note(f"WARNING: {warning}")
     for receipt in receipts:
@@ -88,7 +88,7 @@ def run(
         raise typer.Exit(output.DIFFERENCES)
 
 
-def _expiring(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
+def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
     """List the units that would expire. A dataset that cannot be planned now is listed too, as it may be later."""
     from tiering.lifecycle.planning.survey import plan_dataset
 
@@ -116,16 +116,16 @@ def _run_dataset(
     """
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle import install
-    from tiering.lifecycle.plan.moves import rounds_of
+    from tiering.lifecycle.plan.moves import plan_rounds
     from tiering.lifecycle.retention import unusual_expiry
     from tiering.settings import load_settings
 
     install.install_dataset(stores, dataset)
-    unusual_expiry.note_retention(stores, dataset)
+    unusual_expiry.record_retention(stores, dataset)
     install.prepare_units(stores, dataset, now)
-    lifecycle.finish_open(stores, dataset, now, actor())
+    lifecycle.finish_interrupted_moves(stores, dataset, now, actor())
     lanes = load_settings().fan_out if dataset.table else 1  # a seal by rows keeps only one server process busy
-    for transitions in rounds_of(dataset, [transition]):
+    for transitions in plan_rounds(dataset, [transition]):
         plan = lifecycle.plan_dataset(stores, dataset, now, transitions)
         for stay in plan.stays:
             for reason in stay.reasons:
@@ -141,7 +141,7 @@ def _run_dataset(
                 else:
                     receipts.append(result)
                 advance(1, "", len(ids))
-    return unusual_expiry.warning(stores, ids) if transition is Transition.EXPIRE else ""
+    return unusual_expiry.format_warning(stores, ids) if transition is Transition.EXPIRE else ""
 
 
 def release(
@@ -162,16 +162,16 @@ def release(
 
     if force != bool(reason.strip()):
         raise typer.BadParameter("--force and --reason must be used together", param_hint="--force")
-    with opened() as stores:
+    with open_current_stores() as stores:
         if stores.policies.dataset(unit):
-            records = lifecycle.release_all(stores, unit, actor(), reason.strip())
-            rows = [{"unit": str(one.unit), "transition": one.transition, "state": one.state} for one in records]
+            records = lifecycle.release_all_units(stores, unit, actor(), reason.strip())
+            rows = [{"unit": str(move.unit), "transition": move.transition, "state": move.state} for move in records]
             table = output.Table("released", ["unit", "transition", "state"], [r.values() for r in rows])
             output.emit({"dataset": unit, "released": rows, "forced": force}, as_json, table)
             return
-        record = lifecycle.release(stores, parse_unit(stores, unit), actor(), reason.strip())
+        record = lifecycle.release_unit(stores, parse_unit(stores, unit), actor(), reason.strip())
     document = {"unit": str(record.unit), "transition": record.transition, "state": record.state, "forced": force}
-    output.emit(document, as_json, output.record("released", document))
+    output.emit(document, as_json, output.record_table("released", document))
 
 
 @hold_app.command("place")
@@ -185,8 +185,8 @@ def hold_place(subject: Subject, reason: Reason, as_json: Json = False) -> None:
 
     if not reason.strip():
         raise typer.BadParameter("a hold requires a reason", param_hint="--reason")
-    with opened() as stores:
-        problems = holds.place(stores, *_parse_subject(stores, subject), reason, actor())
+    with open_current_stores() as stores:
+        problems = holds.place_hold(stores, *_parse_subject(stores, subject), reason, actor())
     _show_hold("held", subject, reason, problems, as_json)
 
 
@@ -199,8 +199,8 @@ def hold_lift(subject: Subject, reason: Reason, as_json: Json = False) -> None:
     """
     from tiering.lifecycle.compliance import holds
 
-    with opened() as stores:
-        problems = holds.lift(stores, *_parse_subject(stores, subject), reason, actor())
+    with open_current_stores() as stores:
+        problems = holds.lift_hold(stores, *_parse_subject(stores, subject), reason, actor())
     _show_hold("lifted", subject, reason, problems, as_json)
 
 
@@ -211,7 +211,7 @@ def hold_list(as_json: Json = False) -> None:
     Examples:
         tiering hold list
     """
-    with opened() as stores:
+    with open_current_stores() as stores:
         holds = stores.ledger.holds()
     rows = [(h.dataset, h.begin or "the whole dataset", h.reason, h.placed_by) for h in holds]
     output.emit({"holds": holds}, as_json, output.Table("holds", ["dataset", "unit", "reason", "placed by"], rows))
@@ -222,14 +222,14 @@ def _parse_subject(stores: Stores, subject: str) -> tuple[str, datetime | None]:
         unit = parse_unit(stores, subject)
         return unit.dataset, unit.begin
     if stores.policies.dataset(subject) is None:
-        known = ", ".join(d.name for d in stores.policies.datasets)
-        raise errors.BadArgument("find dataset", subject, "not in the policy file", f"Known datasets: {known}.")
+        names = ", ".join(d.name for d in stores.policies.datasets)
+        raise errors.BadArgument("find dataset", subject, "not in the policy file", f"Known datasets: {names}.")
     return subject, None
 
 
 def _show_hold(state: str, subject: str, reason: str, problems: list[str], as_json: bool) -> None:
     document = {state: subject, "reason": reason}
-    output.emit(document | {"warnings": problems}, as_json, output.record("", document))
+    output.emit(document | {"warnings": problems}, as_json, output.record_table("", document))
     if problems:
         output.note(
             f"The hold is {'in force' if state == 'held' else state}. The next sweep writes the missing records."
@@ -257,21 +257,26 @@ def rehydrate(
     from tiering.lifecycle import install
     from tiering.lifecycle.maintenance import rehydrate
 
-    now, first, last, span = instant(at), instant(begin, "--from"), instant(end, "--to"), parse_span(keep_for)
+    now, first, last, span = (
+        parse_time_option(at),
+        parse_time_option(begin, "--from"),
+        parse_time_option(end, "--to"),
+        parse_span(keep_for),
+    )
     copies: list[RehydrationResult] = []
     problems: list[errors.TieringError] = []
-    with opened() as stores, output.progress("rehydrating") as advance:
-        target = lifecycle.dataset_named(stores, dataset)
-        requested = rehydrate.preview(stores, target, first, last)
+    with open_current_stores() as stores, output.progress("rehydrating") as advance:
+        target = lifecycle.require_dataset(stores, dataset)
+        units = rehydrate.preview_rehydration(stores, target, first, last)
         install.install_dataset(stores, target)
-        for unit in requested:
+        for unit in units:
             try:
-                copies.append(rehydrate.rehydrate_unit(stores, target, unit, now, add(now, span), actor()))
+                copies.append(rehydrate.rehydrate_unit(stores, target, unit, now, add_span(now, span), actor()))
             except errors.TieringError as exc:
                 problems.append(exc)
-            advance(1, str(unit.unit), len(requested))
-    heads = ["unit", "state", "rows", "until", "detail"]
+            advance(1, str(unit.unit), len(units))
+    headers = ["unit", "state", "rows", "until", "detail"]
     rows = [(str(b.unit), b.state, b.row_count, b.until, b.text) for b in copies]
     document = {"now": now, "units": copies, "failed": [str(problem) for problem in problems]}
-    output.emit(document, as_json, output.Table(f"{dataset}: temporary copies in the warm tier", heads, rows))
+    output.emit(document, as_json, output.Table(f"{dataset}: temporary copies in the warm tier", headers, rows))
     output.exit_on_problems(problems)

@@ -11,9 +11,19 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Class, Json, OneDataset, Yes, actor, confirm_future, instant, parse_unit
+from tiering.cli.common import (
+    At,
+    DataClassOption,
+    Json,
+    OneDataset,
+    Yes,
+    actor,
+    confirm_future,
+    parse_time_option,
+    parse_unit,
+)
 from tiering.cli.table import format_value
-from tiering.context import opened, select_datasets
+from tiering.context import open_current_stores, select_datasets
 from tiering.model import State
 from tiering.model.text import format_bytes, plural
 
@@ -30,7 +40,7 @@ LINKS_MAX = 5
 
 def plan(
     dataset: OneDataset = None,
-    data_class: Class = None,
+    data_class: DataClassOption = None,
     out_file: Annotated[Path | None, typer.Option("--out", dir_okay=False, help="Save the plan to this file.")] = None,
     apply_file: Annotated[
         Path | None, typer.Option("--apply", dir_okay=False, help="Run the moves of this saved plan.")
@@ -56,35 +66,42 @@ def plan(
     from tiering.lifecycle import saved_plans
     from tiering.lifecycle.retention.past_retention import past_retention_of
 
-    now = instant(at)
+    now = parse_time_option(at)
     if apply_file:
         if dataset or data_class or out_file:
             raise typer.BadParameter("cannot be combined with --dataset, --class or --out", param_hint="--apply")
-        _apply(apply_file, now, yes, as_json)
+        _apply_saved_plan(apply_file, now, yes, as_json)
         return
-    with opened() as stores:
-        made = saved_plans.make(stores, select_datasets(stores.policies, dataset, data_class), now)
+    with open_current_stores() as stores:
+        plans = saved_plans.make_plans(stores, select_datasets(stores.policies, dataset, data_class), now)
         version = stores.policies.version
         notes = {
-            one.dataset.name: found for one in made.surveyed if (found := saved_plans.unmovable_of(stores, one.dataset))
+            survey.dataset.name: reasons
+            for survey in plans.surveyed
+            if (reasons := saved_plans.find_unmovable_reasons(stores, survey.dataset))
         }
-        counted = (past_retention_of(stores, s.dataset, s.residences, s.newest, now) for s in made.surveyed)
-        past_retention = [overdue for overdue in counted if overdue]
+        counts = (past_retention_of(stores, s.dataset, s.residences, s.newest, now) for s in plans.surveyed)
+        past_retention = [overdue for overdue in counts if overdue]
     if out_file:
-        saved_plans.write(saved_plans.to_document(made, version), out_file)
-    document: dict[str, Any] = {"now": now, "policy_version": version, "plans": made.plans}
-    document |= {"estimates": made.estimates, "totals": made.totals, "ledger_position": made.position, "notes": notes}
+        saved_plans.write_plan(saved_plans.to_document(plans, version), out_file)
+    document: dict[str, Any] = {"now": now, "policy_version": version, "plans": plans.plans}
+    document |= {
+        "estimates": plans.estimates,
+        "totals": plans.totals,
+        "ledger_position": plans.position,
+        "notes": notes,
+    }
     document |= {"past_retention": past_retention}
-    tables = () if as_json else _plan_tables(made)
+    tables = () if as_json else _plan_tables(plans)
     output.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
-    for name, note in ((name, note) for name, found in notes.items() for note in found):
+    for name, note in ((name, note) for name, reasons in notes.items() for note in reasons):
         output.note(f"{name}: {note.code}: {note.text}")
     output.notes(past_retention)
     if out_file:
-        output.note(f"Saved {plural(len(made.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
+        output.note(f"Saved {plural(len(plans.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
 
 
-def _plan_tables(made: EstimatedPlans) -> list[output.Table]:
+def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
     moves = [
         (
             str(e.move.unit),
@@ -94,29 +111,39 @@ def _plan_tables(made: EstimatedPlans) -> list[output.Table]:
             format_bytes(e.size_after),
             e.seconds,
             e.lock_seconds,
-            _cost_change(e.month_after - e.month_before),
+            _format_cost_change(e.month_after - e.month_before),
             e.move.due_at,
         )
-        for e in made.estimates
+        for e in plans.estimates
     ]
-    heads = ["unit", "transition", "rows", "size", "new size", "seconds", "lock seconds", "cost per month", "due since"]
+    headers = [
+        "unit",
+        "transition",
+        "rows",
+        "size",
+        "new size",
+        "seconds",
+        "lock seconds",
+        "cost per month",
+        "due since",
+    ]
     optional = ["lock seconds", "due since", "cost per month", "new size", "seconds"]
-    counted: dict[tuple[str, str, str], list[Any]] = {}
-    for plan in made.plans:
+    counts: dict[tuple[str, str, str], list[Any]] = {}
+    for plan in plans.plans:
         for stay in plan.stays:
-            row = counted.setdefault((plan.dataset, str(stay.tier), stay.reasons[0].code), [0, None])
+            row = counts.setdefault((plan.dataset, str(stay.tier), stay.reasons[0].code), [0, None])
             row[0] += 1
             dates = [date for date in (row[1], _next_date(stay.reasons)) if date]
             row[1] = min(dates, default=None)
-    staying = [(*key, *row) for key, row in sorted(counted.items())]
+    stay_rows = [(*key, *row) for key, row in sorted(counts.items())]
     return [
-        output.Table(f"moves due at {made.now:%Y-%m-%d %H:%M}Z", heads, moves, optional),
-        output.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], staying),
-        *_total_tables(made.totals, sorted({e.basis for e in made.estimates})),
+        output.Table(f"moves due at {plans.now:%Y-%m-%d %H:%M}Z", headers, moves, optional),
+        output.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], stay_rows),
+        *_total_tables(plans.totals, sorted({e.basis for e in plans.estimates})),
     ]
 
 
-def _cost_change(amount: float) -> str:
+def _format_cost_change(amount: float) -> str:
     return f"{amount:+.4f}" if round(amount, 4) else "0.0000"
 
 
@@ -140,36 +167,36 @@ def _total_tables(totals: PlanTotals, bases: Sequence[str]) -> list[output.Table
     sums = [
         ("time with one worker", f"{totals.seconds:,.1f} s"),
         ("lock time (total, longest)", f"{totals.lock_seconds:,.2f} s, {totals.lock_seconds_max:.3f} s"),
-        ("storage cost", f"{_cost_change(totals.month_after - totals.month_before)} {totals.currency} a month"),
+        ("storage cost", f"{_format_cost_change(totals.month_after - totals.month_before)} {totals.currency} a month"),
         ("request cost", f"{totals.once:.4f} {totals.currency} once"),
         ("based on", "; ".join(bases) or "no moves"),
     ]
     title = f"{plural(totals.moves, 'move')}, {plural(totals.row_count, 'row')}, {format_bytes(totals.size_bytes)}"
-    heads = ["tier", "units", "after", "size", "after", f"{totals.currency} a month", "after"]
+    headers = ["tier", "units", "after", "size", "after", f"{totals.currency} a month", "after"]
     return [
         output.Table(title, ["estimate", "value"], sums),
-        output.Table("tiers now and after the moves", heads, places),
+        output.Table("tiers now and after the moves", headers, places),
     ]
 
 
-def _apply(path: Path, now: datetime, yes: bool, as_json: bool) -> None:
+def _apply_saved_plan(path: Path, now: datetime, yes: bool, as_json: bool) -> None:
     from tiering.lifecycle import saved_plans
 
-    saved = saved_plans.read(path)
+    saved = saved_plans.read_plan(path)
     expiring = [(m["dataset"], m["begin"], m["row_count"]) for m in saved["moves"] if m["transition"] == "expire"]
     confirm_future(now, yes, "Expire", lambda: output.Table("would expire", ["dataset", "unit", "rows"], expiring))
-    with opened() as stores, output.progress("applying", len(saved["moves"])) as advance:
-        applied = saved_plans.apply(stores, saved, now, actor(), lambda unit, _done, total: advance(1, unit, total))
-    is_old = not applied.receipts and not applied.problems
-    title = "already applied: nothing was changed" if is_old else f"applied {path}"
-    if applied.done_before and not is_old:
-        title += f"; skipped {plural(applied.done_before, 'completed move')}"
-    rows = [(str(r.unit), r.transition, r.state, r.row_count, r.seconds) for r in applied.receipts]
+    with open_current_stores() as stores, output.progress("applying", len(saved["moves"])) as advance:
+        result = saved_plans.apply_plan(stores, saved, now, actor(), lambda unit, _done, total: advance(1, unit, total))
+    was_applied = not result.receipts and not result.problems
+    title = "already applied: nothing was changed" if was_applied else f"applied {path}"
+    if result.done_before and not was_applied:
+        title += f"; skipped {plural(result.done_before, 'completed move')}"
+    rows = [(str(r.unit), r.transition, r.state, r.row_count, r.seconds) for r in result.receipts]
     table = output.Table(title, ["unit", "transition", "state", "rows", "seconds"], rows, keep_empty=True)
-    document = {"now": now, "file": path, "already_applied": is_old, "done_before": applied.done_before}
-    output.emit(document | {"receipts": applied.receipts, "problems": applied.problems}, as_json, table)
-    output.exit_on_problems([f"{unit}: {problem}" for unit, problem in applied.problems.items()])
-    if any(receipt.state is State.QUARANTINED for receipt in applied.receipts):
+    document = {"now": now, "file": path, "already_applied": was_applied, "done_before": result.done_before}
+    output.emit(document | {"receipts": result.receipts, "problems": result.problems}, as_json, table)
+    output.exit_on_problems([f"{unit}: {problem}" for unit, problem in result.problems.items()])
+    if any(receipt.state is State.QUARANTINED for receipt in result.receipts):
         raise typer.Exit(output.DIFFERENCES)
 
 
@@ -195,49 +222,57 @@ def explain(
     from tiering.lifecycle.planning import placement
     from tiering.settings import load_settings
 
-    now, name = instant(at), unit or unit_option
+    now, name = parse_time_option(at), unit or unit_option
     in_full = bool(name) or everything
-    with opened() as stores:
-        found = stores.policies.dataset(dataset)
-        if found and not found.is_tiered:
-            _show_unmoved(found, now, as_json)
+    with open_current_stores() as stores:
+        declared = stores.policies.dataset(dataset)
+        if declared and not declared.is_tiered:
+            _show_unmoved(declared, now, as_json)
             return
         target = select_datasets(stores.policies, dataset)[0]
-        wanted = parse_unit(stores, name) if name else None
-        (survey,) = saved_plans.make(stores, [target], now).surveyed
-        notes = saved_plans.notes_of(stores, target)
+        only_unit = parse_unit(stores, name) if name else None
+        (survey,) = saved_plans.make_plans(stores, [target], now).surveyed
+        notes = saved_plans.find_dataset_notes(stores, target)
         surveyed = (survey.residences, survey.newest)
-        terms = placement.lines_of(placement.place(stores, stores.heat, target, now, surveyed)) if in_full else {}
-        checked = validation_results.newest_by_unit(stores.warm, target.name)
+        terms = (
+            placement.format_decisions(placement.score_dataset(stores, stores.heat, target, now, surveyed))
+            if in_full
+            else {}
+        )
+        results = validation_results.newest_by_unit(stores.warm, target.name)
     moves, stays, settings = survey.moves, survey.stays, load_settings()
     rows = [
-        _explained(survey, home, moves.get(home.unit.begin), stays.get(home.unit.begin))
-        | {"placement": terms.get(home.unit.begin, ())}
-        | {"validation": validation_results.describe(settings, one) if (one := checked.get(home.unit.name)) else None}
-        for home in survey.residences
-        if wanted is None or home.unit.begin == wanted.begin
+        _unit_explanation(survey, residence, moves.get(residence.unit.begin), stays.get(residence.unit.begin))
+        | {"placement": terms.get(residence.unit.begin, ())}
+        | {
+            "validation": validation_results.describe_result(settings, result)
+            if (result := results.get(residence.unit.name))
+            else None
+        }
+        for residence in survey.residences
+        if only_unit is None or residence.unit.begin == only_unit.begin
     ]
-    if wanted and not rows:
+    if only_unit and not rows:
         hint = f"See `tiering explain {dataset}`."
         raise errors.BadArgument("read unit name", str(name), "this unit has no rows", hint)
     document = {"now": now, "dataset": target.name, "reference": survey.plan.reference, "notes": notes, "units": rows}
-    index = validation_results.link(settings, validation_results.index_of(target.name))
+    index = validation_results.data_docs_url(settings, validation_results.index_page(target.name))
     document |= {"placement": terms.get(None, ()), "data_docs": index}
     output.emit(document, as_json, *(() if as_json else _explain_tables(survey, rows, in_full)))
     for note in notes:
         output.note(f"{target.name}: {note.code}: {note.text}")
     if not as_json:
-        _note_results([row["validation"] for row in rows if row["validation"]], index, is_one=bool(wanted))
+        _note_results([row["validation"] for row in rows if row["validation"]], index, is_one_unit=bool(only_unit))
 
 
-def _note_results(shown: Sequence[dict[str, Any]], index: str | None, *, is_one: bool) -> None:
+def _note_results(entries: Sequence[dict[str, Any]], index: str | None, *, is_one_unit: bool) -> None:
     """Say where to read the validation result of a single unit, or those of the dataset and its quarantined units."""
     from tiering.lifecycle.integrity.validation_results import NO_LINK
 
-    for one in [one for one in shown if is_one or one["outcome"] == "quarantined"][:LINKS_MAX]:
-        place = one["data_docs"] or f"`tiering results show {one['unit']}`"
-        output.note(f"Validation result of {one['unit']}: {place}")
-    if shown and not (is_one and index):
+    for result in [result for result in entries if is_one_unit or result["outcome"] == "quarantined"][:LINKS_MAX]:
+        place = result["data_docs"] or f"`tiering results show {result['unit']}`"
+        output.note(f"Validation result of {result['unit']}: {place}")
+    if entries and not (is_one_unit and index):
         output.note(f"Data Docs: {index}" if index else NO_LINK)
 
 
@@ -250,43 +285,47 @@ def _show_unmoved(dataset: Dataset, now: datetime, as_json: bool) -> None:
     output.note(f"{dataset.name}: {reason.code}: {reason.text}")
 
 
-def _explained(survey: SurveyedDataset, home: Residence, move: Move | None, stay: Stay | None) -> dict[str, Any]:
-    from tiering.lifecycle.plan.explain import pins_on, rules_of
+def _unit_explanation(
+    survey: SurveyedDataset, residence: Residence, move: Move | None, stay: Stay | None
+) -> dict[str, Any]:
+    from tiering.lifecycle.plan.explain import evaluate_rules, governing_pins
 
-    coming = move.transition if move else None
+    next_move = move.transition if move else None
     reasons = stay.reasons if stay else ()
     return {
-        "unit": str(home.unit),
-        "tier": home.tier,
-        "storage_class": home.storage_class,
-        "compressed": home.is_compressed,
-        "state": home.move_state or "at rest",
-        "transition": home.move_transition,
-        "generation": home.unit.generation,
-        "rows": home.row_count,
-        "size_bytes": home.size_bytes,
-        "late_rows": home.late_count,
-        "location": home.location,
-        "next": coming,
+        "unit": str(residence.unit),
+        "tier": residence.tier,
+        "storage_class": residence.storage_class,
+        "compressed": residence.is_compressed,
+        "state": residence.move_state or "at rest",
+        "transition": residence.move_transition,
+        "generation": residence.unit.generation,
+        "rows": residence.row_count,
+        "size_bytes": residence.size_bytes,
+        "late_rows": residence.late_count,
+        "location": residence.location,
+        "next": next_move,
         "due_at": move.due_at if move else None,
         "next_date": _next_date(reasons),
         "reasons": reasons,
-        "rules": rules_of(survey.dataset, home, survey.pins, survey.plan.reference, coming),
-        "pins": pins_on(home, survey.pins),
-        "hold": home.hold,
-        "lease": home.lease_owner,
-        "rehydrated_until": home.rehydrated_until,
+        "rules": evaluate_rules(survey.dataset, residence, survey.pins, survey.plan.reference, next_move),
+        "pins": governing_pins(residence, survey.pins),
+        "hold": residence.hold,
+        "lease": residence.lease_owner,
+        "rehydrated_until": residence.rehydrated_until,
     }
 
 
 def _explain_tables(survey: SurveyedDataset, rows: Sequence[dict[str, Any]], in_full: bool) -> list[output.Table]:
-    shown = rows if in_full else rows[-UNITS_MAX:]
+    entries = rows if in_full else rows[-UNITS_MAX:]
     ages = f" (ages as of {format_value(survey.plan.reference)})" if survey.plan.reference else ""
-    few = f"; newest {len(shown)} of {len(rows):,}, see --all" if len(shown) < len(rows) else ""
-    heads = ["unit", "tier", "state", "rows", "late rows", "size", "next move, or why not"]
+    cutoff_note = f"; newest {len(entries)} of {len(rows):,}, see --all" if len(entries) < len(rows) else ""
+    headers = ["unit", "tier", "state", "rows", "late rows", "size", "next move, or why not"]
     optional = ["size", "late rows", "state", "rows"]
-    table = output.Table(f"units of {survey.dataset.name}{ages}{few}", heads, map(_unit_row, shown), optional)
-    return [table, *(rules for row in shown for rules in _rule_tables(row))] if in_full else [table]
+    table = output.Table(
+        f"units of {survey.dataset.name}{ages}{cutoff_note}", headers, map(_unit_row, entries), optional
+    )
+    return [table, *(rules for row in entries for rules in _rule_tables(row))] if in_full else [table]
 
 
 def _unit_row(row: dict[str, Any]) -> tuple[Any, ...]:
@@ -309,21 +348,23 @@ def _rule_tables(row: dict[str, Any]) -> list[output.Table]:
         )
         for rule in row["rules"]
     ]
-    heads = ["rule", "age", "threshold", "policy", "date", "verdict"]
+    headers = ["rule", "age", "threshold", "policy", "date", "verdict"]
     lines = [("location", row["location"] or "none (expired)")]
     lines += [(key, row[key]) for key in ("hold", "lease") if row[key]]
-    if checked := row["validation"]:
-        met = f"{checked['expectations'] - checked['failures']} of {plural(checked['expectations'], 'expectation')} met"
-        lines.append(("checkpoint", f"{checked['outcome']} for {checked['transition']}, {met}"))
+    if result := row["validation"]:
+        score = f"{result['expectations'] - result['failures']} of {plural(result['expectations'], 'expectation')} met"
+        lines.append(("checkpoint", f"{result['outcome']} for {result['transition']}, {score}"))
     lines += [("placement", "; ".join(row["placement"]))] if row["placement"] else []
-    tables = [output.Table("\n".join([row["unit"], *map(": ".join, lines)]), heads, rules)]
+    tables = [output.Table("\n".join([row["unit"], *map(": ".join, lines)]), headers, rules)]
     return tables + [_pin_table(pin) for pin in row["pins"]]
 
 
 def _pin_table(pin: Pin) -> output.Table:
-    from tiering.lifecycle.plan.placement import describe
+    from tiering.lifecycle.plan.placement import describe_shift
 
-    title = f"pinned: {pin.transition} {describe(pin.shift_seconds)}, until {format_value(pin.until)} unless renewed"
+    title = (
+        f"pinned: {pin.transition} {describe_shift(pin.shift_seconds)}, until {format_value(pin.until)} unless renewed"
+    )
     terms = [(t.name, t.value, t.threshold, t.tier, f"{t.contribution:+d}") for t in pin.terms]
     return output.Table(title, ["term", "value", "threshold", "tier", "points"], terms)
 
@@ -344,20 +385,20 @@ def placement(
     """
     from tiering.lifecycle.planning import placement
 
-    now = instant(at)
-    with opened() as stores:
+    now = parse_time_option(at)
+    with open_current_stores() as stores:
         results = [
-            placement.AppliedPlacement(placement.place(stores, stores.heat, target, now))
+            placement.AppliedPlacement(placement.score_dataset(stores, stores.heat, target, now))
             for target in select_datasets(stores.policies, dataset)
         ]
         if apply:
-            results = [placement.apply(stores, result.outcome, actor()) for result in results]
+            results = [placement.apply_placement(stores, result.outcome, actor()) for result in results]
     outcomes = [result.outcome for result in results]
-    written = sum(len(result.written) for result in results)
+    pin_count = sum(len(result.written) for result in results)
     document = {
         "now": now,
         "applied": apply,
-        "pins_written": written,
+        "pins_written": pin_count,
         "datasets": [
             {
                 "dataset": outcome.dataset,
@@ -368,10 +409,10 @@ def placement(
             for outcome in outcomes
         ],
     }
-    heads = ["subject", "heat", "age", "importance", "total", "tier", "transition", "action", "reason"]
+    headers = ["subject", "heat", "age", "importance", "total", "tier", "transition", "action", "reason"]
     rows = [_decision_row(decision) for outcome in outcomes for decision in outcome.decisions]
-    title = f"decisions at {now:%Y-%m-%d %H:%M}Z ({plural(written, 'pin')} written)"
-    output.emit(document, as_json, output.Table(title, heads, rows, ["importance", "age", "heat", "total", "tier"]))
+    title = f"decisions at {now:%Y-%m-%d %H:%M}Z ({plural(pin_count, 'pin')} written)"
+    output.emit(document, as_json, output.Table(title, headers, rows, ["importance", "age", "heat", "total", "tier"]))
     for outcome in outcomes:
         hot = ", ".join(score.symbol for score in outcome.hot_symbols)
         output.note(f"{outcome.dataset}: {outcome.heat}{f'; hot symbols: {hot}' if hot else ''}")

@@ -8,7 +8,7 @@ import typer
 
 from tiering.cli import output
 from tiering.cli.common import Json, OneDataset, parse_unit
-from tiering.context import opened, select_datasets
+from tiering.context import open_current_stores, select_datasets
 
 results_app = typer.Typer(help="List and print the validation results of checkpoints.", no_args_is_help=True)
 
@@ -30,17 +30,20 @@ def list_results(
     from tiering.settings import load_settings
     from tiering.stores.ledger import validations
 
-    with opened() as stores:
+    with open_current_stores() as stores:
         select_datasets(stores.policies, dataset)
         with stores.warm.transaction("list", "validation results", read_only=True) as connection:
-            listed = validations.list_results(connection, dataset, only_failed=failed, limit=limit)
+            records = validations.list_results(connection, dataset, only_failed=failed, limit=limit)
     settings = load_settings()
-    heads = ["unit", "transition", "outcome", "expectations", "failures", "checked at"]
-    rows = [(r.unit, r.transition, r.outcome, r.expectations, r.failures, r.checked_at) for r in listed]
-    index = validation_results.link(settings)
-    document = {"results": [validation_results.describe(settings, record) for record in listed], "data_docs": index}
-    output.emit(document, as_json, output.Table("validation results", heads, rows, ["expectations", "checked at"]))
-    if listed and not as_json:
+    headers = ["unit", "transition", "outcome", "expectations", "failures", "checked at"]
+    rows = [(r.unit, r.transition, r.outcome, r.expectations, r.failures, r.checked_at) for r in records]
+    index = validation_results.data_docs_url(settings)
+    document = {
+        "results": [validation_results.describe_result(settings, record) for record in records],
+        "data_docs": index,
+    }
+    output.emit(document, as_json, output.Table("validation results", headers, rows, ["expectations", "checked at"]))
+    if records and not as_json:
         output.note(f"Data Docs: {index}" if index else validation_results.NO_LINK)
 
 
@@ -61,8 +64,8 @@ def show_result(
     """
     from tiering.lifecycle.integrity import validation_results
 
-    with opened() as stores:
-        stored = validation_results.read(stores.warm, parse_unit(stores, unit).name, transition)
-    output.emit_text(stored.validation, as_json, validation_results.to_text(stored.validation))
-    if stored.samples in ("removed", "withheld"):
-        output.note(f"Sample rows and observed values were {stored.samples} (docs/guides/checkpoints.md).")
+    with open_current_stores() as stores:
+        result = validation_results.read_result(stores.warm, parse_unit(stores, unit).name, transition)
+    output.emit_text(result.validation, as_json, validation_results.to_text(result.validation))
+    if result.samples in ("removed", "withheld"):
+        output.note(f"Sample rows and observed values were {result.samples} (docs/guides/checkpoints.md).")

@@ -11,8 +11,8 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Json, actor, instant, parse_unit
-from tiering.context import opened, select_datasets
+from tiering.cli.common import At, Json, actor, parse_time_option, parse_unit
+from tiering.context import open_current_stores, select_datasets
 from tiering.model import Transition
 from tiering.model.text import plural
 
@@ -53,102 +53,116 @@ def undo(
     from tiering.lifecycle.integrity import marks
     from tiering.lifecycle.undo import undo_requests
 
-    now, first, is_unit = instant(at), None if since is None else instant(since, "--since"), "/" in (subject or "")
-    is_many = expired or since is not None
-    if is_many and (not subject or is_unit):
+    now, since_at, is_unit = (
+        parse_time_option(at),
+        None if since is None else parse_time_option(since, "--since"),
+        "/" in (subject or ""),
+    )
+    is_bulk = expired or since is not None
+    if is_bulk and (not subject or is_unit):
         raise typer.BadParameter("needs the name of a dataset", param_hint="--expired, --since")
 
-    is_many = is_many or delete is not None
+    is_bulk = is_bulk or delete is not None
 
-    def is_chosen(one: UndoableMove) -> bool:
-        is_of_kind = (not expired or one.transition is Transition.EXPIRE) and delete in (None, one.delete)
-        return is_of_kind and (not first or one.moved_at >= first)
+    def is_chosen(move: UndoableMove) -> bool:
+        is_of_kind = (not expired or move.transition is Transition.EXPIRE) and delete in (None, move.delete)
+        return is_of_kind and (not since_at or move.moved_at >= since_at)
 
-    is_done, cancelled = (is_unit or is_many) and not dry_run, 0
-    with opened() as stores:
+    is_applied, cancelled = (is_unit or is_bulk) and not dry_run, 0
+    with open_current_stores() as stores:
         unit = parse_unit(stores, subject) if subject and is_unit else None
         datasets = select_datasets(stores.policies, unit.dataset if unit else subject)
         begin = unit.begin if unit else None
-        units = [one for dataset in datasets for one in _list(stores, dataset, now, begin) if is_chosen(one)]
+        units = [
+            move for dataset in datasets for move in _list_undoable(stores, dataset, now, begin) if is_chosen(move)
+        ]
         if delete is not None and not units:
             hint = "`tiering undo` lists what can be undone. Rows that the sweep has destroyed are only in backups."
             raise errors.NotFound("undo", f"delete {delete}", "the trash has no rows of it to give back", hint)
         if unit and not units:
-            raise undo_requests.why_not(stores, unit)
-        units = _latest(units) if is_unit or is_many else units
-        if is_done:
-            wanted, units = units, []
+            raise undo_requests.nothing_to_undo_error(stores, unit)
+        units = _latest_per_unit(units) if is_unit or is_bulk else units
+        if is_applied:
+            to_undo, units = units, []
             for dataset in reversed(datasets):  # children first: their rows return to the table with their parent's
-                own = [one for one in wanted if one.unit.startswith(f"{dataset.name}/")]
-                units += _undo(stores, dataset, own, is_chosen if first else None, now, reason)
+                own_moves = [move for move in to_undo if move.unit.startswith(f"{dataset.name}/")]
+                units += _undo_in_rounds(stores, dataset, own_moves, is_chosen if since_at else None, now, reason)
                 cancelled += undo_requests.cancel_expiries(stores, dataset, now, actor(), reason) if expired else 0
         else:
             marks.warn_if_diverged(stores)
-    title = "undone" if is_done else "would be undone" if is_unit or is_many else "can be undone"
-    document = {"now": now, "dry_run": not is_done, "units": units, "cancelled_expiries": cancelled}
-    output.emit(document, as_json, _table(title, [one for one in units if not (is_done and one.refusal)], is_done))
+    title = "undone" if is_applied else "would be undone" if is_unit or is_bulk else "can be undone"
+    document = {"now": now, "dry_run": not is_applied, "units": units, "cancelled_expiries": cancelled}
+    output.emit(
+        document,
+        as_json,
+        _moves_table(title, [move for move in units if not (is_applied and move.refusal)], is_applied),
+    )
     if cancelled:
         output.note(f"Cancelled {plural(cancelled, 'expiry', 'expiries')} that had not finished.")
-    if is_unit or is_many:
-        for text in _grouped(units, lambda one: one.warning):
+    if is_unit or is_bulk:
+        for text in _group_messages(units, lambda move: move.warning):
             output.note(f"WARNING: {text}")
-        output.exit_on_problems([f"Not undone: {text}" for text in _grouped(units, lambda one: one.refusal)])
+        output.exit_on_problems([f"Not undone: {text}" for text in _group_messages(units, lambda move: move.refusal)])
 
 
-def _list(stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None) -> list[UndoableMove]:
+def _list_undoable(
+    stores: Stores, dataset: Dataset, now: datetime, begin: datetime | None = None
+) -> list[UndoableMove]:
     """List the last move of each unit, and its deletes."""
     from tiering.deletion.undo import list_deletes
     from tiering.lifecycle.undo.undo_requests import list_undoable
 
-    both = [*list_undoable(stores, dataset, now, begin), *list_deletes(stores, dataset, begin)]
-    return sorted(both, key=lambda one: (one.begin, one.move_id))
+    moves = [*list_undoable(stores, dataset, now, begin), *list_deletes(stores, dataset, begin)]
+    return sorted(moves, key=lambda move: (move.begin, move.move_id))
 
 
-def _latest(listed: Iterable[UndoableMove]) -> list[UndoableMove]:
+def _latest_per_unit(moves: Iterable[UndoableMove]) -> list[UndoableMove]:
     """Keep the last entry of each unit."""
-    return list({one.unit: one for one in listed}.values())
+    return list({move.unit: move for move in moves}.values())
 
 
-def _undo(
+def _undo_in_rounds(
     stores: Stores,
     dataset: Dataset,
-    wanted: Sequence[UndoableMove],
-    goes_on: Callable[[UndoableMove], bool] | None,
+    to_undo: Sequence[UndoableMove],
+    should_undo: Callable[[UndoableMove], bool] | None,
     now: datetime,
     reason: str,
 ) -> list[UndoableMove]:
-    """Undo the moves, and then those before them that `goes_on` accepts."""
+    """Undo the moves, and then those before them that `should_undo` accepts."""
     from tiering.deletion.undo import undo_deletes
-    from tiering.lifecycle.undo.undo_requests import undo as undo_moves
+    from tiering.lifecycle.undo.undo_requests import undo_moves
 
     results: list[UndoableMove] = []
-    while wanted:
-        with output.progress(f"undo {dataset.name}", len(wanted)) as advance:
-            done = []
-            for undo_some, is_delete in ((undo_moves, False), (undo_deletes, True)):
-                if some := [one for one in wanted if (one.delete is not None) == is_delete]:
-                    done += undo_some(stores, dataset, some, now, actor(), reason, lambda unit: advance(1, unit))
-        results += done
-        returned = {one.begin for one in done if not one.refusal}
-        earlier = _latest(filter(goes_on, _list(stores, dataset, now))) if goes_on else []
-        wanted = [one for one in earlier if one.begin in returned]
+    while to_undo:
+        with output.progress(f"undo {dataset.name}", len(to_undo)) as advance:
+            outcomes = []
+            for undo_batch, is_delete in ((undo_moves, False), (undo_deletes, True)):
+                if batch := [move for move in to_undo if (move.delete is not None) == is_delete]:
+                    outcomes += undo_batch(stores, dataset, batch, now, actor(), reason, lambda unit: advance(1, unit))
+        results += outcomes
+        undone_begins = {move.begin for move in outcomes if not move.refusal}
+        earlier = _latest_per_unit(filter(should_undo, _list_undoable(stores, dataset, now))) if should_undo else []
+        to_undo = [move for move in earlier if move.begin in undone_begins]
     return results
 
 
-def _table(title: str, units: Sequence[UndoableMove], is_done: bool) -> output.Table:
-    heads = ["unit", "move", "moved at", "from", "to", "rows", "late rows" if is_done else "until"]
+def _moves_table(title: str, units: Sequence[UndoableMove], is_applied: bool) -> output.Table:
+    headers = ["unit", "move", "moved at", "from", "to", "rows", "late rows" if is_applied else "until"]
     rows = [
         (u.unit, f"delete {u.delete}" if u.delete else u.transition, u.moved_at, u.tier, u.returns_to, u.row_count,
-         u.late_count if is_done else u.until or "the hold is lifted")
+         u.late_count if is_applied else u.until or "the hold is lifted")
         for u in units
     ]  # fmt: skip
-    return output.Table(title, heads, rows, ["moved at"])
+    return output.Table(title, headers, rows, ["moved at"])
 
 
-def _grouped(units: Sequence[UndoableMove], text_of: Callable[[UndoableMove], str]) -> list[str]:
+def _group_messages(units: Sequence[UndoableMove], text_of: Callable[[UndoableMove], str]) -> list[str]:
     """Give each text once, with the first units that it applies to."""
     names: dict[str, list[str]] = defaultdict(list)
-    for one in filter(text_of, units):
-        names[text_of(one)].append(one.unit)
-    more = {text: f" and {len(of) - NAMED_MAX:,} more" if len(of) > NAMED_MAX else "" for text, of in names.items()}
-    return [f"{', '.join(of[:NAMED_MAX])}{more[text]}: {text}." for text, of in names.items()]
+    for move in filter(text_of, units):
+        names[text_of(move)].append(move.unit)
+    suffixes = {
+        text: f" and {len(group) - NAMED_MAX:,} more" if len(group) > NAMED_MAX else "" for text, group in names.items()
+    }
+    return [f"{', '.join(group[:NAMED_MAX])}{suffixes[text]}: {text}." for text, group in names.items()]

@@ -12,6 +12,6 @@ _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(uuid_representation=UuidRepr
 
 
 def raw_id(value: Any) -> bytes:
-    """Encode an `_id` as `bson.batches.ids` returns it: the type byte and the value."""
+    """Encode an `_id` as `bson.batches.document_ids` returns it: the type byte and the value."""
     document = bson.encode({"": value}, codec_options=_CODEC)
     return document[4:5] + document[6:-1]

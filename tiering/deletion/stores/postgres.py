@@ -14,11 +14,11 @@ from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.text import plural
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, names
-from tiering.stores.postgres.late_guard import pass_guard
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
+from tiering.stores.postgres.late_guard import bypass_guard
 from tiering.stores.postgres.late_rows import BEFORE_INSERT_ROW, without_triggers
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.transfer import copy_back
+from tiering.stores.postgres.rows.transfer import copy_rows_back
 
 KEYS, ROWS = "pg_temp.delete_keys", "pg_temp.delete_rows"
 
@@ -42,77 +42,79 @@ class UnitRows:
     def _format(self, template: str, **parts: str | sql.Composable) -> sql.Composed:
         """Fill in the parts that most statements share. A plain string is a table name."""
         dataset, key = self.dataset, self.dataset.key
-        dated = self.unit.begin < self.unit.end
-        same = key if dated else self.dataset.table_key or key  # the time may be NULL
-        shared: dict[str, str | sql.Composable] = {
+        is_dated = self.unit.begin < self.unit.end
+        match_columns = key if is_dated else self.dataset.table_key or key  # the time may be NULL
+        shared_parts: dict[str, str | sql.Composable] = {
             "hot": partitions.hot_parent(self.dataset),
             "sealed": partitions.sealed_parent(self.dataset.name),
             "keys": KEYS,
             "rows": ROWS,
-            "key": names(key),
-            "columns": names(self.columns),
-            "digest": sql.SQL("sha256(textsend(ROW({})::text))").format(names(self.columns, "r")),
+            "key": column_list(key),
+            "columns": column_list(self.columns),
+            "digest": sql.SQL("sha256(textsend(ROW({})::text))").format(column_list(self.columns, "r")),
             # Unqualified, so that it applies to the innermost table, where it prunes the partitions.
-            "within": partitions.within(self.unit, dataset)
-            if dated
-            else sql.SQL("({}) IS NOT TRUE").format(partitions.is_dated(dataset)),
-            "same": sql.SQL(" AND ").join(sql.SQL("o.{0} = r.{0}").format(sql.Identifier(name)) for name in same),
+            "within": partitions.unit_condition(self.unit, dataset)
+            if is_dated
+            else sql.SQL("({}) IS NOT TRUE").format(partitions.dated_condition(dataset)),
+            "same": sql.SQL(" AND ").join(
+                sql.SQL("o.{0} = r.{0}").format(sql.Identifier(name)) for name in match_columns
+            ),
         }
-        filled = {name: identifier(p) if isinstance(p, str) else p for name, p in (shared | parts).items()}
-        return sql.SQL(template).format(**filled)
+        all_parts = {name: identifier(p) if isinstance(p, str) else p for name, p in (shared_parts | parts).items()}
+        return sql.SQL(template).format(**all_parts)
 
-    def _in(self, table: str) -> sql.Composed:
+    def _key_in_condition(self, table: str) -> sql.Composed:
         return self._format("EXISTS (SELECT FROM {table} o WHERE {within} AND {same})", table=table)
 
-    def _is_hot(self) -> sql.Composed:
+    def _hot_key_condition(self) -> sql.Composed:
         """Return the condition that a hot, late or sealed row has the same key."""
         return self._format(
             """EXISTS (SELECT FROM (SELECT {key} FROM {hot} UNION ALL SELECT {key} FROM {sealed}) o
                        WHERE {within} AND {same})"""
         )
 
-    def create_keys(self, like: str) -> None:
+    def create_keys_table(self, like: str) -> None:
         """Create the temporary table KEYS, with the key columns of a table."""
         self._run("CREATE TEMP TABLE {keys} ON COMMIT DROP AS SELECT {key} FROM {like} WITH NO DATA", like=like)
 
     def load_keys(self, like: str, lines: Iterable[bytes]) -> None:
         """Create KEYS and fill it from lines in COPY's text format."""
-        self.create_keys(like)
+        self.create_keys_table(like)
         with self.connection.cursor() as cursor:
             cursor.copy_expert(
                 self._format("COPY {keys} FROM STDIN"), BytesIO(b"".join(line + b"\n" for line in lines))
             )
         self._run("ANALYZE {keys}")
 
-    def create_rows(self) -> None:
+    def create_rows_table(self) -> None:
         """Create the temporary table ROWS, with the hot table's columns."""
         self._run("CREATE TEMP TABLE {rows} ON COMMIT DROP AS SELECT {columns} FROM {hot} WITH NO DATA")
 
-    def digests(self) -> set[bytes]:
+    def hash_rows(self) -> set[bytes]:
         """Hash the hot, late and sealed rows that have one of the KEYS."""
         statement = self._format(
             """SELECT {digest} FROM {hot} r WHERE {within} AND {chosen}
                UNION ALL SELECT {digest} FROM {sealed} r WHERE {within} AND {chosen}""",
-            chosen=self._in(KEYS),
+            chosen=self._key_in_condition(KEYS),
         )
         return {bytes(digest) for (digest,) in fetch(self.connection, statement)}
 
-    def copy_chosen(self, table: str, into: str) -> int:
+    def copy_selected_rows(self, table: str, into: str) -> int:
         """Copy a table's rows that have one of the KEYS; return how many."""
         statement = "INSERT INTO {into} ({columns}) SELECT {columns} FROM {table} r WHERE {chosen}"
-        return self._run(statement, table=table, into=into, chosen=self._in(KEYS))
+        return self._run(statement, table=table, into=into, chosen=self._key_in_condition(KEYS))
 
-    def leave_out(self, stage: str, gone: str) -> None:
+    def remove_from_stage(self, stage: str, deleted_table: str) -> None:
         """Remove the rows from a stage table whose keys another table has."""
-        self._run("DELETE FROM {stage} r USING {gone} o WHERE {same}", stage=stage, gone=gone)
+        self._run("DELETE FROM {stage} r USING {gone} o WHERE {same}", stage=stage, gone=deleted_table)
         self._run("ANALYZE {stage}", stage=stage)
 
-    def keep_unhidden(self, trash: str) -> int:
+    def trash_visible_rows(self, trash: str) -> int:
         """Add those of ROWS to the trash table that no hot row hides; return how many."""
-        self._run("DELETE FROM {rows} r WHERE {hidden}", hidden=self._is_hot())
-        return self._keep(trash)
+        self._run("DELETE FROM {rows} r WHERE {hidden}", hidden=self._hot_key_condition())
+        return self._copy_to_trash(trash)
 
-    def _keep(self, trash: str) -> int:
+    def _copy_to_trash(self, trash: str) -> int:
         self._run("CREATE TABLE IF NOT EXISTS {trash} AS TABLE {rows} WITH NO DATA", trash=trash)
         # Without it, a publication FOR ALL TABLES forbids DELETE, also that of an erasure.
         self._run("ALTER TABLE {trash} REPLICA IDENTITY FULL", trash=trash)
@@ -124,26 +126,28 @@ class UnitRows:
 
         Those that readers saw are added to the trash table, and their number is returned.
         """
-        self.create_rows()
+        self.create_rows_table()
         self._run("CREATE TEMP TABLE delete_digests (digest bytea) ON COMMIT DROP")
         execute(self.connection, "INSERT INTO delete_digests SELECT unnest(%s::bytea[])", (list(digests),))
         execute(self.connection, "ANALYZE delete_digests")
-        pass_guard(self.connection)
-        chosen = self._format("{within} AND {has} AND {digest} IN (TABLE pg_temp.delete_digests)", has=self._in(KEYS))
-        take = """WITH taken AS (DELETE FROM {table} r WHERE {chosen} RETURNING {columns})
+        bypass_guard(self.connection)
+        condition = self._format(
+            "{within} AND {has} AND {digest} IN (TABLE pg_temp.delete_digests)", has=self._key_in_condition(KEYS)
+        )
+        statement = """WITH taken AS (DELETE FROM {table} r WHERE {chosen} RETURNING {columns})
                   INSERT INTO {rows} SELECT * FROM taken r WHERE {is_seen}"""
         hot, sealed = self.dataset.hot_table, self.sealed_table()
         if sealed:
-            partitions.fence(self.connection, sealed)  # an interrupted seal by rows has not done so yet
+            partitions.block_writes(self.connection, sealed)  # an interrupted seal by rows has not done so yet
             execute_format(self.connection, "ALTER TABLE {} DISABLE TRIGGER sealed_rows", sealed)
-            self._run(take, table=sealed, chosen=chosen, is_seen=sql.SQL("NOT ") + self._in(hot))
+            self._run(statement, table=sealed, chosen=condition, is_seen=sql.SQL("NOT ") + self._key_in_condition(hot))
             execute_format(self.connection, "ALTER TABLE {} ENABLE TRIGGER sealed_rows", sealed)
-        self._run(take, table=hot, chosen=chosen, is_seen=sql.SQL("true"))
-        return self._keep(trash)
+        self._run(statement, table=hot, chosen=condition, is_seen=sql.SQL("true"))
+        return self._copy_to_trash(trash)
 
     def sealed_table(self) -> str | None:
         """Return the name of the unit's sealed partition, if it has one."""
-        partition = partitions.find(
+        partition = partitions.find_partition(
             self.connection, self.dataset, partitions.sealed_parent(self.dataset.name), self.unit
         )
         return partition.name if partition else None
@@ -152,41 +156,45 @@ class UnitRows:
         """Return whether the hot table has a row of the unit."""
         return bool(fetch_value(self.connection, self._format("SELECT EXISTS (SELECT FROM {hot} WHERE {within})")))
 
-    def insert_absent(self, trash: str, sources: Mapping[str, str], initial: Mapping[str, str | None]) -> int:
+    def insert_absent(self, trash: str, sources: Mapping[str, str], defaults: Mapping[str, str | None]) -> int:
         """Insert a trash table's rows into the hot table, except for KEYS and the keys that it has; return how many.
 
-        `sources` and `initial` are as for `adopt.return_rows`. Triggers that could change the rows do not fire.
+        `sources` and `defaults` are as for `adopt.return_rows`. Triggers that could change the rows do not fire.
 
         Raises:
             PermanentError: a row conflicts with one that has another key.
         """
-        generated = partitions.generated_kinds(self.connection, partitions.hot_parent(self.dataset))
-        values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in initial.items()}
+        generated_kinds = partitions.generated_kinds(self.connection, partitions.hot_parent(self.dataset))
+        values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in defaults.items()}
         values |= {name: sql.Identifier("r", name) for name in sources}
-        filled = [name for name in values if not generated[name]]
-        renamed = [sql.SQL("{} AS {}").format(*map(sql.Identifier, (old, new))) for new, old in sources.items()]
-        absent = self._format(
+        columns = [name for name in values if not generated_kinds[name]]
+        aliases = [sql.SQL("{} AS {}").format(*map(sql.Identifier, (old, new))) for new, old in sources.items()]
+        absent_rows = self._format(
             "(SELECT {renamed} FROM {trash}) r WHERE NOT {is_stored} AND NOT {is_hot}",
-            renamed=sql.SQL(", ").join(renamed), trash=trash, is_stored=self._in(KEYS), is_hot=self._is_hot(),
+            renamed=sql.SQL(", ").join(aliases), trash=trash, is_stored=self._key_in_condition(KEYS), is_hot=self._hot_key_condition(),
         )  # fmt: skip
-        pass_guard(self.connection)
+        bypass_guard(self.connection)
         self._run("ANALYZE {keys}")
         if moves_by_rows(self.connection, self.dataset):
-            return copy_back(self.connection, absent, self.dataset, {name: name for name in sources}, initial)
-        with ExitStack() as disabled:
-            for part in partitions.partitions(self.connection, self.dataset, partitions.hot_parent(self.dataset)):
+            return copy_rows_back(
+                self.connection, absent_rows, self.dataset, {name: name for name in sources}, defaults
+            )
+        with ExitStack() as stack:
+            for part in partitions.list_partitions(self.connection, self.dataset, partitions.hot_parent(self.dataset)):
                 if not (part.is_bounded and part.begin and part.end) or (
                     part.begin < self.unit.end and self.unit.begin < part.end
                 ):
-                    disabled.enter_context(without_triggers(self.connection, part.name, BEFORE_INSERT_ROW))
+                    stack.enter_context(without_triggers(self.connection, part.name, BEFORE_INSERT_ROW))
             count = self._run(
                 """INSERT INTO {hot} ({filled}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {absent}
                    ON CONFLICT DO NOTHING""",
-                filled=names(filled), values=sql.SQL(", ").join(values[name] for name in filled), absent=absent,
+                filled=column_list(columns), values=sql.SQL(", ").join(values[name] for name in columns), absent=absent_rows,
             )  # fmt: skip
             execute(self.connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid enabling a trigger
-        if left := fetch_value(self.connection, self._format("SELECT count(*) FROM {absent}", absent=absent)):
-            cause = f"{plural(left, 'row')} of {trash} would violate a unique or exclusion constraint"
+        if refused_count := fetch_value(
+            self.connection, self._format("SELECT count(*) FROM {absent}", absent=absent_rows)
+        ):
+            cause = f"{plural(refused_count, 'row')} of {trash} would violate a unique or exclusion constraint"
             hint = "No row of this unit was given back. Change or delete the conflicting rows, and undo again."
             raise errors.PermanentError("undo", self.unit.name, cause, hint)
         return count

@@ -33,7 +33,7 @@ INSTALLED_LOCK = "tiering-lock.json"
 PROGRAMS = ("postgres", "initdb", "redis-server", "mongod")
 OPTIONAL_PACKAGES = {"redis-server": "redis-server", "mongod": "mongodb"}
 """The programs that an installation may be without, and their packages. They are added when they are needed."""
-ELSEWHERE = "Set TIERING_SERVERS_DIR to a writable directory with 1.5 GB of free space."
+OTHER_DIRECTORY_HINT = "Set TIERING_SERVERS_DIR to a writable directory with 1.5 GB of free space."
 
 
 def find_installed(program: str = "", settings: ServerSettings | None = None) -> Path | None:
@@ -52,15 +52,15 @@ def list_caches(settings: ServerSettings) -> list[Path]:
     """
     if settings.servers_dir is not None:
         return [Path(os.path.realpath(os.path.expanduser(settings.servers_dir)))]
-    homes = [settings.xdg_cache_home or "", os.path.expanduser("~/.cache")]
-    bases = [*[home for home in homes if os.path.isabs(home)][:1], Path(sys.prefix, "share")]
+    cache_dirs = [settings.xdg_cache_home or "", os.path.expanduser("~/.cache")]
+    bases = [*[path for path in cache_dirs if os.path.isabs(path)][:1], Path(sys.prefix, "share")]
     return [Path(os.path.realpath(Path(base, "tiering", "servers"))) for base in bases]
 
 
 def find_prefix(settings: ServerSettings, lock: PackageLock) -> Path | None:
     """Find the directory that a lock was installed in, even if it is damaged. A complete one is preferred."""
-    found = [cache / lock.digest for cache in list_caches(settings) if os.path.isdir(cache / lock.digest)]
-    return max(found, key=lambda one: (is_complete(one), is_complete(one, OPTIONAL_PACKAGES)), default=None)
+    prefixes = [cache / lock.digest for cache in list_caches(settings) if os.path.isdir(cache / lock.digest)]
+    return max(prefixes, key=lambda prefix: (is_complete(prefix), is_complete(prefix, OPTIONAL_PACKAGES)), default=None)
 
 
 def is_complete(prefix: Path, without: Collection[str] = ()) -> bool:
@@ -69,10 +69,12 @@ def is_complete(prefix: Path, without: Collection[str] = ()) -> bool:
     return all(os.path.exists(prefix / name) for name in names)
 
 
-def find_absent(prefix: Path) -> set[str]:
+def find_absent_programs(prefix: Path) -> set[str]:
     """Return the optional programs that were never installed in a directory."""
-    listed = read_manifest(prefix)
-    return {name for name in OPTIONAL_PACKAGES if f"bin/{name}" not in listed and not (prefix / "bin" / name).exists()}
+    manifest = read_manifest(prefix)
+    return {
+        name for name in OPTIONAL_PACKAGES if f"bin/{name}" not in manifest and not (prefix / "bin" / name).exists()
+    }
 
 
 def choose_cache(settings: ServerSettings) -> Path:
@@ -89,11 +91,11 @@ def choose_cache(settings: ServerSettings) -> Path:
             return cache
         except OSError as exc:
             failures.append(f"{cache} ({exc.strerror})")
-    raise StackError("install", "servers", f"cannot write to {' or '.join(failures)}", ELSEWHERE)
+    raise StackError("install", "servers", f"cannot write to {' or '.join(failures)}", OTHER_DIRECTORY_HINT)
 
 
 @contextmanager
-def locked(directory: Path, on_wait: Callable[[], None]) -> Iterator[int]:
+def lock_directory(directory: Path, on_wait: Callable[[], None]) -> Iterator[int]:
     """Exclude other threads and processes from a directory; yield the descriptor that holds the file lock."""
     with (directory / "install.lock").open("a") as file:
         try:
@@ -126,10 +128,10 @@ def find_damage(prefix: Path) -> list[str]:
     """List the installed files that are missing or differ from the manifest."""
     if not (manifest := read_manifest(prefix)):
         return [MANIFEST]
-    return [name for name, digest in manifest.items() if not matches(prefix / name, digest)]
+    return [name for name, digest in manifest.items() if not matches_fingerprint(prefix / name, digest)]
 
 
-def matches(path: Path, digest: str) -> bool:
+def matches_fingerprint(path: Path, digest: str) -> bool:
     """Check that a file can be read and has this fingerprint."""
     try:
         return fingerprint(path) == digest

@@ -20,7 +20,7 @@ from tiering.embedded.install.lock import OPTIONAL_SPECS, SPECS, PackageLock
 from tiering.settings import ServerSettings
 
 CAUSE_CHARACTERS_MAX = 400
-OTHER_SOURCE = (
+OTHER_SOURCE_HINT = (
     "Set TIERING_SERVERS_MIRROR to a reachable mirror of conda-forge, or TIERING_SERVERS_ARCHIVES to a folder "
     "made with `tiering servers install --download-to DIR`."
 )
@@ -46,7 +46,7 @@ def require_rattler() -> None:
 def channel_url(settings: ServerSettings) -> str:
     """Return the URL of the configured mirror, or else of conda-forge. It may contain a password."""
     mirror = settings.servers_mirror
-    return (mirror.get_secret_value() if mirror else _run("address")).rstrip("/")
+    return (mirror.get_secret_value() if mirror else _run_rattler("address")).rstrip("/")
 
 
 def solve(settings: ServerSettings, platform: str) -> PackageLock:
@@ -59,23 +59,23 @@ def solve(settings: ServerSettings, platform: str) -> PackageLock:
     with tempfile.TemporaryDirectory(prefix="tiering-solve-") as cache:
         request = {"platform": platform, "specs": SPECS, "optional": OPTIONAL_SPECS, "cache": cache, "timeout": timeout}
         try:
-            return PackageLock.parse(_run("solve", (), url=url, **request))
+            return PackageLock.parse(_run_rattler("solve", (), url=url, **request))
         except StackError as exc:
-            raise Unavailable("solve", f"{'; '.join(SPECS)} for {platform}", exc.cause, OTHER_SOURCE) from None
+            raise Unavailable("solve", f"{'; '.join(SPECS)} for {platform}", exc.cause, OTHER_SOURCE_HINT) from None
 
 
-def link(lock: PackageLock, archives: Path, target: Path, prefix: Path, held: int) -> None:
+def unpack_packages(lock: PackageLock, archives: Path, target: Path, prefix: Path, lock_fd: int) -> None:
     """Unpack verified archives into `target`, which the caller then renames to `prefix`.
 
-    The child inherits the file lock `held`: if the caller is killed, the next installer waits for the child.
+    The child inherits the file lock `lock_fd`: if the caller is killed, the next installer waits for the child.
     """
-    places = {"archives": archives, "target": target, "prefix": prefix, "cache": target.with_name("unpacked")}
-    _run("link", [held], packages=[asdict(package) for package in lock.packages], **places)
+    paths = {"archives": archives, "target": target, "prefix": prefix, "cache": target.with_name("unpacked")}
+    _run_rattler("link", [lock_fd], packages=[asdict(package) for package in lock.packages], **paths)
 
 
-def _run(action: str, descriptors: Sequence[int] = (), **request: Any) -> Any:
+def _run_rattler(action: str, descriptors: Sequence[int] = (), **request: Any) -> Any:
     require_rattler()
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-P", str(Path(__file__).with_name("child.py")), action],
         input=json.dumps(request, default=str),
         capture_output=True,
@@ -84,10 +84,10 @@ def _run(action: str, descriptors: Sequence[int] = (), **request: Any) -> Any:
         pass_fds=descriptors,
         check=False,
     )
-    if done.returncode == 0:
-        return json.loads(done.stdout)
-    message = re.split(r"^[\w.]+(?:Error|Exception): ", done.stderr, flags=re.MULTILINE)[-1]
+    if result.returncode == 0:
+        return json.loads(result.stdout)
+    message = re.split(r"^[\w.]+(?:Error|Exception): ", result.stderr, flags=re.MULTILINE)[-1]
     # A mirror's URL may contain a password or a token.
     cause = " ".join(re.sub(r"https?://\S+", "the channel", message).split())[-CAUSE_CHARACTERS_MAX:]
     hint = "Check the free disk space in the cache (TIERING_SERVERS_DIR), then run `tiering servers install`."
-    raise StackError("install", "servers", cause or f"py-rattler ended with status {done.returncode}", hint)
+    raise StackError("install", "servers", cause or f"py-rattler ended with status {result.returncode}", hint)

@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 
 from tiering.embedded.errors import NotOnMirror, StackError, Unavailable
-from tiering.embedded.install.conda import OTHER_SOURCE
+from tiering.embedded.install.conda import OTHER_SOURCE_HINT
 from tiering.embedded.install.lock import LockedPackage
 
 CONNECTIONS = 4
@@ -26,8 +26,8 @@ def is_intact(package: LockedPackage, file: Path) -> bool:
     """Check that a file exists and is the package's archive."""
     if not file.is_file() or file.stat().st_size != package.size:
         return False
-    with file.open("rb") as opened:
-        return hashlib.file_digest(opened, "sha256").hexdigest() == package.sha256
+    with file.open("rb") as stream:
+        return hashlib.file_digest(stream, "sha256").hexdigest() == package.sha256
 
 
 def download(
@@ -70,11 +70,11 @@ class _DownloadMeter:
     def update(self, package: LockedPackage, size: int) -> None:
         with self._lock:
             self._sizes[package.file] = min(size, package.size)
-            done = sum(self._sizes.values())
-            if (step := done * self._steps // self._total_bytes) > self._reported:
+            done_bytes = sum(self._sizes.values())
+            if (step := done_bytes * self._steps // self._total_bytes) > self._reported:
                 self._reported = step
                 bar = f"[{'#' * step:-<{BAR_WIDTH}}] " if self._is_terminal else ""
-                self._report(f"{bar}downloaded {done / 1e6:.0f} of {self._total_bytes / 1e6:.0f} MB")
+                self._report(f"{bar}downloaded {done_bytes / 1e6:.0f} of {self._total_bytes / 1e6:.0f} MB")
 
 
 class _ChannelTransfer:
@@ -90,7 +90,7 @@ class _ChannelTransfer:
     def fetch(self, package: LockedPackage) -> None:
         part = self._folder / f"{package.archive}.part"
         for _ in range(2):  # the damage may be in the part that an earlier run left
-            self._complete(package, part)
+            self._download_remainder(package, part)
             if self.cancelled.is_set():
                 return
             if is_intact(package, part):
@@ -98,19 +98,19 @@ class _ChannelTransfer:
                 return
             part.unlink()
         cause = f"{self._host} sent a file whose SHA-256 is not the one in the lock"
-        raise StackError("download", package.archive, cause, OTHER_SOURCE)
+        raise StackError("download", package.archive, cause, OTHER_SOURCE_HINT)
 
-    def _complete(self, package: LockedPackage, part: Path) -> None:
+    def _download_remainder(self, package: LockedPackage, part: Path) -> None:
         """Request the rest of a file again and again, for as long as it grows."""
         part.touch()
-        failures, longest = 0, part.stat().st_size
+        failures, size_max = 0, part.stat().st_size
         while part.stat().st_size < package.size and not self.cancelled.is_set():
             if not (cause := self._request(package, part)):
                 return
-            failures = 0 if part.stat().st_size > longest else failures + 1
-            longest = max(longest, part.stat().st_size)
+            failures = 0 if part.stat().st_size > size_max else failures + 1
+            size_max = max(size_max, part.stat().st_size)
             if failures == ATTEMPTS_WITHOUT_PROGRESS:
-                raise Unavailable("download", package.archive, cause, f"Run the command again. {OTHER_SOURCE}")
+                raise Unavailable("download", package.archive, cause, f"Run the command again. {OTHER_SOURCE_HINT}")
             self.cancelled.wait(RETRY_SECONDS * failures)
 
     def _request(self, package: LockedPackage, part: Path) -> str:
@@ -120,7 +120,7 @@ class _ChannelTransfer:
         try:
             with self._client.stream("GET", f"{self._url}/{package.file}", headers=headers, auth=self._auth) as reply:
                 if reply.status_code in (404, 410):
-                    raise NotOnMirror("download", package.archive, f"{self._host} does not have it", OTHER_SOURCE)
+                    raise NotOnMirror("download", package.archive, f"{self._host} does not have it", OTHER_SOURCE_HINT)
                 if reply.status_code == 416:  # its file is shorter than ours: the hash check rejects it
                     return ""
                 if not reply.is_success:

@@ -52,9 +52,11 @@ def install(report: Report, without: Collection[str] = ()) -> Path:
         conda.require_rattler()
         machine.check_system(lock)
         prefix = prefix or cache.choose_cache(settings) / lock.digest
-        with _changing(prefix.parent, report) as held:
+        with _lock_for_changes(prefix.parent, report) as lock_fd:
             if not cache.is_complete(prefix, without):
-                _build(settings, lock, prefix, cache.find_absent(prefix) & set(without), held, report)
+                _build_installation(
+                    settings, lock, prefix, cache.find_absent_programs(prefix) & set(without), lock_fd, report
+                )
     return prefix / "bin"
 
 
@@ -69,11 +71,13 @@ def verify(report: Report, repair: bool = False) -> InstallationCheck:
     if (prefix := cache.find_prefix(settings, lock)) is None:
         raise StackError("verify", "servers", "they are not installed", "Run `tiering servers install`.")
     report(PROGRESS, f"verifying {prefix}")
-    damaged = cache.find_damage(prefix)
-    if damaged and repair:
-        with _changing(prefix.parent, report) as held:
-            _build(settings, lock, prefix, cache.find_absent(prefix), held, report)
-    return InstallationCheck(prefix, len(cache.read_manifest(prefix)), damaged, repaired=bool(damaged) and repair)
+    damaged_files = cache.find_damage(prefix)
+    if damaged_files and repair:
+        with _lock_for_changes(prefix.parent, report) as lock_fd:
+            _build_installation(settings, lock, prefix, cache.find_absent_programs(prefix), lock_fd, report)
+    return InstallationCheck(
+        prefix, len(cache.read_manifest(prefix)), damaged_files, repaired=bool(damaged_files) and repair
+    )
 
 
 def download_to(folder: Path, report: Report) -> PackageLock:
@@ -84,9 +88,9 @@ def download_to(folder: Path, report: Report) -> PackageLock:
     """
     settings = load_server_settings()
     lock = _require_lock(settings)
-    with _changing(folder, report, "Choose a writable folder with enough free space."):
-        report(NOTICE, f"downloading {_describe(lock)} to {folder}: {lock.size / 1e6:.0f} MB")
-        lock = _fetch(settings, lock, folder, report)
+    with _lock_for_changes(folder, report, "Choose a writable folder with enough free space."):
+        report(NOTICE, f"downloading {_describe_servers(lock)} to {folder}: {lock.size / 1e6:.0f} MB")
+        lock = _fetch_archives(settings, lock, folder, report)
         (folder / FOLDER_LOCK).write_text(lock.text())
     return lock
 
@@ -99,91 +103,97 @@ def _require_lock(settings: ServerSettings) -> PackageLock:
 
 
 @contextmanager
-def _changing(directory: Path, report: Report, hint: str = cache.ELSEWHERE) -> Iterator[int]:
+def _lock_for_changes(directory: Path, report: Report, hint: str = cache.OTHER_DIRECTORY_HINT) -> Iterator[int]:
     """Hold a directory's file lock, and turn failures of the file system into our error."""
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        with cache.locked(directory, partial(report, PROGRESS, "waiting for another installation")) as held:
-            yield held
+        with cache.lock_directory(directory, partial(report, PROGRESS, "waiting for another installation")) as lock_fd:
+            yield lock_fd
     except OSError as exc:
         is_full = exc.errno in (errno.ENOSPC, errno.EDQUOT)
         cause = f"{exc.filename or directory}: {exc.strerror or exc}"
         raise StackError("install", "servers", cause, f"Free some disk space. Or: {hint}" if is_full else hint) from exc
 
 
-def _build(
-    settings: ServerSettings, lock: PackageLock, prefix: Path, without: set[str], held: int, report: Report
+def _build_installation(
+    settings: ServerSettings, lock: PackageLock, prefix: Path, without: set[str], lock_fd: int, report: Report
 ) -> None:
     """Build the installation in the staging directory, then put it in place or update the existing one from it."""
     staging, archives = prefix.with_name("staging"), settings.servers_archives or prefix.with_name("archives")
     shutil.rmtree(staging, ignore_errors=True)
-    if cache.matches(prefix / cache.INSTALLED_LOCK, cache.read_manifest(prefix).get(cache.INSTALLED_LOCK, "")):
+    if cache.matches_fingerprint(
+        prefix / cache.INSTALLED_LOCK, cache.read_manifest(prefix).get(cache.INSTALLED_LOCK, "")
+    ):
         lock = read_lock(prefix / cache.INSTALLED_LOCK)  # a repair keeps the versions
     machine.check_prefix(prefix)
-    wanted = _leave_out(lock, without)
-    machine.check_space(prefix.parent, wanted.size * (machine.UNPACKED_RATIO + 1))
-    if not prefix.exists() or cache.find_absent(prefix) - without:
-        megabytes = wanted.size / 1e6
+    selection = _without_programs(lock, without)
+    machine.check_space(prefix.parent, selection.size * (machine.UNPACKED_RATIO + 1))
+    if not prefix.exists() or cache.find_absent_programs(prefix) - without:
+        megabytes = selection.size / 1e6
         sizes = f"{megabytes:.0f} MB of archives, about {megabytes * machine.UNPACKED_RATIO:.0f} MB on disk"
-        report(NOTICE, f"installing {_describe(wanted)} from conda-forge into {prefix}: {sizes}")
+        report(NOTICE, f"installing {_describe_servers(selection)} from conda-forge into {prefix}: {sizes}")
     if settings.servers_archives:
         lock = _check_offline(lock, archives, report)
     else:
         archives.mkdir(exist_ok=True)
-        lock = _fetch(settings, lock, archives, report, without)
+        lock = _fetch_archives(settings, lock, archives, report, without)
     report(PROGRESS, "unpacking")
-    built = staging / "prefix"
+    build_dir = staging / "prefix"
     try:
-        built.mkdir(parents=True)
-        conda.link(_leave_out(lock, without), archives.expanduser().absolute(), built, prefix, held)
-        (built / cache.INSTALLED_LOCK).write_text(lock.text())
-        cache.write_manifest(built)
-        if not cache.is_complete(built, without):
+        build_dir.mkdir(parents=True)
+        conda.unpack_packages(
+            _without_programs(lock, without), archives.expanduser().absolute(), build_dir, prefix, lock_fd
+        )
+        (build_dir / cache.INSTALLED_LOCK).write_text(lock.text())
+        cache.write_manifest(build_dir)
+        if not cache.is_complete(build_dir, without):
             cause = f"the lock's packages do not contain all of {', '.join(cache.PROGRAMS)}"
             raise StackError("install", "servers", cause, "Create a lock with `tiering servers lock`.")
-        _put_in_place(built, prefix)
+        _put_in_place(build_dir, prefix)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
     report(PROGRESS, "installed")
 
 
-def _leave_out(lock: PackageLock, programs: Collection[str]) -> PackageLock:
+def _without_programs(lock: PackageLock, programs: Collection[str]) -> PackageLock:
     names = {cache.OPTIONAL_PACKAGES[program] for program in programs}
     return replace(lock, packages=tuple(package for package in lock.packages if package.name not in names))
 
 
-def _put_in_place(built: Path, prefix: Path) -> None:
+def _put_in_place(build_dir: Path, prefix: Path) -> None:
     """Rename a new installation. In an existing one, replace each differing file, so that running servers go on."""
     if not prefix.exists():
-        built.rename(prefix)
+        build_dir.rename(prefix)
         return
-    differing = [
-        name for name, digest in cache.read_manifest(built).items() if not cache.matches(prefix / name, digest)
+    changed_files = [
+        name
+        for name, digest in cache.read_manifest(build_dir).items()
+        if not cache.matches_fingerprint(prefix / name, digest)
     ]
     (prefix / cache.MANIFEST).unlink(missing_ok=True)
-    for name in (*differing, cache.MANIFEST):
+    for name in (*changed_files, cache.MANIFEST):
         (prefix / name).parent.mkdir(parents=True, exist_ok=True)
-        os.replace(built / name, prefix / name)
+        os.replace(build_dir / name, prefix / name)
 
 
-def _fetch(
+def _fetch_archives(
     settings: ServerSettings, lock: PackageLock, folder: Path, report: Report, without: Collection[str] = ()
 ) -> PackageLock:
     """Download what the folder lacks; return the lock, or its substitute if the channel lacks a locked file."""
     from tiering.embedded.install.download import download, is_intact
 
-    def fetch_missing(wanted: PackageLock) -> None:
-        if missing := [package for package in wanted.packages if not is_intact(package, folder / package.archive)]:
+    def fetch_missing(selection: PackageLock) -> None:
+        if packages := [package for package in selection.packages if not is_intact(package, folder / package.archive)]:
             url = conda.channel_url(settings)
-            download(missing, url, folder, settings.servers_timeout_seconds, partial(report, PROGRESS))
+            download(packages, url, folder, settings.servers_timeout_seconds, partial(report, PROGRESS))
 
     try:
-        fetch_missing(_leave_out(lock, without))
+        fetch_missing(_without_programs(lock, without))
     except NotOnMirror as exc:
         report(NOTICE, f"{exc.subject}: {exc.cause}; solving within the same major versions")
         lock = conda.solve(settings, lock.platform)
-        report(NOTICE, f"using {_describe(lock)} instead of the locked packages, with the channel's own hashes")
-        fetch_missing(_leave_out(lock, without))
+        report(NOTICE, f"using {_describe_servers(lock)} instead of the locked packages, with the channel's own hashes")
+        fetch_missing(_without_programs(lock, without))
     return lock
 
 
@@ -196,7 +206,7 @@ def _check_offline(lock: PackageLock, folder: Path, report: Report) -> PackageLo
         substitute = read_lock(folder / FOLDER_LOCK)
         if substitute != lock:
             machine.check_system(lock := substitute)
-            report(NOTICE, f"{folder} holds other packages than the lock: using {_describe(lock)}")
+            report(NOTICE, f"{folder} holds other packages than the lock: using {_describe_servers(lock)}")
     for package in lock.packages:
         if not is_intact(package, file := folder / package.archive):
             hint = (
@@ -206,5 +216,5 @@ def _check_offline(lock: PackageLock, folder: Path, report: Report) -> PackageLo
     return lock
 
 
-def _describe(lock: PackageLock) -> str:
+def _describe_servers(lock: PackageLock) -> str:
     return ", ".join(f"{package.name} {package.version} (licence: {package.license})" for package in lock.servers)

@@ -65,7 +65,9 @@ class PackageLock:
     @classmethod
     def parse(cls, document: dict[str, Any]) -> PackageLock:
         """Build a lock from its JSON document."""
-        return cls(document["platform"], document["glibc"], tuple(LockedPackage(**one) for one in document["packages"]))
+        return cls(
+            document["platform"], document["glibc"], tuple(LockedPackage(**entry) for entry in document["packages"])
+        )
 
     @property
     def digest(self) -> str:
@@ -97,10 +99,10 @@ def current_platform() -> str:
 
 def find_lock(settings: ServerSettings) -> PackageLock | None:
     """Read the configured lock, or else the one shipped for this platform; None if there is neither."""
-    shipped = LOCKS / f"{current_platform()}.json"
-    if settings.servers_lock is None and not shipped.exists():
+    shipped_file = LOCKS / f"{current_platform()}.json"
+    if settings.servers_lock is None and not shipped_file.exists():
         return None
-    return read_lock(settings.servers_lock or shipped)
+    return read_lock(settings.servers_lock or shipped_file)
 
 
 def read_lock(file: Path) -> PackageLock:

@@ -46,11 +46,11 @@ def check_system(lock: PackageLock) -> None:
     if lock.platform != current_platform():
         cause = f"the lock is for {lock.platform}, and this machine is {current_platform()}"
         raise Unavailable("install", "servers", cause, "Set TIERING_SERVERS_LOCK to a lock for this platform.")
-    found = ""
+    libc_version = ""
     with contextlib.suppress(OSError, ValueError):
-        found = os.confstr("CS_GNU_LIBC_VERSION") or ""
-    if _version_parts(found) < _version_parts(lock.glibc):
-        cause = f"they need glibc {lock.glibc} or later, and this system has {found or 'another C library'}"
+        libc_version = os.confstr("CS_GNU_LIBC_VERSION") or ""
+    if _version_parts(libc_version) < _version_parts(lock.glibc):
+        cause = f"they need glibc {lock.glibc} or later, and this system has {libc_version or 'another C library'}"
         raise Unavailable("install", "servers", cause, OWN_SERVERS)
 
 
@@ -74,8 +74,8 @@ def check_space(directory: Path, needed_bytes: int) -> None:
     Raises:
         StackError: it is not enough.
     """
-    if (free := shutil.disk_usage(directory).free) < needed_bytes:
-        cause = f"{directory} has {free / 1e6:,.0f} MB of free disk space, and {needed_bytes / 1e6:,.0f} MB are needed"
+    if (free_bytes := shutil.disk_usage(directory).free) < needed_bytes:
+        cause = f"{directory} has {free_bytes / 1e6:,.0f} MB of free disk space, and {needed_bytes / 1e6:,.0f} MB are needed"
         raise StackError("install", "servers", cause, "Free some space, or set TIERING_SERVERS_DIR to another disk.")
 
 

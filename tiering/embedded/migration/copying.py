@@ -17,7 +17,7 @@ from tiering.embedded.mongo import USER
 from tiering.errors import TieringError
 from tiering.model.text import plural
 from tiering.stores.bson import edit
-from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
 
@@ -35,9 +35,9 @@ def copy_and_compare(source_url: SecretStr, target_url: SecretStr, report: Calla
     """
     with MongoServer(source_url, "SecantusDB") as source, MongoServer(target_url, "MongoDB") as target:
         try:
-            shapes = sorted(source.shapes(), key=lambda shape: shape.kind == "view")
+            shapes = sorted(source.collection_shapes(), key=lambda shape: shape.kind == "view")
             documents = sum(_copy_collection(source, target, shape, report) for shape in shapes)
-            _compare_shapes(shapes, {shape.namespace: shape for shape in target.shapes()})
+            _compare_shapes(shapes, {shape.namespace: shape for shape in target.collection_shapes()})
             _copy_users(source, target, report)
         except StackError:
             raise
@@ -50,52 +50,52 @@ def copy_and_compare(source_url: SecretStr, target_url: SecretStr, report: Calla
 def _copy_collection(
     source: MongoServer, target: MongoServer, shape: CollectionShape, report: Callable[[str], None]
 ) -> int:
-    namespace, copied, reported_at = shape.namespace, 0, time.monotonic()
-    dump.create(target, namespace, shape.options)
+    namespace, copied_count, reported_at = shape.namespace, 0, time.monotonic()
+    dump.create_collection(target, namespace, shape.options)
     if shape.kind == "view":
         return 0
-    for batch in dump.documents(source, namespace):
-        dump.insert(target, namespace, batch)
-        copied += len(batch)
+    for batch in dump.read_documents(source, namespace):
+        dump.insert_documents(target, namespace, batch)
+        copied_count += len(batch)
         if time.monotonic() - reported_at > REPORT_SECONDS:
-            report(f"{namespace}: {copied:,} documents copied")
+            report(f"{namespace}: {copied_count:,} documents copied")
             reported_at = time.monotonic()
     # Before the indexes are built: a TTL index starts deleting at once.
-    expected, found = _digest(source, namespace), _digest(target, namespace)
-    if expected != found:
-        cause = f"the copy differs: {found[0]:,} documents for {expected[0]:,}, or other bytes"
+    expected, actual = _collection_digest(source, namespace), _collection_digest(target, namespace)
+    if expected != actual:
+        cause = f"the copy differs: {actual[0]:,} documents for {expected[0]:,}, or other bytes"
         raise StackError("migrate", namespace, cause, HINT)
     dump.create_indexes(target, namespace, shape.indexes, shape.options)
     dump.set_late_options(target, namespace, shape.options)
-    return copied
+    return copied_count
 
 
-def _digest(server: MongoServer, namespace: str) -> tuple[int, int]:
+def _collection_digest(server: MongoServer, namespace: str) -> tuple[int, int]:
     """Read a collection; return its count and the sum of its documents' SHA-256, which no order changes."""
     count = total = 0
-    for document in _documents(server, namespace):
+    for document in _normalized_documents(server, namespace):
         count, total = count + 1, total + int.from_bytes(hashlib.sha256(document).digest())
     return count, total
 
 
-def _documents(server: MongoServer, namespace: str) -> Iterator[bytes]:
+def _normalized_documents(server: MongoServer, namespace: str) -> Iterator[bytes]:
     """Yield raw documents with `_id` first, where MongoDB always stores it."""
-    for batch in dump.documents(server, namespace):
+    for batch in dump.read_documents(server, namespace):
         for document in batch.documents():
             if document[5:9] != b"_id\0":
-                fields = edit.split(document)
-                document = edit.join({b"_id": fields.pop(b"_id"), **fields})
+                fields = edit.split_fields(document)
+                document = edit.join_fields({b"_id": fields.pop(b"_id"), **fields})
             yield document
 
 
-def _compare_shapes(expected: list[CollectionShape], found: Mapping[str, CollectionShape]) -> None:
+def _compare_shapes(expected: list[CollectionShape], actual: Mapping[str, CollectionShape]) -> None:
     for shape in expected:
-        copy = found.get(shape.namespace)
-        if copy is None or copy.kind != shape.kind or not _contains(copy.options, shape.options):
+        copy = actual.get(shape.namespace)
+        if copy is None or copy.kind != shape.kind or not _contains_options(copy.options, shape.options):
             raise StackError("migrate", shape.namespace, "the copy is missing or has other options", HINT)
-        built = {index["name"]: index for index in copy.indexes}
+        indexes = {index["name"]: index for index in copy.indexes}
         for index in shape.indexes:
-            if not _is_same_index(built.get(index["name"]), index):
+            if not _is_same_index(indexes.get(index["name"]), index):
                 raise StackError("migrate", shape.namespace, f"the copy of index {index['name']} differs", HINT)
 
 
@@ -104,19 +104,19 @@ def _is_same_index(copy: Mapping[str, Any] | None, index: Mapping[str, Any]) -> 
         return False
     has_same_key = list(copy["key"].items()) == list(index["key"].items())
     options = {name: value for name, value in index.items() if name not in ("key", *_INDEX_METADATA)}
-    return has_same_key and _contains(copy, options)
+    return has_same_key and _contains_options(copy, options)
 
 
-def _contains(found: Any, expected: Any) -> bool:
+def _contains_options(actual: Any, expected: Any) -> bool:
     """Compare options, allowing for the defaults that MongoDB adds (to a collation) or omits (`unique: false`)."""
-    if isinstance(expected, Mapping) and isinstance(found, Mapping):
-        return all(_contains(found.get(name, False), value) for name, value in expected.items())
-    return bool(found == expected)
+    if isinstance(expected, Mapping) and isinstance(actual, Mapping):
+        return all(_contains_options(actual.get(name, False), value) for name, value in expected.items())
+    return bool(actual == expected)
 
 
 def _copy_users(source: MongoServer, target: MongoServer, report: Callable[[str], None]) -> None:
     """Copy the logins that applications created, with their password hashes and roles."""
-    with mapped("copy", "users"):
+    with map_errors("copy", "users"):
         for database in {"admin", *source.databases()}:
             for role in source.database(database).command("rolesInfo", 1, showPrivileges=True)["roles"]:
                 definition = {name: role[name] for name in ("role", "db", "privileges", "roles")}

@@ -26,11 +26,11 @@ from pymongo.errors import PyMongoError
 
 from tiering.embedded.binaries import find_secantus
 from tiering.embedded.mongo import USER, EmbeddedMongo
-from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop, wait_ready
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process, wait_ready
 from tiering.embedded.state import StackState, write_private
 
 NEEDS_BACKUP = "needs-backup"
-OLD, NEW, KEPT = "mongo.old", "mongo.new", "mongo.secantusdb"
+SOURCE_NAME, TARGET_NAME, KEPT_NAME = "mongo.old", "mongo.new", "mongo.secantusdb"
 STOP_SECONDS_MAX = 30.0
 # A document that expired between the copy and the comparison would look like a difference.
 CONFIGURATION = "[storage]\nttl_sweep_seconds = 0\n"
@@ -44,7 +44,9 @@ def needs_migration(state: StackState) -> bool:
 
 def is_unfinished(state: StackState) -> bool:
     """Return whether `migrate` has work to do: all of it, or the second rename."""
-    is_between = (state.directory / NEW / NEEDS_BACKUP).exists() and not (state.directory / "mongo" / "data").exists()
+    is_between = (state.directory / TARGET_NAME / NEEDS_BACKUP).exists() and not (
+        state.directory / "mongo" / "data"
+    ).exists()
     return is_between or needs_migration(state)
 
 
@@ -64,50 +66,54 @@ def migrate(state: StackState, report: Callable[[str], None]) -> None:
     Raises:
         StackError: the copy failed or differs. The old directory is still in place.
     """
-    current, new = state.directory / "mongo", state.directory / NEW
+    mongo_dir, new_dir = state.directory / "mongo", state.directory / TARGET_NAME
     if needs_migration(state):
         program = find_secantus()
-        for name in (OLD, NEW):  # left by a migration that was killed
-            _stop(state, name)
-        shutil.rmtree(new, ignore_errors=True)
+        for name in (SOURCE_NAME, TARGET_NAME):  # left by a migration that was killed
+            _stop_server(state, name)
+        shutil.rmtree(new_dir, ignore_errors=True)
         report("migrating from SecantusDB to MongoDB")
-        summary = _copy(state, program, report)
-        write_private(new / NEEDS_BACKUP, "")
-        names = itertools.chain([KEPT], (f"{KEPT}.{number}" for number in itertools.count(2)))
-        kept = next(path for name in names if not (path := state.directory / name).exists())
-        _rename(current, kept)
-        _rename(new, current)
-        report(f"migrated {summary}, all equal; the old files are kept in {kept}")
+        summary = _copy_to_mongod(state, program, report)
+        write_private(new_dir / NEEDS_BACKUP, "")
+        names = itertools.chain([KEPT_NAME], (f"{KEPT_NAME}.{number}" for number in itertools.count(2)))
+        kept_dir = next(path for name in names if not (path := state.directory / name).exists())
+        _rename_durably(mongo_dir, kept_dir)
+        _rename_durably(new_dir, mongo_dir)
+        report(f"migrated {summary}, all equal; the old files are kept in {kept_dir}")
     elif is_unfinished(state):
-        _rename(new, current)
+        _rename_durably(new_dir, mongo_dir)
 
 
-def _copy(state: StackState, program: Path, report: Callable[[str], None]) -> str:
+def _copy_to_mongod(state: StackState, program: Path, report: Callable[[str], None]) -> str:
     from tiering.embedded.migration.copying import copy_and_compare  # imports NumPy and Numba
 
-    target = EmbeddedMongo(state, NEW)
-    state.drop_ports(OLD, NEW)
+    target = EmbeddedMongo(state, TARGET_NAME)
+    state.drop_ports(SOURCE_NAME, TARGET_NAME)
     target.prepare()
     source = _secantus_command(state, program)
     with (
-        _running(state, source, lambda: _find_url(state) is not None),
-        _running(state, target.commands()[0], target.is_ready),
+        _run_server(state, source, lambda: _find_url(state) is not None),
+        _run_server(state, target.commands()[0], target.is_ready),
     ):
         # A password change that was cut off has left the old server with either password.
         summary = copy_and_compare(SecretStr(_find_url(state) or ""), SecretStr(target.url("admin")), report)
-    state.drop_ports(OLD, NEW)
+    state.drop_ports(SOURCE_NAME, TARGET_NAME)
     return summary
 
 
 def _secantus_command(state: StackState, program: Path) -> ServerCommand:
-    directory, configuration = state.directory / "mongo", state.directory / NEW / "secantusd.toml"
+    directory, configuration = state.directory / "mongo", state.directory / TARGET_NAME / "secantusd.toml"
     configuration.write_text(CONFIGURATION)
     arguments: list[str | Path] = [program, "--config", configuration, "--storage-path", directory / "data"]
-    arguments += ["--host", "127.0.0.1", "--port", str(state.port(OLD)), "--cache-size", "256M"]
+    arguments += ["--host", "127.0.0.1", "--port", str(state.port(SOURCE_NAME)), "--cache-size", "256M"]
     # A first start that was killed may not have created the user, and then it stored nothing.
     arguments += ["--auth"] if (directory / "has-user").exists() else []
     return ServerCommand(
-        OLD, arguments, state.directory / "logs" / f"{OLD}.log", bare_environment(state.directory), directory
+        SOURCE_NAME,
+        arguments,
+        state.directory / "logs" / f"{SOURCE_NAME}.log",
+        bare_environment(state.directory),
+        directory,
     )
 
 
@@ -116,7 +122,7 @@ def _find_url(state: StackState) -> str | None:
     passwords = [state.secret("mongo"), state.former_secret("mongo")]
     logins = [f"{USER}:{password}@" for password in passwords if password]
     for login in logins if (state.directory / "mongo" / "has-user").exists() else [""]:
-        url = f"mongodb://{login}127.0.0.1:{state.port(OLD)}/admin?directConnection=true"
+        url = f"mongodb://{login}127.0.0.1:{state.port(SOURCE_NAME)}/admin?directConnection=true"
         with contextlib.suppress(PyMongoError), MongoClient[dict[str, Any]](url, timeoutMS=2000) as client:
             client.list_database_names()
             return url
@@ -124,22 +130,22 @@ def _find_url(state: StackState) -> str | None:
 
 
 @contextlib.contextmanager
-def _running(state: StackState, command: ServerCommand, is_ready: Callable[[], bool]) -> Iterator[None]:
+def _run_server(state: StackState, command: ServerCommand, is_ready: Callable[[], bool]) -> Iterator[None]:
     process = spawn(command, partial(state.record_process, command.name))
     try:
         wait_ready(command.name, process, command.log, is_ready)
         yield
     finally:
-        _stop(state, command.name)
+        _stop_server(state, command.name)
 
 
-def _stop(state: StackState, name: str) -> None:
+def _stop_server(state: StackState, name: str) -> None:
     if process := state.process(name):
-        stop(process, signal.SIGTERM, STOP_SECONDS_MAX)
+        stop_process(process, signal.SIGTERM, STOP_SECONDS_MAX)
         state.record_process(name, None)
 
 
-def _rename(old: Path, new: Path) -> None:
+def _rename_durably(old: Path, new: Path) -> None:
     """Rename a directory durably; an empty one at the new name is replaced."""
     old.rename(new)
     descriptor = os.open(new.parent, os.O_RDONLY)

@@ -16,7 +16,7 @@ from bson import Timestamp
 from pymongo.errors import PyMongoError
 from typing_extensions import override
 
-from tiering.embedded.mongo import Client, EmbeddedMongo, is_outside_set, read_config, voter_at
+from tiering.embedded.mongo import Client, EmbeddedMongo, is_outside_set, read_config, voter_with_host
 from tiering.embedded.regions.link import RegionLink
 from tiering.embedded.state import StackState
 
@@ -27,7 +27,7 @@ SETTINGS = {
     # A new primary would wait for the other member's heartbeat, which a cut link does not deliver.
     "catchUpTimeoutMillis": 0,
 }
-_NOTHING = Timestamp(0, 0)
+_ZERO_OPTIME = Timestamp(0, 0)
 """The optime of a member whose initial sync has not ended."""
 
 
@@ -53,11 +53,15 @@ class MongoMember(EmbeddedMongo):
     def is_stale(self) -> bool:
         """Check whether the primary's oplog begins after the newest entry here, so that this one cannot catch up."""
         if self._primary.is_listening():
-            with suppress(PyMongoError), self.connect_as_member() as here, self._primary.connect_as_member() as there:
-                hello = here.admin.command("hello")
-                oldest = there.local["oplog.rs"].find_one({}, {"ts": 1}, sort=[("$natural", 1)])
-                if oldest and hello.get("passive") and "lastWrite" in hello:
-                    return bool(_NOTHING < hello["lastWrite"]["opTime"]["ts"] < oldest["ts"])
+            with (
+                suppress(PyMongoError),
+                self.connect_as_member() as member,
+                self._primary.connect_as_member() as primary,
+            ):
+                hello = member.admin.command("hello")
+                oldest_entry = primary.local["oplog.rs"].find_one({}, {"ts": 1}, sort=[("$natural", 1)])
+                if oldest_entry and hello.get("passive") and "lastWrite" in hello:
+                    return bool(_ZERO_OPTIME < hello["lastWrite"]["opTime"]["ts"] < oldest_entry["ts"])
         return False
 
     def move_aside(self) -> Path:
@@ -77,30 +81,30 @@ class MongoMember(EmbeddedMongo):
         return self._primary.key_file.read_text()
 
     @override
-    def _advance(self, client: Client, hello: dict[str, Any]) -> bool:
+    def _advance_setup(self, client: Client, hello: dict[str, Any]) -> bool:
         """Join the set; return whether this is a secondary with the current configuration, if that can reach it."""
         if "setName" in hello and not hello.get("passive"):
-            return super()._advance(client, hello)
+            return super()._advance_setup(client, hello)
         if not self._primary.is_listening():
             return bool(hello.get("secondary"))
         if "setName" not in hello and not is_outside_set(client):
             return False  # it is loading its configuration, and may turn out to have been promoted
-        is_current = self._join() == hello.get("setVersion") or self._link.is_cut
+        is_current = self._join_replica_set() == hello.get("setVersion") or self._link.is_cut
         return is_current and (bool(hello.get("secondary")) or self.is_stale())
 
-    def _join(self) -> int | None:
+    def _join_replica_set(self) -> int | None:
         """Put both members' addresses into the primary's configuration; return its version if they were there."""
         with self._primary.connect_as_member() as client:
             config = read_config(client)
             if config is None:
                 return None
-            primary = voter_at(config, f"127.0.0.1:{self._link.port('mongo')}")
+            primary = voter_with_host(config, f"127.0.0.1:{self._link.port('mongo')}")
             members = [primary, {"_id": 1 - primary["_id"], "host": self.host, "votes": 0, "priority": 0}]
             if _addresses(members) == _addresses(config["members"]):
                 return int(config["version"])
             # Forced, because the primary may be fenced. The one voter stays the same, so no write is at risk.
-            wanted = config | {"members": members, "settings": config["settings"] | SETTINGS}
-            client.admin.command("replSetReconfig", wanted, force=True)
+            new_config = config | {"members": members, "settings": config["settings"] | SETTINGS}
+            client.admin.command("replSetReconfig", new_config, force=True)
         return None
 
 

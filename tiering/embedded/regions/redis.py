@@ -16,12 +16,12 @@ class RedisReplicas(RedisCluster):
 
     Args:
         state: the state of their own region.
-        home_state: the state of the region that has the masters.
+        primary_state: the state of the region that has the masters.
     """
 
-    def __init__(self, state: StackState, home_state: StackState) -> None:
+    def __init__(self, state: StackState, primary_state: StackState) -> None:
         super().__init__(state, is_passive=True)
-        self._home_state = home_state
+        self._home_state = primary_state
 
     @property
     @override
@@ -29,18 +29,18 @@ class RedisReplicas(RedisCluster):
         return [f"redis-{number}" for number in range(1, MASTERS + 1)]
 
     @override
-    def _form(self) -> None:
+    def _form_cluster(self) -> None:
         """Join the cluster and replicate one master each. The nodes are reset first, in case an attempt crashed."""
         for node in self._nodes:
             if self._info(node, "replication")["role"] == "master":
                 self._call(node, "FLUSHALL")
             self._call(node, "CLUSTER", "RESET", "HARD")
-        self._meet_home()
-        self._wait("meet", lambda node: len(self._masters(node)) >= MASTERS, self._meet_home)
+        self._meet_primary_region()
+        self._wait_for_nodes("meet", lambda node: len(self._masters(node)) >= MASTERS, self._meet_primary_region)
         for node, master in zip(self._nodes, sorted(self._masters(self._nodes[0])), strict=False):
             self._call(node, "CLUSTER", "REPLICATE", master)
 
-    def _meet_home(self) -> None:
+    def _meet_primary_region(self) -> None:
         port, bus = self._home_state.port("redis-1"), self._home_state.port("redis-1.bus")
         for node in self._nodes:
             self._call(node, "CLUSTER", "MEET", "127.0.0.1", port, bus)

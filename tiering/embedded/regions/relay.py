@@ -37,8 +37,8 @@ class PortRelay:
     async def run(self) -> None:
         """Serve, and reload the control file whenever it changes."""
         while True:
-            if (changed := os.stat(self._file).st_mtime_ns) != self._seen:
-                self._seen = changed
+            if (modified_ns := os.stat(self._file).st_mtime_ns) != self._seen:
+                self._seen = modified_ns
                 with open(self._file) as file:
                     await self._configure(json.load(file))
             await asyncio.sleep(POLL_SECONDS)
@@ -54,16 +54,16 @@ class PortRelay:
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, port: int) -> None:
         try:
-            first = await _read_mongo_message(reader) if port in self._mongo_ports else b""
-            is_remote = not first or MEMBER_HANDSHAKE in first
+            handshake = await _read_mongo_message(reader) if port in self._mongo_ports else b""
+            is_remote = not handshake or MEMBER_HANDSHAKE in handshake
             if is_remote:
                 await self._connected.wait()
-            back, forth = await asyncio.open_connection("127.0.0.1", self._targets[port])
+            target_reader, target_writer = await asyncio.open_connection("127.0.0.1", self._targets[port])
         except (OSError, EOFError):
             writer.close()
             return
-        forth.write(first)
-        directions = self._forward(reader, forth, is_remote), self._forward(back, writer, is_remote)
+        target_writer.write(handshake)
+        directions = self._forward(reader, target_writer, is_remote), self._forward(target_reader, writer, is_remote)
         await asyncio.gather(*directions, return_exceptions=True)
 
     async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, is_remote: bool) -> None:
@@ -72,9 +72,9 @@ class PortRelay:
 
         async def deliver() -> None:
             while True:
-                due, data = await in_flight.get()
+                due_at, data = await in_flight.get()
                 if is_remote:
-                    if (pause := due - time.monotonic()) > 0:
+                    if (pause := due_at - time.monotonic()) > 0:
                         await asyncio.sleep(pause)
                     await self._connected.wait()
                 if not data:

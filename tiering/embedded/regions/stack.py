@@ -27,46 +27,48 @@ class RegionStack(Stack):
     """A replica region: it replicates every service of another stack over a simulated link.
 
     Args:
-        home: the primary region's stack, which must be running when this one first starts.
+        primary: the primary region's stack, which must be running when this one first starts.
         name: the name of the region.
         report: as for `Stack`.
-        directory: the directory of a former primary region; default: a directory under that of `home`.
+        directory: the directory of a former primary region; default: a directory under that of `primary`.
     """
 
-    def __init__(self, home: Stack, name: str, report: Report = ignore_report, directory: Path | None = None) -> None:
-        place = directory or home.directory / REGIONS / name
-        super().__init__(place, report=lambda service, message: report(f"{name} {service}", message))
-        self.name, self._home, self.unused = name, home, home.unused
-        self.state.copy_secrets(home.state)
+    def __init__(
+        self, primary: Stack, name: str, report: Report = ignore_report, directory: Path | None = None
+    ) -> None:
+        stack_dir = directory or primary.directory / REGIONS / name
+        super().__init__(stack_dir, report=lambda service, message: report(f"{name} {service}", message))
+        self.name, self._home, self.unused = name, primary, primary.unused
+        self.state.copy_secrets(primary.state)
         targets: Mapping[str, Callable[[], int]] = {
-            "postgres": lambda: home.state.port("postgres"),
-            "mongo": lambda: home.state.port("mongo"),
-            "s3": lambda: home.state.port("s3.s3"),
+            "postgres": lambda: primary.state.port("postgres"),
+            "mongo": lambda: primary.state.port("mongo"),
+            "s3": lambda: primary.state.port("s3.s3"),
         }
         self.link = RegionLink(self.state, targets)
         slot = "region_" + name.replace("-", "_")
-        self.standby = StandbyPostgres(self.state, home.postgres, lambda: self.link.port("postgres"), name, slot)
+        self.standby = StandbyPostgres(self.state, primary.postgres, lambda: self.link.port("postgres"), name, slot)
         self.postgres = self.standby
         if directory is None:
-            self.redis = RedisReplicas(self.state, home.state)
+            self.redis = RedisReplicas(self.state, primary.state)
         else:  # its nodes are already members, and will replicate the masters that replaced them
             self.redis = RedisCluster(self.state, is_passive=True)
-        self.mongo = MongoMember(self.state, home.mongo, self.link)
-        every: tuple[EmbeddedService, ...] = (self.link, self.postgres, self.redis, self.mongo, self.s3)
-        wanted = {RegionLink.name, *home._services}
-        self._services = {service.name: service for service in every if service.name in wanted}
+        self.mongo = MongoMember(self.state, primary.mongo, self.link)
+        services: tuple[EmbeddedService, ...] = (self.link, self.postgres, self.redis, self.mongo, self.s3)
+        names = {RegionLink.name, *primary._services}
+        self._services = {service.name: service for service in services if service.name in names}
 
     def become_primary(self) -> None:
         """Stop replicating: from the next `up` on, this stack runs as the primary region."""
         for service in REPLICA_ONLY:
             self.stop(service)
-        self._services = {name: one for name, one in self._services.items() if name not in REPLICA_ONLY}
+        self._services = {name: server for name, server in self._services.items() if name not in REPLICA_ONLY}
         self.redis.is_passive = False
         self.mongo = EmbeddedMongo(self.state)
         if "mongo" in self._services:
             self._services["mongo"] = self.mongo
 
-    def put_aside(self, epoch: int) -> None:
+    def set_old_data_aside(self, epoch: int) -> None:
         """Rename the data directories of a former primary, so that the next `up` copies the data afresh.
 
         Safe to repeat after an interruption: PostgreSQL's directory, which shows whether this is needed, moves last.
@@ -75,41 +77,41 @@ class RegionStack(Stack):
             return
         for service in ("mongo", "postgres"):
             self.stop(service)
-            kept = self.directory / f"{service}.before-epoch-{epoch}"
-            if not kept.exists():
-                (self.directory / service).rename(kept)
+            kept_dir = self.directory / f"{service}.before-epoch-{epoch}"
+            if not kept_dir.exists():
+                (self.directory / service).rename(kept_dir)
         self._create_directories()
 
     @override
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:
         """Start the link, then the replicas. A MongoDB that cannot replicate the primary gets an initial sync."""
         member = self._services.get("mongo")
-        with self._undone_on_error(), self.state.locked():
+        with self._undone_on_error(), self.state.hold_lock():
             self.stop(OPLOG_FOLLOWER)
             if isinstance(member, MongoMember) and member.is_foreign():
                 self._resync(member, "is not a member of the primary's replica set")
             if RegionLink.name in self._services:
-                self._start(self.link)
+                self._start_service(self.link)
         super().up(tell_clients)
         if isinstance(member, MongoMember) and member.is_stale():
-            with self.state.locked():
+            with self.state.hold_lock():
                 self._resync(member, "is too far behind the primary's oplog")
             super().up(tell_clients)
 
     def _resync(self, member: MongoMember, reason: str) -> None:
         self.stop(member.name)
-        kept = member.move_aside()
-        self._report(member.name, f"{reason}: starting an initial sync; the old data is kept in {kept}")
+        kept_dir = member.move_aside()
+        self._report(member.name, f"{reason}: starting an initial sync; the old data is kept in {kept_dir}")
 
 
 class WitnessStack(Stack):
     """The witness region: only a bucket, which records which region may be the primary."""
 
-    def __init__(self, home: Stack, name: str, report: Report = ignore_report) -> None:
-        directory = home.directory / REGIONS / name
+    def __init__(self, primary: Stack, name: str, report: Report = ignore_report) -> None:
+        directory = primary.directory / REGIONS / name
         super().__init__(directory, {"s3"}, lambda service, message: report(f"{name} {service}", message))
         self.name = name
-        self.state.copy_secrets(home.state)
+        self.state.copy_secrets(primary.state)
 
     @override
     def up(self, tell_clients: Callable[[], None] = lambda: None) -> None:

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from tiering.embedded.errors import StackError
-from tiering.embedded.processes import NOBODY, ProcessIdentity, ServerCommand, spawn, stop
+from tiering.embedded.processes import NOBODY, ProcessIdentity, ServerCommand, spawn, stop_process
 from tiering.embedded.state import StackState
 from tiering.settings import ENV_FILE, read_variables
 from tiering.stores.temporary import find_abandoned, locked_directory
@@ -48,15 +48,15 @@ def remove_abandoned(parent: Path | None) -> list[Path]:
     return directories
 
 
-def configured_parent(env_file: Path = ENV_FILE) -> Path | None:
+def configured_scratch_dir(env_file: Path = ENV_FILE) -> Path | None:
     """Return TIERING_SCRATCH_DIR, even if other settings are missing."""
     lines, exported = read_variables(env_file)
-    named = (lines | exported).get("TIERING_SCRATCH_DIR")
-    return env_file.parent / named if named else None
+    scratch_dir = (lines | exported).get("TIERING_SCRATCH_DIR")
+    return env_file.parent / scratch_dir if scratch_dir else None
 
 
 def _stop_servers(directory: Path) -> None:
     with suppress(FileNotFoundError, StackError):  # no server was started; or one is stuck in the kernel
         if (directory / "stack.json").lstat().st_uid == os.geteuid():  # nobody else may choose what we signal
             for process in StackState(directory).processes().values():
-                stop(process, signal.SIGINT, STOP_SECONDS_MAX)
+                stop_process(process, signal.SIGINT, STOP_SECONDS_MAX)

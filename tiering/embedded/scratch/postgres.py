@@ -28,8 +28,8 @@ from tiering.embedded.processes import (
     is_running,
     run_tool,
     send_signal,
-    stop,
-    wait_ended,
+    stop_process,
+    wait_for_exit,
 )
 from tiering.embedded.progress import WaitProgress
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
@@ -89,36 +89,36 @@ class LocalScratchPostgres(ScratchPostgres):
     @override
     @contextlib.contextmanager
     def start(self, directory: Path, superuser: str, databases: Sequence[str] = ()) -> Iterator[ScratchServer]:
-        with scratch_directory(self._parent, "tpg-") as private:
+        with scratch_directory(self._parent, "tpg-") as private_dir:
             server = ScratchServer(directory, choose_port(set()), superuser, SecretStr(secrets.token_urlsafe(18)))
-            process, log = self._spawn(directory, private, server.port)
+            process, log = self._spawn(directory, private_dir, server.port)
             try:
                 entries = [replace(server, database=name) for name in ("postgres", "template1", *databases)]
-                yield _await_recovery(entries, process, log, private)
+                yield _await_recovery(entries, process, log, private_dir)
             finally:
                 _shut_down(process)
 
-    def _spawn(self, directory: Path, private: Path, port: int) -> tuple[ProcessIdentity, Path]:
-        hba, log = private / "pg_hba.conf", private / "log"
+    def _spawn(self, directory: Path, private_dir: Path, port: int) -> tuple[ProcessIdentity, Path]:
+        hba, log = private_dir / "pg_hba.conf", private_dir / "log"
         write_private(hba, HBA)
         log.touch(mode=0o600)
         if os.geteuid() == 0:  # other users need not list the files
-            chown_to_nobody([private, hba, directory, *directory.rglob("*")])
+            chown_to_nobody([private_dir, hba, directory, *directory.rglob("*")])
         major = int((directory / "PG_VERSION").read_text())
         programs = self._find_programs(major, self.bin)
         if programs is None:
             hint = f"Install PostgreSQL {major} on this machine."
             raise SettingsError("start", str(directory), f"PostgreSQL {major} is not installed", hint)
         settings = SETTINGS | (SETTINGS_OF_17 if major >= 17 else {})
-        settings |= {"port": str(port), "hba_file": str(hba), "unix_socket_directories": str(private)}
+        settings |= {"port": str(port), "hba_file": str(hba), "unix_socket_directories": str(private_dir)}
         settings["data_directory"] = str(directory.absolute())
         settings["max_prepared_transactions"] = _read_prepared_max(programs, directory, log)
         arguments: list[str | Path] = [programs / "postgres", "-D", directory]
         for key, value in settings.items():
             arguments += ["-c", f"{key}={value}"]
-        environment = bare_environment(private)
+        environment = bare_environment(private_dir)
         command = ServerCommand("scratch", arguments, log, environment, directory, unprivileged=True)
-        return spawn_scratch(private, command), log
+        return spawn_scratch(private_dir, command), log
 
 
 def _read_prepared_max(programs: Path, directory: Path, log: Path) -> str:
@@ -126,16 +126,16 @@ def _read_prepared_max(programs: Path, directory: Path, log: Path) -> str:
     control = run_tool(
         ServerCommand("pg_controldata", [programs / "pg_controldata", directory], log, bare_environment(directory))
     )
-    found = re.search(r"max_prepared_xacts setting: +(\d+)", control)
-    return str(max(int(found[1]) if found else 0, PREPARED_MIN))
+    match = re.search(r"max_prepared_xacts setting: +(\d+)", control)
+    return str(max(int(match[1]) if match else 0, PREPARED_MIN))
 
 
 def _await_recovery(
-    entries: Sequence[ScratchServer], process: ProcessIdentity, log: Path, private: Path
+    entries: Sequence[ScratchServer], process: ProcessIdentity, log: Path, private_dir: Path
 ) -> ScratchServer:
     """Wait until the server is promoted; return the first of `entries` whose database accepts connections."""
     progress = WaitProgress(lambda: [process.pid], work_seconds_max=RECOVER_CPU_SECONDS_MAX)
-    while (server := _find_promoted(entries, private)) is None:
+    while (server := _find_promoted(entries, private_dir)) is None:
         if not is_running(process):
             errors = _summarize_log(log)
             if _NO_LIBRARY.search(errors):  # a problem of this machine, not of the backup
@@ -145,7 +145,7 @@ def _await_recovery(
                 raise SettingsError("start", "restored PostgreSQL", locale[0], "Install that locale on this machine.")
             hint = "The server exited before it accepted connections; its log lines show why."
             raise VerificationError("start", "restored PostgreSQL", errors, hint)
-        if cause := progress.stalled():
+        if cause := progress.stall_reason():
             raise VerificationError("start", "restored PostgreSQL", f"{cause}: {_summarize_log(log)}")
         progress.pause()
     return server
@@ -156,16 +156,16 @@ def _shut_down(process: ProcessIdentity) -> None:
     if not is_running(process):
         return
     children = find_descendants(process.pid)
-    stop(process, signal.SIGINT, STOP_SECONDS_MAX)
+    stop_process(process, signal.SIGINT, STOP_SECONDS_MAX)
     for child in children:
-        if not wait_ended(child, 5.0):
+        if not wait_for_exit(child, 5.0):
             send_signal(child, signal.SIGKILL)
 
 
-def _find_promoted(entries: Sequence[ScratchServer], private: Path) -> ScratchServer | None:
+def _find_promoted(entries: Sequence[ScratchServer], private_dir: Path) -> ScratchServer | None:
     for server in entries:
         try:
-            return server if _is_promoted(server, private) else None
+            return server if _is_promoted(server, private_dir) else None
         except psycopg2.OperationalError as exc:
             if "setlocale()" in str(exc):
                 cause = " ".join(str(exc).split())
@@ -177,9 +177,14 @@ def _find_promoted(entries: Sequence[ScratchServer], private: Path) -> ScratchSe
     return None
 
 
-def _is_promoted(server: ScratchServer, private: Path) -> bool:
+def _is_promoted(server: ScratchServer, private_dir: Path) -> bool:
     """Check over the private socket whether recovery has ended; if it has, set the superuser's password."""
-    login: dict[str, Any] = {"host": str(private), "port": server.port, "user": server.user, "dbname": server.database}
+    login: dict[str, Any] = {
+        "host": str(private_dir),
+        "port": server.port,
+        "user": server.user,
+        "dbname": server.database,
+    }
     connection = psycopg2.connect(**login, connect_timeout=5, application_name="proof", options=SESSION_OPTIONS)
     connection.autocommit = True
     with contextlib.closing(connection), connection.cursor() as cursor:
@@ -195,5 +200,5 @@ def _is_promoted(server: ScratchServer, private: Path) -> bool:
 def _summarize_log(log: Path) -> str:
     """Return the log's last fatal errors, or else its last lines, ignoring connections refused during recovery."""
     lines = [line for line in log.read_text(errors="replace").splitlines() if not _REFUSAL.search(line)]
-    fatal = [line for line in lines if "FATAL" in line or "PANIC" in line]
-    return "; ".join(" ".join(line.split()) for line in (fatal or lines)[-4:]) or "its log is empty"
+    fatal_lines = [line for line in lines if "FATAL" in line or "PANIC" in line]
+    return "; ".join(" ".join(line.split()) for line in (fatal_lines or lines)[-4:]) or "its log is empty"

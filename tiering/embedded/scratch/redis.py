@@ -18,7 +18,7 @@ from redis.exceptions import RedisError
 from tiering.embedded.binaries import find_redis_server
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ProcessIdentity, ServerCommand, bare_environment, stop, wait_ready
+from tiering.embedded.processes import ProcessIdentity, ServerCommand, bare_environment, stop_process, wait_ready
 from tiering.embedded.progress import WaitProgress
 from tiering.embedded.redis_cluster import MEET_AGAIN_SECONDS, cluster_info, connect_node
 from tiering.embedded.scratch.directories import scratch_directory, spawn_scratch
@@ -61,43 +61,49 @@ def scratch_redis(
         StackError: a server exits, e.g. because its snapshot is damaged, or the masters do not form a cluster.
     """
     password, ports = secrets.token_urlsafe(18), set[int]()
-    with scratch_directory(parent, "tiering-scratch-redis-") as directory, ExitStack() as running:
+    with scratch_directory(parent, "tiering-scratch-redis-") as directory, ExitStack() as exit_stack:
         nodes = [
-            _start(running, directory / f"master-{number}", snapshot, password, ports, bool(slots))
+            _start_master(exit_stack, directory / f"master-{number}", snapshot, password, ports, bool(slots))
             for number, snapshot in enumerate(snapshots)
         ]
         for node in nodes:
             _wait_loaded(*node)
         clients = [client for client, _, _ in nodes]
         if slots:
-            _form(clients, [process for _, process, _ in nodes], slots)
+            _form_cluster(clients, [process for _, process, _ in nodes], slots)
         yield [SecretStr(f"redis://:{password}@127.0.0.1:{_port(client)}/0") for client in clients]
 
 
-def _start(
-    running: ExitStack, home: Path, snapshot: Path, password: str, ports: set[int], is_cluster: bool
+def _start_master(
+    exit_stack: ExitStack, node_dir: Path, snapshot: Path, password: str, ports: set[int], is_cluster: bool
 ) -> tuple[Redis, ProcessIdentity, Path]:
-    home.mkdir(mode=0o700)
-    appended = _place(snapshot, home)
+    node_dir.mkdir(mode=0o700)
+    aof_config = _install_snapshot(snapshot, node_dir)
     port = choose_port(ports)
     bus = choose_port(ports | {port})
     ports |= {port, bus}
-    text = CONFIGURATION.format(port=port, directory=home, password=password, appendonly="yes" if appended else "no")
-    write_private(home / "redis.conf", text + appended + (CLUSTER_CONFIGURATION.format(bus=bus) if is_cluster else ""))
-    log = home / "log"
-    command = ServerCommand(home.name, [find_redis_server(), home / "redis.conf"], log, bare_environment(home))
-    process = spawn_scratch(home.parent, command)
-    running.callback(stop, process, signal.SIGTERM, 10.0)
-    return running.enter_context(connect_node(port, password, timeout=30)), process, log
+    text = CONFIGURATION.format(
+        port=port, directory=node_dir, password=password, appendonly="yes" if aof_config else "no"
+    )
+    write_private(
+        node_dir / "redis.conf", text + aof_config + (CLUSTER_CONFIGURATION.format(bus=bus) if is_cluster else "")
+    )
+    log = node_dir / "log"
+    command = ServerCommand(
+        node_dir.name, [find_redis_server(), node_dir / "redis.conf"], log, bare_environment(node_dir)
+    )
+    process = spawn_scratch(node_dir.parent, command)
+    exit_stack.callback(stop_process, process, signal.SIGTERM, 10.0)
+    return exit_stack.enter_context(connect_node(port, password, timeout=30)), process, log
 
 
-def _place(snapshot: Path, home: Path) -> str:
+def _install_snapshot(snapshot: Path, node_dir: Path) -> str:
     """Copy an RDB file or an AOF directory to the server's directory; return the configuration that it needs."""
     if snapshot.is_file():
-        shutil.copyfile(snapshot, home / "dump.rdb")
+        shutil.copyfile(snapshot, node_dir / "dump.rdb")
         return ""
-    shutil.copytree(snapshot, home / "aof")
-    name = next((home / "aof").glob("*.manifest")).name.removesuffix(".manifest")
+    shutil.copytree(snapshot, node_dir / "aof")
+    name = next((node_dir / "aof").glob("*.manifest")).name.removesuffix(".manifest")
     return AOF_CONFIGURATION.format(name=name)
 
 
@@ -111,29 +117,29 @@ def _wait_loaded(client: Redis, process: ProcessIdentity, log: Path) -> None:
     wait_ready("scratch Redis", process, log, is_loaded)
 
 
-def _form(
+def _form_cluster(
     clients: Sequence[Redis], processes: Sequence[ProcessIdentity], slots: Sequence[Sequence[tuple[int, int]]]
 ) -> None:
     """Assign each master the slots that it does not claim yet, and join the masters into one cluster."""
     for number, (client, ranges) in enumerate(zip(clients, slots, strict=True), start=1):
-        claimed = {slot for begin, end in own_node(client).slots for slot in range(begin, end + 1)}
-        _call(client, "CLUSTER SET-CONFIG-EPOCH", number)
-        missing = [slot for begin, end in ranges for slot in range(begin, end + 1) if slot not in claimed]
-        if missing:
-            _call(client, "CLUSTER ADDSLOTS", *missing)
+        own_slots = {slot for begin, end in own_node(client).slots for slot in range(begin, end + 1)}
+        _run_command(client, "CLUSTER SET-CONFIG-EPOCH", number)
+        new_slots = [slot for begin, end in ranges for slot in range(begin, end + 1) if slot not in own_slots]
+        if new_slots:
+            _run_command(client, "CLUSTER ADDSLOTS", *new_slots)
     progress, introduced_at = WaitProgress(lambda: [process.pid for process in processes]), -math.inf
     bus = str(clients[0].config_get("cluster-port")["cluster-port"])
     while not all(_is_formed(client, slots) for client in clients):
         if time.monotonic() - introduced_at > MEET_AGAIN_SECONDS:
             for client in clients[1:]:
-                _call(client, "CLUSTER MEET", "127.0.0.1", _port(clients[0]), bus)
+                _run_command(client, "CLUSTER MEET", "127.0.0.1", _port(clients[0]), bus)
             introduced_at = time.monotonic()
-        if cause := progress.stalled():
+        if cause := progress.stall_reason():
             raise StackError("form", "scratch Redis", f"{cause}, and the masters do not agree on the slots")
         progress.pause()
 
 
-def _call(client: Redis, *words: str | int) -> object:
+def _run_command(client: Redis, *words: str | int) -> object:
     return client.execute_command(*words)  # type: ignore[no-untyped-call]
 
 
@@ -143,6 +149,6 @@ def _port(client: Redis) -> int:
 
 def _is_formed(client: Redis, slots: Sequence[Sequence[tuple[int, int]]]) -> bool:
     """Return whether a node knows all the others and, if every slot is assigned, reports the state `ok`."""
-    assigned = sum(end - begin + 1 for ranges in slots for begin, end in ranges)
+    slot_count = sum(end - begin + 1 for ranges in slots for begin, end in ranges)
     info = cluster_info(client)
-    return int(info["cluster_known_nodes"]) == len(slots) and (assigned != SLOTS or info["cluster_state"] == "ok")
+    return int(info["cluster_known_nodes"]) == len(slots) and (slot_count != SLOTS or info["cluster_state"] == "ok")

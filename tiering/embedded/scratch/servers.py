@@ -15,14 +15,14 @@ from tiering.embedded.stack import Stack
 @contextmanager
 def scratch_mongo(parent: Path | None = None) -> Iterator[SecretStr]:
     """Start an empty MongoDB; yield its URL, without a database name."""
-    with scratch_directory(parent, "tiering-scratch-") as place, Stack(place, {"mongo"}, may_download=False) as stack:
+    with scratch_directory(parent, "tiering-scratch-") as path, Stack(path, {"mongo"}, may_download=False) as stack:
         yield SecretStr(stack.mongo.url(""))
 
 
 @contextmanager
 def scratch_s3(parent: Path | None = None) -> Iterator[Stack]:
     """Start an empty object store; yield the stack, whose `s3` has the URL, the credentials and a client."""
-    with scratch_directory(parent, "tiering-scratch-") as place, Stack(place, {"s3"}, may_download=False) as stack:
+    with scratch_directory(parent, "tiering-scratch-") as path, Stack(path, {"s3"}, may_download=False) as stack:
         yield stack
 
 

@@ -17,7 +17,7 @@ from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import on_clock
 from tiering.stores.arrow.pages import open_parquet
-from tiering.stores.arrow.times import times_of
+from tiering.stores.arrow.times import row_times
 
 _KINDS: tuple[tuple[Callable[[Any], bool], Kind], ...] = (
     (pa.types.is_boolean, Kind.BOOL),
@@ -55,24 +55,24 @@ def columns_of(file: IO[bytes]) -> tuple[Column, ...]:
     return tuple(columns)
 
 
-def count_person(file: IO[bytes], dataset: Dataset, person: DataSubject) -> int:
+def count_person_rows(file: IO[bytes], dataset: Dataset, person: DataSubject) -> int:
     """Count the rows that are to be erased."""
-    batches = _read(file, dataset, person.name)
-    return sum(pc.sum(is_erased(batch, dataset, person)).as_py() or 0 for batch in batches)
+    batches = _read_subject_columns(file, dataset, person.name)
+    return sum(pc.sum(erasure_mask(batch, dataset, person)).as_py() or 0 for batch in batches)
 
 
 def times_after(file: IO[bytes], dataset: Dataset, person: DataSubject, until: datetime) -> Iterator[datetime]:
     """Yield the times of the person's rows that are dated after `until`."""
-    for batch in _read(file, dataset, person.name):
-        times = _times(batch, dataset).filter(is_person(batch, dataset.subject, person.name))
+    for batch in _read_subject_columns(file, dataset, person.name):
+        times = _row_times(batch, dataset).filter(person_mask(batch, dataset.subject, person.name))
         yield from (at.astimezone(UTC) for at in times.unique().to_pylist() if at and at > on_clock(dataset, until))
 
 
-def subjects(file: IO[bytes], dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
+def iter_subjects(file: IO[bytes], dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
     """Yield each subject value with the earliest time of its rows. A value may occur more than once."""
-    for batch in _read(file, dataset):
-        times = pc.fill_null(_times(batch, dataset), pa.scalar(_FIRST, _TIME))
-        rows = pa.table({"subject": _texts(batch, dataset.subject), "at": times}).drop_null()
+    for batch in _read_subject_columns(file, dataset):
+        times = pc.fill_null(_row_times(batch, dataset), pa.scalar(_FIRST, _TIME))
+        rows = pa.table({"subject": _subject_texts(batch, dataset.subject), "at": times}).drop_null()
         earliest = rows.group_by("subject", use_threads=False).aggregate([("at", "min")])
         yield from zip(earliest["subject"].to_pylist(), earliest["at_min"].to_pylist(), strict=True)
         exact = batch.column(EXACT_COLUMN)
@@ -81,7 +81,7 @@ def subjects(file: IO[bytes], dataset: Dataset) -> Iterator[tuple[str, datetime 
                 yield name, at
 
 
-def _read(file: IO[bytes], dataset: Dataset, name: str | None = None) -> Iterator[pa.RecordBatch]:
+def _read_subject_columns(file: IO[bytes], dataset: Dataset, name: str | None = None) -> Iterator[pa.RecordBatch]:
     """Read the subject and time columns. With a name, skip the row groups whose statistics rule it out.
 
     Raises:
@@ -93,39 +93,41 @@ def _read(file: IO[bytes], dataset: Dataset, name: str | None = None) -> Iterato
             columns = [column for column in (dataset.subject, dataset.time_column, EXACT_COLUMN) if column in names]
             for group in range(parquet.metadata.num_row_groups if dataset.subject in names else 0):
                 chunk = parquet.metadata.row_group(group).column(names.index(dataset.subject))
-                if name is None or _may_hold(chunk, name):
+                if name is None or _may_contain_name(chunk, name):
                     yield from parquet.read_row_group(group, columns=columns, use_threads=False).to_batches()
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc
 
 
-def _times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
+def _row_times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
     """Return the rows' times in UTC; null for a row without a time within the calendar."""
     if dataset.time_column not in batch.schema.names:
         return pa.nulls(batch.num_rows, _TIME)
-    times = times_of(batch, dataset)
+    times = row_times(batch, dataset)
     is_dated = pc.and_(pc.greater_equal(times, pa.scalar(_FIRST, _TIME)), pc.less(times, pa.scalar(_LAST, _TIME)))
     return pc.if_else(is_dated, times, pa.scalar(None, _TIME))
 
 
-def _may_hold(chunk: Any, name: str) -> bool:
+def _may_contain_name(chunk: Any, name: str) -> bool:
     statistics = chunk.statistics
     if statistics is None or not statistics.has_min_max or statistics.null_count is None or statistics.null_count:
         return True  # a null may stand for a value that only `_exact` holds
     return not isinstance(statistics.min, str) or bool(statistics.min <= name <= statistics.max)
 
 
-def is_erased(batch: pa.RecordBatch, dataset: Dataset, person: DataSubject) -> pa.Array:
+def erasure_mask(batch: pa.RecordBatch, dataset: Dataset, person: DataSubject) -> pa.Array:
     """Return a mask of the rows that are to be erased."""
-    mine = is_person(batch, dataset.subject, person.name)
+    is_match = person_mask(batch, dataset.subject, person.name)
     if person.until is None:
-        return mine
-    times, later = _times(batch, dataset), pa.array(list(person.later), _TIME)
-    is_covered = pc.or_(pc.less_equal(times, pa.scalar(on_clock(dataset, person.until), _TIME)), pc.is_in(times, later))
-    return pc.and_(mine, pc.fill_null(is_covered, True))
+        return is_match
+    times, later_times = _row_times(batch, dataset), pa.array(list(person.later), _TIME)
+    is_covered = pc.or_(
+        pc.less_equal(times, pa.scalar(on_clock(dataset, person.until), _TIME)), pc.is_in(times, later_times)
+    )
+    return pc.and_(is_match, pc.fill_null(is_covered, True))
 
 
-def _texts(batch: pa.RecordBatch, subject: str) -> pa.Array:
+def _subject_texts(batch: pa.RecordBatch, subject: str) -> pa.Array:
     column = batch.column(subject)
     if isinstance(column, pa.DictionaryArray):
         column = column.dictionary_decode()
@@ -136,9 +138,9 @@ def _texts(batch: pa.RecordBatch, subject: str) -> pa.Array:
     return column.cast(pa.string())
 
 
-def is_person(batch: pa.RecordBatch, subject: str, name: str) -> pa.Array:
+def person_mask(batch: pa.RecordBatch, subject: str, name: str) -> pa.Array:
     """Return a mask of the person's rows. The match is exact; other column types are compared as text."""
-    is_match = pc.fill_null(pc.equal(_texts(batch, subject), name), False)
+    is_match = pc.fill_null(pc.equal(_subject_texts(batch, subject), name), False)
     exact = batch.column(EXACT_COLUMN)
     if exact.null_count == len(exact):
         return is_match
@@ -151,38 +153,40 @@ def _exact_value(exact: str, subject: str) -> str | None:
     value = json.loads(exact).get(subject)
     if isinstance(value, str):
         try:
-            inner = json.loads(value)
+            json_value = json.loads(value)
         except ValueError:
             return value
-        value = next(iter(inner.values())) if isinstance(inner, dict) and len(inner) == 1 else inner
+        value = next(iter(json_value.values())) if isinstance(json_value, dict) and len(json_value) == 1 else json_value
     return None if value is None else str(value)
 
 
-def split(
+def filter_batches(
     batches: Iterable[pa.RecordBatch], dataset: Dataset, person: DataSubject, *, keep: bool
 ) -> Iterator[pa.RecordBatch]:
     """Yield the rows that stay if `keep` is true, or else those to be erased. Empty batches are skipped."""
     for batch in batches:
-        mask = is_erased(batch, dataset, person)
+        mask = erasure_mask(batch, dataset, person)
         part = batch.filter(pc.invert(mask) if keep else mask)
         if part.num_rows:
             yield part
 
 
-def mentions(file: IO[bytes], subject: str, name: str, is_in: Callable[[bytes], bool]) -> list[tuple[str, int]]:
+def count_mentions(
+    file: IO[bytes], subject: str, name: str, has_mention: Callable[[bytes], bool]
+) -> list[tuple[str, int]]:
     """Count mentions by column: exact matches in the subject column, and word matches in other text and statistics."""
     counts: dict[str, int] = {}
     with pq.ParquetFile(file, pre_buffer=False) as source:
         schema = source.schema_arrow
-        searched = [f.name for f in schema if pa.types.is_string(f.type) or pa.types.is_binary(f.type)]
-        if subject in schema.names and subject not in searched:
-            searched.append(subject)
-        for batch in source.iter_batches(65_536, columns=searched, use_threads=False):
-            for column in searched:
-                if column == subject and EXACT_COLUMN in searched:
-                    count = pc.sum(is_person(batch, subject, name)).as_py() or 0
+        columns = [f.name for f in schema if pa.types.is_string(f.type) or pa.types.is_binary(f.type)]
+        if subject in schema.names and subject not in columns:
+            columns.append(subject)
+        for batch in source.iter_batches(65_536, columns=columns, use_threads=False):
+            for column in columns:
+                if column == subject and EXACT_COLUMN in columns:
+                    count = pc.sum(person_mask(batch, subject, name)).as_py() or 0
                 else:
-                    count = _mentions(batch.column(column), name.encode(), is_in)
+                    count = _count_column_mentions(batch.column(column), name.encode(), has_mention)
                 if count:
                     counts[column] = counts.get(column, 0) + int(count)
         for group in range(source.metadata.num_row_groups):
@@ -190,13 +194,15 @@ def mentions(file: IO[bytes], subject: str, name: str, is_in: Callable[[bytes], 
                 chunk = source.metadata.row_group(group).column(at)
                 statistics = chunk.statistics
                 edges = (statistics.min, statistics.max) if statistics and statistics.has_min_max else ()
-                if any(isinstance(e, str | bytes) and is_in(e.encode() if isinstance(e, str) else e) for e in edges):
+                if any(
+                    isinstance(e, str | bytes) and has_mention(e.encode() if isinstance(e, str) else e) for e in edges
+                ):
                     counts[f"statistics of {chunk.path_in_schema}"] = 1
     return sorted(counts.items())
 
 
-def _mentions(column: pa.Array, name: bytes, is_in: Callable[[bytes], bool]) -> int:
+def _count_column_mentions(column: pa.Array, name: bytes, has_mention: Callable[[bytes], bool]) -> int:
     if column.null_count == len(column):
         return 0
     candidates = column.cast(pa.binary()).filter(pc.match_substring(column.cast(pa.binary()), name))
-    return sum(value is not None and is_in(value) for value in candidates.to_pylist())
+    return sum(value is not None and has_mention(value) for value in candidates.to_pylist())

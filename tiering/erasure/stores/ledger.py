@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.plan.compliance import ErasureRequest
 from tiering.model import Unit
-from tiering.stores.ledger.units import audit, held
+from tiering.stores.ledger.units import append_audit, lock_hold_reason
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
 
 _SEQUENCE = "pg_get_serial_sequence('tiering.erasure', 'erasure_id')"
@@ -32,7 +32,7 @@ class RunningErasure:
         return self.request.erasure_id
 
 
-def next_id(database: Postgres) -> int:
+def next_erasure_id(database: Postgres) -> int:
     """Reserve an id for an erasure."""
     with database.transaction("open", "erasure") as connection:
         return int(fetch_value(connection, f"SELECT nextval({_SEQUENCE})"))
@@ -41,8 +41,8 @@ def next_id(database: Postgres) -> int:
 def put_erasure(database: Postgres, request: ErasureRequest, actor: str, action: str) -> int:
     """Insert an open erasure and return its id: the request's, or a new one if another erasure has taken that."""
     with database.transaction("open", "erasure") as connection:
-        last = fetch_value(connection, f"SELECT pg_sequence_last_value({_SEQUENCE})")
-        if (last or 0) < request.erasure_id:
+        last_id = fetch_value(connection, f"SELECT pg_sequence_last_value({_SEQUENCE})")
+        if (last_id or 0) < request.erasure_id:
             execute(connection, f"SELECT setval({_SEQUENCE}, %s)", (request.erasure_id,))
         erasure_id = fetch_value(
             connection,
@@ -55,11 +55,11 @@ def put_erasure(database: Postgres, request: ErasureRequest, actor: str, action:
             asdict(request),
         )
         details = {"erasure": erasure_id, "subject_hash": request.subject_hash, "reason": request.reason}
-        audit(connection, actor, action, "", None, details)
+        append_audit(connection, actor, action, "", None, details)
     return int(erasure_id)
 
 
-def restore_places(database: Postgres, erasure_id: int, listed: Sequence[Mapping[str, Any]]) -> None:
+def restore_places(database: Postgres, erasure_id: int, places: Sequence[Mapping[str, Any]]) -> None:
     """Record the locations that a certificate lists."""
     with database.transaction("record places of", "erasure") as connection:
         execute(
@@ -70,16 +70,16 @@ def restore_places(database: Postgres, erasure_id: int, listed: Sequence[Mapping
                    "begin" timestamptz, row_count bigint, state text, details jsonb)
                ON CONFLICT (erasure_id, place) DO UPDATE SET
                    row_count = excluded.row_count, state = excluded.state, details = excluded.details""",
-            (erasure_id, json.dumps(list(listed))),
+            (erasure_id, json.dumps(list(places))),
         )
 
 
-def record_regions(database: Postgres, erasure: RunningErasure, deleted: Mapping[str, int]) -> None:
+def record_regions(database: Postgres, erasure: RunningErasure, deleted_counts: Mapping[str, int]) -> None:
     """Record how many objects were deleted in each other region."""
     with database.transaction("note", "erasure") as connection:
-        for region, count in deleted.items():
-            record_found(connection, erasure, region, "region", "", None, 0)
-            record_done(connection, erasure, region, {"objects": count})
+        for region, count in deleted_counts.items():
+            record_place(connection, erasure, region, "region", "", None, 0)
+            record_outcome(connection, erasure, region, {"objects": count})
 
 
 def kept_places(database: Postgres, subject_hash: str) -> set[str]:
@@ -94,7 +94,7 @@ def kept_places(database: Postgres, subject_hash: str) -> set[str]:
     return {place for (place,) in rows}
 
 
-def unfinished(database: Postgres) -> list[dict[str, Any]]:
+def list_unfinished_certificates(database: Postgres) -> list[dict[str, Any]]:
     """List each person's latest certificate, if it names something as outstanding."""
     with database.transaction("list", "unfinished erasures", read_only=True) as connection:
         rows = fetch(
@@ -113,7 +113,7 @@ def checked_keys(database: Postgres, digest: str) -> set[str]:
     return {key for (key,) in rows}
 
 
-def put_checked(database: Postgres, keys: Collection[str], digest: str) -> None:
+def put_checked_keys(database: Postgres, keys: Collection[str], digest: str) -> None:
     """Record lake objects as free of the erasures with this digest, and forget the checks for other erasures."""
     with database.transaction("record", "checked objects") as connection:
         execute(connection, "DELETE FROM tiering.erasure_checked WHERE erasures <> %s", (digest,))
@@ -121,7 +121,7 @@ def put_checked(database: Postgres, keys: Collection[str], digest: str) -> None:
         execute(connection, statement, (list(keys), digest))
 
 
-def record_found(
+def record_place(
     connection: Connection,
     erasure: RunningErasure,
     place: str,
@@ -142,7 +142,7 @@ def record_found(
     )
 
 
-def record_done(
+def record_outcome(
     connection: Connection, erasure: RunningErasure, place: str, details: Mapping[str, Any], state: str = "ERASED"
 ) -> None:
     """Record a location as `ERASED` or `KEPT`, in the caller's transaction."""
@@ -154,7 +154,7 @@ def record_done(
     )
 
 
-def places(database: Postgres, erasure: RunningErasure) -> list[dict[str, Any]]:
+def list_places(database: Postgres, erasure: RunningErasure) -> list[dict[str, Any]]:
     """List the locations of an erasure, sorted by store and name."""
     with database.transaction("list places of", "erasure", read_only=True) as connection:
         rows = fetch(
@@ -170,33 +170,33 @@ def places(database: Postgres, erasure: RunningErasure) -> list[dict[str, Any]]:
 def close_erasure(database: Postgres, erasure_id: int, certificate: Mapping[str, Any], sha256: str, actor: str) -> None:
     """Store the certificate and add its hash to the audit chain, in one transaction."""
     with database.transaction("close", "erasure") as connection:
-        done = execute(
+        closed_count = execute(
             connection,
             """UPDATE tiering.erasure SET state = 'DONE', certificate = %s, closed_at = %s
                WHERE erasure_id = %s AND state = 'OPEN'""",
             (json.dumps(dict(certificate), default=str), certificate["closed_at"], erasure_id),
         )
-        if done:
+        if closed_count:
             details = {
                 "erasure": erasure_id,
                 "subject_hash": certificate["subject_hash"],
                 "certificate_sha256": sha256,
                 "rows": sum(place["row_count"] for place in certificate["places"] if place["state"] == "ERASED"),
             }
-            audit(connection, actor, "erase", "", None, details)
+            append_audit(connection, actor, "erase", "", None, details)
 
 
 def require_no_hold(connection: Connection, unit: Unit) -> None:
     """Raise HeldError if a hold was placed since the search. No hold can be placed until the transaction ends."""
-    reason = held(connection, unit)
+    reason = lock_hold_reason(connection, unit)
     if reason:
         raise errors.HeldError("erase", unit.name, f"under legal hold: {reason}", "Nothing further was changed.")
 
 
-def recount_rehydrated(connection: Connection, location: str, removed: int) -> None:
+def recount_rehydrated(connection: Connection, location: str, removed_count: int) -> None:
     """Subtract the deleted rows from a rehydrated copy's count, if the table is such a copy."""
     execute(
         connection,
         "UPDATE tiering.rehydrated SET row_count = greatest(row_count - %s, 0) WHERE location = %s",
-        (removed, location),
+        (removed_count, location),
     )

@@ -9,19 +9,19 @@ from typing import Any
 
 from bson.datetime_ms import DatetimeMS
 
-from tiering.erasure.plan import DataSubject, Spared
+from tiering.erasure.plan import DataSubject, SparedRanges
 from tiering.model import TimeFormat
 from tiering.model.document_time import TimeField
-from tiering.policy.spans import LATEST, joined
+from tiering.policy.spans import LATEST, merge_ranges
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.remove import raw
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.remove import iter_raw_batches
 
 _LAST = DatetimeMS(LATEST)
 _DIGITS_MAX = 18
 
 
-def times_of(
+def document_times(
     documents: MongoDatabase, collection: str, path: str, name: str, time_field: TimeField
 ) -> list[datetime | None]:
     """Return the time of each of the person's documents; None for an undated one."""
@@ -29,13 +29,13 @@ def times_of(
 
 
 def _time_values(documents: MongoDatabase, collection: str, path: str, name: str, time_field: TimeField) -> list[Any]:
-    with mapped("find a person in", collection):
-        cursor = documents._collection(collection).find(_is_person(path, name), {time_field.name: 1, "_id": 0})
+    with map_errors("find a person in", collection):
+        cursor = documents._collection(collection).find(_person_filter(path, name), {time_field.name: 1, "_id": 0})
         with closing(cursor):
             return [document.get(time_field.name) for document in cursor]
 
 
-def subjects(
+def iter_subjects(
     documents: MongoDatabase, collection: str, path: str, time_field: TimeField
 ) -> Iterator[tuple[str, datetime | None]]:
     """Yield each subject value as text, with the earliest time of its documents; None if one of them has no time.
@@ -44,11 +44,11 @@ def subjects(
     """
     time = f"${time_field.name}"
     is_date = {"$and": [{"$eq": [{"$type": time}, "date"]}, {"$lte": [time, _LAST]}]}
-    other = "" if time_field.format is TimeFormat.DATE else time
-    key = {"subject": f"${path}", "is_date": is_date, "other": {"$cond": [is_date, "", other]}}
+    other_time = "" if time_field.format is TimeFormat.DATE else time
+    key = {"subject": f"${path}", "is_date": is_date, "other": {"$cond": [is_date, "", other_time]}}
     group = {"$group": {"_id": key, "at": {"$min": time}}}
     with (
-        mapped("list the subjects of", collection),
+        map_errors("list the subjects of", collection),
         closing(documents._collection(collection).aggregate([group], allowDiskUse=True)) as cursor,
     ):
         for row in cursor:
@@ -58,31 +58,40 @@ def subjects(
                     yield value if isinstance(value, str) else f"{value}".removesuffix(".0"), at
 
 
-def remove(
-    documents: MongoDatabase, collection: str, path: str, person: DataSubject, time_field: TimeField, spared: Spared
+def remove_documents(
+    documents: MongoDatabase,
+    collection: str,
+    path: str,
+    person: DataSubject,
+    time_field: TimeField,
+    spared_ranges: SparedRanges,
 ) -> int:
     """Delete the person's documents, except in the spared `[begin, end)` ranges. Return their number."""
-    kept = [time_field.filter(begin, end) for begin, end in joined(spared)]
+    keep_filters = [time_field.filter(begin, end) for begin, end in merge_ranges(spared_ranges)]
     if person.until:
         values = _time_values(documents, collection, path, person.name, time_field) if person.later else []
-        later = {time_field.name: {"$nin": [value for value in values if time_field.instant(value) in person.later]}}
-        kept.append({"$and": [time_field.filter(person.until + timedelta(microseconds=1), LATEST), later]})
-    mine = _is_person(path, person.name)
-    filters = {"$and": [mine, {"$nor": kept}]} if kept else mine
-    with mapped("remove a person from", collection):
-        return int(documents.writable(collection, is_deletion=True).delete_many(filters).deleted_count)
+        later_filter = {
+            time_field.name: {"$nin": [value for value in values if time_field.instant(value) in person.later]}
+        }
+        keep_filters.append(
+            {"$and": [time_field.filter(person.until + timedelta(microseconds=1), LATEST), later_filter]}
+        )
+    person_filter = _person_filter(path, person.name)
+    filters = {"$and": [person_filter, {"$nor": keep_filters}]} if keep_filters else person_filter
+    with map_errors("remove a person from", collection):
+        return int(documents.writable_collection(collection, is_deletion=True).delete_many(filters).deleted_count)
 
 
-def mentions(documents: MongoDatabase, collection: str, is_in: Callable[[bytes], bool]) -> int:
+def count_mentions(documents: MongoDatabase, collection: str, has_mention: Callable[[bytes], bool]) -> int:
     """Count the raw BSON batches that mention the person anywhere."""
     with (
-        mapped("scan", collection),
+        map_errors("scan", collection),
         closing(documents._collection(collection).find_raw_batches(batch_size=1000)) as cursor,
     ):
-        return sum(is_in(batch) for batch in raw(cursor))
+        return sum(has_mention(batch) for batch in iter_raw_batches(cursor))
 
 
-def _is_person(path: str, name: str) -> dict[str, Any]:
+def _person_filter(path: str, name: str) -> dict[str, Any]:
     """Match the name as a string, and also as a number in case a writer stored it as one."""
     is_number = name.isascii() and name.isdigit() and len(name) <= _DIGITS_MAX and str(int(name)) == name
     return {path: {"$in": [name, int(name)]}} if is_number else {path: name}

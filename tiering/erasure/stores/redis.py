@@ -23,12 +23,12 @@ MARKER = "tiering:erasures"
 _USER_PREFIXES = tuple(f"{kind}:".encode() for kind in KINDS)
 
 
-def marker(redis: HeatCounters) -> str:
+def read_marker(redis: HeatCounters) -> str:
     """Read the marker; empty if there is none."""
     if redis.url is None:
         return ""
     with redis.client("read", MARKER) as client:
-        return _bytes(client.get(MARKER) or "").decode("utf-8", "replace")
+        return _to_bytes(client.get(MARKER) or "").decode("utf-8", "replace")
 
 
 def set_marker(redis: HeatCounters, digest: str) -> None:
@@ -38,13 +38,13 @@ def set_marker(redis: HeatCounters, digest: str) -> None:
             client.set(MARKER, digest)
 
 
-def catch_up(redis: HeatCounters, digest: str, *, dry_run: bool) -> int:
+def purge_stale_cache(redis: HeatCounters, digest: str, *, dry_run: bool) -> int:
     """If the marker differs, delete all cached results, since no hash finds a person in them. Return their number."""
-    if redis.url is None or marker(redis) == digest:
+    if redis.url is None or read_marker(redis) == digest:
         return 0
     count = 0
     with redis.client("remove", "cached results") as client:
-        for key in map(_bytes, client.scan_iter(count=1000)):
+        for key in map(_to_bytes, client.scan_iter(count=1000)):
             if key.startswith(CACHE_PREFIXES) or fnmatchcase(key, TICKETS.encode()):
                 count += 1 if dry_run else client.unlink(key)
     if not dry_run:
@@ -52,41 +52,41 @@ def catch_up(redis: HeatCounters, digest: str, *, dry_run: bool) -> int:
     return count
 
 
-def subjects(redis: HeatCounters) -> Iterator[str]:
+def iter_subjects(redis: HeatCounters) -> Iterator[str]:
     """Yield the user of each per-user key, in every spelling that the key could stand for."""
     if redis.url is None:
         return
     with redis.client("list", "the users' keys") as client:
-        for key in map(_bytes, client.scan_iter(count=1000)):
+        for key in map(_to_bytes, client.scan_iter(count=1000)):
             if key.startswith(_USER_PREFIXES):
                 rest = key.decode("utf-8", "replace").partition(":")[2]
                 yield from {rest, rest.removeprefix("{").removesuffix("}"), unquote(rest.partition("}:")[2])}
 
 
-def count_keys(redis: HeatCounters, keys: Collection[str], is_in: Callable[[bytes], bool]) -> dict[str, int]:
+def count_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callable[[bytes], bool]) -> dict[str, int]:
     """Count by prefix those of `keys` that exist and the cached results that mention the person."""
     if redis.url is None:
         return {}
     with redis.client("find keys of", "the person") as client:
-        return Counter(key.split(b":", 1)[0].decode() for key in _matching_keys(client, keys, is_in))
+        return Counter(key.split(b":", 1)[0].decode() for key in _matching_keys(client, keys, has_mention))
 
 
-def remove_keys(redis: HeatCounters, keys: Collection[str], is_in: Callable[[bytes], bool]) -> None:
+def remove_keys(redis: HeatCounters, keys: Collection[str], has_mention: Callable[[bytes], bool]) -> None:
     """Delete the keys that `count_keys` finds, and all pending query results."""
     if redis.url is not None:
         with redis.client("remove keys of", "the person") as client:
-            for key in [*_matching_keys(client, keys, is_in), *client.scan_iter(match=TICKETS, count=1000)]:
+            for key in [*_matching_keys(client, keys, has_mention), *client.scan_iter(match=TICKETS, count=1000)]:
                 client.unlink(key)
 
 
-def _matching_keys(client: Any, keys: Collection[str], is_in: Callable[[bytes], bool]) -> Iterator[bytes]:
+def _matching_keys(client: Any, keys: Collection[str], has_mention: Callable[[bytes], bool]) -> Iterator[bytes]:
     yield from (key.encode() for key in keys if client.exists(key))
-    for key in map(_bytes, client.scan_iter(count=1000)):
-        if key.startswith(CACHE_PREFIXES) and (is_in(key) or any(map(is_in, _values(client, key)))):
+    for key in map(_to_bytes, client.scan_iter(count=1000)):
+        if key.startswith(CACHE_PREFIXES) and (has_mention(key) or any(map(has_mention, _read_values(client, key)))):
             yield key
 
 
-def mentions(redis: HeatCounters, is_in: Callable[[bytes], bool]) -> tuple[int, list[str]]:
+def scan_mentions(redis: HeatCounters, has_mention: Callable[[bytes], bool]) -> tuple[int, list[str]]:
     """Scan every key and value. Return the number of keys, and the prefix of each that mentions the person.
 
     Full keys are not returned, because they can contain the name.
@@ -97,13 +97,13 @@ def mentions(redis: HeatCounters, is_in: Callable[[bytes], bool]) -> tuple[int, 
     with redis.client("scan", "every key") as client:
         for key in client.scan_iter(count=1000):
             count += 1
-            if is_in(_bytes(key)) or any(is_in(value) for value in _values(client, key)):
-                kinds.append(_bytes(key).split(b":", 1)[0].decode("utf-8", "replace"))
+            if has_mention(_to_bytes(key)) or any(has_mention(value) for value in _read_values(client, key)):
+                kinds.append(_to_bytes(key).split(b":", 1)[0].decode("utf-8", "replace"))
     return count, kinds
 
 
-def _values(client: Any, key: Any) -> Iterator[bytes]:
-    kind = _bytes(client.type(key)).decode()
+def _read_values(client: Any, key: Any) -> Iterator[bytes]:
+    kind = _to_bytes(client.type(key)).decode()
     readers: dict[str, Callable[[], Any]] = {
         "string": lambda: [client.get(key)],
         "hash": lambda: [part for pair in client.hgetall(key).items() for part in pair],
@@ -113,8 +113,8 @@ def _values(client: Any, key: Any) -> Iterator[bytes]:
         "stream": lambda: [part for _, pairs in client.xrange(key) for pair in pairs.items() for part in pair],
     }
     if kind in readers:
-        yield from (_bytes(value) for value in readers[kind]() if value is not None)
+        yield from (_to_bytes(value) for value in readers[kind]() if value is not None)
 
 
-def _bytes(value: Any) -> bytes:
+def _to_bytes(value: Any) -> bytes:
     return value if isinstance(value, bytes) else str(value).encode()

@@ -13,7 +13,7 @@ from itertools import takewhile
 from typing import Any
 
 from tiering.gateway.plan import indexes
-from tiering.gateway.plan.filters import EVERYTHING, Reach, either, of_filter
+from tiering.gateway.plan.filters import EVERYTHING, Reach, reach_of_filter, unite_reaches
 from tiering.gateway.plan.stubs import Document, StubSummary
 
 STATE_DATABASE = "tiering_gateway"
@@ -66,10 +66,10 @@ def reach_of(command: Document, catalog: StubCatalog) -> dict[str, Reach]:
     """Return, by namespace, which trimmed documents must be back before the server runs a command."""
     analysis = _CommandAnalysis(catalog)
     try:
-        analysis.command(command["$db"], command)
+        analysis.add_command(command["$db"], command)
     except (LookupError, TypeError, ValueError, AttributeError, RecursionError):
         return dict.fromkeys(catalog.summaries, EVERYTHING)
-    return {namespace: reach for namespace, parts in analysis.found.items() if (reach := either(parts))}
+    return {namespace: reach for namespace, parts in analysis.found.items() if (reach := unite_reaches(parts))}
 
 
 class _CommandAnalysis:
@@ -79,95 +79,99 @@ class _CommandAnalysis:
         self._catalog = catalog
         self.found: defaultdict[str, list[Reach]] = defaultdict(list)
 
-    def command(self, database: str, command: Document) -> None:
+    def add_command(self, database: str, command: Document) -> None:
         (name, target), *_ = command.items()
         is_collated = "collation" in command
         if name in READS_NO_DOCUMENTS:
             return
         if name in ("find", "count", "distinct"):
             query = command.get("filter" if name == "find" else "query")
-            self._pipeline(_namespace(database, target), [{"$match": query}], is_collated)
+            self._add_pipeline(_namespace(database, target), [{"$match": query}], is_collated)
         elif name == "aggregate":
-            self._pipeline(_namespace(database, "" if target == 1 else target), command["pipeline"], is_collated)
+            self._add_pipeline(_namespace(database, "" if target == 1 else target), command["pipeline"], is_collated)
         elif name == "explain":
-            self.command(database, target)
+            self.add_command(database, target)
         elif name in ("drop", "dropDatabase") and database == STATE_DATABASE:
-            self._whole(self._catalog.summaries)
+            self._add_collections(self._catalog.summaries)
         elif name == "dropDatabase":
-            self._whole(one for one in self._catalog.summaries if one.startswith(f"{database}."))
+            self._add_collections(ns for ns in self._catalog.summaries if ns.startswith(f"{database}."))
         elif name == "renameCollection":
-            self._whole([target, command["to"]])
+            self._add_collections([target, command["to"]])
         elif name == "bulkWrite":
-            self._whole(one["ns"] for one in command["nsInfo"])
+            self._add_collections(info["ns"] for info in command["nsInfo"])
         elif name in ("drop", "collMod", "convertToCapped"):
-            self._whole([_namespace(database, target)])
+            self._add_collections([_namespace(database, target)])
         elif name not in ("insert", "update", "delete", "findAndModify", "findandmodify", "createIndexes"):
             raise LookupError(name)
         elif (namespace := _namespace(database, target)) in self._catalog.summaries:
-            self._write(namespace, name, command)
+            self._add_write(namespace, name, command)
 
-    def _write(self, namespace: str, name: str, command: Document) -> None:
+    def _add_write(self, namespace: str, name: str, command: Document) -> None:
         if name == "createIndexes":
             if any(indexes.needs_documents(new, self._catalog.indexes[namespace]) for new in command["indexes"]):
-                self._whole([namespace])
+                self._add_collections([namespace])
         elif name == "insert":
             for document in command["documents"]:
-                self._rivals(namespace, partial(indexes.rivals_of_insert, document))
+                self._add_key_conflicts(namespace, partial(indexes.insert_conflict_filters, document))
         elif name in ("update", "delete"):
             for statement in command[f"{name}s"]:
-                self._modify(namespace, statement["q"], statement.get("u"), statement)
+                self._add_modification(namespace, statement["q"], statement.get("u"), statement)
         else:
-            self._modify(namespace, command.get("query") or {}, command.get("update"), command)
+            self._add_modification(namespace, command.get("query") or {}, command.get("update"), command)
 
-    def _modify(self, namespace: str, query: Document, update: Any, options: Document) -> None:
-        self._match(namespace, query, "collation" in options)
+    def _add_modification(self, namespace: str, query: Document, update: Any, options: Document) -> None:
+        self._add_filter(namespace, query, "collation" in options)
         if update is not None:
             is_upsert = options.get("upsert", False) is not False
-            self._rivals(namespace, partial(indexes.rivals_of_update, query, update, is_upsert))
+            self._add_key_conflicts(namespace, partial(indexes.update_conflict_filters, query, update, is_upsert))
 
-    def _rivals(self, namespace: str, rivals_in: Callable[[Document], Iterable[Document]]) -> None:
+    def _add_key_conflicts(self, namespace: str, conflicts_in: Callable[[Document], Iterable[Document]]) -> None:
         for index in self._catalog.indexes[namespace]:
             if index.get("unique") or index.get("prepareUnique") or index["name"] == "_id_":
-                for query in rivals_in(index):
-                    self._match(namespace, query, "collation" in index)
+                for query in conflicts_in(index):
+                    self._add_filter(namespace, query, "collation" in index)
 
-    def _pipeline(self, namespace: str, stages: Sequence[Document], is_collated: bool) -> None:
+    def _add_pipeline(self, namespace: str, stages: Sequence[Document], is_collated: bool) -> None:
         database, options = namespace.partition(".")[0], self._catalog.options.get(namespace, {})
         is_collated = is_collated or "collation" in options  # the collections that it joins inherit it
         if "viewOn" in options:
-            self._pipeline(
+            self._add_pipeline(
                 _namespace(database, options["viewOn"]), [*options.get("pipeline", ()), *stages], is_collated
             )
             return
-        first = stages[0] if stages else {}
-        if _OWN_SOURCES.isdisjoint(first) or "count" in first.get("$collStats", ()):  # some drivers count this way
-            leading = takewhile(lambda stage: "$match" in stage or "$sort" in stage, stages)
-            self._match(namespace, {"$and": [stage.get("$match") for stage in leading]}, is_collated)
-        self._joins(database, stages, is_collated)
+        first_stage = stages[0] if stages else {}
+        if _OWN_SOURCES.isdisjoint(first_stage) or "count" in first_stage.get(
+            "$collStats", ()
+        ):  # some drivers count this way
+            prefix = takewhile(lambda stage: "$match" in stage or "$sort" in stage, stages)
+            self._add_filter(namespace, {"$and": [stage.get("$match") for stage in prefix]}, is_collated)
+        self._add_joins(database, stages, is_collated)
 
-    def _joins(self, database: str, stages: Sequence[Document], is_collated: bool) -> None:
+    def _add_joins(self, database: str, stages: Sequence[Document], is_collated: bool) -> None:
         for stage in stages:
             ((name, body),) = stage.items()
             if name in ("$lookup", "$graphLookup"):
-                self._pipeline(_namespace(database, body.get("from", "")), body.get("pipeline", ()), is_collated)
+                self._add_pipeline(_namespace(database, body.get("from", "")), body.get("pipeline", ()), is_collated)
             elif name == "$unionWith":
                 union: Document = {"coll": body} if isinstance(body, str) else {"coll": ""} | body
-                self._pipeline(_namespace(database, union), union.get("pipeline", ()), is_collated)
+                self._add_pipeline(_namespace(database, union), union.get("pipeline", ()), is_collated)
             elif name == "$facet":
                 for branch in body.values():
-                    self._joins(database, branch, is_collated)
+                    self._add_joins(database, branch, is_collated)
             elif name in ("$out", "$merge"):
-                self._whole([_namespace(database, body.get("into", body) if isinstance(body, dict) else body)])
+                self._add_collections(
+                    [_namespace(database, body.get("into", body) if isinstance(body, dict) else body)]
+                )
             elif name not in _LOCAL_STAGES:
                 raise LookupError(name)
 
-    def _whole(self, namespaces: Iterable[str]) -> None:
+    def _add_collections(self, namespaces: Iterable[str]) -> None:
         for namespace in namespaces:
-            self._match(namespace, {}, False)
+            self._add_filter(namespace, {}, False)
 
-    def _match(self, namespace: str, query: Any, is_collated: bool) -> None:
+    def _add_filter(self, namespace: str, query: Any, is_collated: bool) -> None:
         if summary := self._catalog.summaries.get(namespace):
-            self.found[namespace].append(of_filter(query, summary, is_collated))
+            self.found[namespace].append(reach_of_filter(query, summary, is_collated))
 
 
 def _namespace(database: str, target: Any) -> str:

@@ -8,14 +8,14 @@ from typing import Any
 from tiering.gateway.plan.stubs import Document
 
 
-def rivals_of_insert(document: Document, index: Document) -> Iterator[Document]:
+def insert_conflict_filters(document: Document, index: Document) -> Iterator[Document]:
     """Yield a filter for the documents that could have the same key in a unique index as a new document."""
     if "_id" in document or "_id" not in index["key"]:  # an `_id` that the server generates is new
         yield {field: {"$eq": _value_at(document, field)} for field in index["key"]}
 
 
-def rivals_of_update(query: Document, update: Any, is_upsert: bool, index: Document) -> Iterator[Document]:
-    """Like `rivals_of_insert`, for whatever documents an update writes. A value of None stands for any value."""
+def update_conflict_filters(query: Document, update: Any, is_upsert: bool, index: Document) -> Iterator[Document]:
+    """Like `insert_conflict_filters`, for whatever documents an update writes. A value of None stands for any value."""
     fields = list(index["key"])
     if not isinstance(update, dict):  # a pipeline computes its values
         if is_upsert or fields != ["_id"]:
@@ -23,7 +23,7 @@ def rivals_of_update(query: Document, update: Any, is_upsert: bool, index: Docum
     elif not next(iter(update), "").startswith("$"):
         if "_id" not in update and (fields != ["_id"] or (is_upsert and _mentions_id(query))):
             update = update | {"_id": query.get("_id")}
-        yield from rivals_of_insert(update, index)
+        yield from insert_conflict_filters(update, index)
     else:
         assigned = update.get("$set", {})
         changed = [path for operator, paths in update.items() if operator != "$setOnInsert" for path in paths]
@@ -69,5 +69,5 @@ def _overlaps(field: str, paths: Sequence[str]) -> bool:
 
 def _mentions_id(query: Document) -> bool:
     """Return whether an upsert could take its `_id` from the filter."""
-    inner = (one for name in ("$and", "$or", "$nor") for one in query.get(name, ()))
-    return _overlaps("_id", list(query)) or any(map(_mentions_id, inner))
+    clauses = (clause for name in ("$and", "$or", "$nor") for clause in query.get(name, ()))
+    return _overlaps("_id", list(query)) or any(map(_mentions_id, clauses))

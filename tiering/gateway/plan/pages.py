@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering.gateway.plan.commands import StubCatalog
-from tiering.gateway.plan.filters import Reach, either, of_filter
+from tiering.gateway.plan.filters import Reach, reach_of_filter, unite_reaches
 from tiering.gateway.plan.stubs import DATE, INTEGER, TEXT, Document, StubSummary, kind_of
 
 _REPEATABLE = frozenset({
@@ -38,18 +38,18 @@ class LimitedFind:
     def contenders(self, documents: Sequence[Document]) -> Reach | None:
         """Return which trimmed documents could displace one of these; None if the page does not show that."""
         time = self.summary.time
-        edge = documents[-1].get(time) if len(documents) == self.limit else None
-        if (kind := kind_of(edge)) not in (DATE, TEXT):
+        last_time = documents[-1].get(time) if len(documents) == self.limit else None
+        if (kind := kind_of(last_time)) not in (DATE, TEXT):
             return None
-        reach = of_filter({time: {"$gte" if self.direction < 0 else "$lte": edge}}, self.summary)
-        other, lowest = (DATE, datetime.min) if kind == TEXT else (TEXT, "")
+        reach = reach_of_filter({time: {"$gte" if self.direction < 0 else "$lte": last_time}}, self.summary)
+        other_kind, lowest = (DATE, datetime.min) if kind == TEXT else (TEXT, "")
         # MongoDB sorts all text before all dates.
-        if (kind == TEXT) == (self.direction < 0) and other in self.summary.times:
-            return either([reach, of_filter({time: {"$gte": lowest}}, self.summary)])
+        if (kind == TEXT) == (self.direction < 0) and other_kind in self.summary.times:
+            return unite_reaches([reach, reach_of_filter({time: {"$gte": lowest}}, self.summary)])
         return reach
 
 
-def page_of(command: Document, catalog: StubCatalog) -> LimitedFind | None:
+def parse_limited_find(command: Document, catalog: StubCatalog) -> LimitedFind | None:
     """Recognise such a find."""
     namespace = f"{command.get('$db')}.{command.get('find')}"
     summary, sort, limit = catalog.summaries.get(namespace), command.get("sort"), command.get("limit", 0)

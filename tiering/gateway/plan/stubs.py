@@ -13,7 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from tiering.model import Span
-from tiering.policy.spans import subtract
+from tiering.policy.spans import subtract_span
 
 Document = Mapping[str, Any]
 Extents = Mapping[str, Sequence[Any]]
@@ -44,8 +44,8 @@ class StubSummary:
         return StubSummary(
             self.time if self.time == other.time else "",
             [field for field in self.fields if field in other.fields],
-            _extents(value for one in (self, other) for ends in one.times.values() for value in ends),
-            _extents(value for one in (self, other) for ends in one.ids.values() for value in ends),
+            _extents(value for summary in (self, other) for ends in summary.times.values() for value in ends),
+            _extents(value for summary in (self, other) for ends in summary.ids.values() for value in ends),
         )
 
 
@@ -60,19 +60,19 @@ def is_listable(value: Any) -> bool:
     return kind_of(value) is not None and not (isinstance(value, str) and len(value) > _KEY_LENGTH_MAX)
 
 
-def token(namespace: str, field: str, value: Any) -> int:
+def hash_token(namespace: str, field: str, value: Any) -> int:
     """Hash a value that has a kind. A collision causes only a needless recall."""
     text = f"{namespace}\0{field}\0{int(value) if isinstance(value, int) else value}"
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "little", signed=True)
 
 
-def cutoff(now: datetime, window: Span) -> datetime:
+def trim_cutoff(now: datetime, window: Span) -> datetime:
     """Return the time before which documents are trimmed. It advances by months or days, so that stubs are not tiny."""
-    day = subtract(now, window).replace(hour=0, minute=0, second=0, microsecond=0)
+    day = subtract_span(now, window).replace(hour=0, minute=0, second=0, microsecond=0)
     return day.replace(day=1) if window.months else day
 
 
-def obstacle(options: Document, indexes: Iterable[Document]) -> str:
+def trim_obstacle(options: Document, indexes: Iterable[Document]) -> str:
     """Return why a collection cannot be trimmed, or an empty string."""
     if "expireAfterSeconds" in options or any("expireAfterSeconds" in index for index in indexes):
         return "it has a TTL index, which would not expire trimmed documents"
@@ -86,10 +86,10 @@ def obstacle(options: Document, indexes: Iterable[Document]) -> str:
     return next((reason for option, reason in reasons.items() if options.get(option)), "")
 
 
-def token_fields(wanted: Iterable[str], indexes: Iterable[Document], time: str) -> list[str]:
+def token_fields(lookups: Iterable[str], indexes: Iterable[Document], time: str) -> list[str]:
     """Choose the fields to hash: the wanted ones, and those of unique indexes, which inserts are checked against."""
     unique = [field for index in indexes if index.get("unique") for field in index["key"]]
-    fields = [field for field in dict.fromkeys([*wanted, *unique]) if field not in (time, "_id")]
+    fields = [field for field in dict.fromkeys([*lookups, *unique]) if field not in (time, "_id")]
     # A number can be a position in an array, and a name with $ a part of a DBRef.
     return [field for field in fields if not any(part.isdigit() or "$" in part for part in field.split("."))]
 
@@ -102,8 +102,8 @@ def hashable_values(document: Document, time: str, fields: Iterable[str]) -> lis
     for name, value in document.items():
         if name[:1] == "$" or (type(value).__name__ == "Timestamp" and not (value.time or value.inc)):
             return None  # MongoDB 4.4 refuses the first, and every version replaces the second with the current time
-    found = [(field, value) for field in fields for value in _values_at(document, field.split("."))]
-    return found if len(found) <= _VALUES_MAX else None
+    pairs = [(field, value) for field in fields for value in _values_at(document, field.split("."))]
+    return pairs if len(pairs) <= _VALUES_MAX else None
 
 
 def summarise(ids: Iterable[Any], times: Iterable[Any], time: str, fields: Sequence[str]) -> StubSummary:
@@ -133,4 +133,4 @@ def _extents(values: Iterable[Any]) -> Extents:
     kinds: dict[str, list[Any]] = {}
     for value in values:
         kinds.setdefault(_KINDS[type(value).__name__], []).append(value)
-    return {kind: [min(those), max(those)] for kind, those in kinds.items()}
+    return {kind: [min(group), max(group)] for kind, group in kinds.items()}

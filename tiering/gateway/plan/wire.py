@@ -66,19 +66,19 @@ def parse(data: bytes) -> WireMessage:
         if flags & _UNKNOWN_REQUIRED_FLAGS:
             raise Malformed("the message has an unknown required flag")
         return WireMessage(
-            request_id, response_to, opcode, flags, b"", *_sections(data, len(data) - 4 * (flags & CHECKSUM))
+            request_id, response_to, opcode, flags, b"", *_parse_sections(data, len(data) - 4 * (flags & CHECKSUM))
         )
     if opcode == OP_QUERY:
-        namespace, at = _name(data, HEADER_BYTES, len(data))
+        namespace, offset = _read_cstring(data, HEADER_BYTES, len(data))
         if namespace.partition(".")[2] != "$cmd":
             raise Malformed("OP_QUERY is supported only for the handshake")
-        at += 8  # the numbers to skip and to return
+        offset += 8  # the numbers to skip and to return
     elif opcode == OP_REPLY:
-        at = HEADER_BYTES + len(_ONE_DOCUMENT)
+        offset = HEADER_BYTES + len(_ONE_DOCUMENT)
     else:
         raise Malformed("compression was not negotiated" if opcode == OP_COMPRESSED else f"unsupported opcode {opcode}")
-    body = data[at : _end(data, at, len(data))]
-    return WireMessage(request_id, response_to, opcode, flags, data[HEADER_BYTES:at], body, {})
+    body = data[offset : _section_end(data, offset, len(data))]
+    return WireMessage(request_id, response_to, opcode, flags, data[HEADER_BYTES:offset], body, {})
 
 
 def build(message: WireMessage) -> bytes:
@@ -98,37 +98,37 @@ def op_msg(body: bytes, response_to: int = 0) -> bytes:
     return build(WireMessage(0, response_to, OP_MSG, 0, b"", body, {}))
 
 
-def _sections(data: bytes, end: int) -> tuple[bytes, dict[str, bytes]]:
-    body, at = b"", HEADER_BYTES
+def _parse_sections(data: bytes, end: int) -> tuple[bytes, dict[str, bytes]]:
+    body, offset = b"", HEADER_BYTES
     sequences: dict[str, bytes] = {}
-    while at < end:
-        kind, after = data[at], _end(data, at + 1, end)
+    while offset < end:
+        kind, stop = data[offset], _section_end(data, offset + 1, end)
         if kind == 0 and not body:
-            body = data[at + 1 : after]
+            body = data[offset + 1 : stop]
         elif kind == 1:
-            name, first = _name(data, at + 5, after)
+            name, start = _read_cstring(data, offset + 5, stop)
             if name in sequences:
                 raise Malformed("two document sequences have the same name")
-            sequences[name] = data[first:after]
+            sequences[name] = data[start:stop]
         else:
             raise Malformed("the message has a second body, or a section of an unknown kind")
-        at = after
+        offset = stop
     if not body:
         raise Malformed("the message has no body")
     return body, sequences
 
 
-def _end(data: bytes, at: int, limit: int) -> int:
+def _section_end(data: bytes, offset: int, limit: int) -> int:
     """Return the end of a document or sequence, which begins with its own length."""
-    size = int.from_bytes(data[at : at + 4], "little")
-    if not 5 <= size <= limit - at:
+    size = int.from_bytes(data[offset : offset + 4], "little")
+    if not 5 <= size <= limit - offset:
         raise Malformed("a section does not fit into its message")
-    return at + size
+    return offset + size
 
 
-def _name(data: bytes, at: int, limit: int) -> tuple[str, int]:
+def _read_cstring(data: bytes, offset: int, limit: int) -> tuple[str, int]:
     try:
-        end = data.index(0, at, limit)
-        return data[at:end].decode(), end + 1
+        end = data.index(0, offset, limit)
+        return data[offset:end].decode(), end + 1
     except ValueError:
         raise Malformed("a name is unterminated or not UTF-8") from None

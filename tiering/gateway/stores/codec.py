@@ -45,11 +45,11 @@ def decode_exactly(data: bytes) -> dict[str, Any] | None:
 
 def split(documents: bytes) -> Iterator[bytes]:
     """Split concatenated documents."""
-    at = 0
-    while at < len(documents):
-        end = at + max(5, int.from_bytes(documents[at : at + 4], "little"))
-        yield documents[at:end]
-        at = end
+    offset = 0
+    while offset < len(documents):
+        end = offset + max(5, int.from_bytes(documents[offset : offset + 4], "little"))
+        yield documents[offset:end]
+        offset = end
 
 
 def command_of(message: wire.WireMessage) -> Document:
@@ -67,15 +67,15 @@ def command_of(message: wire.WireMessage) -> Document:
     return command | {name: _DocumentSequence(documents) for name, documents in message.sequences.items()}
 
 
-def edited(message: wire.WireMessage, *, without: Iterable[str] = (), **added: Any) -> bytes:
+def edit_message(message: wire.WireMessage, *, without: Iterable[str] = (), **added: Any) -> bytes:
     """Serialise a message with other fields in its body. Raises Malformed."""
     try:
-        fields = edit.split(message.body) | edit.split(bson.encode(added))
+        fields = edit.split_fields(message.body) | edit.split_fields(bson.encode(added))
     except CorruptCopy:
         raise wire.Malformed("a document is not valid BSON") from None
     for name in without:
         fields.pop(name.encode(), None)
-    return wire.build(message._replace(body=edit.join(fields)))
+    return wire.build(message._replace(body=edit.join_fields(fields)))
 
 
 @dataclass(frozen=True, slots=True)

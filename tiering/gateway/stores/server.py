@@ -21,8 +21,8 @@ from tiering.gateway.plan.stubs import Document
 from tiering.gateway.stores import codec
 from tiering.policy.gateway import HotWindow
 from tiering.stores.mongo.client import LazyClient
-from tiering.stores.mongo.errors import DUPLICATE_KEY, mapped
-from tiering.stores.mongo.remove import raw
+from tiering.stores.mongo.errors import DUPLICATE_KEY, map_errors
+from tiering.stores.mongo.remove import iter_raw_batches
 
 NAME = "the MongoDB behind the gateway"
 KEEPER = "tiering gateway "
@@ -66,7 +66,7 @@ class UpstreamServer:
 
     def address(self) -> tuple[str, int]:
         """Return the address of the server, or of a replica set's primary. Raises Unsupported for a sharded cluster."""
-        with mapped("find", NAME):
+        with map_errors("find", NAME):
             if self.client.is_mongos:
                 raise errors.Unsupported(
                     "use", NAME, "it is a sharded cluster", "Use a single server or a replica set."
@@ -77,8 +77,8 @@ class UpstreamServer:
 
     def connect(self, address: tuple[str, int]) -> socket.socket:
         """Open a connection for a client, on which nobody is logged in. Raises OSError."""
-        plain = socket.create_connection(address, CONNECT_SECONDS)
-        connection = self._tls.wrap_socket(plain, server_hostname=address[0]) if self._tls else plain
+        tcp = socket.create_connection(address, CONNECT_SECONDS)
+        connection = self._tls.wrap_socket(tcp, server_hostname=address[0]) if self._tls else tcp
         connection.settimeout(None)
         return connection
 
@@ -96,15 +96,15 @@ class UpstreamServer:
 
     def operations(self) -> list[dict[str, Any]]:
         """List the connections, operations, cursors and transactions of everybody else."""
-        every = dict.fromkeys(("allUsers", "idleConnections", "idleCursors", "idleSessions"), True)
+        options = dict.fromkeys(("allUsers", "idleConnections", "idleCursors", "idleSessions"), True)
         fields = ("type", "active", "ns", "appName", "client", "connectionId", "cursor", "clientMetadata.driver.name")
         stages: list[Document] = [
-            {"$currentOp": every},
+            {"$currentOp": options},
             {"$match": {"appName": {"$ne": self.application}}},
             {"$project": dict.fromkeys((*fields, "transaction.parameters.autocommit"), 1)},
         ]
         try:
-            with mapped("list the operations of", NAME):
+            with map_errors("list the operations of", NAME):
                 return list(self.client.admin.aggregate(stages))
         except errors.AccessDenied as exc:
             hint = "Check the login in TIERING_PLATFORM_URL. Its roles are listed in docs/guides/gateway.md."
@@ -112,28 +112,28 @@ class UpstreamServer:
 
     def gateways(self) -> list[str]:
         """List the hosts from which other keepers are connected."""
-        theirs = [one for one in self.operations() if one["type"] == "op" and one.get("appName", "").startswith(KEEPER)]
-        return [one.get("client", "").rpartition(":")[0] for one in theirs]
+        keeper_ops = [op for op in self.operations() if op["type"] == "op" and op.get("appName", "").startswith(KEEPER)]
+        return [op.get("client", "").rpartition(":")[0] for op in keeper_ops]
 
     def options(self, namespaces: Iterable[str]) -> dict[str, Document]:
         """Return the options of all collections and views in the databases of these namespaces."""
-        with mapped("list the collections of", NAME):
+        with map_errors("list the collections of", NAME):
             return {
-                f"{database}.{one['name']}": one["options"]
+                f"{database}.{info['name']}": info["options"]
                 for database in {namespace.partition(".")[0] for namespace in namespaces}
-                for one in self.client[database].list_collections()
+                for info in self.client[database].list_collections()
             }
 
-    def identity(self, namespace: str) -> bytes | None:
+    def collection_uuid(self, namespace: str) -> bytes | None:
         """Return a collection's UUID, which a restore from a dump changes; None if it does not exist."""
         database, _, name = namespace.partition(".")
-        with mapped("inspect", namespace):
-            listed = self.client[database].list_collections(filter={"name": name})
-            return next((one["info"].get("uuid") for one in listed), None)
+        with map_errors("inspect", namespace):
+            cursor = self.client[database].list_collections(filter={"name": name})
+            return next((info["info"].get("uuid") for info in cursor), None)
 
     def indexes(self, namespace: str) -> list[Document]:
         """List a collection's indexes. There are none if it was dropped, or a view has taken its name."""
-        with mapped("list the indexes of", namespace):
+        with map_errors("list the indexes of", namespace):
             try:
                 return list(self._collection(namespace).list_indexes())
             except OperationFailure as exc:
@@ -143,10 +143,10 @@ class UpstreamServer:
 
     def count(self, namespace: str) -> int:
         """Return how many documents a collection has on the server, from its metadata."""
-        with mapped("count", namespace):
+        with map_errors("count", namespace):
             return self._collection(namespace).estimated_document_count()
 
-    def older(self, window: HotWindow, before: datetime) -> Iterator[dict[str, Any]]:
+    def find_older(self, window: HotWindow, before: datetime) -> Iterator[dict[str, Any]]:
         """Yield `_id`, `series` and `size` of the documents before a day, series by series, newest first."""
         text = {"$lt": before.date().isoformat(), "$regex": r"^\d{4}-\d\d-\d\d"}
         series = {"values": [f"${field}" for field in window.series], "type": {"$type": f"${window.time}"}}
@@ -164,23 +164,23 @@ class UpstreamServer:
         ]
         collection = self._collection(window.namespace)
         with (
-            mapped("read", window.namespace),
+            map_errors("read", window.namespace),
             collection.aggregate(stages, allowDiskUse=True, batchSize=5000, comment=OWN_SCAN) as cursor,
         ):
             yield from cursor
 
     def read(self, namespace: str, ids: Sequence[Any]) -> list[bytes]:
         """Read documents as they are stored, in the order of `_id`."""
-        with mapped("read", namespace):
+        with map_errors("read", namespace):
             cursor = self._collection(namespace).find_raw_batches({"_id": {"$in": ids}}, batch_size=len(ids) + 1)
-            return [document for batch in raw(cursor.sort("_id")) for document in codec.split(batch)]
+            return [document for batch in iter_raw_batches(cursor.sort("_id")) for document in codec.split(batch)]
 
-    def present(self, namespace: str, ids: Sequence[Any]) -> set[Any]:
+    def existing_ids(self, namespace: str, ids: Sequence[Any]) -> set[Any]:
         """Return those of the `_id`s that the collection has."""
         collection, starts = self._collection(namespace), range(0, len(ids), _IDS_AT_ONCE)
-        with mapped("read", namespace):
+        with map_errors("read", namespace):
             queries = ({"_id": {"$in": ids[at : at + _IDS_AT_ONCE]}} for at in starts)
-            return {found["_id"] for query in queries for found in collection.find(query, {"_id": 1})}
+            return {document["_id"] for query in queries for document in collection.find(query, {"_id": 1})}
 
     def remove_unchanged(self, namespace: str, ids: Sequence[Any], documents: Sequence[bytes]) -> int:
         """Delete documents, each only if it still equals its copy, and count them. This needs no transaction."""
@@ -189,21 +189,21 @@ class UpstreamServer:
             copies = [RawBSONDocument(document) for document in documents[at : at + _COMPARED_AT_ONCE]]
             is_unchanged = {"$in": ["$$ROOT", {"$literal": copies}]}
             deletes.append(DeleteMany({"_id": {"$in": ids[at : at + _COMPARED_AT_ONCE]}, "$expr": is_unchanged}))
-        with mapped("trim", namespace):
+        with map_errors("trim", namespace):
             return self._collection(namespace).bulk_write(deletes).deleted_count
 
-    def put_back(self, namespace: str, documents: Sequence[bytes]) -> list[Any]:
+    def reinsert(self, namespace: str, documents: Sequence[bytes]) -> list[Any]:
         """Insert documents unless their `_id` exists. Return the `_id`s that another unique index has refused."""
-        with mapped("recall into", namespace):
+        with map_errors("recall into", namespace):
             try:
                 copies = [RawBSONDocument(document) for document in documents]
                 self._collection(namespace).insert_many(copies, ordered=False, bypass_document_validation=True)
             except BulkWriteError as exc:
-                refused = exc.details["writeErrors"]
-                if not refused or any(one["code"] != DUPLICATE_KEY for one in refused):
+                write_errors = exc.details["writeErrors"]
+                if not write_errors or any(error["code"] != DUPLICATE_KEY for error in write_errors):
                     raise
-                ids = [codec.decode(documents[one["index"]])["_id"] for one in refused]
-                return list(set(ids) - self.present(namespace, ids))
+                ids = [codec.decode(documents[error["index"]])["_id"] for error in write_errors]
+                return list(set(ids) - self.existing_ids(namespace, ids))
         return []
 
     def _collection(self, namespace: str) -> Collection[dict[str, Any]]:

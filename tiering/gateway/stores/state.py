@@ -24,7 +24,7 @@ from pymongo.collection import Collection
 from tiering.gateway.plan.commands import STATE_DATABASE
 from tiering.gateway.plan.stubs import Document
 from tiering.gateway.stores.server import UpstreamServer
-from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.errors import map_errors
 
 PROPOSED, TRIMMING, TRIMMED, RECALLED = "proposed", "trimming", "trimmed", "recalled"
 TRIM, RECALL, SALVAGE = "trim", "recall", "salvage"
@@ -36,7 +36,7 @@ _SUMMARIES = [("summary", 1), ("ns", 1)]
 Stub = dict[str, Any]
 
 
-def among(stubs: Sequence[Stub]) -> dict[str, Any]:
+def id_filter(stubs: Sequence[Stub]) -> dict[str, Any]:
     """Return a filter for these stubs."""
     return {"_id": {"$in": [stub["_id"] for stub in stubs]}}
 
@@ -85,22 +85,22 @@ class GatewayState:
         with self._open("read") as stubs:
             yield from stubs.find({}, {"_id": 0, "ns": 1, "summary": 1}, sort=_SUMMARIES, batch_size=5000)
 
-    def has(self, query: Document) -> bool:
+    def has_stub(self, query: Document) -> bool:
         """Return whether any stub matches."""
         return bool(list(self.find(query, limit=1)))
 
-    def documents(self, query: Document) -> int:
+    def count_documents(self, query: Document) -> int:
         """Count the documents of the stubs that match."""
         with self._open("read") as stubs:
             groups = stubs.aggregate([{"$match": query}, {"$group": {"_id": None, "count": {"$sum": "$count"}}}])
             return sum(group["count"] for group in groups)
 
-    def add(self, new: Sequence[Stub]) -> None:
+    def add(self, new_stubs: Sequence[Stub]) -> None:
         """Insert stubs, and give each its `_id`."""
         with self._open("write") as stubs:
-            stubs.insert_many(new)
+            stubs.insert_many(new_stubs)
 
-    def change(self, query: Document, *, is_durable: bool = False, **fields: Any) -> bool:
+    def update_stubs(self, query: Document, *, is_durable: bool = False, **fields: Any) -> bool:
         """Set fields of stubs, and return whether any matched. None removes a field.
 
         A server that crashes loses only its latest writes, so most need not wait. `is_durable` waits until this and all
@@ -110,15 +110,15 @@ class GatewayState:
         for name, value in fields.items():
             update.setdefault("$unset" if value is None else "$set", {})[name] = value
         with self._open("write") as stubs:
-            done = stubs.with_options(write_concern=_MAJORITY if is_durable else None).update_many(query, update)
-        return done.matched_count > 0
+            result = stubs.with_options(write_concern=_MAJORITY if is_durable else None).update_many(query, update)
+        return result.matched_count > 0
 
-    def forget(self, query: Document) -> None:
+    def delete_stubs(self, query: Document) -> None:
         """Delete stubs that stand for no absent document."""
         with self._open("write") as stubs:
             stubs.delete_many({"$and": [query, {"state": {"$in": [PROPOSED, RECALLED]}}]})
 
     @contextmanager
     def _open(self, operation: str, name: str = "stubs") -> Iterator[Collection[Stub]]:
-        with mapped(operation, f"{STATE_DATABASE}.{name}"):
+        with map_errors(operation, f"{STATE_DATABASE}.{name}"):
             yield self._server.client[STATE_DATABASE][name]

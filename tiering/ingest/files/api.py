@@ -18,9 +18,9 @@ from pathlib import Path
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.ingest.cache_invalidation import invalidating
-from tiering.ingest.files.cache_keys import note_rows
-from tiering.ingest.files.feed import Progress, silent, try_copy_in, try_copy_raw
+from tiering.ingest.cache_invalidation import invalidate_on_exit
+from tiering.ingest.files.cache_keys import record_changed_rows
+from tiering.ingest.files.feed import Progress, ignore_progress, try_copy_in, try_copy_raw
 from tiering.ingest.files.formats import open_sheets
 from tiering.ingest.files.inference import infer_reader
 from tiering.ingest.files.plan.columns import ColumnOptions
@@ -31,12 +31,12 @@ from tiering.ingest.files.sheet import abbreviate
 from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, make_units
 from tiering.ingest.files.validate import ValidationSummary, validate
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model import Dataset
-from tiering.policy.spans import unit_of
+from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import identifier, mapped
+from tiering.stores.postgres.connection import identifier, map_errors
 from tiering.suite_files import load_suite
 
 CONFLICTS = ("refuse", "skip", "replace")
@@ -65,7 +65,7 @@ class Loaded:
 
     def __add__(self, other: Loaded) -> Loaded:
         """Add the counts of two loads."""
-        counts = [one.name for one in fields(Loaded)][1:]
+        counts = [field.name for field in fields(Loaded)][1:]
         return Loaded(self.dataset, *(getattr(self, name) + getattr(other, name) for name in counts))
 
 
@@ -94,36 +94,38 @@ def load_file(
     constants: Mapping[str, str] | None = None,
     zone: str | None = None,
     on_conflict: str = "refuse",
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
 ) -> Loaded:
-    """Validate a file and load it into a dataset's hot table. See `prepare` and `load`."""
+    """Validate a file and load it into a dataset's hot table. See `validate_file` and `load`."""
     notation = Notation(zone=require_zone(zone) if zone else None)
-    ready = prepare(path, target_of(stores, dataset_name), ColumnOptions(constants or {}), notation, progress=progress)
-    return load(stores, ready, on_conflict)
+    tables = validate_file(
+        path, describe_target(stores, dataset_name), ColumnOptions(constants or {}), notation, progress=progress
+    )
+    return load(stores, tables, on_conflict)
 
 
-def target_of(stores: Stores, dataset_name: str) -> LoadTarget:
+def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
     """Describe the columns and quality rules of a dataset. Raises NotFound if it is unknown or not installed."""
-    dataset = dataset_named(stores, dataset_name)
+    dataset = require_dataset(stores, dataset_name)
     if dataset.parent:
         cause = f"its rows have no time of their own, and belong to rows of {dataset.parent.name}"
         raise errors.BadArgument("load into", dataset.name, cause, f"Use COPY into {dataset.table}.")
     require_definition(stores, dataset)
     with stores.hot.transaction("describe", dataset.name) as connection:
-        described = partitions.described_columns(connection, partitions.hot_parent(dataset))
+        columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
     with suppress(errors.PolicyError):  # a broken suite stops moves, not loads
-        return LoadTarget(dataset.name, dataset.time_column, described, load_suite(dataset).expectations)
-    return LoadTarget(dataset.name, dataset.time_column, described)
+        return LoadTarget(dataset.name, dataset.time_column, columns, load_suite(dataset).expectations)
+    return LoadTarget(dataset.name, dataset.time_column, columns)
 
 
-def prepare(
+def validate_file(
     path: Path,
     target: LoadTarget,
     options: ColumnOptions,
     notation: Notation,
     *,
     encoding: str = "",
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
 ) -> list[ValidatedTable]:
     """Parse and validate a file without writing. Return its tables; an archive or workbook can have several.
 
@@ -133,17 +135,17 @@ def prepare(
         NotFound: the file does not exist.
         SchemaMismatch: columns are missing or unknown, or values are invalid. The error gives their lines.
     """
-    stamp = _stamp(path)
-    ready = []
+    stamp = _file_stamp(path)
+    tables = []
     for sheet in open_sheets(path, encoding):
         reader = infer_reader(sheet, target, options, notation)
         summary = validate(reader, progress)
-        ready.append(ValidatedTable(replace(reader, sheet=replace(sheet, head=())), summary, stamp))
-    _refuse_changed(path, stamp)
-    return ready
+        tables.append(ValidatedTable(replace(reader, sheet=replace(sheet, head=())), summary, stamp))
+    _require_unchanged_file(path, stamp)
+    return tables
 
 
-def prepare_all(
+def validate_files(
     paths: Sequence[Path],
     target: LoadTarget,
     options: ColumnOptions,
@@ -152,49 +154,49 @@ def prepare_all(
     encoding: str = "",
     progress: Callable[[int, str], None] = lambda _rows, _name: None,
 ) -> list[list[ValidatedTable]]:
-    """Validate several files like `prepare`. `progress` also receives the file name.
+    """Validate several files like `validate_file`. `progress` also receives the file name.
 
     Raises:
         SchemaMismatch: some files are invalid. The error lists each with its problem.
     """
-    ready, refused = [], []
+    files, failures = [], []
     for path in paths:
 
         def advance(rows: int, name: str = path.name) -> None:
             progress(rows, name)
 
         try:
-            ready.append(prepare(path, target, options, notation, encoding=encoding, progress=advance))
+            files.append(validate_file(path, target, options, notation, encoding=encoding, progress=advance))
         except errors.SchemaMismatch as exc:
-            refused.append(exc)
-    if refused and len(paths) > 1:
-        shown = abbreviate([f"{exc.subject}: {exc.cause}" for exc in refused[:FILES_SHOWN]], len(refused))
-        raise errors.SchemaMismatch("load", f"{len(refused)} of {len(paths)} files", shown, refused[0].hint)
-    if refused:
-        raise refused[0]
-    return ready
+            failures.append(exc)
+    if failures and len(paths) > 1:
+        cause = abbreviate([f"{exc.subject}: {exc.cause}" for exc in failures[:FILES_SHOWN]], len(failures))
+        raise errors.SchemaMismatch("load", f"{len(failures)} of {len(paths)} files", cause, failures[0].hint)
+    if failures:
+        raise failures[0]
+    return files
 
 
-def count_units(stores: Stores, ready: Sequence[ValidatedTable]) -> int:
+def count_units(stores: Stores, tables: Sequence[ValidatedTable]) -> int:
     """Count the units, and therefore partitions, that the rows of these tables belong to."""
-    dataset = dataset_named(stores, ready[0].reader.target.name)
-    return len({unit_of(instant, dataset.unit) for instant in rows_by_hour(ready)})
+    dataset = require_dataset(stores, tables[0].reader.target.name)
+    return len({unit_bounds(instant, dataset.unit) for instant in rows_by_hour(tables)})
 
 
-def rows_by_hour(ready: Sequence[ValidatedTable]) -> dict[datetime, int]:
+def rows_by_hour(tables: Sequence[ValidatedTable]) -> dict[datetime, int]:
     """Count the rows of these tables by hour, leaving out a table with times that only PostgreSQL can parse."""
     counts = Counter[int]()
-    for table in ready:
+    for table in tables:
         if table.summary.hours is not None:
             counts.update(dict(table.summary.hours.tolist()))
-    return _instants(counts)
+    return _hours_to_timestamps(counts)
 
 
 def load(
     stores: Stores,
-    ready: Sequence[ValidatedTable],
+    tables: Sequence[ValidatedTable],
     on_conflict: str = "refuse",
-    progress: Progress = silent,
+    progress: Progress = ignore_progress,
     on_partition: Callable[[str], None] = lambda _: None,
 ) -> Loaded:
     """Load the validated tables of one file in one transaction.
@@ -208,57 +210,59 @@ def load(
         InDeepArchive: a unit must be restored before its rows can be compared; the restore has been requested.
     """
     assert on_conflict in CONFLICTS
-    dataset = dataset_named(stores, ready[0].reader.target.name)
-    path = ready[0].reader.sheet.path
+    dataset = require_dataset(stores, tables[0].reader.target.name)
+    path = tables[0].reader.sheet.path
     loaded = Loaded(dataset.name)
     # Create partitions first: the transaction's locks would block that.
-    make_units(stores, dataset, {instant for one in ready for instant in _hours(one.summary)}, on_partition)
+    make_units(
+        stores, dataset, {instant for table in tables for instant in _hourly_counts(table.summary)}, on_partition
+    )
     with (
-        invalidating(stores, dataset) as changed,
+        invalidate_on_exit(stores, dataset) as changed_keys,
         closing(stores.hot.connect(f"load {path.name} into {dataset.name}")) as connection,
     ):
-        for one in ready:
-            subject = f"{one.reader.sheet.name} into {dataset.name}"
-            with mapped("load", subject):
-                rows = _load_directly(stores, connection, dataset, one, subject, progress)
+        for table in tables:
+            subject = f"{table.reader.sheet.name} into {dataset.name}"
+            with map_errors("load", subject):
+                rows = _load_directly(stores, connection, dataset, table, subject, progress)
                 if rows is not None:
                     loaded += Loaded(dataset.name, rows, inserted=rows)
                 else:
-                    counts = load_staged(stores, connection, dataset, one.reader, subject, on_conflict)
+                    counts = load_staged(stores, connection, dataset, table.reader, subject, on_conflict)
                     loaded += Loaded(dataset.name, **counts)
-        with mapped("load", path.name):
+        with map_errors("load", path.name):
             if loaded.inserted or loaded.replaced:
-                note_rows(connection, changed, [one.reader for one in ready], loaded.rows)
-            _refuse_changed(path, ready[0].stamp)
+                record_changed_rows(connection, changed_keys, [table.reader for table in tables], loaded.rows)
+            _require_unchanged_file(path, tables[0].stamp)
             connection.commit()
     return loaded
 
 
-def with_range(loaded: Loaded, ready: Sequence[ValidatedTable]) -> LoadedFile:
+def with_range(loaded: Loaded, tables: Sequence[ValidatedTable]) -> LoadedFile:
     """Add the time range of a file's tables to the counts of its load. Without rows, the range is empty."""
-    if any(one.summary.hours is None for one in ready):
+    if any(table.summary.hours is None for table in tables):
         return LoadedFile(**asdict(loaded))
-    hours = [instant for one in ready for instant in _hours(one.summary)]
+    hours = [instant for table in tables for instant in _hourly_counts(table.summary)]
     epoch = datetime.fromtimestamp(0, UTC)
     begin, end = (min(hours), max(hours) + timedelta(hours=1)) if hours else (epoch, epoch)
     return LoadedFile(**asdict(loaded), begin=begin, end=end)
 
 
-def rehearse(stores: Stores, ready: Sequence[ValidatedTable], on_conflict: str) -> tuple[Loaded, list[str]]:
+def dry_run_load(stores: Stores, tables: Sequence[ValidatedTable], on_conflict: str) -> tuple[Loaded, list[str]]:
     """Return what `load` would count for these tables, one after the other, and notes. Raises as `load` would."""
-    dataset = dataset_named(stores, ready[0].reader.target.name)
-    total, dry_run = Loaded(dataset.name), DryRun(is_shared=len(ready) > 1)
+    dataset = require_dataset(stores, tables[0].reader.target.name)
+    total, dry_run = Loaded(dataset.name), DryRun(is_shared=len(tables) > 1)
     with closing(stores.hot.connect(f"compare files with {dataset.name}")) as connection:
-        for one in ready:
-            subject = f"{one.reader.sheet.name} into {dataset.name}"
-            with mapped("load", subject):
-                counts = load_staged(stores, connection, dataset, one.reader, subject, on_conflict, dry_run)
+        for table in tables:
+            subject = f"{table.reader.sheet.name} into {dataset.name}"
+            with map_errors("load", subject):
+                counts = load_staged(stores, connection, dataset, table.reader, subject, on_conflict, dry_run)
                 connection.commit()  # drops the staging tables and releases the locks
             total += Loaded(dataset.name, **counts)
     return total, dry_run.notes
 
 
-def _stamp(path: Path) -> tuple[int, int]:
+def _file_stamp(path: Path) -> tuple[int, int]:
     try:
         status = path.stat()
     except OSError:
@@ -266,34 +270,34 @@ def _stamp(path: Path) -> tuple[int, int]:
     return status.st_size, status.st_mtime_ns
 
 
-def _refuse_changed(path: Path, stamp: tuple[int, int]) -> None:
-    if _stamp(path) != stamp:
+def _require_unchanged_file(path: Path, stamp: tuple[int, int]) -> None:
+    if _file_stamp(path) != stamp:
         hint = "Wait until it has been written or downloaded completely; nothing was loaded."
         raise errors.SchemaMismatch("load", path.name, "the file changed while being read", hint)
 
 
-def _hours(summary: ValidationSummary) -> dict[datetime, int]:
-    return _instants({} if summary.hours is None else dict(summary.hours.tolist()))
+def _hourly_counts(summary: ValidationSummary) -> dict[datetime, int]:
+    return _hours_to_timestamps({} if summary.hours is None else dict(summary.hours.tolist()))
 
 
-def _instants(hours: Mapping[int, int]) -> dict[datetime, int]:
+def _hours_to_timestamps(hours: Mapping[int, int]) -> dict[datetime, int]:
     """Convert hours since the epoch to timestamps, except at the ends of the calendar, which have no partition."""
     first, last = (datetime(year, 1, day, tzinfo=UTC).timestamp() for year, day in ((1, 2), (9999, 1)))
     return {datetime.fromtimestamp(n * 3600, UTC): count for n, count in hours.items() if first <= n * 3600 < last}
 
 
 def _load_directly(
-    stores: Stores, connection: Connection, dataset: Dataset, ready: ValidatedTable, subject: str, progress: Progress
+    stores: Stores, connection: Connection, dataset: Dataset, table: ValidatedTable, subject: str, progress: Progress
 ) -> int | None:
     """Copy the rows directly into the hot table. Return None if they need `load_staged`."""
-    summary, inputs = ready.summary, ready.reader.matched.inputs
-    if summary.hours is None or not are_exact(one.pg_type for one in inputs):
+    summary, inputs = table.summary, table.reader.matched.inputs
+    if summary.hours is None or not are_exact(mapping.pg_type for mapping in inputs):
         return None
-    if has_late_rows(stores, connection, dataset, _hours(summary)):
+    if has_late_rows(stores, connection, dataset, _hourly_counts(summary)):
         return None
     hot = identifier(partitions.hot_parent(dataset))
-    if summary.is_plain and (stream := ready.reader.sheet.plain(ready.reader.layout.skipped)):
-        rows = try_copy_raw(connection, subject, hot, ready.reader, stream, summary.rows)
+    if summary.is_plain and (stream := table.reader.sheet.plain(table.reader.layout.skipped)):
+        rows = try_copy_raw(connection, subject, hot, table.reader, stream, summary.rows)
         progress(rows or 0)
         return rows
-    return try_copy_in(connection, subject, hot, ready.reader, [one.column for one in inputs], progress)
+    return try_copy_in(connection, subject, hot, table.reader, [mapping.column for mapping in inputs], progress)

@@ -12,23 +12,25 @@ from tiering.ingest.cache_invalidation import ChangedKeys, primary_key
 from tiering.ingest.files.feed import copy_in
 from tiering.ingest.files.reading import TableReader
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute_format, fetch, identifier, names
+from tiering.stores.postgres.connection import column_list, execute_format, fetch, identifier
 
 _TABLE = "pg_temp.changed_rows"
 
 
-def note_rows(connection: Connection, changed: ChangedKeys, readers: Sequence[TableReader], row_count: int) -> None:
+def record_changed_rows(
+    connection: Connection, changed: ChangedKeys, readers: Sequence[TableReader], row_count: int
+) -> None:
     """Note the `row_count` rows of a file's tables, which the open transaction has loaded."""
     hot = changed.dataset.hot_table
     key = primary_key(connection, hot)
-    needed = [name for name, _, _ in partitions.described_columns(connection, hot) if name in (*key, *KEY_INPUTS)]
-    has_all = all(set(needed) <= {one.column for one in reader.matched.inputs} for reader in readers)
+    columns = [name for name, _, _ in partitions.described_columns(connection, hot) if name in (*key, *KEY_INPUTS)]
+    has_all = all(set(columns) <= {mapping.column for mapping in reader.matched.inputs} for reader in readers)
     if row_count > changed.rows_max or not has_all:
         changed.add_unknown()
         return
     create = "CREATE TEMP TABLE {} ON COMMIT DROP AS SELECT {} FROM {} WITH NO DATA"
-    execute_format(connection, create, _TABLE, names(needed), hot)
+    execute_format(connection, create, _TABLE, column_list(columns), hot)
     for reader in readers:
-        copy_in(connection, identifier(_TABLE), reader, needed)
+        copy_in(connection, identifier(_TABLE), reader, columns)
     rows = fetch(connection, sql.SQL("SELECT * FROM {}").format(identifier(_TABLE)))
-    changed.add(key, (dict(zip(needed, row, strict=True)) for row in rows))
+    changed.add(key, (dict(zip(columns, row, strict=True)) for row in rows))

@@ -14,7 +14,7 @@ from pyarrow import feather, parquet
 
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.values import are_ticks
-from tiering.ingest.files.sheet import BATCH_ROWS, Batch, Sheet, mapped
+from tiering.ingest.files.sheet import BATCH_ROWS, Batch, Sheet, map_file_errors
 
 ARROW_FILE, ARROW_STREAM, FEATHER_1 = b"ARROW1", b"\xff\xff\xff\xff", b"FEA1"
 TICKS_BELOW = 2_048
@@ -28,13 +28,13 @@ def parquet_sheet(path: Path, encoding: str) -> Sheet:
         with parquet.ParquetFile(path) as file:
             yield from file.iter_batches(BATCH_ROWS)
 
-    return _sheet(path, "Parquet", parquet.read_schema(path).names, read, encoding)
+    return _make_sheet(path, "Parquet", parquet.read_schema(path).names, read, encoding)
 
 
 def arrow_sheet(path: Path, start: bytes, encoding: str) -> Sheet:
     """Open a Feather file or an Arrow IPC stream, given its first bytes. Rows are numbered as in `parquet_sheet`."""
 
-    def opened(file: Any) -> tuple[Any, Iterator[Any]]:
+    def open_batches(file: Any) -> tuple[Any, Iterator[Any]]:
         if start.startswith(ARROW_STREAM):
             stream = pa.ipc.open_stream(file)
             return stream.schema, iter(stream)
@@ -46,18 +46,20 @@ def arrow_sheet(path: Path, start: bytes, encoding: str) -> Sheet:
 
     def read() -> Iterator[Any]:
         with pa.OSFile(str(path)) as file:
-            for batch in opened(file)[1]:
+            for batch in open_batches(file)[1]:
                 batch.validate(full=True)  # the format's offsets are used as they are stored
                 yield from (batch.slice(row, BATCH_ROWS) for row in range(0, batch.num_rows, BATCH_ROWS))
 
     with pa.OSFile(str(path)) as file:
-        return _sheet(path, "Arrow IPC", opened(file)[0].names, read, encoding)
+        return _make_sheet(path, "Arrow IPC", open_batches(file)[0].names, read, encoding)
 
 
-def _sheet(path: Path, format_name: str, names: list[str], read: Callable[[], Iterator[Any]], encoding: str) -> Sheet:
+def _make_sheet(
+    path: Path, format_name: str, names: list[str], read: Callable[[], Iterator[Any]], encoding: str
+) -> Sheet:
     def batches(_skipped: int, _width: int) -> Iterator[Batch]:
         row = 1
-        with mapped(path):
+        with map_file_errors(path):
             for batch in read():
                 yield (
                     pa.array(np.arange(row, row + batch.num_rows)),
@@ -79,23 +81,23 @@ def as_text(array: Any, pg_type: str, encoding: str) -> Any:
         if isinstance(kind, pa.BaseExtensionType) or pa.types.is_duration(kind):
             raise ParseError(f"its type, {kind}, is not supported", "Save the column as text")
         if pa.types.is_timestamp(kind):
-            return _timestamps(array)
+            return _timestamps_to_text(array)
         if pa.types.is_nested(kind):
             values = array.to_pylist(maps_as_pydicts="strict")
-            texts = [None if one is None else json.dumps(one, ensure_ascii=False, default=str) for one in values]
+            texts = [None if item is None else json.dumps(item, ensure_ascii=False, default=str) for item in values]
             return pa.array(texts, pa.string())
         if "binary" in str(kind):
-            return _decoded(array, pg_type, encoding)
+            return _bytes_to_text(array, pg_type, encoding)
         if pa.types.is_float32(kind):
-            wide = array.cast(pa.float64())
-            values = np.nan_to_num(wide.to_numpy(zero_copy_only=False))
-            array = wide if np.all(are_ticks(values) & (np.abs(values) < TICKS_BELOW)) else array
+            doubles = array.cast(pa.float64())
+            values = np.nan_to_num(doubles.to_numpy(zero_copy_only=False))
+            array = doubles if np.all(are_ticks(values) & (np.abs(values) < TICKS_BELOW)) else array
         return array.cast(pa.string())
     except (pa.ArrowException, KeyError, TypeError) as exc:
         raise ParseError(f"its type, {kind}, cannot be read: {exc}", "Save the column as text") from None
 
 
-def _timestamps(array: Any) -> Any:
+def _timestamps_to_text(array: Any) -> Any:
     zone = array.type.tz
     if zone and zone not in ("UTC", "+00:00"):
         return pc.strftime(_in_microseconds(array), "%Y-%m-%d %H:%M:%S%z")  # keeps the local date
@@ -111,14 +113,14 @@ def _in_microseconds(array: Any) -> Any:
         return array
 
 
-def _decoded(array: Any, pg_type: str, encoding: str) -> Any:
+def _bytes_to_text(array: Any, pg_type: str, encoding: str) -> Any:
     """Read bytes as text, which is how Impala and older versions of Hive and Spark store it."""
     if pg_type == "bytea" or (pg_type == "uuid" and array.type == pa.binary(16)):
         prefix = "\\x" if pg_type == "bytea" else ""
-        return pa.array([None if one is None else prefix + one.hex() for one in array.to_pylist()], pa.string())
+        return pa.array([None if item is None else prefix + item.hex() for item in array.to_pylist()], pa.string())
     encoded = array.cast(pa.binary()).dictionary_encode()
     try:
-        texts = [one.decode(encoding or "utf-8") for one in encoded.dictionary.to_pylist()]
+        texts = [item.decode(encoding or "utf-8") for item in encoded.dictionary.to_pylist()]
     except UnicodeDecodeError as exc:
         cause = f"it has bytes that are not {(encoding or 'utf-8').upper()} text: {exc.object[:20]!r}"
         raise ParseError(cause, "Specify the encoding, such as --encoding gb18030") from None

@@ -15,41 +15,45 @@ from pyarrow import csv
 from tiering import errors
 from tiering.ingest.files.plan.values import ParseProblems
 from tiering.ingest.files.reading import TableReader
-from tiering.stores.postgres.connection import execute, mapped, names
+from tiering.stores.postgres.connection import column_list, execute, map_errors
 
 READ_BYTES = 1 << 20
 
 Progress = Callable[[int], None]
 """Called with the rows read since the last call."""
 
-Pieces = Generator[bytes, None, None]
+Chunks = Generator[bytes, None, None]
 
 
-def silent(_rows: int) -> None:
+def ignore_progress(_rows: int) -> None:
     """Discard a progress report."""
 
 
 def copy_in(
-    connection: Connection, table: Any, reader: TableReader, columns: Sequence[str], progress: Progress = silent
+    connection: Connection,
+    table: Any,
+    reader: TableReader,
+    columns: Sequence[str],
+    progress: Progress = ignore_progress,
 ) -> int:
     """Copy a file's parsed rows into a table, and return their number."""
-    return _copy(connection, table, columns, _ahead(_as_csv(reader, columns, progress)))
+    return _copy(connection, table, columns, _prefetch_chunks(_as_csv(reader, columns, progress)))
 
 
 def try_copy_in(
     connection: Connection, subject: str, table: Any, reader: TableReader, columns: Sequence[str], progress: Progress
 ) -> int | None:
     """Like `copy_in`, but on an invalid value or a duplicate key, undo the copy and return None."""
-    return _try_copy(connection, subject, table, columns, _ahead(_as_csv(reader, columns, progress)))
+    return _try_copy(connection, subject, table, columns, _prefetch_chunks(_as_csv(reader, columns, progress)))
 
 
 def try_copy_raw(
     connection: Connection, subject: str, table: Any, reader: TableReader, stream: BinaryIO, rows: int
 ) -> int | None:
     """Like `try_copy_in`, but send the file's own bytes. Also undo the copy unless it loads exactly `rows` rows."""
-    columns = [one.column for one in sorted(reader.matched.inputs, key=lambda one: one.positions)]
+    columns = [item.column for item in sorted(reader.matched.inputs, key=lambda item: item.positions)]
     with stream:
-        return _try_copy(connection, subject, table, columns, _pieces(stream), rows)
+        return _try_copy(connection, subject, table, columns, _read_chunks(stream), rows)
 
 
 def _try_copy(
@@ -57,12 +61,12 @@ def _try_copy(
     subject: str,
     table: Any,
     columns: Sequence[str],
-    source: Pieces,
+    source: Chunks,
     expected: int | None = None,
 ) -> int | None:
     execute(connection, "SAVEPOINT before_copy")
     try:
-        with mapped("load", subject):
+        with map_errors("load", subject):
             rows = _copy(connection, table, columns, source)
         if expected in (None, rows):
             return rows
@@ -73,8 +77,8 @@ def _try_copy(
     return None
 
 
-def _copy(connection: Connection, table: Any, columns: Sequence[str], source: Pieces) -> int:
-    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(table, names(columns))
+def _copy(connection: Connection, table: Any, columns: Sequence[str], source: Chunks) -> int:
+    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT csv)").format(table, column_list(columns))
     feed: Any = _CopyFeed(source)
     with closing(source), connection.cursor() as cursor:
         try:
@@ -89,30 +93,30 @@ def _copy(connection: Connection, table: Any, columns: Sequence[str], source: Pi
 class _CopyFeed:
     """A file-like object for the driver."""
 
-    def __init__(self, pieces: Iterator[bytes]) -> None:
-        self._pieces = pieces
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._pieces = chunks
         self._piece = memoryview(b"")
 
     def read(self, size: int) -> bytes:
         """Return up to `size` bytes; empty at the end."""
         if not self._piece:
             self._piece = memoryview(next(self._pieces, b""))
-        taken, self._piece = self._piece[:size], self._piece[size:]
-        return bytes(taken)
+        chunk, self._piece = self._piece[:size], self._piece[size:]
+        return bytes(chunk)
 
 
-def _pieces(stream: BinaryIO) -> Pieces:
-    while piece := stream.read(READ_BYTES):
-        yield piece
+def _read_chunks(stream: BinaryIO) -> Chunks:
+    while chunk := stream.read(READ_BYTES):
+        yield chunk
 
 
-def _ahead(pieces: Iterator[bytes]) -> Pieces:
+def _prefetch_chunks(chunks: Iterator[bytes]) -> Chunks:
     """Prefetch one piece in a thread, which ends when the generator is closed."""
     with ThreadPoolExecutor(1) as pool:
-        coming = pool.submit(next, pieces, b"")
-        while piece := coming.result():
-            coming = pool.submit(next, pieces, b"")
-            yield piece
+        future = pool.submit(next, chunks, b"")
+        while chunk := future.result():
+            future = pool.submit(next, chunks, b"")
+            yield chunk
 
 
 def _as_csv(reader: TableReader, columns: Sequence[str], progress: Progress) -> Iterator[bytes]:

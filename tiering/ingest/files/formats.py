@@ -14,13 +14,13 @@ import pyarrow as pa
 from tiering import errors
 from tiering.ingest.files.columnar import ARROW_FILE, ARROW_STREAM, FEATHER_1, arrow_sheet, parquet_sheet
 from tiering.ingest.files.json_text import json_sheet
-from tiering.ingest.files.sheet import HINT, Sheet, mapped
+from tiering.ingest.files.sheet import HINT, Sheet, map_file_errors
 from tiering.ingest.files.text import HEAD_BYTES, encoding_of, text_sheet
 from tiering.ingest.files.workbook import workbook_sheets
 
 _COMPRESSION = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\x28\xb5\x2f\xfd": "zstd"}
 _WORKBOOKS = ("xl/workbook.xml", "xl/workbook.bin", "content.xml")
-KNOWN = frozenset(
+KNOWN_SUFFIXES = frozenset(
     (
         *(".csv", ".tsv", ".txt", ".tab", ".json", ".jsonl", ".ndjson", ".parquet", ".pq"),
         *(".xlsx", ".xlsm", ".xls", ".gz", ".bz2", ".zst", ".zip", ".feather", ".arrow", ".arrows", ".ipc"),
@@ -31,7 +31,7 @@ KNOWN = frozenset(
 EXPANSION_MAX, EXPANDED_BYTES_MAX = 200, 256 << 20
 """A file that decompresses beyond both limits is rejected as a decompression bomb; loading it would take hours."""
 
-UNFINISHED = (".part", ".partial", ".crdownload", ".download")
+PARTIAL_SUFFIXES = (".part", ".partial", ".crdownload", ".download")
 
 
 def find_files(names: Sequence[str]) -> tuple[list[Path], list[Path]]:
@@ -44,23 +44,23 @@ def find_files(names: Sequence[str]) -> tuple[list[Path], list[Path]]:
         BadArgument: an argument matches nothing, or something that cannot be read twice, such as a pipe.
     """
     files: dict[Path, None] = {}
-    others = []
+    skipped_files = []
     for name in names:
         path = Path(name)
         if path.is_dir():
-            inside = sorted(one for one in path.rglob("*") if one.is_file() and not one.name.startswith("."))
-            found = [one for one in inside if one.suffix.lower() in KNOWN]
-            others += [one for one in inside if one.suffix.lower() not in KNOWN]
+            entries = sorted(file for file in path.rglob("*") if file.is_file() and not file.name.startswith("."))
+            matches = [file for file in entries if file.suffix.lower() in KNOWN_SUFFIXES]
+            skipped_files += [file for file in entries if file.suffix.lower() not in KNOWN_SUFFIXES]
         else:
-            found = [path] if path.exists() else [Path(one) for one in sorted(glob(name, recursive=True))]
-        if not found:
+            matches = [path] if path.exists() else [Path(file) for file in sorted(glob(name, recursive=True))]
+        if not matches:
             hint = "Check the path. Write a pattern like 'bars/*.csv'."
             raise errors.BadArgument("find files", name, "found nothing to load", hint)
-        if bad := [one for one in found if not one.is_file()]:
+        if non_files := [file for file in matches if not file.is_file()]:
             hint = "Save the data to a file first. Input is read twice: once to validate it, and once to load it."
-            raise errors.BadArgument("find files", str(bad[0]), "not a regular file", hint)
-        files |= dict.fromkeys(found)
-    return list(files), others
+            raise errors.BadArgument("find files", str(non_files[0]), "not a regular file", hint)
+        files |= dict.fromkeys(matches)
+    return list(files), skipped_files
 
 
 def codec_named(name: str) -> str:
@@ -80,20 +80,20 @@ def open_sheets(path: Path, encoding: str = "") -> list[Sheet]:
         NotFound: the file does not exist.
         SchemaMismatch: the format is unknown, or the file is truncated.
     """
-    with mapped(path):
+    with map_file_errors(path):
         with path.open("rb") as file:
             start = file.read(8)
-        if path.suffix.lower() in UNFINISHED:
+        if path.suffix.lower() in PARTIAL_SUFFIXES:
             raise errors.SchemaMismatch("load", path.name, "it is still being downloaded", "Wait until it is complete.")
         if start.startswith(b"PAR1") or path.suffix.lower() in (".parquet", ".pq"):
             return [parquet_sheet(path, encoding)]
         if start.startswith((ARROW_FILE, ARROW_STREAM, FEATHER_1)):
             return [arrow_sheet(path, start, encoding)]
         if start.startswith(b"PK\x03\x04"):
-            return _zipped(path, encoding)
+            return _open_zip_sheets(path, encoding)
         if start.startswith(b"\xd0\xcf\x11\xe0"):
             return workbook_sheets(path)
-        return [_text(path, path.name, lambda: open_decompressed(path), encoding)]
+        return [_open_text_sheet(path, path.name, lambda: open_decompressed(path), encoding)]
 
 
 def open_decompressed(path: Path) -> Any:
@@ -118,19 +118,19 @@ class _DecompressedStream:
 
     def read(self, size: int) -> bytes:
         """Return up to `size` bytes."""
-        piece: bytes = self._stream.read(size)
-        self._read_bytes += len(piece)
-        _refuse_bomb(self._name, self._size_bytes, self._read_bytes)
-        return piece
+        chunk: bytes = self._stream.read(size)
+        self._read_bytes += len(chunk)
+        _refuse_decompression_bomb(self._name, self._size_bytes, self._read_bytes)
+        return chunk
 
 
-def _refuse_bomb(name: str, compressed_bytes: int, decompressed_bytes: int) -> None:
+def _refuse_decompression_bomb(name: str, compressed_bytes: int, decompressed_bytes: int) -> None:
     if decompressed_bytes > max(EXPANDED_BYTES_MAX, compressed_bytes * EXPANSION_MAX):
         cause = f"it decompresses to more than {EXPANSION_MAX} times its size"
         raise errors.SchemaMismatch("load", name, cause, "If it really contains market data, decompress it first.")
 
 
-def _zipped(path: Path, encoding: str) -> list[Sheet]:
+def _open_zip_sheets(path: Path, encoding: str) -> list[Sheet]:
     with zipfile.ZipFile(path) as archive:
         parts = [part for part in archive.infolist() if not part.is_dir() and not part.filename.startswith("__MACOSX")]
     members = [part.filename for part in parts]
@@ -140,19 +140,19 @@ def _zipped(path: Path, encoding: str) -> list[Sheet]:
         raise errors.SchemaMismatch("load", path.name, "the file is empty", HINT)
 
     for part in parts:
-        _refuse_bomb(f"{path.name}: {part.filename}", part.compress_size, part.file_size)
+        _refuse_decompression_bomb(f"{path.name}: {part.filename}", part.compress_size, part.file_size)
 
     def opener(member: str) -> Callable[[], Any]:
         return lambda: pa.PythonFile(zipfile.ZipFile(path).open(member), "r")
 
-    return [_text(path, f"{path.name}: {member}", opener(member), encoding) for member in members]
+    return [_open_text_sheet(path, f"{path.name}: {member}", opener(member), encoding) for member in members]
 
 
-def _text(path: Path, name: str, opened: Callable[[], Any], encoding: str) -> Sheet:
-    with opened() as stream:
+def _open_text_sheet(path: Path, name: str, open_stream: Callable[[], Any], encoding: str) -> Sheet:
+    with open_stream() as stream:
         start = bytes(stream.read(HEAD_BYTES))
     coding = encoding or encoding_of(start, name)
     text = start.decode(coding, "ignore").lstrip("\ufeff \t\r\n")
     if text.startswith(("{", "[")):
-        return json_sheet(path, name, opened, text, coding)
-    return text_sheet(path, name, opened, start, coding)
+        return json_sheet(path, name, open_stream, text, coding)
+    return text_sheet(path, name, open_stream, start, coding)

@@ -19,9 +19,9 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.ingest.files.columnar import as_text
 from tiering.ingest.files.plan import clocks, dates, numbers, timeframes, times, values
-from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, match
+from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, match_columns
 from tiering.ingest.files.plan.layout import SheetLayout, find_table
-from tiering.ingest.files.plan.names import ParseError, coded_name
+from tiering.ingest.files.plan.names import ParseError, find_stock_code
 from tiering.ingest.files.reading import LoadTarget, TableReader, without_comments
 from tiering.ingest.files.scaling import with_units
 from tiering.ingest.files.sheet import HEAD_ROWS, Batch, Sheet, batches_of
@@ -38,32 +38,32 @@ def infer_reader(sheet: Sheet, target: LoadTarget, options: ColumnOptions, notat
         SchemaMismatch: the columns do not match, or values are ambiguous. The error names the option to use.
     """
     layout = find_table(sheet.head, sheet.name, options.header, is_grid=sheet.is_grid)
-    if symbol := layout.symbol or coded_name(sheet.path.name):
+    if symbol := layout.symbol or find_stock_code(sheet.path.name):
         options = replace(options, hints={"symbol": symbol})
-    sample = _sample(sheet, layout)
+    sample = _read_sample(sheet, layout)
     rows = _first_rows(sheet, sample[1]) if sample else ()
-    matched = match(layout.header, target.table, options, sheet.name, target.name, rows)
-    reader = TableReader(sheet, target, layout, matched, notation)
+    mapping = match_columns(layout.header, target.table, options, sheet.name, target.name, rows)
+    reader = TableReader(sheet, target, layout, mapping, notation)
     if sample is None:
         return reader
-    reader = _with(reader, decimal=notation.decimal or _decimal(reader, sample))
-    reader = _with(reader, has_float32=_has_float32(reader, sample))
-    reader = _with(reader, bar_seconds=_bar_seconds(reader, sample))
-    reader = _with_dates(reader, sample)
+    reader = _with_notation(reader, decimal=notation.decimal or _infer_decimal_separator(reader, sample))
+    reader = _with_notation(reader, has_float32=_has_float32(reader, sample))
+    reader = _with_notation(reader, bar_seconds=_infer_bar_seconds(reader, sample))
+    reader = _with_date_format(reader, sample)
     _record_zone(reader, sample)
     return with_units(reader, *sample)
 
 
-def _with(reader: TableReader, **changes: Any) -> TableReader:
+def _with_notation(reader: TableReader, **changes: Any) -> TableReader:
     return replace(reader, notation=replace(reader.notation, **changes))
 
 
-def _record(reader: TableReader, column: str, finding: str) -> None:
+def _record_finding(reader: TableReader, column: str, finding: str) -> None:
     reader.inferred[column] = ", ".join(filter(None, (reader.inferred.get(column), finding)))
 
 
 @contextmanager
-def _refusing(reader: TableReader, prefix: str, remedy: str = "") -> Iterator[None]:
+def _map_parse_errors(reader: TableReader, prefix: str, remedy: str = "") -> Iterator[None]:
     try:
         yield
     except ParseError as exc:
@@ -71,7 +71,7 @@ def _refusing(reader: TableReader, prefix: str, remedy: str = "") -> Iterator[No
         raise errors.SchemaMismatch("load", reader.sheet.name, f"{prefix}{exc}", hint) from None
 
 
-def _sample(sheet: Sheet, layout: SheetLayout) -> Batch | None:
+def _read_sample(sheet: Sheet, layout: SheetLayout) -> Batch | None:
     """Return the first rows, from the sheet's cached head if possible."""
     width = len(layout.header)
     head = enumerate(sheet.head[layout.skipped :], layout.skipped + 1)
@@ -91,128 +91,141 @@ def _first_rows(sheet: Sheet, batch: Any) -> list[tuple[str, ...]]:
     return list(zip(*columns, strict=True))
 
 
-def _collect(
+def _collect_evidence(
     evidence: Evidence, reader: TableReader, inputs: Sequence[ColumnInput], batches: Iterable[Batch]
 ) -> Evidence:
     for _, batch in batches:
-        for one in inputs:
-            some = _with_each_value(batch, one.positions) if len(one.positions) > 1 else batch
-            evidence.add(reader.texts(one, some).unique().to_pylist())
+        for field in inputs:
+            rows = _representative_rows(batch, field.positions) if len(field.positions) > 1 else batch
+            evidence.add(reader.read_texts(field, rows).unique().to_pylist())
     return evidence
 
 
-def _with_each_value(batch: Any, positions: Sequence[int]) -> Any:
+def _representative_rows(batch: Any, positions: Sequence[int]) -> Any:
     """Select rows that show every date and every time of two columns, which are far fewer than their combinations."""
     if any(batch.column(position).type != pa.string() for position in positions):
         return batch
     codes = (batch.column(position).dictionary_encode().indices.fill_null(-1) for position in positions)
-    return batch.take(np.union1d(*(np.unique(one, return_index=True)[1] for one in codes)))
+    return batch.take(np.union1d(*(np.unique(indices, return_index=True)[1] for indices in codes)))
 
 
-def _decimal(reader: TableReader, sample: Batch) -> str:
-    inputs = [one for one in reader.matched.inputs if one.positions and values.is_number(one.pg_type)]
+def _infer_decimal_separator(reader: TableReader, sample: Batch) -> str:
+    inputs = [field for field in reader.matched.inputs if field.positions and values.is_number(field.pg_type)]
     evidence = numbers.DecimalEvidence()
     with suppress(ParseError):  # the rest of the file may resolve it
-        return _collect(evidence, reader, inputs, [sample]).choose(reader.sheet.separator)
-    with _refusing(reader, "", "Use --decimal point or --decimal comma"):
-        return _collect(evidence, reader, inputs, reader.rows()).choose(reader.sheet.separator)
+        return _collect_evidence(evidence, reader, inputs, [sample]).choose(reader.sheet.separator)
+    with _map_parse_errors(reader, "", "Use --decimal point or --decimal comma"):
+        return _collect_evidence(evidence, reader, inputs, reader.rows()).choose(reader.sheet.separator)
 
 
 def _has_float32(reader: TableReader, sample: Batch) -> bool:
-    close = reader.matched.of("close")
+    close = reader.matched.input_for("close")
     scale = values.scale_of(close.pg_type) if close else None
-    return bool(close and scale and values.are_float32(reader.texts(close, sample[1]), scale))
+    return bool(close and scale and values.are_float32(reader.read_texts(close, sample[1]), scale))
 
 
 # -- timestamps -------------------------------------------------------------------------------------------------
 
 
-def _timeframes(reader: TableReader, batch: Batch) -> Any:
-    return reader.names(*batch, values.ParseProblems())[0].get("timeframe")
+def _timeframe_column(reader: TableReader, batch: Batch) -> Any:
+    return reader.read_names(*batch, values.ParseProblems())[0].get("timeframe")
 
 
-def _spellings(reader: TableReader, sample: Batch) -> list[str]:
-    column = _timeframes(reader, sample)
+def _timeframe_names(reader: TableReader, sample: Batch) -> list[str]:
+    column = _timeframe_column(reader, sample)
     return [] if column is None else column.drop_null().unique().to_pylist()
 
 
-def _bar_seconds(reader: TableReader, sample: Batch) -> tuple[tuple[str, int], ...]:
+def _infer_bar_seconds(reader: TableReader, sample: Batch) -> tuple[tuple[str, int], ...]:
     """Find out from the times whether `1M` means months or minutes, and whether an unknown timeframe has dates."""
-    one = reader.matched.of(reader.target.time_column)
-    if one is None:
+    field = reader.matched.input_for(reader.target.time_column)
+    if field is None:
         return ()
-    found = []
-    for name in (name for name in _spellings(reader, sample) if timeframes.seconds_of(name) is None):
-        local = (_local_times(reader, one, name, batch) for batches in ([sample], reader.rows()) for batch in batches)
+    lengths = []
+    for name in (name for name in _timeframe_names(reader, sample) if timeframes.seconds_of(name) is None):
+        local_times = (
+            _local_times(reader, field, name, batch) for batches in ([sample], reader.rows()) for batch in batches
+        )
         if timeframes.is_months_or_minutes(name):
-            is_minutes = any(b - a < timedelta(minutes=15) for some in local for a, b in pairwise(some))
-            found.append((name, timeframes.MINUTE if is_minutes else timeframes.MONTH))
-            _record(reader, one.column, f"timeframe {name} read as {'minutes' if is_minutes else 'months'}")
-        elif all(instant.time() == time() for some in local for instant in some):
-            found.append((name, timeframes.DAY))
-            _record(reader, one.column, f"timeframe {name} read as daily or longer, because no bar has a time of day")
-    return tuple(found)
+            is_minutes = any(b - a < timedelta(minutes=15) for stamps in local_times for a, b in pairwise(stamps))
+            lengths.append((name, timeframes.MINUTE if is_minutes else timeframes.MONTH))
+            _record_finding(reader, field.column, f"timeframe {name} read as {'minutes' if is_minutes else 'months'}")
+        elif all(instant.time() == time() for stamps in local_times for instant in stamps):
+            lengths.append((name, timeframes.DAY))
+            _record_finding(
+                reader, field.column, f"timeframe {name} read as daily or longer, because no bar has a time of day"
+            )
+    return tuple(lengths)
 
 
-def _local_times(reader: TableReader, one: ColumnInput, timeframe: str, batch: Batch) -> list[datetime]:
+def _local_times(reader: TableReader, field: ColumnInput, timeframe: str, batch: Batch) -> list[datetime]:
     """Return the distinct times of a timeframe's rows, sorted. The order of day and month may be wrong."""
-    texts = reader.texts(one, batch[1]).filter(pc.equal(_timeframes(reader, batch), timeframe)).drop_null().unique()
-    read = (next(filter(None, (dates.try_timestamp(t, o) for o in dates.ORDERS)), None) for t in texts.to_pylist())
-    return sorted({parsed.local for parsed in read if parsed})
+    texts = (
+        reader.read_texts(field, batch[1])
+        .filter(pc.equal(_timeframe_column(reader, batch), timeframe))
+        .drop_null()
+        .unique()
+    )
+    timestamps = (
+        next(filter(None, (dates.try_timestamp(t, o) for o in dates.ORDERS)), None) for t in texts.to_pylist()
+    )
+    return sorted({parsed.local for parsed in timestamps if parsed})
 
 
-def _with_dates(reader: TableReader, sample: Batch) -> TableReader:
+def _with_date_format(reader: TableReader, sample: Batch) -> TableReader:
     """Infer the order of day and month, the century of two-digit years, and the format of times that are numbers."""
-    given, spellings = reader.notation, _spellings(reader, sample)
-    lengths = [times.bar_seconds(name, given) for name in spellings]
+    options, spellings = reader.notation, _timeframe_names(reader, sample)
+    lengths = [times.bar_seconds(name, options) for name in spellings]
     shortest = None if None in lengths else min(filter(None, lengths), default=None)
     # An unknown timeframe with dates may be of any length, so its intervals show nothing.
-    usual = [
+    timeframe_names = [
         f"{seconds // timeframes.MINUTE or 1}min" if timeframes.is_months_or_minutes(name) and seconds else name
         for name, seconds in zip(spellings, lengths, strict=True)
     ]
-    short: dict[str, set[str]] = {}
-    for one in (one for one in reader.matched.inputs if one.pg_type in times.TYPES):
-        evidence = _collect(dates.DateOrderEvidence(), reader, [one], [sample])
-        if one.positions and _needs_all_rows(evidence, given):
-            evidence = _collect(evidence, reader, [one], reader.rows())
-        with _refusing(reader, f"{one.column}: ", "Use --date-order dmy, mdy or ymd"):
-            if not given.is_unix:
-                dates.refuse_calendar_digits(reader.texts(one, sample[1]).drop_null().unique().to_pylist())
-            if not given.order and one.positions and (order := evidence.choose(usual)):
+    short_years: dict[str, set[str]] = {}
+    for field in (field for field in reader.matched.inputs if field.pg_type in times.TYPES):
+        evidence = _collect_evidence(dates.DateOrderEvidence(), reader, [field], [sample])
+        if field.positions and _needs_all_rows(evidence, options):
+            evidence = _collect_evidence(evidence, reader, [field], reader.rows())
+        with _map_parse_errors(reader, f"{field.column}: ", "Use --date-order dmy, mdy or ymd"):
+            if not options.is_unix:
+                dates.refuse_calendar_digits(reader.read_texts(field, sample[1]).drop_null().unique().to_pylist())
+            if not options.order and field.positions and (order := evidence.choose(timeframe_names)):
                 if reader.notation.order not in ("", order) and reader.notation.order not in evidence.orders:
                     raise ParseError("its dates have another order of day and month than an earlier column")
-                reader = _with(reader, order=reader.notation.order or order)
-                _record(reader, one.column, dates.ORDERS[reader.notation.order] + evidence.reason)
+                reader = _with_notation(reader, order=reader.notation.order or order)
+                _record_finding(reader, field.column, dates.ORDERS[reader.notation.order] + evidence.reason)
             if reader.layout.is_inferred and len(evidence.clock_numbers) > 1 and (shortest or 0) >= timeframes.DAY:
                 cause = "the file has no header, and the numbers after the dates of daily bars are not times of day"
                 raise ParseError(cause, "Name the columns, as in --header date,volume,open,high,low,close")
-            if not given.clock_digits and evidence.clock_numbers:
-                reader = _with(reader, clock_digits=clocks.choose_width(evidence.clock_numbers, shortest))
-                _record(reader, one.column, f"time of day read as {clocks.format_of(reader.notation.clock_digits)}")
-        short |= {one.column: evidence.short} if evidence.short else {}
-    if short and not given.first_year:
-        with _refusing(reader, f"{', '.join(short)}: "):
-            first_year = dates.choose_first_year(set().union(*short.values()), reader.notation.order)
-        reader = _with(reader, first_year=first_year)
-        for column in short:
-            _record(reader, column, f"two-digit years read as {first_year} or later")
+            if not options.clock_digits and evidence.clock_numbers:
+                reader = _with_notation(reader, clock_digits=clocks.choose_width(evidence.clock_numbers, shortest))
+                _record_finding(
+                    reader, field.column, f"time of day read as {clocks.format_of(reader.notation.clock_digits)}"
+                )
+        short_years |= {field.column: evidence.short} if evidence.short else {}
+    if short_years and not options.first_year:
+        with _map_parse_errors(reader, f"{', '.join(short_years)}: "):
+            first_year = dates.choose_first_year(set().union(*short_years.values()), reader.notation.order)
+        reader = _with_notation(reader, first_year=first_year)
+        for column in short_years:
+            _record_finding(reader, column, f"two-digit years read as {first_year} or later")
     return reader
 
 
-def _needs_all_rows(evidence: dates.DateOrderEvidence, given: values.Notation) -> bool:
-    is_open = evidence.is_ambiguous and not given.order, evidence.short and not given.first_year
-    return any(is_open) or bool(evidence.clock_numbers and not given.clock_digits)
+def _needs_all_rows(evidence: dates.DateOrderEvidence, options: values.Notation) -> bool:
+    is_open = evidence.is_ambiguous and not options.order, evidence.short and not options.first_year
+    return any(is_open) or bool(evidence.clock_numbers and not options.clock_digits)
 
 
 def _record_zone(reader: TableReader, sample: Batch) -> None:
     """Record which zone is assumed for times without one, and that daily bars lose their time of day."""
-    one = reader.matched.of(reader.target.time_column)
-    if not one or not one.positions or one.pg_type != times.ZONED:
+    field = reader.matched.input_for(reader.target.time_column)
+    if not field or not field.positions or field.pg_type != times.ZONED:
         return
-    texts = reader.texts(one, sample[1])
+    texts = reader.read_texts(field, sample[1])
     findings: dict[str, None] = {}
-    for bars, mask in reader.names(*sample, values.ParseProblems())[1]:
+    for bars, mask in reader.read_names(*sample, values.ParseProblems())[1]:
         for text in (texts if mask is None else texts.filter(mask)).drop_null().unique().to_pylist():
             with suppress(ValueError, OverflowError):
                 parsed = times.parse(text, reader.notation)
@@ -222,4 +235,4 @@ def _record_zone(reader: TableReader, sample: Batch) -> None:
                     zone = times.zone_name(times.zone_of(bars.market, reader.notation))
                     findings[f"time zone {zone} assumed"] = None
     for finding in findings:
-        _record(reader, one.column, finding)
+        _record_finding(reader, field.column, finding)

@@ -12,7 +12,16 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
-from tiering.ingest.files.sheet import HEAD_ROWS, HINT, TRUNCATED_HINT, Batch, Sheet, bad_rows, batches_of, mapped
+from tiering.ingest.files.sheet import (
+    HEAD_ROWS,
+    HINT,
+    TRUNCATED_HINT,
+    Batch,
+    Sheet,
+    bad_rows_error,
+    batches_of,
+    map_file_errors,
+)
 from tiering.model.text import plural
 
 PIECE_BYTES = 1 << 20
@@ -43,7 +52,7 @@ class JsonText:
             self._at = at
             if at < len(text):
                 return text[at]
-            if not self._more():
+            if not self._read_chunk():
                 return ""
 
     def skip(self) -> None:
@@ -56,43 +65,43 @@ class JsonText:
             try:
                 value, end = self._decoder.raw_decode(self._text, self._at)
             except RecursionError as exc:
-                raise self.refused("the JSON is nested too deeply") from exc
+                raise self.line_error("the JSON is nested too deeply") from exc
             except json.JSONDecodeError as exc:
-                if len(self._text) - self._at < VALUE_BYTES_MAX and self._more():
+                if len(self._text) - self._at < VALUE_BYTES_MAX and self._read_chunk():
                     continue
                 hint = "Expected one object per line, or an array of objects. Check that the file is complete."
-                raise self.refused(f"invalid JSON: {exc.msg}", hint) from exc
+                raise self.line_error(f"invalid JSON: {exc.msg}", hint) from exc
             self.line += self._text.count("\n", self._at, end)
             self._at = end
             return value
 
-    def listed(self) -> Iterator[tuple[int, Any]]:
+    def read_items(self) -> Iterator[tuple[int, Any]]:
         """Yield the line and value of each item in an array or a sequence of values. Raises like `value`."""
         if is_list := self.peek() == "[":
             self.skip()
-        while (sign := self.peek()) not in ("]", ""):
+        while (char := self.peek()) not in ("]", ""):
             yield self.line, self.value()
-        if is_list and not sign:
-            raise self.refused("the file is truncated", TRUNCATED_HINT)
+        if is_list and not char:
+            raise self.line_error("the file is truncated", TRUNCATED_HINT)
         self.skip()
 
-    def refused(self, cause: str, hint: str = HINT) -> errors.SchemaMismatch:
+    def line_error(self, cause: str, hint: str = HINT) -> errors.SchemaMismatch:
         """Create an error for the current line."""
         return errors.SchemaMismatch("load", self._name, f"line {self.line}: {cause}", hint)
 
-    def _more(self) -> bool:
+    def _read_chunk(self) -> bool:
         """Read the next chunk. Return False at the end of the file."""
         if self._is_last:
             return False
-        piece = self._stream.read(PIECE_BYTES)
-        self._is_last = not piece
-        whole = self._rest + piece
+        chunk = self._stream.read(PIECE_BYTES)
+        self._is_last = not chunk
+        data = self._rest + chunk
         # Cut at a point that cannot be inside a multibyte character or a number.
-        cut = len(whole) if self._is_last else whole.rfind(b"\n") + 1 or max(map(whole.rfind, b"}]")) + 1
-        if len(whole) - cut > VALUE_BYTES_MAX:
-            raise self.refused("a value is larger than 64 MB")
-        self._text, self._at = self._text[self._at :] + whole[:cut].decode(), 0
-        self._rest = whole[cut:]
+        cut = len(data) if self._is_last else data.rfind(b"\n") + 1 or max(map(data.rfind, b"}]")) + 1
+        if len(data) - cut > VALUE_BYTES_MAX:
+            raise self.line_error("a value is larger than 64 MB")
+        self._text, self._at = self._text[self._at :] + data[:cut].decode(), 0
+        self._rest = data[cut:]
         return True
 
 
@@ -102,7 +111,7 @@ class _JsonNumber(str):
     __slots__ = ()
 
 
-def json_sheet(path: Path, name: str, opened: Callable[[], Any], start: str, coding: str) -> Sheet:
+def json_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: str, coding: str) -> Sheet:
     """Open JSON Lines or an array, given its first characters. Raises SchemaMismatch if it is invalid.
 
     The rows are either objects, whose keys name the columns, or lists of values. If rows share a line, their numbers
@@ -113,33 +122,33 @@ def json_sheet(path: Path, name: str, opened: Callable[[], Any], start: str, cod
     decoder = json.JSONDecoder(parse_float=_JsonNumber, parse_int=_JsonNumber, parse_constant=_JsonNumber)
 
     def rows() -> Iterator[tuple[int, Any]]:
-        with mapped(path), opened() as stream:
+        with map_file_errors(path), open_stream() as stream:
             text = JsonText(stream, name, coding, decoder)
             while text.peek():
-                for line, value in [(text.line, text.value())] if is_line_of_values else text.listed():
+                for line, value in [(text.line, text.value())] if is_line_of_values else text.read_items():
                     if not isinstance(value, list if is_grid else dict):
                         text.line = line
-                        raise text.refused(f"expected a JSON {'array' if is_grid else 'object'}")
+                        raise text.line_error(f"expected a JSON {'array' if is_grid else 'object'}")
                     yield line, value
 
     keys: dict[str, None] = {}
-    last, has_own_lines = 0, True
+    last_line, has_own_lines = 0, True
     for line, row in rows():
         keys |= {} if is_grid else dict.fromkeys(row)
-        last, has_own_lines = line, has_own_lines and line > last
+        last_line, has_own_lines = line, has_own_lines and line > last_line
 
     def cells(skipped: int, width: int) -> Iterator[tuple[int, list[str | None]]]:
         for number, (line, row) in islice(enumerate(rows(), 1), skipped if is_grid else 0, None):
-            place = line if has_own_lines else number
+            position = line if has_own_lines else number
             if is_grid and len(row) != width:
-                raise bad_rows(name, [(place, f"expected {plural(width, 'value')}, found {len(row)}")], 1)
-            yield place, [*map(_json_text, row if is_grid else map(row.get, keys))]
+                raise bad_rows_error(name, [(position, f"expected {plural(width, 'value')}, found {len(row)}")], 1)
+            yield position, [*map(_json_text, row if is_grid else map(row.get, keys))]
 
     def batches(skipped: int, width: int) -> Iterator[Batch]:
         return batches_of(cells(skipped, width), width)
 
-    first = [row for _, row in islice(rows(), HEAD_ROWS)] if is_grid else [keys]
-    head = tuple(tuple(_json_text(value) or "" for value in row) for row in first)
+    head_rows = [row for _, row in islice(rows(), HEAD_ROWS)] if is_grid else [keys]
+    head = tuple(tuple(_json_text(value) or "" for value in row) for row in head_rows)
     return Sheet(name, path, "JSON", "", head, batches, is_grid=is_grid)
 
 
@@ -150,15 +159,15 @@ def _json_text(value: Any) -> str | None:
     if value is None or isinstance(value, str):
         return value or None
     try:
-        return _dumped(value)
+        return _dump_json(value)
     except RecursionError:
         raise errors.SchemaMismatch("load", "a JSON value", "it is nested too deeply", HINT) from None
 
 
-def _dumped(value: Any) -> str:
+def _dump_json(value: Any) -> str:
     """Like `json.dumps`, but write numbers as they were read."""
     if isinstance(value, dict):
-        return "{" + ", ".join([f"{_dumped(key)}: {_dumped(one)}" for key, one in value.items()]) + "}"
+        return "{" + ", ".join([f"{_dump_json(key)}: {_dump_json(item)}" for key, item in value.items()]) + "}"
     if isinstance(value, list):
-        return f"[{', '.join(map(_dumped, value))}]"
+        return f"[{', '.join(map(_dump_json, value))}]"
     return value if isinstance(value, _JsonNumber) else json.dumps(value, ensure_ascii=False)

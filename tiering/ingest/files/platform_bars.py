@@ -29,15 +29,17 @@ NAMES, NUMBERS = ("symbol", "market", "source", "timeframe"), ("low", "high", "v
 
 def has_row_units(reader: TableReader) -> bool:
     """Return whether a table is the platform's export of bars, and no option has set its units or its vendor."""
-    matched = reader.matched
-    if not (matched.source and matched.source.name == "platform" and all(map(matched.of, NAMES))):
+    mapping = reader.matched
+    if not (mapping.source and mapping.source.name == "platform" and all(map(mapping.input_for, NAMES))):
         return False
-    return all(one and one.positions and not one.factor for one in map(matched.of, (*NUMBERS, "source", "ts")))
+    return all(
+        item and item.positions and not item.factor for item in map(mapping.input_for, (*NUMBERS, "source", "ts"))
+    )
 
 
 def with_row_units(reader: TableReader) -> TableReader:
     """Read the whole table to decide the units of its write batches."""
-    batches = decide_batches(lambda: (bar for rows in reader.rows() for bar in _bars(reader, *rows) if bar))
+    batches = decide_batches(lambda: (bar for rows in reader.rows() for bar in _read_bars(reader, *rows) if bar))
     reader.inferred["volume"] = "converted to shares, and amounts to yuan, for each share and write batch"
     return replace(reader, row_units=partial(_row_units, reader, batches))
 
@@ -45,35 +47,37 @@ def with_row_units(reader: TableReader) -> TableReader:
 def _row_units(
     reader: TableReader, batches: Batches, lines: Any, batch: Any, problems: values.ParseProblems
 ) -> RowUnits:
-    found, sources = [], []
-    for line, bar in zip(lines.to_pylist(), _bars(reader, lines, batch), strict=True):
+    row_units, sources = [], []
+    for line, bar in zip(lines.to_pylist(), _read_bars(reader, lines, batch), strict=True):
         units = units_of(bar, batches) if bar else SHARES
         if units is None:
             problems.add(line, f"{IN_DOUBT} (a JSON export loads without such rows)")
-        found.append(units or SHARES)
-        sources.append(bar and source_of(bar, found[-1]))
-    factors = {name: np.array([getattr(units, name) for units in found]) for name in ("volume", "amount")}
+        row_units.append(units or SHARES)
+        sources.append(bar and source_of(bar, row_units[-1]))
+    factors = {name: np.array([getattr(units, name) for units in row_units]) for name in ("volume", "amount")}
     return RowUnits(factors, pa.array(sources, pa.string()))
 
 
-def _bars(reader: TableReader, lines: Any, batch: Any) -> Iterator[BarSample | None]:
+def _read_bars(reader: TableReader, lines: Any, batch: Any) -> Iterator[BarSample | None]:
     """Yield each row as a bar, or None if it is invalid, which validation reports."""
-    inputs, unused = {one.column: one for one in reader.matched.inputs}, values.ParseProblems()
-    names, groups = reader.names(lines, batch, unused)
-    texts = reader.texts(inputs["ts"], batch)
+    inputs, unused = {item.column: item for item in reader.matched.inputs}, values.ParseProblems()
+    names, groups = reader.read_names(lines, batch, unused)
+    texts = reader.read_texts(inputs["ts"], batch)
     days = times.read_times(texts, lines, "ts", inputs["ts"].pg_type, groups[0][0], reader.notation, unused)
     header = list(reader.layout.header)
     stamps = [batch.column(header.index(name)) for name in ("updated_at", "created_at") if name in header]
     columns = [*(names[name] for name in NAMES), days, stamps[0] if stamps else pa.nulls(len(lines))]
-    numbers = [np.nan_to_num(reader.floats(inputs[name], lines, batch)).tolist() for name in NUMBERS]
+    numbers = [np.nan_to_num(reader.read_floats(inputs[name], lines, batch)).tolist() for name in NUMBERS]
     for symbol, market, vendor, period, day, at, *rest in zip(*(c.to_pylist() for c in columns), *numbers, strict=True):
         bar = None
         with suppress(ValueError):
-            bar = BarSample(symbol, market, vendor, period, date.fromisoformat(str(day)[:10]), _instant(at), *rest)
+            bar = BarSample(
+                symbol, market, vendor, period, date.fromisoformat(str(day)[:10]), _parse_timestamp(at), *rest
+            )
         yield bar if symbol and market and vendor and period else None
 
 
-def _instant(value: Any) -> datetime | None:
+def _parse_timestamp(value: Any) -> datetime | None:
     try:
         at = datetime.fromisoformat(str(value))
     except ValueError:

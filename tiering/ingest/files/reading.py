@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.ingest.files.columnar import as_text
 from tiering.ingest.files.plan import clocks, times, values
-from tiering.ingest.files.plan.columns import ColumnInput, ColumnMapping, Described
+from tiering.ingest.files.plan.columns import ColumnInput, ColumnMapping, TableColumns
 from tiering.ingest.files.plan.layout import SheetLayout, is_comment
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.sheet import Batch, Sheet
@@ -38,7 +38,7 @@ class LoadTarget:
 
     name: str
     time_column: str
-    table: Described
+    table: TableColumns
     expectations: tuple[Expectation, ...] = ()
 
     @property
@@ -61,7 +61,7 @@ class TableReader:
 
     Attributes:
         inferred: dataset column → a description of what was inferred about its values.
-        passes: time column → the result of `_passes`, once a repeated hour has needed it.
+        passes: time column → the result of `_resolve_repeated_hours`, once a repeated hour has needed it.
         row_units: finds the units in a batch of raw rows, if they differ from row to row.
     """
 
@@ -83,136 +83,144 @@ class TableReader:
         """Yield batches of raw rows, without blank rows and trailing comments."""
         batches = self.sheet.batches(self.layout.skipped, len(self.layout.header))
         if self.sheet.is_grid:
-            used = [position for one in self.matched.inputs for position in one.positions]
+            used = [position for field in self.matched.inputs for position in field.positions]
             return without_comments(self.sheet.name, batches, used)
-        time = self.matched.of(self.target.time_column)
-        return _without_empty(batches, problems or values.ParseProblems()) if time and time.positions else batches
+        time = self.matched.input_for(self.target.time_column)
+        return _skip_empty_rows(batches, problems or values.ParseProblems()) if time and time.positions else batches
 
     def describe_columns(self) -> list[tuple[str, str, str]]:
         """List the name and origin of each column, and its constant value or what was inferred about it."""
-        read = {one.column: one.constant or "" for one in self.matched.inputs if not one.positions} | self.inferred
-        return [(one.column, one.origin, read.get(one.column, "")) for one in self.matched.inputs]
+        notes = {
+            field.column: field.constant or "" for field in self.matched.inputs if not field.positions
+        } | self.inferred
+        return [(field.column, field.origin, notes.get(field.column, "")) for field in self.matched.inputs]
 
-    def texts(self, one: ColumnInput, batch: Any) -> Any:
+    def read_texts(self, field: ColumnInput, batch: Any) -> Any:
         """Return the text of a dataset column in a batch of raw rows."""
-        if not one.positions:
-            return pa.repeat(pa.scalar(one.constant, pa.string()), batch.num_rows)
-        columns = [batch.column(position) for position in one.positions]
+        if not field.positions:
+            return pa.repeat(pa.scalar(field.constant, pa.string()), batch.num_rows)
+        columns = [batch.column(position) for position in field.positions]
         try:
-            texts = [c if c.type == pa.string() else as_text(c, one.pg_type, self.sheet.encoding) for c in columns]
+            texts = [c if c.type == pa.string() else as_text(c, field.pg_type, self.sheet.encoding) for c in columns]
         except ParseError as exc:
             hint = f"{exc.remedy}; nothing was loaded."
-            raise errors.SchemaMismatch("load", self.sheet.name, f"column {one.origin}: {exc}", hint) from None
-        return texts[0] if len(texts) == 1 else _joined(*texts)
+            raise errors.SchemaMismatch("load", self.sheet.name, f"column {field.origin}: {exc}", hint) from None
+        return texts[0] if len(texts) == 1 else _join_date_and_time(*texts)
 
-    def floats(self, one: ColumnInput, lines: Any, batch: Any) -> Any:
+    def read_floats(self, field: ColumnInput, lines: Any, batch: Any) -> Any:
         """Return the numbers of a dataset column in a batch of raw rows, without any multiplier."""
-        texts = self.texts(one, batch)
-        return values.floats(
-            values.read_numbers(texts, lines, one.column, "numeric", self.notation, 1, values.ParseProblems())
+        texts = self.read_texts(field, batch)
+        return values.to_floats(
+            values.read_numbers(texts, lines, field.column, "numeric", self.notation, 1, values.ParseProblems())
         )
 
-    def names(self, lines: Any, batch: Any, problems: values.ParseProblems) -> tuple[dict[str, Any], list[Any]]:
-        """Read the columns that identify a series of bars. Also return the rows' groups, as `times.by_bars` does."""
+    def read_names(self, lines: Any, batch: Any, problems: values.ParseProblems) -> tuple[dict[str, Any], list[Any]]:
+        """Read the columns that identify a series of bars. Also return the rows' groups, as `times.group_bars` does."""
         is_bars = any(name == "timeframe" for name, _, _ in self.target.table)
-        done = {
-            one.column: values.read_names(self.texts(one, batch), lines, one.column, "", problems)
-            for one in self.matched.inputs
-            if is_bars and one.column in ("market", "timeframe", "source")
+        arrays = {
+            field.column: values.read_names(self.read_texts(field, batch), lines, field.column, "", problems)
+            for field in self.matched.inputs
+            if is_bars and field.column in ("market", "timeframe", "source")
         }
         empty = pa.nulls(len(lines), pa.string())
-        groups = list(times.by_bars(done.get("market", empty), done.get("timeframe", empty), self.notation))
-        if is_bars and (symbol := self.matched.of("symbol")):
+        groups = list(times.group_bars(arrays.get("market", empty), arrays.get("timeframe", empty), self.notation))
+        if is_bars and (symbol := self.matched.input_for("symbol")):
 
             def read(bars: times.BarGroup, texts: Any, lines: Any) -> Any:
                 return values.read_names(texts, lines, "symbol", bars.market, problems)
 
-            done["symbol"] = _by_group(read, self.texts(symbol, batch), lines, groups)
-        return done, groups
+            arrays["symbol"] = _read_by_group(read, self.read_texts(symbol, batch), lines, groups)
+        return arrays, groups
 
     def read(self, lines: Any, batch: Any, problems: values.ParseProblems) -> pa.RecordBatch:
         """Convert one batch of raw rows."""
-        done, groups = self.names(lines, batch, problems)
+        arrays, groups = self.read_names(lines, batch, problems)
         units = self.row_units(lines, batch, problems) if self.row_units else None
         if units:
-            done["source"] = units.sources
-        for one in self.matched.inputs:
-            texts = self.texts(one, batch)
-            if one.column in self.target.required and texts.null_count:
+            arrays["source"] = units.sources
+        for field in self.matched.inputs:
+            texts = self.read_texts(field, batch)
+            if field.column in self.target.required and texts.null_count:
                 for line in lines.filter(texts.is_null()).to_pylist():
-                    problems.add(line, f"{one.column} is empty")
-            if one.pg_type in times.TYPES:
-                done[one.column] = _by_group(partial(self._times, one, problems), texts, lines, groups)
-            elif units and (factors := units.factors.get(one.column)) is not None:
+                    problems.add(line, f"{field.column} is empty")
+            if field.pg_type in times.TYPES:
+                arrays[field.column] = _read_by_group(partial(self._read_times, field, problems), texts, lines, groups)
+            elif units and (factors := units.factors.get(field.column)) is not None:
                 by_factor = [(int(factor), pa.array(factors == factor)) for factor in np.unique(factors)]
-                done[one.column] = _by_group(partial(self._numbers, one, problems), texts, lines, by_factor)
-            elif values.is_number(one.pg_type):
-                done[one.column] = self._numbers(one, problems, one.factor or 1, texts, lines)
-            read = done.setdefault(one.column, texts)
-            problems.has_changed = problems.has_changed or not (read is texts or read.equals(texts))
-        columns = [one.column for one in self.matched.inputs]
-        return pa.RecordBatch.from_arrays([lines, *(done[name] for name in columns)], names=[LINE, *columns])
+                arrays[field.column] = _read_by_group(
+                    partial(self._read_numbers, field, problems), texts, lines, by_factor
+                )
+            elif values.is_number(field.pg_type):
+                arrays[field.column] = self._read_numbers(field, problems, field.factor or 1, texts, lines)
+            array = arrays.setdefault(field.column, texts)
+            problems.has_changed = problems.has_changed or not (array is texts or array.equals(texts))
+        columns = [field.column for field in self.matched.inputs]
+        return pa.RecordBatch.from_arrays([lines, *(arrays[name] for name in columns)], names=[LINE, *columns])
 
-    def _numbers(
-        self, one: ColumnInput, problems: values.ParseProblems, factor: int | Decimal, texts: Any, lines: Any
+    def _read_numbers(
+        self, field: ColumnInput, problems: values.ParseProblems, factor: int | Decimal, texts: Any, lines: Any
     ) -> Any:
-        notation = self.notation if one.positions else replace(self.notation, decimal=".")
-        return values.read_numbers(texts, lines, one.column, one.pg_type, notation, factor, problems)
+        notation = self.notation if field.positions else replace(self.notation, decimal=".")
+        return values.read_numbers(texts, lines, field.column, field.pg_type, notation, factor, problems)
 
-    def _times(
-        self, one: ColumnInput, problems: values.ParseProblems, bars: times.BarGroup, texts: Any, lines: Any
+    def _read_times(
+        self, field: ColumnInput, problems: values.ParseProblems, bars: times.BarGroup, texts: Any, lines: Any
     ) -> Any:
-        read = times.read_times(texts, lines, one.column, one.pg_type, bars, self.notation, problems)
-        if one.pg_type != times.ZONED or bars.has_days:
-            return read
+        iso_texts = times.read_times(texts, lines, field.column, field.pg_type, bars, self.notation, problems)
+        if field.pg_type != times.ZONED or bars.has_days:
+            return iso_texts
 
         def passes() -> Mapping[int, bool]:
-            if one.column not in self.passes:
-                self.passes[one.column] = self._passes(one)
-            return self.passes[one.column]
+            if field.column not in self.passes:
+                self.passes[field.column] = self._resolve_repeated_hours(field)
+            return self.passes[field.column]
 
-        return times.to_utc(read, lines, one.column, times.zone_of(bars.market, self.notation), passes, problems)
+        return times.to_utc(iso_texts, lines, field.column, times.zone_of(bars.market, self.notation), passes, problems)
 
-    def _passes(self, one: ColumnInput) -> dict[int, bool]:
+    def _resolve_repeated_hours(self, field: ColumnInput) -> dict[int, bool]:
         """Read the whole table, and map each line of a repeated hour to whether it is of the second pass."""
-        found: dict[int, bool] = {}
-        for (timeframe, *_), rows in self._near_changes(one).items():
+        is_second: dict[int, bool] = {}
+        for (timeframe, *_), rows in self._rows_near_clock_changes(field).items():
             rows.sort()
             cuts = [n for n in range(1, len(rows)) if abs(rows[n][1] - rows[n - 1][1]) > clocks.DAY]
             seconds = times.bar_seconds(timeframe or "", self.notation)
             for begin, end in zip([0, *cuts], [*cuts, len(rows)], strict=True):
                 lines, local, shifts = zip(*rows[begin:end], strict=True)
                 repeated = [line for line, shift in zip(lines, shifts, strict=True) if shift]
-                flags = clocks.second_pass(local, shifts, seconds and seconds * clocks.SECOND) if repeated else None
+                flags = (
+                    clocks.second_pass_flags(local, shifts, seconds and seconds * clocks.SECOND) if repeated else None
+                )
                 if flags is None and self.notation.repeated_hour:
                     flags = [self.notation.repeated_hour == "second"] * len(repeated)
-                found |= zip(repeated, flags or (), strict=False)
-        return found
+                is_second |= zip(repeated, flags or (), strict=False)
+        return is_second
 
-    def _near_changes(self, one: ColumnInput) -> dict[tuple[Any, ...], list[tuple[int, int, int]]]:
+    def _rows_near_clock_changes(self, field: ColumnInput) -> dict[tuple[Any, ...], list[tuple[int, int, int]]]:
         """Collect the line, local time and shift of the rows around repeated hours, by timeframe and series."""
         series: dict[tuple[Any, ...], list[tuple[int, int, int]]] = {}
         keys = [key for key in self.matched.inputs if key.pg_type == "text" and key.column in self.target.required]
         for lines, batch in self.rows():
-            names, groups = self.names(lines, batch, unused := values.ParseProblems())
+            names, groups = self.read_names(lines, batch, unused := values.ParseProblems())
             columns = [names.get("timeframe", pa.nulls(len(lines)))]
-            columns += [names[key.column] if key.column in names else self.texts(key, batch) for key in keys]
+            columns += [names[key.column] if key.column in names else self.read_texts(key, batch) for key in keys]
             for bars, mask in (group for group in groups if not group[0].has_days):
-                read = times.read_times(self.texts(one, batch), lines, "", one.pg_type, bars, self.notation, unused)
-                near, local = times.local_times(read)
-                zone = times.zone_of(bars.market, self.notation)
-                near = near & (
-                    clocks.offsets(local - NEAR_CHANGE, zone)[0] > clocks.offsets(local + NEAR_CHANGE, zone)[1]
+                texts = times.read_times(
+                    self.read_texts(field, batch), lines, "", field.pg_type, bars, self.notation, unused
                 )
-                rows = np.flatnonzero(near if mask is None else near & mask.to_numpy(zero_copy_only=False))
-                shifts = np.subtract(*clocks.offsets(local[rows], zone))
-                found = zip(lines.take(rows).to_pylist(), local[rows].tolist(), shifts.tolist(), strict=True)
-                for row, *key in zip(found, *(column.take(rows).to_pylist() for column in columns), strict=True):
+                is_near, local = times.local_times(texts)
+                zone = times.zone_of(bars.market, self.notation)
+                is_near = is_near & (
+                    clocks.utc_offsets(local - NEAR_CHANGE, zone)[0] > clocks.utc_offsets(local + NEAR_CHANGE, zone)[1]
+                )
+                rows = np.flatnonzero(is_near if mask is None else is_near & mask.to_numpy(zero_copy_only=False))
+                shifts = np.subtract(*clocks.utc_offsets(local[rows], zone))
+                entries = zip(lines.take(rows).to_pylist(), local[rows].tolist(), shifts.tolist(), strict=True)
+                for row, *key in zip(entries, *(column.take(rows).to_pylist() for column in columns), strict=True):
                     series.setdefault(tuple(key), []).append(row)
         return series
 
 
-def _by_group(read: Any, texts: Any, lines: Any, groups: Sequence[tuple[Any, Any]]) -> Any:
+def _read_by_group(read: Any, texts: Any, lines: Any, groups: Sequence[tuple[Any, Any]]) -> Any:
     result = texts
     for group, mask in groups:
         if mask is None:
@@ -221,7 +229,7 @@ def _by_group(read: Any, texts: Any, lines: Any, groups: Sequence[tuple[Any, Any
     return result
 
 
-def _joined(days: Any, clock: Any) -> Any:
+def _join_date_and_time(days: Any, clock: Any) -> Any:
     """Join separate date and time columns. Some sources repeat the date in the time column."""
     clock = pc.replace_substring_regex(
         clock, r"^(1899-12-3[01]|1900-01-01|1970-01-01)[ T]", ""
@@ -231,7 +239,7 @@ def _joined(days: Any, clock: Any) -> Any:
     return pc.if_else(pc.match_substring_regex(clock, _HAS_DATE), clock, pc.binary_join_element_wise(days, clock, " "))
 
 
-def _without_empty(batches: Iterable[Batch], problems: values.ParseProblems) -> Iterator[Batch]:
+def _skip_empty_rows(batches: Iterable[Batch], problems: values.ParseProblems) -> Iterator[Batch]:
     """Skip and record the rows in which every value is NULL."""
     for lines, batch in batches:
         if all(column.null_count for column in batch.columns):
@@ -246,7 +254,7 @@ def _without_empty(batches: Iterable[Batch], problems: values.ParseProblems) -> 
             yield lines, batch
 
 
-def _is_full(column: Any) -> bool:
+def _has_no_blanks(column: Any) -> bool:
     return column.null_count == 0 and bool(pc.min(pc.binary_length(column)).as_py())
 
 
@@ -255,7 +263,7 @@ def without_comments(name: str, batches: Iterable[Batch], used: Sequence[int] = 
     comment = 0
     for lines, batch in batches:
         columns = [batch.column(position) for position in used] if len(used) > 1 else batch.columns
-        if len(list(islice(filter(_is_full, columns), 2))) < 2:
+        if len(list(islice(filter(_has_no_blanks, columns), 2))) < 2:
             filled = sum(
                 pc.greater(pc.fill_null(pc.binary_length(c), 0), 0).cast(pa.int32()).to_numpy() for c in columns
             )

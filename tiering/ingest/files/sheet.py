@@ -62,7 +62,7 @@ class Sheet:
 
 
 @contextmanager
-def mapped(path: Path) -> Iterator[None]:
+def map_file_errors(path: Path) -> Iterator[None]:
     """Map I/O, format and encoding exceptions to `tiering.errors`."""
     try:
         yield
@@ -77,25 +77,27 @@ def mapped(path: Path) -> Iterator[None]:
         raise errors.SchemaMismatch("load", path.name, cause, HINT) from exc
 
 
-def bad_rows(subject: str, shown: Sequence[tuple[int, str]], total: int, remedy: str = "") -> errors.SchemaMismatch:
+def bad_rows_error(
+    subject: str, examples: Sequence[tuple[int, str]], total: int, remedy: str = ""
+) -> errors.SchemaMismatch:
     """Create the error that lists the line and problem of the first of `total` bad rows."""
-    listed = abbreviate([f"line {line}: {problem}" for line, problem in shown], total)
+    details = abbreviate([f"line {line}: {problem}" for line, problem in examples], total)
     hint = f"{remedy or 'Correct these lines'}; nothing was loaded."
-    return errors.SchemaMismatch("load", subject, f"{plural(total, 'bad row')}: {listed}", hint)
+    return errors.SchemaMismatch("load", subject, f"{plural(total, 'bad row')}: {details}", hint)
 
 
-def abbreviate(shown: Sequence[str], total: int) -> str:
+def abbreviate(examples: Sequence[str], total: int) -> str:
     """Join the first of `total` items, and count the rest."""
-    return "; ".join(shown) + (f"; and {total - len(shown):,} more" if total > len(shown) else "")
+    return "; ".join(examples) + (f"; and {total - len(examples):,} more" if total > len(examples) else "")
 
 
 def batches_of(rows: Iterable[tuple[int, Sequence[str | None]]], width: int) -> Iterator[Batch]:
     """Group numbered rows into batches of `width` text columns. Empty strings become NULL."""
-    left = iter(rows)
-    while some := list(islice(left, BATCH_ROWS)):
-        padded = [[*(cell or None for cell in row[:width]), *[None] * (width - len(row))] for _, row in some]
+    remaining = iter(rows)
+    while chunk := list(islice(remaining, BATCH_ROWS)):
+        padded = [[*(cell or None for cell in row[:width]), *[None] * (width - len(row))] for _, row in chunk]
         arrays = [pa.array(column, pa.string()) for column in zip(*padded, strict=True)]
         yield (
-            pa.array([line for line, _ in some], pa.int64()),
+            pa.array([line for line, _ in chunk], pa.int64()),
             pa.RecordBatch.from_arrays(arrays, names=[str(position) for position in range(width)]),
         )

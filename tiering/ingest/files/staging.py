@@ -9,22 +9,22 @@ from datetime import UTC, datetime, timedelta
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.ingest.files.feed import copy_in, silent, try_copy_in
+from tiering.ingest.files.feed import copy_in, ignore_progress, try_copy_in
 from tiering.ingest.files.plan.values import are_exact
 from tiering.ingest.files.reading import LINE, TableReader
-from tiering.ingest.files.sheet import abbreviate, bad_rows
+from tiering.ingest.files.sheet import abbreviate, bad_rows_error
 from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.schema.table_layout import table_layout_of
-from tiering.lifecycle.tables.stored_rows import find_stored, same_key
+from tiering.lifecycle.tables.stored_rows import find_stored_rows, same_key
 from tiering.model import Dataset
 from tiering.model.text import plural
-from tiering.policy.spans import overlaps
+from tiering.policy.spans import overlaps_any
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value, identifier, names
-from tiering.stores.postgres.late_guard import Bounds, multirange, pass_guard
-from tiering.stores.postgres.times import as_time
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
+from tiering.stores.postgres.late_guard import Bounds, bypass_guard, multirange
+from tiering.stores.postgres.times import as_timestamptz
 
 PROBLEMS_SHOWN = 20
 STAGES = ("loaded_in_part", "loaded_text", "loaded_twice", "loaded", "repeated", "stored", "met")
@@ -55,57 +55,63 @@ def load_staged(
     dry_run: DryRun | None = None,
 ) -> dict[str, int]:
     """Load a table in the open transaction, and return the counts for `Loaded`. Raises like `api.load`."""
-    types = {one.column: one.pg_type for one in reader.matched.inputs}
-    rows = _stage(connection, reader, types, subject) if are_exact(types.values()) else None
+    types = {field.column: field.pg_type for field in reader.matched.inputs}
+    rows = _stage_typed_rows(connection, reader, types, subject) if are_exact(types.values()) else None
     if rows is None:
-        table = _create(connection, "loaded_text", dict.fromkeys(types, "text"))
+        table = _create_staging_table(connection, "loaded_text", dict.fromkeys(types, "text"))
         rows = copy_in(connection, table, reader, [LINE, *types])
-        _refuse_bad(connection, subject, dataset, types)
-        _cast(connection, types)
+        _refuse_invalid_values(connection, subject, dataset, types)
+        _cast_staged_rows(connection, types)
     keyed = replace(dataset, key=dataset.table_key or dataset.key)  # the time is then a value like any other
-    repeated = _take_out_repeated(connection, subject, keyed, types)
-    execute(connection, sql.SQL("CREATE INDEX ON pg_temp.loaded ({})").format(names(dataset.key)))
+    repeat_note = _deduplicate_rows(connection, subject, keyed, types)
+    execute(connection, sql.SQL("CREATE INDEX ON pg_temp.loaded ({})").format(column_list(dataset.key)))
     execute(connection, "ANALYZE pg_temp.loaded")
     if not dry_run:
-        make_units(stores, dataset, _instants(connection, dataset))
-    elif repeated:
-        dry_run.notes.append(f"{reader.sheet.name}: {repeated}")
-    moved = multirange(_moved(stores, connection, dataset))
-    is_late = sql.SQL("{} <@ {}").format(as_time(dataset, sql.Identifier("l", dataset.time_column)), moved)
-    places = {"hot": partitions.hot_parent(dataset)}
+        make_units(stores, dataset, _staged_periods(connection, dataset))
+    elif repeat_note:
+        dry_run.notes.append(f"{reader.sheet.name}: {repeat_note}")
+    moved_ranges = multirange(_lock_moved_ranges(stores, connection, dataset))
+    is_late = sql.SQL("{} <@ {}").format(
+        as_timestamptz(dataset, sql.Identifier("l", dataset.time_column)), moved_ranges
+    )
+    tables = {"hot": partitions.hot_parent(dataset)}
     if fetch(connection, sql.SQL("SELECT FROM pg_temp.loaded l WHERE {} LIMIT 1").format(is_late)):
         # Complete rows that replace the stored ones need not wait for a restore from deep archive.
-        needs_all = on_conflict != "replace" or _omitted(connection, dataset, types)
+        needs_all = on_conflict != "replace" or _omitted_columns(connection, dataset, types)
         now = datetime.now(UTC) if needs_all and not dry_run else None
-        unread = find_stored(stores, connection, dataset, "pg_temp.loaded", "pg_temp.stored", now)
+        unread = find_stored_rows(stores, connection, dataset, "pg_temp.loaded", "pg_temp.stored", now)
         if dry_run and unread:
             dry_run.notes.append(
                 f"{reader.sheet.name}: not compared with {plural(len(unread), 'unit')} in deep archive"
             )
-        places["stored"] = "pg_temp.stored"
+        tables["stored"] = "pg_temp.stored"
     if dry_run and dry_run.is_shared:
-        places = {"earlier": _earlier_rows(connection, keyed)} | places
-    _compare(connection, keyed, types, places)
-    counts = _count(connection, subject, on_conflict, is_late)
+        tables = {"earlier": _earlier_rows(connection, keyed)} | tables
+    _compare_with_existing(connection, keyed, types, tables)
+    counts = _count_changes(connection, subject, on_conflict, is_late)
     if not dry_run:
-        _write(connection, keyed, types, on_conflict == "replace" and counts["replaced"] > 0, "stored" in places)
+        _write_rows(connection, keyed, types, on_conflict == "replace" and counts["replaced"] > 0, "stored" in tables)
     elif dry_run.is_shared:
-        _remember(connection, keyed, list(types), on_conflict)
+        _remember_dry_run_rows(connection, keyed, list(types), on_conflict)
     rename = sql.SQL("ALTER TABLE IF EXISTS pg_temp.{} RENAME TO {}")
     for name in STAGES:  # free the names for the file's next table
         execute(connection, rename.format(sql.Identifier(name), sql.Identifier(f"{name}_{id(reader)}")))
     return counts | {"rows": rows, "unchanged": rows - counts["inserted"] - counts["skipped"] - counts["replaced"]}
 
 
-def _stage(connection: Connection, reader: TableReader, types: Mapping[str, str], subject: str) -> int | None:
+def _stage_typed_rows(
+    connection: Connection, reader: TableReader, types: Mapping[str, str], subject: str
+) -> int | None:
     """Copy the rows into a typed staging table. Return None if a value is invalid."""
-    rows = try_copy_in(connection, subject, _create(connection, "loaded", types), reader, [LINE, *types], silent)
+    rows = try_copy_in(
+        connection, subject, _create_staging_table(connection, "loaded", types), reader, [LINE, *types], ignore_progress
+    )
     if rows is None:
         execute(connection, "ALTER TABLE pg_temp.loaded RENAME TO loaded_in_part")
     return rows
 
 
-def _create(connection: Connection, table: str, types: Mapping[str, str]) -> sql.Identifier:
+def _create_staging_table(connection: Connection, table: str, types: Mapping[str, str]) -> sql.Identifier:
     fields = sql.SQL(", ").join(sql.SQL("{} {}").format(sql.Identifier(name), sql.SQL(types[name])) for name in types)
     statement = sql.SQL("CREATE TEMP TABLE {} ({} bigint, {}) ON COMMIT DROP")
     execute(connection, statement.format(sql.Identifier(table), sql.Identifier(LINE), fields))
@@ -115,9 +121,9 @@ def _create(connection: Connection, table: str, types: Mapping[str, str]) -> sql
 # -- validation in PostgreSQL -----------------------------------------------------------------------------------
 
 
-def _refuse_bad(connection: Connection, subject: str, dataset: Dataset, types: Mapping[str, str]) -> None:
+def _refuse_invalid_values(connection: Connection, subject: str, dataset: Dataset, types: Mapping[str, str]) -> None:
     """Reject the file if a value is invalid for its column or would be rounded, or a key column is NULL."""
-    tests = []
+    conditions = []
     for name, pg_type in types.items():
         checks = {}
         if connection.server_version >= 160000:  # older servers fail at the first bad cast, without a line number
@@ -129,23 +135,23 @@ def _refuse_bad(connection: Connection, subject: str, dataset: Dataset, types: M
         for condition, problem in checks.items():
             when = sql.SQL(condition).format(c=sql.Identifier(name), name=sql.Literal(pg_type), t=sql.SQL(pg_type))
             then = (sql.Literal(f"{name} "), sql.Identifier(name), sql.Literal(problem))
-            tests.append(sql.SQL("WHEN {} THEN {} || quote_literal({}) || {}").format(when, *then))
-    tests += [
+            conditions.append(sql.SQL("WHEN {} THEN {} || quote_literal({}) || {}").format(when, *then))
+    conditions += [
         sql.SQL("WHEN {} IS NULL THEN {}").format(sql.Identifier(name), sql.Literal(f"{name} is empty"))
         for name in dict.fromkeys((*dataset.key, dataset.time_column))
     ]
     select = sql.SQL("SELECT {} AS line, CASE {} END AS problem FROM pg_temp.loaded_text")
-    _refuse(connection, subject, select.format(sql.Identifier(LINE), sql.SQL(" ").join(tests)))
+    _refuse_problem_lines(connection, subject, select.format(sql.Identifier(LINE), sql.SQL(" ").join(conditions)))
 
 
-def _refuse(connection: Connection, subject: str, select: sql.Composable, remedy: str = "") -> None:
+def _refuse_problem_lines(connection: Connection, subject: str, select: sql.Composable, remedy: str = "") -> None:
     """Raise SchemaMismatch if `select`, a query for `line` and `problem`, finds any problem."""
     statement = "SELECT line, problem, count(*) OVER () FROM ({}) checked WHERE problem IS NOT NULL ORDER BY 1 LIMIT {}"
-    if bad := fetch(connection, sql.SQL(statement).format(select, sql.Literal(PROBLEMS_SHOWN))):
-        raise bad_rows(subject, [(line, problem) for line, problem, _ in bad], bad[0][2], remedy)
+    if problems := fetch(connection, sql.SQL(statement).format(select, sql.Literal(PROBLEMS_SHOWN))):
+        raise bad_rows_error(subject, [(line, problem) for line, problem, _ in problems], problems[0][2], remedy)
 
 
-def _cast(connection: Connection, types: Mapping[str, str]) -> None:
+def _cast_staged_rows(connection: Connection, types: Mapping[str, str]) -> None:
     casts = sql.SQL(", ").join(
         sql.SQL("{0}::{1} AS {0}").format(sql.Identifier(name), sql.SQL(pg_type)) for name, pg_type in types.items()
     )
@@ -153,52 +159,52 @@ def _cast(connection: Connection, types: Mapping[str, str]) -> None:
     execute(connection, statement.format(sql.Identifier(LINE), casts))
 
 
-def _differs(dataset: Dataset, types: Mapping[str, str], one: str, other: str) -> sql.Composable:
+def _differs_condition(dataset: Dataset, types: Mapping[str, str], alias: str, other_alias: str) -> sql.Composable:
     """Return the condition that the rows of two aliases differ in a loaded column."""
-    tests = [
+    conditions = [
         sql.SQL("{0}{2} IS DISTINCT FROM {1}{2}").format(
-            sql.Identifier(one, name),
-            sql.Identifier(other, name),
+            sql.Identifier(alias, name),
+            sql.Identifier(other_alias, name),
             sql.SQL("::text" if pg_type.removesuffix("[]") in WITHOUT_EQUALITY else ""),
         )
         for name, pg_type in types.items()
         if name not in dataset.key
     ]
-    return sql.SQL(" OR ").join(tests or [sql.SQL("false")])
+    return sql.SQL(" OR ").join(conditions or [sql.SQL("false")])
 
 
-def _take_out_repeated(connection: Connection, subject: str, dataset: Dataset, types: Mapping[str, str]) -> str:
+def _deduplicate_rows(connection: Connection, subject: str, dataset: Dataset, types: Mapping[str, str]) -> str:
     """Keep the first of equal rows, and describe the others. Reject the file if rows with one key differ."""
     line = sql.Identifier(LINE)
-    repeated = sql.SQL(
+    find_repeats = sql.SQL(
         """CREATE TEMP TABLE repeated ON COMMIT DROP AS SELECT * FROM (
              SELECT {line} AS line, min({line}) OVER (PARTITION BY {key}) AS first FROM pg_temp.loaded) keyed
            WHERE line <> first"""
     )
-    if not (count := execute(connection, repeated.format(line=line, key=names(dataset.key)))):
+    if not (count := execute(connection, find_repeats.format(line=line, key=column_list(dataset.key)))):
         return ""
     select = sql.SQL(
         """SELECT r.line, 'same key as line ' || r.first || ', with other values' AS problem FROM pg_temp.repeated r
            JOIN pg_temp.loaded a ON a.{0} = r.first JOIN pg_temp.loaded b ON b.{0} = r.line WHERE {1}"""
     )
-    _refuse(connection, subject, select.format(line, _differs(dataset, types, "a", "b")))
+    _refuse_problem_lines(connection, subject, select.format(line, _differs_condition(dataset, types, "a", "b")))
     execute(connection, "ALTER TABLE pg_temp.loaded RENAME TO loaded_twice")
-    once = """CREATE TEMP TABLE loaded ON COMMIT DROP AS SELECT * FROM pg_temp.loaded_twice l
+    deduplicate = """CREATE TEMP TABLE loaded ON COMMIT DROP AS SELECT * FROM pg_temp.loaded_twice l
               WHERE NOT EXISTS (SELECT FROM pg_temp.repeated r WHERE r.line = l.{})"""
-    execute_format(connection, once, line)
-    shown = fetch(connection, "SELECT line, first FROM pg_temp.repeated ORDER BY 1 LIMIT %s", (PROBLEMS_SHOWN,))
-    listed = abbreviate([f"line {again} repeats line {first}" for again, first in shown], count)
-    return f"equal rows are loaded once: {listed}"
+    execute_format(connection, deduplicate, line)
+    examples = fetch(connection, "SELECT line, first FROM pg_temp.repeated ORDER BY 1 LIMIT %s", (PROBLEMS_SHOWN,))
+    details = abbreviate([f"line {repeat} repeats line {first}" for repeat, first in examples], count)
+    return f"equal rows are loaded once: {details}"
 
 
 # -- the units --------------------------------------------------------------------------------------------------
 
 
-def _instants(connection: Connection, dataset: Dataset) -> list[datetime]:
+def _staged_periods(connection: Connection, dataset: Dataset) -> list[datetime]:
     """List the hours or days of the staged rows."""
-    period = partitions.period_of(sql.Identifier(dataset.time_column), dataset)
+    period = partitions.period_start(sql.Identifier(dataset.time_column), dataset)
     select = sql.SQL("SELECT DISTINCT {} FROM pg_temp.loaded WHERE {}")
-    return [at for (at,) in fetch(connection, select.format(period, partitions.is_dated(dataset)))]
+    return [at for (at,) in fetch(connection, select.format(period, partitions.dated_condition(dataset)))]
 
 
 def make_units(
@@ -208,54 +214,56 @@ def make_units(
     install.create_units(stores, dataset, sorted(set(map(read_grid(stores, dataset).unit_at, instants))), on_partition)
 
 
-def _moved(stores: Stores, connection: Connection, dataset: Dataset) -> list[Bounds]:
+def _lock_moved_ranges(stores: Stores, connection: Connection, dataset: Dataset) -> list[Bounds]:
     """Return the time ranges that have left the hot tier. No other can leave until the transaction ends."""
     execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", partitions.hot_parent(dataset))
     if dataset.table:
         table_layout_of(connection, dataset).block_seals(connection)
     return list(
         read_grid(
-            stores, dataset, partitions.partitions(connection, dataset, partitions.sealed_parent(dataset.name))
+            stores, dataset, partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
         ).taken
     )
 
 
 def has_late_rows(stores: Stores, connection: Connection, dataset: Dataset, hours: Iterable[datetime]) -> bool:
     """Return whether any of these hours has left the hot tier, even in part. None can until the transaction ends."""
-    moved = _moved(stores, connection, dataset)
-    return any(overlaps(hour, hour + timedelta(hours=1), moved) for hour in hours)
+    moved_ranges = _lock_moved_ranges(stores, connection, dataset)
+    return any(overlaps_any(hour, hour + timedelta(hours=1), moved_ranges) for hour in hours)
 
 
 # -- into the hot table -----------------------------------------------------------------------------------------
 
 
-def _omitted(connection: Connection, dataset: Dataset, loaded: Iterable[str]) -> list[str]:
+def _omitted_columns(connection: Connection, dataset: Dataset, loaded: Iterable[str]) -> list[str]:
     """List the writable columns that the file lacks."""
-    kinds, given = partitions.generated_kinds(connection, partitions.hot_parent(dataset)), set(loaded)
-    return [name for name, how in kinds.items() if not how and name not in given]
+    kinds, file_columns = partitions.generated_kinds(connection, partitions.hot_parent(dataset)), set(loaded)
+    return [name for name, kind in kinds.items() if not kind and name not in file_columns]
 
 
-def _compare(connection: Connection, dataset: Dataset, types: Mapping[str, str], places: Mapping[str, str]) -> None:
+def _compare_with_existing(
+    connection: Connection, dataset: Dataset, types: Mapping[str, str], tables: Mapping[str, str]
+) -> None:
     """Fill the table `met` with the lines whose key exists, compared with the row in the first place that has it."""
     execute(connection, "CREATE TEMP TABLE met (line bigint, place text, differs boolean) ON COMMIT DROP")
-    for place, table in places.items():
+    for place, table in tables.items():
         execute_format(
             connection,
             """INSERT INTO pg_temp.met SELECT l.{0}, {1}, {2} FROM pg_temp.loaded l JOIN {3} h ON {4}
                WHERE NOT EXISTS (SELECT FROM pg_temp.met m WHERE m.line = l.{0})""",
-            sql.Identifier(LINE), sql.Literal(place), _differs(dataset, types, "h", "l"), table,
+            sql.Identifier(LINE), sql.Literal(place), _differs_condition(dataset, types, "h", "l"), table,
             same_key(dataset, "h", "l"),
         )  # fmt: skip
         execute(connection, "ANALYZE pg_temp.met")
 
 
-def _count(connection: Connection, subject: str, on_conflict: str, is_late: sql.Composable) -> dict[str, int]:
+def _count_changes(connection: Connection, subject: str, on_conflict: str, is_late: sql.Composable) -> dict[str, int]:
     """Apply `on_conflict` to the lines that differ from an existing row, and count what is to be written."""
     if on_conflict == "refuse":
         select = """SELECT line, 'conflicts with a row ' || CASE place WHEN 'hot' THEN 'in the hot tier'
                         WHEN 'stored' THEN 'that has left the hot tier'
                         ELSE 'of an earlier file or sheet' END AS problem FROM pg_temp.met WHERE differs"""
-        _refuse(connection, subject, sql.SQL(select), "Use --on-conflict skip or replace")
+        _refuse_problem_lines(connection, subject, sql.SQL(select), "Use --on-conflict skip or replace")
     is_replacing = on_conflict == "replace"
     counts = sql.SQL(
         """SELECT count(*) FILTER (WHERE m.line IS NULL), count(*) FILTER (WHERE m.differs),
@@ -269,20 +277,20 @@ def _count(connection: Connection, subject: str, on_conflict: str, is_late: sql.
     return {"inserted": new, "replaced": replaced, "skipped": different - replaced, "late": late}
 
 
-def _write(
+def _write_rows(
     connection: Connection, dataset: Dataset, types: Mapping[str, str], is_replacing: bool, has_stored: bool
 ) -> None:
     """Insert the new rows, and replace the different ones, except in the columns that the file lacks."""
-    columns, kept = list(types), _omitted(connection, dataset, types)
+    columns, omitted = list(types), _omitted_columns(connection, dataset, types)
     sets = [sql.SQL("{0} = l.{0}").format(sql.Identifier(name)) for name in columns if name not in dataset.key]
     parts = {
         "hot": identifier(partitions.hot_parent(dataset)),
         "line": sql.Identifier(LINE),
         "same": same_key(dataset, "h", "l"),
         "sets": sql.SQL(", ").join(sets),
-        "columns": names(columns),
-        "all": names(columns + kept),
-        "merged": sql.SQL(", ").join([names(columns, "l"), *(sql.Identifier("h", name) for name in kept)]),
+        "columns": column_list(columns),
+        "all": column_list(columns + omitted),
+        "merged": sql.SQL(", ").join([column_list(columns, "l"), *(sql.Identifier("h", name) for name in omitted)]),
     }
     different = "pg_temp.loaded l JOIN pg_temp.met m ON m.line = l.{line} AND m.differs"
     statements = [
@@ -294,7 +302,7 @@ def _write(
     if is_replacing and has_stored:
         insert = "INSERT INTO {hot} ({all}) OVERRIDING SYSTEM VALUE SELECT {merged} FROM "
         statements.append(insert + different + " JOIN pg_temp.stored h ON {same} WHERE m.place = 'stored'")
-    pass_guard(connection)
+    bypass_guard(connection)
     for statement in statements:
         execute(connection, sql.SQL(statement).format(**parts))
 
@@ -303,15 +311,15 @@ def _earlier_rows(connection: Connection, dataset: Dataset) -> str:
     """Return the table of the rows that a dry run would have written so far. It lasts as long as the connection."""
     if not fetch_value(connection, "SELECT to_regclass('pg_temp.earlier')"):
         create = "CREATE TEMP TABLE earlier AS TABLE {} WITH NO DATA; CREATE UNIQUE INDEX ON pg_temp.earlier ({})"
-        execute_format(connection, create, partitions.hot_parent(dataset), names(dataset.key))
+        execute_format(connection, create, partitions.hot_parent(dataset), column_list(dataset.key))
     return "pg_temp.earlier"
 
 
-def _remember(connection: Connection, dataset: Dataset, columns: Sequence[str], on_conflict: str) -> None:
+def _remember_dry_run_rows(connection: Connection, dataset: Dataset, columns: Sequence[str], on_conflict: str) -> None:
     execute_format(
         connection,
         """INSERT INTO pg_temp.earlier ({0}) SELECT {1} FROM pg_temp.loaded l LEFT JOIN pg_temp.met m ON m.line = l.{2}
            WHERE m.line IS NULL OR m.differs AND {3} ON CONFLICT ({4}) DO UPDATE SET ({0}) = ROW({5})""",
-        names(columns), names(columns, "l"), sql.Identifier(LINE), sql.Literal(on_conflict == "replace"),
-        names(dataset.key), names(columns, "excluded"),
+        column_list(columns), column_list(columns, "l"), sql.Identifier(LINE), sql.Literal(on_conflict == "replace"),
+        column_list(dataset.key), column_list(columns, "excluded"),
     )  # fmt: skip

@@ -24,7 +24,7 @@ from pyarrow import csv as arrow_csv
 from tiering import errors
 from tiering.ingest.files.plan.layout import SEPARATORS, choose_separator, is_comment
 from tiering.ingest.files.plan.sources import CHINESE_WORDS
-from tiering.ingest.files.sheet import HEAD_ROWS, HINT, TRUNCATED_HINT, Batch, Sheet, bad_rows, mapped
+from tiering.ingest.files.sheet import HEAD_ROWS, HINT, TRUNCATED_HINT, Batch, Sheet, bad_rows_error, map_file_errors
 from tiering.model.text import plural
 
 BLOCK_BYTES = 4 << 20
@@ -37,7 +37,7 @@ _LINE_END = re.compile(rb"\r\n?|\n")
 _FIELD = re.compile(r'(?:"[^"]*"|[^ \t\r\n])+')
 
 
-def text_sheet(path: Path, name: str, opened: Callable[[], Any], start: bytes, coding: str) -> Sheet:
+def text_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: bytes, coding: str) -> Sheet:
     """Open a delimited text table, given its first bytes.
 
     Raises:
@@ -57,26 +57,26 @@ def text_sheet(path: Path, name: str, opened: Callable[[], Any], start: bytes, c
         raise errors.SchemaMismatch("load", name, cause, "Check that the file has one record per line.")
     head = lines[:1] + list(takewhile(lambda line: len(line) < csv.field_size_limit(), lines[1:HEAD_ROWS]))
     separator = choose_separator(head)
-    head = [*map(_single_spaced, head)] if separator == " " else head
+    head = [*map(_collapse_spaces, head)] if separator == " " else head
     rows = tuple(tuple(row) for row in csv.reader(head, delimiter=separator))
 
     def lines_in(skipped: int) -> int:
-        above = csv.reader(head, delimiter=separator)
+        reader = csv.reader(head, delimiter=separator)
         for _ in range(skipped):
-            next(above)  # a quoted column name can span lines
-        return above.line_num
+            next(reader)  # a quoted column name can span lines
+        return reader.line_num
 
     def batches(skipped: int, width: int) -> Iterator[Batch]:
-        with mapped(path), opened() as stream:
+        with map_file_errors(path), open_stream() as stream:
             utf8 = stream if coding == "utf-8" else pa.transcoding_input_stream(stream, coding, "utf-8")
-            yield from _batches(utf8, name, separator, lines_in(skipped), width)
+            yield from _read_batches(utf8, name, separator, lines_in(skipped), width)
 
-    def plain(skipped: int) -> BinaryIO | None:
+    def open_plain(skipped: int) -> BinaryIO | None:
         is_plain_csv = (coding, separator) == ("utf-8", ",")
         return _open_plain(path, start, lines_in(skipped)) if is_plain_csv and skipped else None
 
     format_name = f"{(SEPARATORS | {' ': 'space'}).get(separator, repr(separator))}-separated text, {coding.upper()}"
-    return Sheet(name, path, format_name, separator, rows, batches, plain)
+    return Sheet(name, path, format_name, separator, rows, batches, open_plain)
 
 
 def _open_plain(path: Path, start: bytes, lines: int) -> BinaryIO | None:
@@ -85,7 +85,7 @@ def _open_plain(path: Path, start: bytes, lines: int) -> BinaryIO | None:
         if (
             file.read(len(start)) != start
             or QUOTE in start
-            or any(QUOTE in piece for piece in iter(partial(file.read, HEAD_BYTES), b""))
+            or any(QUOTE in chunk for chunk in iter(partial(file.read, HEAD_BYTES), b""))
         ):
             return None
     stream = path.open("rb")
@@ -103,18 +103,18 @@ def encoding_of(start: bytes, name: str) -> str:
         raise errors.SchemaMismatch("load", name, "the file contains only zero bytes", TRUNCATED_HINT)
     if (zeros := start[:200].count(0)) * 3 > len(start[:200]):
         return "utf-16-le" if start[1:200:2].count(0) * 2 > zeros else "utf-16-be"
-    if _decodes(start, "utf-8"):
+    if _is_decodable(start, "utf-8"):
         return "utf-8"
     if b"\0" in start:
         raise errors.SchemaMismatch("load", name, "unsupported binary format", HINT)
     # Korean, Russian and Greek encodings also decode as GB18030, so require a known Chinese word.
-    if _decodes(start, "gb18030") and any(word in start.decode("gb18030", "ignore") for word in CHINESE_WORDS):
+    if _is_decodable(start, "gb18030") and any(word in start.decode("gb18030", "ignore") for word in CHINESE_WORDS):
         return "gb18030"
     hint = "Save the file as UTF-8, or specify the encoding, such as --encoding gb18030, big5 or cp1252."
     raise errors.SchemaMismatch("load", name, "the encoding is neither UTF-8 nor recognisably GB18030", hint)
 
 
-def _decodes(start: bytes, coding: str) -> bool:
+def _is_decodable(start: bytes, coding: str) -> bool:
     try:
         codecs.getincrementaldecoder(coding)().decode(start)
     except UnicodeDecodeError:
@@ -122,33 +122,33 @@ def _decodes(start: bytes, coding: str) -> bool:
     return True
 
 
-def _single_spaced(line: str) -> str:
+def _collapse_spaces(line: str) -> str:
     """Remove the spaces that align a line's columns."""
     return " ".join(_FIELD.findall(line)) + "\n"
 
 
-def _batches(stream: Any, name: str, separator: str, skipped: int, width: int) -> Iterator[Batch]:
-    line, rest, is_first = 1, b"", True
-    while (piece := stream.read(BLOCK_BYTES)) or rest:
-        data = (rest + piece).removeprefix(codecs.BOM_UTF8 if is_first else b"")
+def _read_batches(stream: Any, name: str, separator: str, skipped: int, width: int) -> Iterator[Batch]:
+    line, leftover, is_first = 1, b"", True
+    while (chunk := stream.read(BLOCK_BYTES)) or leftover:
+        data = (leftover + chunk).removeprefix(codecs.BOM_UTF8 if is_first else b"")
         if len(data) > LINE_BYTES_MAX and not _LINE_END.search(data, 0, LINE_BYTES_MAX + 1):
             cause = f"line {line} is longer than the limit of {LINE_BYTES_MAX >> 20} MB"
             raise errors.SchemaMismatch("load", name, cause, "Check that the file has one record per line.")
-        begin, end, is_first = 0, _end_of_records(data) if piece else len(data), False
+        begin, end, is_first = 0, _end_of_records(data) if chunk else len(data), False
         while line <= skipped and begin < end:
-            found = _LINE_END.search(data, begin, end)
-            begin, line = found.end() if found else end, line + 1
-        block, rest = data[begin:end], data[end:]
+            match = _LINE_END.search(data, begin, end)
+            begin, line = match.end() if match else end, line + 1
+        block, leftover = data[begin:end], data[end:]
         if block:
-            lines, batch, line = _parse(block, name, separator, line, width)
+            lines, batch, line = _parse_block(block, name, separator, line, width)
             yield from [(lines, batch)] if batch else []
 
 
 def _end_of_records(data: bytes) -> int:
     """Find the last line end outside quotes; or simply the last, if a stray quote makes all of them seem inside."""
 
-    def line_end_before(place: int) -> int:
-        return data.rfind(b"\n", 0, place) + 1 or data.rfind(b"\r", 0, max(place - 1, 0)) + 1
+    def line_end_before(offset: int) -> int:
+        return data.rfind(b"\n", 0, offset) + 1 or data.rfind(b"\r", 0, max(offset - 1, 0)) + 1
 
     end = last = line_end_before(len(data))
     quotes = data.count(QUOTE, 0, end) if QUOTE in data else 0
@@ -158,24 +158,26 @@ def _end_of_records(data: bytes) -> int:
     return end or last
 
 
-def _parse(block: bytes, name: str, separator: str, line: int, width: int) -> tuple[Any, Any, int]:
+def _parse_block(block: bytes, name: str, separator: str, line: int, width: int) -> tuple[Any, Any, int]:
     """Parse whole records that begin at `line`. Return their lines, their batch if any, and the next line."""
     _require_utf8(block, name, line)
     if separator == " ":
-        block = "".join(map(_single_spaced, StringIO(block.decode(), newline=""))).encode()
+        block = "".join(map(_collapse_spaces, StringIO(block.decode(), newline=""))).encode()
     malformed: dict[int, tuple[str, int]] = {}
 
-    def note(row: Any) -> str:
+    def on_malformed(row: Any) -> str:
         malformed[row.number - 1] = (row.text, row.actual_columns)
         return "skip"  # continue to the end of the block, to report several lines
 
     columns = [str(position) for position in range(width)]
-    owned = pa.allocate_buffer(len(block))
-    memoryview(owned).cast("B")[:] = block
+    buffer = pa.allocate_buffer(len(block))
+    memoryview(buffer).cast("B")[:] = block
     table = arrow_csv.read_csv(
-        pa.BufferReader(owned),
+        pa.BufferReader(buffer),
         read_options=arrow_csv.ReadOptions(block_size=len(block) + 1, use_threads=False, column_names=columns),
-        parse_options=arrow_csv.ParseOptions(delimiter=separator, invalid_row_handler=note, ignore_empty_lines=False),
+        parse_options=arrow_csv.ParseOptions(
+            delimiter=separator, invalid_row_handler=on_malformed, ignore_empty_lines=False
+        ),
         convert_options=arrow_csv.ConvertOptions(
             check_utf8=False,
             column_types=dict.fromkeys(columns, pa.string()),
@@ -193,7 +195,7 @@ def _parse(block: bytes, name: str, separator: str, line: int, width: int) -> tu
     _refuse_malformed({int(lines[record]): row for record, row in malformed.items()}, name, separator, width)
     last = table.columns[-1][-1].as_py() if spans[-1] > 1 else None
     if last and "\n" in last and not block.rstrip(b"\r\n").endswith(QUOTE):  # it has swallowed the lines after it
-        raise bad_rows(name, [(int(lines[-1]), "a quote is not closed")], 1)
+        raise bad_rows_error(name, [(int(lines[-1]), "a quote is not closed")], 1)
     return pa.array(lines[records]), next(iter(table.to_batches()), None), line + int(spans.sum())
 
 
@@ -202,16 +204,20 @@ def _require_utf8(block: bytes, name: str, line: int) -> None:
         if not block.isascii():
             block.decode()
     except UnicodeDecodeError as exc:
-        shown = [(line + len(_LINE_END.findall(block, 0, exc.start)), "the text is not UTF-8")]
-        raise bad_rows(name, shown, 1, "Correct the line, or specify the encoding, such as --encoding cp1252") from None
+        problems = [(line + len(_LINE_END.findall(block, 0, exc.start)), "the text is not UTF-8")]
+        raise bad_rows_error(
+            name, problems, 1, "Correct the line, or specify the encoding, such as --encoding cp1252"
+        ) from None
 
 
 def _refuse_malformed(malformed: dict[int, tuple[str, int]], name: str, separator: str, width: int) -> None:
     """Reject lines with the wrong number of fields, unless they are comments."""
-    bad = [
+    problems = [
         (line, f"expected {plural(width, 'field')}, found {fields}")
         for line, (text, fields) in sorted(malformed.items())
         if "\n" in text or not is_comment([text] if separator == " " else text.split(separator))
     ]
-    if bad:
-        raise bad_rows(name, bad[:20], len(bad), "Correct these lines (a bad last line suggests a truncated file)")
+    if problems:
+        raise bad_rows_error(
+            name, problems[:20], len(problems), "Correct these lines (a bad last line suggests a truncated file)"
+        )

@@ -11,8 +11,8 @@ import pyarrow as pa
 
 from tiering.ingest.files.plan import values
 from tiering.ingest.files.reading import LINE, TableReader
-from tiering.ingest.files.sheet import bad_rows
-from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows, union
+from tiering.ingest.files.sheet import bad_rows_error
+from tiering.lifecycle.checkpoints.in_arrow import unexpected_rows, union_masks
 from tiering.lifecycle.checkpoints.plan import CompiledCheck, compile_expectation
 from tiering.model import Column, Kind
 from tiering.model.text import plural
@@ -50,17 +50,17 @@ def validate(reader: TableReader, progress: Any) -> ValidationSummary:
     for batch in reader.batches(problems):
         summary.preview += batch.slice(0, PREVIEW_ROWS - len(summary.preview)).to_pylist()
         summary.rows += batch.num_rows
-        hours = hours if hours is None else _with_hours(hours, batch.column(reader.target.time_column))
+        hours = hours if hours is None else _add_hour_counts(hours, batch.column(reader.target.time_column))
         _record_violations(summary, rules, batch, problems.numbers)
         problems.numbers = {}
         progress(batch.num_rows)
     if problems.count:
-        raise bad_rows(reader.sheet.name, problems.shown, problems.count, problems.remedy)
+        raise bad_rows_error(reader.sheet.name, problems.shown, problems.count, problems.remedy)
     summary.remarks = [f"{', '.join(columns)}: {change}" for change, columns in problems.remarks.items()]
-    if empty := problems.empty_lines:
-        shown = ", ".join(map(str, empty[:LINES_SHOWN])) + (" …" if len(empty) > LINES_SHOWN else "")
-        summary.remarks.append(f"{plural(len(empty), 'row')} skipped in which every value is NULL: {shown}")
-    positions = [one.positions for one in reader.matched.inputs]
+    if empty_lines := problems.empty_lines:
+        examples = ", ".join(map(str, empty_lines[:LINES_SHOWN])) + (" …" if len(empty_lines) > LINES_SHOWN else "")
+        summary.remarks.append(f"{plural(len(empty_lines), 'row')} skipped in which every value is NULL: {examples}")
+    positions = [item.positions for item in reader.matched.inputs]
     summary.is_plain = (
         not problems.has_changed and len(reader.layout.header) == len(positions) == len({*positions, ()}) - 1
     )
@@ -69,7 +69,7 @@ def validate(reader: TableReader, progress: Any) -> ValidationSummary:
     return summary
 
 
-def _with_hours(hours: dict[int, int], texts: Any) -> dict[int, int] | None:
+def _add_hour_counts(hours: dict[int, int], texts: Any) -> dict[int, int] | None:
     encoded = texts.dictionary_encode()
     rows = np.bincount(encoded.indices.drop_null().to_numpy(), minlength=len(encoded.dictionary))
     for kind in (pa.timestamp("us", "UTC"), pa.timestamp("us")):
@@ -77,8 +77,8 @@ def _with_hours(hours: dict[int, int], texts: Any) -> dict[int, int] | None:
             distinct = encoded.dictionary.cast(kind).cast(pa.int64()).to_numpy() // 3_600_000_000
         except pa.ArrowInvalid:
             continue
-        different, places = np.unique(distinct, return_inverse=True)
-        for hour, count in zip(different, np.bincount(places, rows), strict=True):
+        unique_hours, indexes = np.unique(distinct, return_inverse=True)
+        for hour, count in zip(unique_hours, np.bincount(indexes, rows), strict=True):
             hours[int(hour)] = hours.get(int(hour), 0) + int(count)
         return hours
     return None
@@ -86,13 +86,15 @@ def _with_hours(hours: dict[int, int], texts: Any) -> dict[int, int] | None:
 
 def _rules_on_numbers(reader: TableReader) -> dict[str, list[CompiledCheck]]:
     """Return, by description, the checks of the file's numeric columns that a single row can fail a unit by."""
-    names = (one.column for one in reader.matched.inputs if values.is_number(one.pg_type))
+    names = (item.column for item in reader.matched.inputs if values.is_number(item.pg_type))
     columns = {name: Column(name, "double precision", Kind.FLOAT8) for name in names}
     rules: dict[str, list[CompiledCheck]] = {}
-    for one in reader.target.expectations:
-        check = compile_expectation(one, columns)
-        if check and check.is_per_row and check.mostly == 1 and one.is_critical:
-            rules.setdefault(one.own_words or f"{one.rule}: {one.description}", []).append(check)
+    for expectation in reader.target.expectations:
+        check = compile_expectation(expectation, columns)
+        if check and check.is_per_row and check.mostly == 1 and expectation.is_critical:
+            rules.setdefault(
+                expectation.custom_description or f"{expectation.rule}: {expectation.description}", []
+            ).append(check)
     return rules
 
 
@@ -100,14 +102,16 @@ def _record_violations(
     summary: ValidationSummary,
     rules: Mapping[str, list[CompiledCheck]],
     batch: pa.RecordBatch,
-    known: Mapping[str, Any],
+    parsed: Mapping[str, Any],
 ) -> None:
-    wanted = {column.name for checks in rules.values() for check in checks for column in check.columns}
-    floats = {name: known[name] if name in known else values.floats(batch.column(name)) for name in wanted}
+    names = {column.name for checks in rules.values() for check in checks for column in check.columns}
+    floats = {name: parsed[name] if name in parsed else values.to_floats(batch.column(name)) for name in names}
     numbers = {name: pa.array(array, pa.float64(), from_pandas=True) for name, array in floats.items()}  # NaN is NULL
     for description, checks in rules.items():
-        mask = union(unexpected_rows(check, [numbers[column.name] for column in check.columns]) for check in checks)
+        mask = union_masks(
+            unexpected_rows(check, [numbers[column.name] for column in check.columns]) for check in checks
+        )
         if mask is not None:
             count, lines = summary.violations.get(description, (0, []))
-            more = batch.column(LINE).filter(mask).to_pylist()
-            summary.violations[description] = count + len(more), (lines + more)[:LINES_SHOWN]
+            new_lines = batch.column(LINE).filter(mask).to_pylist()
+            summary.violations[description] = count + len(new_lines), (lines + new_lines)[:LINES_SHOWN]

@@ -28,7 +28,7 @@ PIECE_BYTES = 1 << 20
 _CELL = re.compile(rb"""\br=["']([A-Z]{1,3})([0-9]{1,7})["']""")
 
 
-def refuse_huge(path: Path) -> None:
+def refuse_huge_workbook(path: Path) -> None:
     """Raise SchemaMismatch if an .xlsx file decompresses to too many bytes or spans too many cells."""
     hint = "Save the sheet as CSV, which has no limit."
     cells = 0
@@ -37,27 +37,27 @@ def refuse_huge(path: Path) -> None:
             raise errors.SchemaMismatch("load", path.name, "the workbook decompresses to more than 512 MB", hint)
         for part in archive.infolist():
             with archive.open(part) as stream:  # reading to the end verifies the declared size
-                cells += _cells(stream)
+                cells += _count_cells(stream)
     if cells > CELLS_MAX:
         cause = f"the workbook spans {cells:,} cells, and the limit is {CELLS_MAX:,}"
         raise errors.SchemaMismatch("load", path.name, cause, hint)
 
 
-def _cells(stream: Any) -> int:
+def _count_cells(stream: Any) -> int:
     """Return a worksheet's cell count or the area up to its last row and column, whichever is larger."""
-    count, last_row, last_column, rest = 0, 0, 0, b""
-    while piece := stream.read(PIECE_BYTES):
-        text = rest + piece
+    count, last_row, last_column, tail = 0, 0, 0, b""
+    while chunk := stream.read(PIECE_BYTES):
+        text = tail + chunk
         count += text.count(b"<c ") + text.count(b"<c>")
-        if found := _CELL.findall(text):
-            columns, rows = zip(*found, strict=True)
+        if references := _CELL.findall(text):
+            columns, rows = zip(*references, strict=True)
             last_row = max(last_row, *map(int, rows))
-            last_column = max(last_column, *map(_number, set(columns)))
-        rest = text[-50:]  # a tag may continue in the next chunk
+            last_column = max(last_column, *map(_column_number, set(columns)))
+        tail = text[-50:]  # a tag may continue in the next chunk
     return max(count, last_row * last_column)
 
 
-def _number(column: bytes) -> int:
+def _column_number(column: bytes) -> int:
     """Convert a column label to its number: A is 1, AA is 27."""
     number = 0
     for letter in column:
@@ -74,48 +74,48 @@ def workbook_sheets(path: Path) -> list[Sheet]:
     import python_calamine as calamine
 
     if zipfile.is_zipfile(path):
-        refuse_huge(path)
+        refuse_huge_workbook(path)
     elif path.stat().st_size > XLS_BYTES_MAX:
         raise errors.SchemaMismatch("load", path.name, "the .xls file is larger than 128 MB", "Save the sheet as CSV.")
     try:
         with calamine.CalamineWorkbook.from_path(str(path)) as book:
-            first = {name: [*map(_texts, _rows(book, name, HEAD_ROWS))] for name in book.sheet_names}
+            first_rows = {name: [*map(_row_texts, _read_rows(book, name, HEAD_ROWS))] for name in book.sheet_names}
     except (calamine.CalamineError, OSError) as exc:
         hint = "Check that it is complete and not password-protected, or save it as CSV."
         raise errors.SchemaMismatch("load", path.name, f"cannot read the workbook: {exc}", hint) from exc
-    heads = {name: tuple(map(tuple, rows)) for name, rows in first.items() if rows}
+    heads = {name: tuple(map(tuple, rows)) for name, rows in first_rows.items() if rows}
 
     if not heads:
         raise errors.SchemaMismatch("load", path.name, "the file is empty", HINT)
 
     def batches(name: str, skipped: int, width: int) -> Iterator[Batch]:
         with calamine.CalamineWorkbook.from_path(str(path)) as book:
-            rows = enumerate(_rows(book, name, None), 1)
-            yield from batches_of(((line, _texts(row)) for line, row in islice(rows, skipped, None)), width)
+            rows = enumerate(_read_rows(book, name, None), 1)
+            yield from batches_of(((line, _row_texts(row)) for line, row in islice(rows, skipped, None)), width)
 
     titles = {name: path.name if len(heads) == 1 else f"{path.name}: {name}" for name in heads}
     tables = [name for name, head in heads.items() if any(sum(map(is_figure, row)) > 1 for row in head)] or list(heads)
     width = min(max(map(len, heads[name])) for name in tables)
     # A worksheet as wide as a table may be a table of text values, so keep it.
     notes = tuple(name for name, head in heads.items() if name not in tables and max(map(len, head)) < width)
-    kept = [name for name in heads if name not in notes]
+    names = [name for name in heads if name not in notes]
     return [
-        Sheet(titles[name], path, "workbook", "", heads[name], partial(batches, name), notes=notes) for name in kept
+        Sheet(titles[name], path, "workbook", "", heads[name], partial(batches, name), notes=notes) for name in names
     ]
 
 
-def _rows(book: Any, name: str, count: int | None) -> Iterator[list[Any]]:
+def _read_rows(book: Any, name: str, count: int | None) -> Iterator[list[Any]]:
     sheet = book.get_sheet_by_name(name)
     first, _ = sheet.start or (0, 0)
     yield from islice(([[]] * first), count)  # leading empty rows count as lines
     yield from islice(sheet.iter_rows(), count)
 
 
-def _texts(row: list[Any]) -> list[str]:
-    return [_cell(value) for value in row]
+def _row_texts(row: list[Any]) -> list[str]:
+    return [_cell_text(value) for value in row]
 
 
-def _cell(value: Any) -> str:
+def _cell_text(value: Any) -> str:
     """Convert a cell to text as the spreadsheet displays it at full precision."""
     if isinstance(value, float):
         return str(int(value)) if value.is_integer() and abs(value) < 1e15 else repr(value)

@@ -10,19 +10,19 @@ from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 
-from tiering.context import backup_days
+from tiering.context import backup_retention_days
 from tiering.errors import PermanentError, VerificationError
 from tiering.ingest.platform import state
 from tiering.ingest.platform.documents import NOT_SAME
-from tiering.ingest.platform.kept_originals import PassScope, keeping
-from tiering.ingest.platform.plan.routes import BECOMES, DATASETS, ROUTES, is_watched
+from tiering.ingest.platform.kept_originals import PassScope, open_mirror_pass
+from tiering.ingest.platform.plan.routes import DATASET_OF, DATASETS, ROUTES, is_watched
 from tiering.ingest.platform.reading import ConversionCounts, Progress
 from tiering.ingest.platform.stores import ledger
 from tiering.ingest.platform.stores.ledger import SUBJECT, CutoverRecord
-from tiering.ingest.platform.stores.mongo import HOME, PlatformServer
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, Result, sync
 from tiering.lifecycle import install
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model.originals import ORIGINALS
 from tiering.model.text import plural
 from tiering.originals import restore as restoring
@@ -31,7 +31,7 @@ from tiering.originals.retention import discard_unused
 from tiering.originals.store import Originals, has_originals
 from tiering.originals.stores.ledger import followed_until, put_followed_until
 from tiering.query.api import query
-from tiering.query.engine import quoted
+from tiering.query.engine import quote_identifier
 from tiering.schemas import require_trading_datasets
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
@@ -61,21 +61,24 @@ class FollowRound:
     @property
     def written(self) -> int:
         """The total of rows and documents written."""
-        return sum(one.written for one in self.datasets)
+        return sum(result.written for result in self.datasets)
 
     def __str__(self) -> str:
         """Summarise the round in one line."""
-        written = ", ".join(f"{one.dataset} {one.written:,}" for one in self.datasets if one.written) or "nothing new"
+        written = (
+            ", ".join(f"{result.dataset} {result.written:,}" for result in self.datasets if result.written)
+            or "nothing new"
+        )
         text = f"round {self.number}: {written}; {plural(self.behind, 'document')} behind"
         if self.originals and (saved := self.originals.new + self.originals.changed):
             text += f"; {plural(saved, 'original')} saved"
         if self.deleted:
-            listed = ", ".join(f"{name} {count:,}" for name, count in self.deleted.items())
-            text += f"; deleted in the source but kept here: {listed}"
+            counts = ", ".join(f"{name} {count:,}" for name, count in self.deleted.items())
+            text += f"; deleted in the source but kept here: {counts}"
         return text
 
 
-def make_ready(stores: Stores, datasets: Collection[str] = BECOMES.values()) -> None:
+def install_targets(stores: Stores, datasets: Collection[str] = DATASET_OF.values()) -> None:
     """Create the schemas, ledger, tables and datasets that a migration needs, unless they exist.
 
     Raises:
@@ -84,9 +87,9 @@ def make_ready(stores: Stores, datasets: Collection[str] = BECOMES.values()) -> 
     require_trading_datasets(stores.policies, datasets, "migrate TradingAgents-CN")
     install.install_tables(stores)
     for name in (name for name in DATASETS if name in datasets):
-        install.install_dataset(stores, dataset_named(stores, name))
+        install.install_dataset(stores, require_dataset(stores, name))
     if has_originals(stores.policies):
-        install.install_dataset(stores, dataset_named(stores, ORIGINALS))
+        install.install_dataset(stores, require_dataset(stores, ORIGINALS))
 
 
 def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_replaced: bool = False) -> Result:
@@ -95,33 +98,37 @@ def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_rep
     Raises:
         PermanentError: the switchover is done, or the source is another database and not `is_replaced`.
     """
-    with ledger.writing(stores):
-        return _whole_pass(stores, platform, progress, PassScope(is_replaced=is_replaced))
+    with ledger.lock_for_writing(stores):
+        return _run_full_pass(stores, platform, progress, PassScope(is_replaced=is_replaced))
 
 
 def verify(stores: Stores, platform: PlatformServer, progress: Progress) -> Result:
     """Compare the platform's database with the datasets, in every tier. Writes nothing."""
-    require_trading_datasets(stores.policies, BECOMES.values(), "compare TradingAgents-CN")
-    return _whole_pass(stores, platform, progress, PassScope(is_dry=True))
+    require_trading_datasets(stores.policies, DATASET_OF.values(), "compare TradingAgents-CN")
+    return _run_full_pass(stores, platform, progress, PassScope(is_dry=True))
 
 
-def _whole_pass(stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope) -> Result:
-    with keeping(stores, platform, progress, scope) as (reader, kept):
-        found, counts = sync(stores, reader, progress, READ_ONLY if scope.is_dry else NOT_SAME)
-    if kept and scope.is_dry:
-        found.append(ComparisonResult(ORIGINALS, kept.documents + kept.lost, kept.new + kept.lost, kept.changed))
-    elif kept:
-        found.append(
-            ComparisonResult(ORIGINALS, kept.documents + kept.lost, kept.lost, written=kept.new + kept.changed)
+def _run_full_pass(stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope) -> Result:
+    with open_mirror_pass(stores, platform, progress, scope) as (reader, mirror):
+        results, counts = sync(stores, reader, progress, READ_ONLY if scope.is_dry else NOT_SAME)
+    if mirror and scope.is_dry:
+        results.append(
+            ComparisonResult(ORIGINALS, mirror.documents + mirror.lost, mirror.new + mirror.lost, mirror.changed)
         )
-    return found, counts
+    elif mirror:
+        results.append(
+            ComparisonResult(
+                ORIGINALS, mirror.documents + mirror.lost, mirror.lost, written=mirror.new + mirror.changed
+            )
+        )
+    return results, counts
 
 
 def restore(
     stores: Stores, target: PlatformServer, now: datetime, progress: Progress
 ) -> list[restoring.RestoredCollection]:
     """Rebuild the platform's databases on an empty server. Raises like `originals.restore`."""
-    return restoring.restore(Originals(stores), target.server, set(target.databases) - {HOME}, now, progress)
+    return restoring.restore(Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress)
 
 
 def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) -> FollowRound:
@@ -137,35 +144,38 @@ def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) ->
     Raises:
         PermanentError: the switchover is done.
     """
-    with ledger.writing(stores):
-        began, before = server_time(stores.warm), ledger.followed(stores, platform.address)
+    with ledger.lock_for_writing(stores):
+        began, previous = server_time(stores.warm), ledger.read_progress(stores, platform.address)
         if followed_until(stores) is None:
             put_followed_until(stores, began)  # so that the lag also grows if no round ever succeeds
         marks = {route.collection: platform.marks(route.collection, route.changed_in, route.window) for route in ROUTES}
         # After the new marks, or a deletion between the two counts would be in neither round.
-        growth = {name: platform.growth(name, those) for name, those in before.marks.items()}
-        turn, rest = divmod(before.rounds, ROUNDS_PER_COMPARISON)
-        whole = DATASETS[turn % len(DATASETS)] if turn and not rest else None
-        known = {
-            route.collection: before.marks[route.collection]
+        growth = {name: platform.growth(name, by_db) for name, by_db in previous.marks.items()}
+        cycle, phase = divmod(previous.rounds, ROUNDS_PER_COMPARISON)
+        full_dataset = DATASETS[cycle % len(DATASETS)] if cycle and not phase else None
+        old_marks = {
+            route.collection: previous.marks[route.collection]
             for route in ROUTES
-            if route.collection in before.marks and route.dataset != whole and not growth[route.collection]
+            if route.collection in previous.marks and route.dataset != full_dataset and not growth[route.collection]
         }
-        filters = {name: {database: mark.recent for database, mark in those.items()} for name, those in known.items()}
-        with keeping(stores, platform, progress, PassScope(filters, is_quick=bool(rest))) as (reader, kept):
+        filters = {
+            name: {database: mark.recent_filter for database, mark in by_db.items()}
+            for name, by_db in old_marks.items()
+        }
+        with open_mirror_pass(stores, platform, progress, PassScope(filters, is_quick=bool(phase))) as (reader, mirror):
             datasets, counts = sync(stores, reader, progress)
-        ledger.put_followed(stores, platform.address, ledger.FollowProgress(before.rounds + 1, marks))
+        ledger.put_progress(stores, platform.address, ledger.FollowProgress(previous.rounds + 1, marks))
         put_followed_until(stores, began)
-        if kept and not rest:
-            days = backup_days(Path(stores.policies.file)) or UNUSED_DAYS
+        if mirror and not phase:
+            days = backup_retention_days(Path(stores.policies.file)) or UNUSED_DAYS
             discard_unused(Originals(stores), timedelta(days=days), began)
-    gone = kept.deleted if kept else {name: -count for name, count in growth.items()}
-    deleted = {name: gone[name] for name in marks if gone.get(name, 0) > 0}
+    deletions = mirror.deleted if mirror else {name: -count for name, count in growth.items()}
+    deleted = {name: deletions[name] for name in marks if deletions.get(name, 0) > 0}
     behind = sum(
-        platform.count(name, {database: mark.later for database, mark in those.items()})
-        for name, those in marks.items()
+        platform.count(name, {database: mark.later_filter for database, mark in by_db.items()})
+        for name, by_db in marks.items()
     )
-    return FollowRound(before.rounds + 1, datasets, counts, deleted, behind, kept)
+    return FollowRound(previous.rounds + 1, datasets, counts, deleted, behind, mirror)
 
 
 def switch(
@@ -179,28 +189,30 @@ def switch(
         PermanentError: the platform is still writing, or has written since the switchover.
         VerificationError: rows are missing or different.
     """
-    done = ledger.switched(stores)
-    if done:
+    cutover = ledger.read_cutover(stores)
+    if cutover:
         hint = "If the platform was restarted, run `tiering adopt back` and then switch again."
-        _require_unchanged(done.digests, _digests(platform, progress), "after the switchover", hint)
-        return done, []
-    with ledger.writing(stores):
-        before = _digests(platform, progress)
-        copied, _ = _whole_pass(stores, platform, progress, PassScope())
-        compared, _ = _whole_pass(stores, platform, progress, PassScope(is_dry=True))
+        _require_unchanged(cutover.digests, _collection_digests(platform, progress), "after the switchover", hint)
+        return cutover, []
+    with ledger.lock_for_writing(stores):
+        before = _collection_digests(platform, progress)
+        copied, _ = _run_full_pass(stores, platform, progress, PassScope())
+        compared, _ = _run_full_pass(stores, platform, progress, PassScope(is_dry=True))
         hint = "Stop the platform, including its workers and schedules, and try again; nothing was switched."
-        _require_unchanged(before, _digests(platform, progress), "while being read", hint)
-        if wrong := [one.dataset for one in compared if one.missing or one.different]:
+        _require_unchanged(before, _collection_digests(platform, progress), "while being read", hint)
+        if bad_datasets := [result.dataset for result in compared if result.missing or result.different]:
             hint = "Run `tiering adopt verify` to see how many, then try again; nothing was switched."
-            raise VerificationError("switch", SUBJECT, f"rows are missing or different in {', '.join(wrong)}", hint)
-        done = CutoverRecord(now, before, _dated_from(stores, now))
+            raise VerificationError(
+                "switch", SUBJECT, f"rows are missing or different in {', '.join(bad_datasets)}", hint
+            )
+        cutover = CutoverRecord(now, before, _row_counts_since(stores, now))
         put_followed_until(stores, None)
-        ledger.put_switched(stores, done)
-    written = {one.dataset: one.written for one in copied}
-    return done, [replace(one, written=written.get(one.dataset, 0)) for one in compared]
+        ledger.put_cutover(stores, cutover)
+    written = {result.dataset: result.written for result in copied}
+    return cutover, [replace(result, written=written.get(result.dataset, 0)) for result in compared]
 
 
-def go_back(stores: Stores, platform: PlatformServer) -> tuple[CutoverRecord, dict[str, int]]:
+def undo_switchover(stores: Stores, platform: PlatformServer) -> tuple[CutoverRecord, dict[str, int]]:
     """Undo the switchover. The source was never modified, so the platform can simply be restarted.
 
     Returns:
@@ -210,33 +222,35 @@ def go_back(stores: Stores, platform: PlatformServer) -> tuple[CutoverRecord, di
     Raises:
         PermanentError: there has been no switchover.
     """
-    done = ledger.switched(stores)
-    if done is None:
+    cutover = ledger.read_cutover(stores)
+    if cutover is None:
         raise PermanentError("switch back to", SUBJECT, "there has been no switchover", "There is nothing to undo.")
     platform.collections()  # fail if the platform's database is unreachable
-    since = {name: count - done.ahead.get(name, 0) for name, count in _dated_from(stores, done.at).items()}
-    ledger.forget_switched(stores)
-    return done, {name: count for name, count in since.items() if count > 0}
+    new_rows = {
+        name: count - cutover.ahead.get(name, 0) for name, count in _row_counts_since(stores, cutover.at).items()
+    }
+    ledger.delete_cutover(stores)
+    return cutover, {name: count for name, count in new_rows.items() if count > 0}
 
 
-def _dated_from(stores: Stores, at: datetime) -> dict[str, int]:
+def _row_counts_since(stores: Stores, at: datetime) -> dict[str, int]:
     return {name: _rows_since(stores, name, at) for name in DATASETS} | dict(state.rows_since(stores, at))
 
 
 def _rows_since(stores: Stores, name: str, at: datetime) -> int:
-    time = quoted(dataset_named(stores, name).time_column)
-    found = query(stores, f"SELECT count(*) FROM {name} WHERE {time} >= '{at.isoformat()}'")
-    return int(found.column(0)[0].as_py())
+    time = quote_identifier(require_dataset(stores, name).time_column)
+    result = query(stores, f"SELECT count(*) FROM {name} WHERE {time} >= '{at.isoformat()}'")
+    return int(result.column(0)[0].as_py())
 
 
-def _digests(platform: PlatformServer, progress: Progress) -> dict[str, str]:
+def _collection_digests(platform: PlatformServer, progress: Progress) -> dict[str, str]:
     """Hash every collection that a running platform writes to."""
-    names = sorted({one.name for one in platform.collections() if is_watched(one.name)})
-    found = {}
+    names = sorted({stats.name for stats in platform.collections() if is_watched(stats.name)})
+    digests = {}
     for name in names:
         progress(0, f"checking {name} for changes")
-        found[name] = platform.digest(name)
-    return found
+        digests[name] = platform.digest(name)
+    return digests
 
 
 def _require_unchanged(before: Mapping[str, str], after: Mapping[str, str], when: str, hint: str) -> None:

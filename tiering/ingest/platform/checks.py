@@ -64,71 +64,75 @@ class FailedCheck:
 def check(stores: Stores, source: DocumentSource, progress: Callable[[int, str], None]) -> list[FailedCheck]:
     """Return the checks that fail on the datasets of this source, in any tier."""
     findings = []
-    for dataset, problem, cases in _checks(stores, source):
+    for dataset, problem, cases in _list_checks(stores, source):
         progress(0, f"checking {dataset}")
-        if found := sorted(cases):
-            findings.append(FailedCheck(dataset, problem, len(found), found[:EXAMPLES]))
+        if failures := sorted(cases):
+            findings.append(FailedCheck(dataset, problem, len(failures), failures[:EXAMPLES]))
     return findings
 
 
-def _checks(stores: Stores, source: DocumentSource) -> Iterator[tuple[str, str, Iterator[str]]]:
-    present = {one.name for one in source.collections()}
-    if "stock_daily_quotes" in present:
+def _list_checks(stores: Stores, source: DocumentSource) -> Iterator[tuple[str, str, Iterator[str]]]:
+    collections = {stats.name for stats in source.collections()}
+    if "stock_daily_quotes" in collections:
         yield "index_bars", "amount / (volume × close) of the newest bar is far from 1", _wrong_averages(stores, source)
-        yield "index_bars", "two vendors disagree on the unit of volume", _disagreements(stores, source)
-    if "stock_news" in present:
-        yield "news", "stored twice, eight hours apart", (str(row["title"]) for row in _rows(stores, DOUBLED_ARTICLES))
+        yield "index_bars", "two vendors disagree on the unit of volume", _vendor_disagreements(stores, source)
+    if "stock_news" in collections:
+        yield (
+            "news",
+            "stored twice, eight hours apart",
+            (str(row["title"]) for row in _query_rows(stores, DOUBLED_ARTICLES)),
+        )
     for collection, dataset, time in DOCUMENTS:
-        if collection in present:
+        if collection in collections:
             yield dataset, "its time contradicts the time in its _id", _wrong_times(stores, dataset, time)
             yield dataset, "a Hong Kong code was changed", _wrong_codes(stores, source, collection, dataset)
 
 
 def _wrong_averages(stores: Stores, source: DocumentSource) -> Iterator[str]:
-    for row, written in _of_platform(source, _rows(stores, NEWEST_BARS)):
-        at = written.get(row["source"].partition("-")[0])
+    for row, write_times in _with_write_times(source, _query_rows(stores, NEWEST_BARS)):
+        at = write_times.get(row["source"].partition("-")[0])
         # Adjustment raises the ratio of a bar that was fetched long after its day, but never lowers it.
         if at and (row["ratio"] < 1 or at - row["ts"] <= UNADJUSTED_FOR):
             yield f"{row['symbol']} ({row['source']}, {row['ts']:%Y-%m-%d}): {row['ratio']:.3g}"
 
 
-def _disagreements(stores: Stores, source: DocumentSource) -> Iterator[str]:
-    for row, _ in _of_platform(source, _rows(stores, DISAGREEING_BARS)):
+def _vendor_disagreements(stores: Stores, source: DocumentSource) -> Iterator[str]:
+    for row, _ in _with_write_times(source, _query_rows(stores, DISAGREEING_BARS)):
         yield f"{row['symbol']} ({row['ts']:%Y-%m-%d})"
 
 
-def _of_platform(
+def _with_write_times(
     source: DocumentSource, rows: list[dict[str, Any]]
 ) -> Iterator[tuple[dict[str, Any], dict[str, datetime]]]:
     """Yield the rows of shares that the platform has, each with the time of each vendor's last write."""
-    written: dict[str, dict[str, datetime]] = {row["symbol"]: {} for row in rows}
+    write_times: dict[str, dict[str, datetime]] = {row["symbol"]: {} for row in rows}
     fields = dict.fromkeys(("symbol", "data_source", "updated_at"), 1)
-    filters = {database: {"symbol": {"$in": list(written)}} for database in source.databases}
+    filters = {database: {"symbol": {"$in": list(write_times)}} for database in source.databases}
     for bar in source.read("stock_daily_quotes", fields, filters) if rows else ():
         symbol, vendor, at = str(bar.get("symbol")), str(bar.get("data_source")), bar.get("updated_at")
-        if symbol in written and isinstance(at, datetime):
-            written[symbol][vendor] = max(at, written[symbol].get(vendor, at))
-    return ((row, written[row["symbol"]]) for row in rows if written[row["symbol"]])
+        if symbol in write_times and isinstance(at, datetime):
+            write_times[symbol][vendor] = max(at, write_times[symbol].get(vendor, at))
+    return ((row, write_times[row["symbol"]]) for row in rows if write_times[row["symbol"]])
 
 
 def _wrong_times(stores: Stores, dataset: str, time: str) -> Iterator[str]:
     """Find what was published after it was saved, or created eight hours before or after."""
     ahead = f"(epoch({time}) - {SAVED_AT}) / 60"
-    wrong = f"{ahead} BETWEEN 15 AND 485" if time == "publish_time" else f"abs({ahead}) BETWEEN 479 AND 481"
-    return (row["_id"] for row in _rows(stores, f"SELECT _id FROM {dataset} WHERE {wrong}"))
+    condition = f"{ahead} BETWEEN 15 AND 485" if time == "publish_time" else f"abs({ahead}) BETWEEN 479 AND 481"
+    return (row["_id"] for row in _query_rows(stores, f"SELECT _id FROM {dataset} WHERE {condition}"))
 
 
 def _wrong_codes(stores: Stores, source: DocumentSource, collection: str, dataset: str) -> Iterator[str]:
-    given = {}
+    codes = {}
     for document in source.read(collection, dict.fromkeys(CODES, 1)):
         code = next(filter(None, map(document.get, CODES)), None)
         if isinstance(code, str) and re.fullmatch(r"\d{5}|\d{1,5}\.HK", code):
-            given[str(document["_id"])] = code
+            codes[str(document["_id"])] = code
     select = f"SELECT _id, symbol FROM {dataset} WHERE symbol IS NULL OR symbol LIKE '0_____' OR symbol LIKE '%.HK'"
-    for row in _rows(stores, select) if given else ():
-        if row["_id"] in given:
-            yield f"{row['_id']}: {given[row['_id']]} became {row['symbol']}"
+    for row in _query_rows(stores, select) if codes else ():
+        if row["_id"] in codes:
+            yield f"{row['_id']}: {codes[row['_id']]} became {row['symbol']}"
 
 
-def _rows(stores: Stores, select: str) -> list[dict[str, Any]]:
+def _query_rows(stores: Stores, select: str) -> list[dict[str, Any]]:
     return list(query(stores, select, memory_limit=MEMORY, warn=lambda _: None).to_pylist())

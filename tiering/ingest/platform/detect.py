@@ -13,8 +13,8 @@ from pathlib import Path
 
 from tiering import errors
 from tiering.ingest.files.formats import open_decompressed
-from tiering.ingest.files.sheet import mapped
-from tiering.ingest.platform.plan.routes import BARS, BECOMES
+from tiering.ingest.files.sheet import map_file_errors
+from tiering.ingest.platform.plan.routes import BARS, DATASET_OF
 
 MANY = "*"
 """Stands for the collection name of a file that contains several collections."""
@@ -36,21 +36,21 @@ def collections_in(paths: Sequence[Path], dataset: str, kind: str) -> dict[Path,
     Raises:
         BadArgument: exports and tables are mixed, or the collection of an export is ambiguous.
     """
-    found = {path: _collection_in(path, dataset, kind) for path in paths}
-    if any(found.values()) and (others := [path.name for path, collection in found.items() if not collection]):
+    by_path = {path: _collection_in(path, dataset, kind) for path in paths}
+    if any(by_path.values()) and (tables := [path.name for path, collection in by_path.items() if not collection]):
         hint = "Load the platform's exports and your tables with separate commands."
-        raise errors.BadArgument("load", others[0], "this is a table, but other files are platform exports", hint)
-    return {path: collection for path, collection in found.items() if collection}
+        raise errors.BadArgument("load", tables[0], "this is a table, but other files are platform exports", hint)
+    return {path: collection for path, collection in by_path.items() if collection}
 
 
 def _collection_in(path: Path, dataset: str, kind: str) -> str:
     start = b""
-    with suppress(errors.TieringError), mapped(path), open_decompressed(path) as stream:
+    with suppress(errors.TieringError), map_file_errors(path), open_decompressed(path) as stream:
         start = bytes(stream.read(HEAD_BYTES)).removeprefix(BOM_UTF8).lstrip()
     if start[:1] not in (b"{", b"["):
         return ""
     head = _HEAD.match(start.decode("utf-8", "replace"))
-    if head and (head[1] in HEADS or (head[2] and head[1] in BECOMES)):
+    if head and (head[1] in HEADS or (head[2] and head[1] in DATASET_OF)):
         return MANY
     return collection_named(path.name.partition(".")[0], dataset, kind)
 
@@ -61,12 +61,12 @@ def collection_named(stem: str, dataset: str, kind: str) -> str:
     Raises:
         BadArgument: several collections map to the dataset, and nothing identifies this one.
     """
-    if kind in BECOMES:
+    if kind in DATASET_OF:
         return kind
-    if stem in BECOMES and stem != BARS:
+    if stem in DATASET_OF and stem != BARS:
         return stem
-    known = [name for name, becomes in BECOMES.items() if becomes == dataset and dataset not in TABLES]
-    if len(known) > 1:
-        hint = f"Name the file after its collection, or use --source-kind {' or '.join(known)}."
+    candidates = [name for name, target in DATASET_OF.items() if target == dataset and dataset not in TABLES]
+    if len(candidates) > 1:
+        hint = f"Name the file after its collection, or use --source-kind {' or '.join(candidates)}."
         raise errors.BadArgument("load", stem, f"ambiguous file: several collections map to {dataset}", hint)
-    return known[0] if known else ""
+    return candidates[0] if candidates else ""

@@ -13,16 +13,16 @@ from typing import Any
 import numpy as np
 
 from tiering.access.stores.mongo import unpack_documents
-from tiering.ingest.cache_invalidation import invalidating
+from tiering.ingest.cache_invalidation import invalidate_on_exit
 from tiering.ingest.platform.plan.values import without_secrets
 from tiering.lifecycle.documents import locations
 from tiering.model import Dataset
 from tiering.query.api import query
-from tiering.query.engine import quoted
+from tiering.query.engine import quote_identifier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import MD5_COLUMN
 from tiering.stores.bson.encode import encode_document, encode_documents
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.opening import Stores
 
 BATCH_DOCUMENTS, BATCH_BYTES = 500, 4 << 20
@@ -51,11 +51,11 @@ def read_digests(stores: Stores, dataset: Dataset, span: Span | None = None) -> 
 
     `span` restricts the result to a time range.
     """
-    time = quoted(dataset.time_column)
-    within = f"WHERE {time} >= '{span[0].isoformat()}' AND {time} <= '{span[1].isoformat()}'" if span else ""
-    found = query(stores, f"SELECT _id, {MD5_COLUMN} AS digest FROM {dataset.name} {within}", memory_limit=MEMORY)
-    digests = map(bytes.fromhex, found.column("digest").to_pylist())
-    return dict(zip(found.column("_id").to_pylist(), digests, strict=True))
+    time = quote_identifier(dataset.time_column)
+    where = f"WHERE {time} >= '{span[0].isoformat()}' AND {time} <= '{span[1].isoformat()}'" if span else ""
+    result = query(stores, f"SELECT _id, {MD5_COLUMN} AS digest FROM {dataset.name} {where}", memory_limit=MEMORY)
+    digests = map(bytes.fromhex, result.column("digest").to_pylist())
+    return dict(zip(result.column("_id").to_pylist(), digests, strict=True))
 
 
 def write(
@@ -66,14 +66,16 @@ def write(
     wanted: frozenset[DocumentMatch],
 ) -> int:
     """Write the documents whose comparison result is in `wanted`, and return their number."""
-    place, written = locations.hot(stores, dataset), 0
-    with invalidating(stores, dataset) as changed:
-        for batch, ids in _encoded(dataset, documents):
-            if chosen := [number for number, found in enumerate(_states(batch, ids, existing)) if found in wanted]:
-                taken = batch.take(np.array(chosen))
-                changed.add(("_id",), (unpack_documents(bytes(one))[0] for one in taken.documents()))
-                place.documents.put(place.collection, taken)
-                written += len(chosen)
+    hot, written = locations.hot_collection(stores, dataset), 0
+    with invalidate_on_exit(stores, dataset) as changed_keys:
+        for batch, ids in _encode_batches(dataset, documents):
+            if indexes := [
+                number for number, match in enumerate(_match_documents(batch, ids, existing)) if match in wanted
+            ]:
+                to_write = batch.take(np.array(indexes))
+                changed_keys.add(("_id",), (unpack_documents(bytes(raw))[0] for raw in to_write.documents()))
+                hot.documents.put(hot.collection, to_write)
+                written += len(indexes)
     return written
 
 
@@ -82,12 +84,12 @@ def compare(
 ) -> Counter[DocumentMatch]:
     """Count the identical, missing and different documents."""
     counts = Counter[DocumentMatch]()
-    for batch, ids in _encoded(dataset, documents):
-        counts.update(_states(batch, ids, existing))
+    for batch, ids in _encode_batches(dataset, documents):
+        counts.update(_match_documents(batch, ids, existing))
     return counts
 
 
-def _states(batch: RawBatch, ids: Sequence[str], existing: Mapping[str, bytes]) -> Iterator[DocumentMatch]:
+def _match_documents(batch: RawBatch, ids: Sequence[str], existing: Mapping[str, bytes]) -> Iterator[DocumentMatch]:
     for document, identity in zip(batch.documents(), ids, strict=True):
         digest = existing.get(identity)
         if digest is None:
@@ -97,7 +99,7 @@ def _states(batch: RawBatch, ids: Sequence[str], existing: Mapping[str, bytes]) 
             yield DocumentMatch.SAME if is_same else DocumentMatch.DIFFERENT
 
 
-def _encoded(dataset: Dataset, documents: Iterable[dict[str, Any]]) -> Iterator[tuple[RawBatch, list[str]]]:
+def _encode_batches(dataset: Dataset, documents: Iterable[dict[str, Any]]) -> Iterator[tuple[RawBatch, list[str]]]:
     """Encode documents in batches of bounded count and size; yield each batch with its `_id`s as text."""
     part: list[bytes] = []
     size = 0
@@ -108,7 +110,7 @@ def _encoded(dataset: Dataset, documents: Iterable[dict[str, Any]]) -> Iterator[
         if part and (document is None or len(part) == BATCH_DOCUMENTS or size >= BATCH_BYTES):
             batch = RawBatch.from_documents(part)
             part, size = [], 0
-            yield batch, typed(batch, dataset)[0].column("_id").to_pylist()
+            yield batch, to_lake_batch(batch, dataset)[0].column("_id").to_pylist()
 
 
 class SetAside:

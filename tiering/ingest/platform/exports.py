@@ -16,10 +16,10 @@ from typing import Any
 from tiering import errors
 from tiering.ingest.files.formats import open_decompressed
 from tiering.ingest.files.json_text import JsonText
-from tiering.ingest.files.sheet import mapped
+from tiering.ingest.files.sheet import map_file_errors
 from tiering.ingest.platform.detect import MANY
 from tiering.ingest.platform.documents import NOT_SAME, DocumentMatch
-from tiering.ingest.platform.plan.routes import BECOMES
+from tiering.ingest.platform.plan.routes import DATASET_OF
 from tiering.ingest.platform.plan.values import parse_export_times
 from tiering.ingest.platform.reading import Progress, open_reader
 from tiering.ingest.platform.state import user_ids
@@ -40,29 +40,31 @@ def read_documents(
     Raises:
         SchemaMismatch: a file is truncated or malformed (the error gives the line), or has no matching documents.
     """
-    chosen = {name for name, becomes in BECOMES.items() if dataset in ("", becomes)}
+    names = {name for name, target in DATASET_OF.items() if dataset in ("", target)}
     with (
-        temporary_directory("tiering-load-", stores.scratch_dir) as private,
-        closing(ExportedCollections(Path(private))) as exported,
+        temporary_directory("tiering-load-", stores.scratch_dir) as directory,
+        closing(ExportedCollections(Path(directory))) as exported,
     ):
         for path, collection in files.items():
-            with mapped(path), open_decompressed(path) as stream:
-                _read(JsonText(stream, path.name, "utf-8", json.JSONDecoder()), collection, chosen, exported, progress)
+            with map_file_errors(path), open_decompressed(path) as stream:
+                _read_export(
+                    JsonText(stream, path.name, "utf-8", json.JSONDecoder()), collection, names, exported, progress
+                )
         if not exported.collections():
-            present = f", only {', '.join(exported.left_out)}" if exported.left_out else ""
-            cause = f"found no documents for {dataset or 'any dataset'}{present}"
+            suffix = f", only {', '.join(exported.left_out)}" if exported.left_out else ""
+            cause = f"found no documents for {dataset or 'any dataset'}{suffix}"
             hint = "`tiering adopt survey` shows the target dataset of each collection."
             raise errors.SchemaMismatch("load", ", ".join(path.name for path in files), cause, hint)
         yield exported
 
 
-def _read(
-    text: JsonText, collection: str, chosen: Container[str], exported: ExportedCollections, progress: Progress
+def _read_export(
+    text: JsonText, collection: str, names: Container[str], exported: ExportedCollections, progress: Progress
 ) -> None:
-    one = ((collection, line, value) for line, value in text.listed()) if collection != MANY else None
-    for name, line, document in one or _read_collections(text):
+    documents = ((collection, line, value) for line, value in text.read_items()) if collection != MANY else None
+    for name, line, document in documents or _read_collections(text):
         progress(1, name)
-        if name not in chosen:
+        if name not in names:
             exported.left_out[name] += 1
             continue
         try:
@@ -71,27 +73,27 @@ def _read(
             exported.add(name, parse_export_times(name, decode_extended_json(document)))
         except ValueError as exc:
             text.line = line
-            raise text.refused(f"invalid {name} document: {exc}") from exc
+            raise text.line_error(f"invalid {name} document: {exc}") from exc
 
 
 def _read_collections(text: JsonText) -> Iterator[tuple[str, int, Any]]:
     """Yield the collection name, line and value of each document in a file with several collections."""
     depth = 0
-    while (sign := text.peek(":")) in ("{", "}"):  # braces of the top-level object and of its `data` member
+    while (char := text.peek(":")) in ("{", "}"):  # braces of the top-level object and of its `data` member
         text.skip()
-        depth += 1 if sign == "{" else -1
+        depth += 1 if char == "{" else -1
         while text.peek(":") == '"':
             name = str(text.value())
-            begins = text.peek(":")
-            if begins == "{" and name == "data":
+            next_char = text.peek(":")
+            if next_char == "{" and name == "data":
                 break
-            if begins != "[":
+            if next_char != "[":
                 text.value()
                 continue
-            for line, value in text.listed():
+            for line, value in text.read_items():
                 yield name, line, value
-    if sign or depth:
-        raise text.refused("expected a collection name" if sign else "the file is truncated")
+    if char or depth:
+        raise text.line_error("expected a collection name" if char else "the file is truncated")
 
 
 def load(stores: Stores, exported: ExportedCollections, on_conflict: str, progress: Progress) -> Result:
@@ -100,14 +102,14 @@ def load(stores: Stores, exported: ExportedCollections, on_conflict: str, progre
     Raises:
         PermanentError: there are conflicts and `on_conflict` is "refuse". Nothing is loaded.
     """
-    with ledger.exclusive(stores):
+    with ledger.lock_migration(stores):
         reader = open_reader(exported, progress)
         reader = replace(reader, names={**user_ids(stores), **reader.names}, is_partial=True)
         if on_conflict == "refuse":
-            found, _ = sync(stores, reader, progress, READ_ONLY)
-            if different := {one.dataset: one.different for one in found if one.different}:
-                listed = ", ".join(f"{plural(count, 'row')} in {name}" for name, count in different.items())
+            results, _ = sync(stores, reader, progress, READ_ONLY)
+            if conflicts := {result.dataset: result.different for result in results if result.different}:
+                counts = ", ".join(f"{plural(count, 'row')} in {name}" for name, count in conflicts.items())
                 hint = "Use --on-conflict skip or replace; nothing was loaded."
-                raise errors.PermanentError("load", "documents", f"conflicts with {listed}", hint)
+                raise errors.PermanentError("load", "documents", f"conflicts with {counts}", hint)
         wanted = NOT_SAME if on_conflict == "replace" else frozenset((DocumentMatch.MISSING,))
         return sync(stores, reader, progress, wanted)

@@ -17,7 +17,7 @@ from tiering.model.text import plural
 from tiering.originals.mirror import CollectionRequest, MirrorCounts, OriginalsMirror
 from tiering.originals.store import HOW_TO_ADD, Originals, has_originals
 from tiering.originals.stores import ledger
-from tiering.originals.stores.documents import decoded, identity_of
+from tiering.originals.stores.documents import identity_of, try_decode
 from tiering.originals.stores.index import VersionIndex
 from tiering.policy.spans import EPOCH
 from tiering.stores.mongo.server.connection import split_namespace
@@ -57,12 +57,12 @@ class KeptPlatform:
 
     def collections(self) -> list[CollectionStats]:
         """List the collections that have documents on the server or in this pass."""
-        found = {(one.name, one.database): one for one in self._platform.collections()}
+        by_key = {(stats.name, stats.database): stats for stats in self._platform.collections()}
         for name in HISTORY:
             for database in self.databases:
                 if next(self._index.documents(f"{database}.{name}"), None):
-                    found.setdefault((name, database), CollectionStats(database, name, 0, 0))
-        return [found[key] for key in sorted(found)]
+                    by_key.setdefault((name, database), CollectionStats(database, name, 0, 0))
+        return [by_key[key] for key in sorted(by_key)]
 
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
@@ -73,14 +73,14 @@ class KeptPlatform:
             return
         for database in self.databases:
             for document, deleted in self._index.documents(f"{database}.{collection}"):
-                values = with_object_id(decoded(document) or {"_id": identity_of(document)})
+                values = with_object_id(try_decode(document) or {"_id": identity_of(document)})
                 if deleted:
                     values[DELETED_AT] = EPOCH + timedelta(milliseconds=deleted // 1000)
                 yield values
 
 
 @contextmanager
-def keeping(
+def open_mirror_pass(
     stores: Stores, platform: PlatformServer, progress: Progress, scope: PassScope
 ) -> Iterator[tuple[PlatformReader, MirrorCounts | None]]:
     """Save the originals, and yield a reader of them with their counts. The block converts what the reader yields.
@@ -99,28 +99,30 @@ def keeping(
         if not (scope.is_dry or scope.is_replaced):
             mirror.require_same_databases()
         filters = {
-            name: those
-            for name, those in (scope.filters or {}).items()
-            if all(mirror.is_continued(f"{database}.{name}") for database in platform.databases)
+            name: by_database
+            for name, by_database in (scope.filters or {}).items()
+            if all(mirror.is_same_collection(f"{database}.{name}") for database in platform.databases)
         }
-        wanted = dict(_wanted(platform, mirror, replace(scope, filters=filters)))
-        counts = mirror.run(wanted)
-        _warn(counts)
-        marked = ledger.read_value(stores, ledger.ALL, "marked") or {}
-        for namespace in (name for name, how in wanted.items() if how.is_retained and not how.only):
-            mirror.retain_deleted(namespace, 0 if scope.has_all_deleted else marked.get(namespace, 0))
-            marked[namespace] = mirror.index.last_deletion(namespace)
+        requests = dict(_collection_requests(platform, mirror, replace(scope, filters=filters)))
+        counts = mirror.run(requests)
+        _warn_of_missing_originals(counts)
+        marked_until = ledger.read_value(stores, ledger.ALL, "marked") or {}
+        for namespace in (name for name, request in requests.items() if request.is_retained and not request.only):
+            mirror.retain_deleted(namespace, 0 if scope.has_all_deleted else marked_until.get(namespace, 0))
+            marked_until[namespace] = mirror.index.last_deletion(namespace)
         reader = open_reader(KeptPlatform(platform, mirror.index, filters), progress, filters)
         yield reader, counts if mirror.known or not scope.is_dry else None
         if not scope.is_dry:
-            ledger.put_value(stores, ledger.ALL, "marked", marked)
+            ledger.put_value(stores, ledger.ALL, "marked", marked_until)
 
 
-def _wanted(
+def _collection_requests(
     platform: PlatformServer, mirror: OriginalsMirror, scope: PassScope
 ) -> Iterator[tuple[str, CollectionRequest]]:
-    aliases = {str(one.get("username")): str(one["_id"]) for one in platform.read("users", {"username": 1})}
-    large = {one.name for one in platform.collections() if one.size_bytes > QUICK_BYTES_MAX} if scope.is_quick else ()
+    aliases = {str(user.get("username")): str(user["_id"]) for user in platform.read("users", {"username": 1})}
+    large = (
+        {info.name for info in platform.collections() if info.size_bytes > QUICK_BYTES_MAX} if scope.is_quick else ()
+    )
     # History is listed even if it was dropped earlier, because its rows may still have to be marked.
     history = (f"{database}.{name}" for database in platform.databases for name in HISTORY)
     for namespace in sorted({*mirror.namespaces(), *history}):
@@ -131,11 +133,11 @@ def _wanted(
                 namespace,
                 CollectionRequest(layout, (scope.filters or {}).get(name, {}).get(database), is_retained=True),
             )
-        elif not (scope.is_dry and is_volatile(name)) and not (name in large and mirror.is_continued(namespace)):
+        elif not (scope.is_dry and is_volatile(name)) and not (name in large and mirror.is_same_collection(namespace)):
             yield namespace, CollectionRequest(layout)
 
 
-def _warn(counts: MirrorCounts) -> None:
+def _warn_of_missing_originals(counts: MirrorCounts) -> None:
     if counts.withheld:
         text = "%s with settings or passwords cannot be kept without TIERING_BACKUP_KEY; a restore would lack them."
         log.warning(text, plural(counts.withheld, "document"))

@@ -13,16 +13,16 @@ from typing import Any
 
 from tiering.ingest.files.plan.bar_units import BarSample, Batches, decide_batches
 from tiering.ingest.platform.plan import bars
-from tiering.ingest.platform.plan.records import article
+from tiering.ingest.platform.plan.records import convert_article
 from tiering.ingest.platform.plan.routes import (
     BARS,
-    BECOMES,
+    DATASET_OF,
     NEWS,
-    OF_USERS,
     ROUTES,
+    SKIP_REASONS,
     STATE_ROUTES,
-    STAYS,
     UNKNOWN,
+    USER_DATASETS,
     CollectionRoute,
 )
 from tiering.ingest.platform.plan.values import CODES, ConvertedDocument, Unusable
@@ -96,7 +96,7 @@ class PlatformReader:
     is_partial: bool = False
     is_erased: Callable[[str, Mapping[str, Any]], bool] = lambda dataset, values: False
 
-    def is_whole(self, routes: Iterable[CollectionRoute]) -> bool:
+    def is_unfiltered(self, routes: Iterable[CollectionRoute]) -> bool:
         """Return whether all these collections are read without a filter."""
         return not any(route.collection in self.filters for route in routes)
 
@@ -108,31 +108,31 @@ class PlatformReader:
         aside: Callable[[dict[str, Any], str], None] | None = None,
     ) -> Iterator[tuple[dict[str, Any], ConvertedDocument]]:
         """Yield each usable document with its conversion, and pass the others to `aside` with the reason."""
-        convert = route.convert or partial(bars.bar, batches=self.batches)
+        convert = route.convert or partial(bars.convert_bar, batches=self.batches)
         for document in self.platform.read(route.collection, filters=self.filters.get(route.collection)):
             count.documents += 1
             progress(1, route.collection)
-            if route.dataset in OF_USERS and (user := self.names.get(str(document.get("user_id")))):
+            if route.dataset in USER_DATASETS and (user := self.names.get(str(document.get("user_id")))):
                 document["user_id"] = user
             try:
-                found = convert(document)
+                converted = convert(document)
             except Unusable as exc:
-                if self._names_erased(route, document):
+                if self._is_of_erased_user(route, document):
                     count.erased += 1
                     continue
                 count.set_aside[str(exc).partition(": ")[0]] += 1  # group by reason, without the bad value
                 if aside:
                     aside(document, str(exc))
                 continue
-            if self.is_erased(route.dataset, found.values):
+            if self.is_erased(route.dataset, converted.values):
                 count.erased += 1
                 continue
-            count.mended.update(found.mended)
-            count.omitted.update(found.omitted)
+            count.mended.update(converted.mended)
+            count.omitted.update(converted.omitted)
             count.usable += 1
-            yield document, found
+            yield document, converted
 
-    def _names_erased(self, route: CollectionRoute, document: Mapping[str, Any]) -> bool:
+    def _is_of_erased_user(self, route: CollectionRoute, document: Mapping[str, Any]) -> bool:
         """Return whether an unusable document is an erased person's. Its time is not trusted."""
         author = document.get("author")
         user = document.get("_id" if route.collection == "users" else "user_id")
@@ -145,17 +145,17 @@ class PlatformReader:
         The platform can store an article twice, eight hours apart. `existing` contains the stored `_id`s as text, and
         `span` restricts the search to a time range.
         """
-        near = {"publish_time": {"$gte": span[0] - WINDOW, "$lte": span[1] + WINDOW}} if span else {}
+        time_filter = {"publish_time": {"$gte": span[0] - WINDOW, "$lte": span[1] + WINDOW}} if span else {}
         fields = dict.fromkeys(ARTICLE_FIELDS, 1)
-        first, settled = dict[bytes, Any](), set[bytes]()
-        for document in self.platform.read(NEWS, fields, dict.fromkeys(self.platform.databases, near)):
+        first_ids, stored_digests = dict[bytes, Any](), set[bytes]()
+        for document in self.platform.read(NEWS, fields, dict.fromkeys(self.platform.databases, time_filter)):
             with suppress(Unusable):
-                digest, is_stored = digest_of(article(document).values), str(document["_id"]) in existing
-                if digest not in first or (is_stored and digest not in settled):
-                    first[digest] = document["_id"]
+                digest, is_stored = article_digest(convert_article(document).values), str(document["_id"]) in existing
+                if digest not in first_ids or (is_stored and digest not in stored_digests):
+                    first_ids[digest] = document["_id"]
                 if is_stored:
-                    settled.add(digest)
-        return first
+                    stored_digests.add(digest)
+        return first_ids
 
 
 def open_reader(
@@ -168,25 +168,25 @@ def open_reader(
             progress(1, "units of bars")
             yield bar
 
-    names = {str(one.get("username")): str(one["_id"]) for one in platform.read("users", {"username": 1})}
+    names = {str(user.get("username")): str(user["_id"]) for user in platform.read("users", {"username": 1})}
     return PlatformReader(platform, decide_batches(read_bars), filters or {}, names)
 
 
 def survey(platform: DocumentSource, progress: Progress) -> tuple[list[CollectionStats], list[ConversionCounts]]:
     """Read and convert the whole source without writing. Return its collections and their conversion statistics."""
-    found = platform.collections()
-    names, counts = {one.name for one in found}, []
+    collections = platform.collections()
+    names, counts = {stats.name for stats in collections}, []
     reader = open_reader(platform, progress)
     for route in (*ROUTES, *STATE_ROUTES):
         if route.collection in names:
-            count, seen = ConversionCounts(route.collection, route.dataset), set[bytes]()
-            for _, adopted in reader.read(route, count, progress):
+            count, digests = ConversionCounts(route.collection, route.dataset), set[bytes]()
+            for _, converted in reader.read(route, count, progress):
                 if route.collection == NEWS:
-                    digest = digest_of(adopted.values)
-                    count.twice += digest in seen
-                    seen.add(digest)
+                    digest = article_digest(converted.values)
+                    count.twice += digest in digests
+                    digests.add(digest)
             counts.append(count)
-    return found, counts
+    return collections, counts
 
 
 def estimate_copy(size_bytes: int, survey_seconds: float) -> CopyEstimate:
@@ -196,10 +196,10 @@ def estimate_copy(size_bytes: int, survey_seconds: float) -> CopyEstimate:
 
 def reason_to_stay(collection: str) -> str:
     """Return why a collection is not migrated; empty if it is."""
-    return "" if collection in BECOMES else STAYS.get(collection, UNKNOWN)
+    return "" if collection in DATASET_OF else SKIP_REASONS.get(collection, UNKNOWN)
 
 
-def digest_of(values: Mapping[str, Any]) -> bytes:
+def article_digest(values: Mapping[str, Any]) -> bytes:
     """Hash the fields that identify an article. Its duplicates have different `_id`s."""
     identity = [str(values.get(name)) for name in ("url", "title", "publish_time")]
     return hashlib.blake2b("\0".join(identity).encode("utf-8", "replace"), digest_size=16).digest()

@@ -14,30 +14,30 @@ from typing import Any
 
 from tiering.deletion import api as deletion
 from tiering.deletion.condition import DeleteCondition
-from tiering.deletion.plan import Deleted, Selected, Span
+from tiering.deletion.plan import Deleted, SelectedKeys, Span
 from tiering.errors import HeldError
-from tiering.ingest.cache_invalidation import invalidating
+from tiering.ingest.cache_invalidation import invalidate_on_exit
 from tiering.ingest.platform import documents
-from tiering.ingest.platform.kept_originals import PassScope, keeping
+from tiering.ingest.platform.kept_originals import PassScope, open_mirror_pass
 from tiering.ingest.platform.plan import released
 from tiering.ingest.platform.plan.routes import NEWS, ROUTES, STATE_ROUTES, CollectionRoute
 from tiering.ingest.platform.plan.users import KEYS, POSITIONS
 from tiering.ingest.platform.plan.values import Document, Unusable
-from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, digest_of
+from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, article_digest
 from tiering.ingest.platform.stores import ledger
 from tiering.ingest.platform.stores.mongo import PlatformServer, id_key
 from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, sync
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model import Dataset, Form
 from tiering.query.api import query
-from tiering.query.engine import literal, quoted
+from tiering.query.engine import quote_identifier, quote_literal
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy.text import encode_rows
 
 FORMER: Mapping[str, tuple[Callable[[Document, released.Row | None], released.Row], str]] = {
-    "index_bars": (released.bar, "close"),
-    "financial_statements": (released.statement, "revenue"),
-    POSITIONS: (released.position, "opened_at"),
+    "index_bars": (released.former_bar, "close"),
+    "financial_statements": (released.former_statement, "revenue"),
+    POSITIONS: (released.former_position, "opened_at"),
 }
 """Table whose keys have changed → a document's former row, and the column whose value shows that a row is that one."""
 
@@ -58,67 +58,73 @@ def rederive(
         HeldError: a wrong row is under a legal hold. The right rows have been written.
     """
     scope, deleted = PassScope(is_dry=is_dry, has_all_deleted=True), []
-    with ledger.writing(stores), keeping(stores, platform, progress, scope) as (reader, _):
-        compared, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else documents.NOT_SAME)
+    with ledger.lock_for_writing(stores), open_mirror_pass(stores, platform, progress, scope) as (reader, _):
+        comparisons, _counts = sync(stores, reader, progress, READ_ONLY if is_dry else documents.NOT_SAME)
         for route in (*ROUTES, *STATE_ROUTES):
-            dataset = dataset_named(stores, route.dataset)
+            dataset = require_dataset(stores, route.dataset)
             if dataset.name == POSITIONS:
-                deleted.append(_delete_positions(stores, _suspects(reader, route, KEYS[POSITIONS], progress), is_dry))
+                deleted.append(
+                    _delete_positions(stores, _find_suspect_rows(reader, route, KEYS[POSITIONS], progress), is_dry)
+                )
                 continue
-            if dataset.form is Form.DOCUMENTS and (ids := _left_out(stores, dataset, reader, route, progress)):
+            if dataset.form is Form.DOCUMENTS and (ids := _excluded_ids(stores, dataset, reader, route, progress)):
                 find = partial(_find_documents, DeleteCondition(stores, dataset, "true", now), ids)
-            elif dataset.name in FORMER and (rows := _suspects(reader, route, dataset.key, progress)):
+            elif dataset.name in FORMER and (rows := _find_suspect_rows(reader, route, dataset.key, progress)):
                 find = partial(_find_rows, stores, dataset, rows)
             else:
                 continue
-            selection = deletion.select(stores, dataset, find)
+            selection = deletion.select_rows(stores, dataset, find)
             deleted.append(selection.summary() if is_dry else deletion.delete(stores, selection, now, actor, REASON))
-    return compared, [one for one in deleted if one.row_count]
+    return comparisons, [result for result in deleted if result.row_count]
 
 
-def _suspects(reader: PlatformReader, route: CollectionRoute, key: Sequence[str], progress: Progress) -> Suspects:
+def _find_suspect_rows(
+    reader: PlatformReader, route: CollectionRoute, key: Sequence[str], progress: Progress
+) -> Suspects:
     """Return the former rows whose keys no document is converted to now."""
-    (former, witness), found = FORMER[route.dataset], dict[tuple[Any, ...], list[Any]]()
+    (former_row, witness), by_key = FORMER[route.dataset], dict[tuple[Any, ...], list[Any]]()
 
-    def note(document: Document, converted: released.Row | None) -> None:
+    def add_suspect(document: Document, converted: released.Row | None) -> None:
         with suppress(Unusable):
-            row = former(document, converted)
+            row = former_row(document, converted)
             if converted is None or any(row[name] != converted[name] for name in key):
-                found.setdefault(tuple(row[name] for name in key), []).append(row[witness])
+                by_key.setdefault(tuple(row[name] for name in key), []).append(row[witness])
 
     read = partial(reader.read, route, ConversionCounts(route.collection, route.dataset), progress)
-    for document, adopted in read(lambda document, _: note(document, None)):
-        note(document, adopted.values)
-    for _, adopted in read() if found else ():
-        found.pop(tuple(adopted.values[name] for name in key), None)
-    return {(*values, one) for values, witnesses in found.items() for one in witnesses}
+    for document, adopted in read(lambda document, _: add_suspect(document, None)):
+        add_suspect(document, adopted.values)
+    for _, adopted in read() if by_key else ():
+        by_key.pop(tuple(adopted.values[name] for name in key), None)
+    return {(*values, value) for values, witnesses in by_key.items() for value in witnesses}
 
 
-def _find_rows(stores: Stores, dataset: Dataset, suspects: Suspects, _span: Span | None) -> Selected:
-    listed = ", ".join(map(quoted, (*dataset.key, FORMER[dataset.name][1])))
+def _find_rows(stores: Stores, dataset: Dataset, suspects: Suspects, _span: Span | None) -> SelectedKeys:
+    names = ", ".join(map(quote_identifier, (*dataset.key, FORMER[dataset.name][1])))
     symbols = sorted({row[dataset.key.index("symbol")] for row in suspects})
     for first in range(0, len(symbols), SYMBOLS_AT_ONCE):
-        among = ", ".join(map(literal, symbols[first : first + SYMBOLS_AT_ONCE]))
-        for batch in query(stores, f"SELECT {listed} FROM {dataset.name} WHERE symbol IN ({among})").to_batches(10_000):
+        in_list = ", ".join(map(quote_literal, symbols[first : first + SYMBOLS_AT_ONCE]))
+        for batch in query(stores, f"SELECT {names} FROM {dataset.name} WHERE symbol IN ({in_list})").to_batches(
+            10_000
+        ):
             for row in (row for row in batch.to_pylist() if tuple(row.values()) in suspects):
                 line = encode_rows([[str(row[name]) for name in dataset.key]], ["text"] * len(dataset.key))
                 yield line.removesuffix(b"\n"), row[dataset.time_column]
 
 
-def _left_out(
+def _excluded_ids(
     stores: Stores, dataset: Dataset, reader: PlatformReader, route: CollectionRoute, progress: Progress
 ) -> set[bytes]:
     """Return the `_id`s of the documents that are now set aside, or are duplicates of another article."""
-    first = reader.first_articles(documents.read_digests(stores, dataset), None) if route.collection == NEWS else {}
-    found, count = set[bytes](), ConversionCounts(route.collection, route.dataset)
-    for document, adopted in reader.read(route, count, progress, lambda aside, _: found.add(id_key(aside))):
-        if first and first.get(digest_of(adopted.values), document["_id"]) != document["_id"]:
-            found.add(id_key(document))
-    return found
+    first_ids = reader.first_articles(documents.read_digests(stores, dataset), None) if route.collection == NEWS else {}
+    ids, count = set[bytes](), ConversionCounts(route.collection, route.dataset)
+    for document, adopted in reader.read(route, count, progress, lambda aside, _: ids.add(id_key(aside))):
+        if first_ids and first_ids.get(article_digest(adopted.values), document["_id"]) != document["_id"]:
+            ids.add(id_key(document))
+    return ids
 
 
-def _find_documents(every: DeleteCondition, ids: set[bytes], span: Span | None) -> Selected:
-    return ((key, at) for key, at in every.find(span) if key in ids)
+def _find_documents(condition: DeleteCondition, ids: set[bytes], span: Span | None) -> SelectedKeys:
+    return ((key, at) for key, at in condition.find_keys(span) if key in ids)
 
 
 def _delete_positions(stores: Stores, suspects: Suspects, is_dry: bool) -> Deleted:
@@ -126,7 +132,7 @@ def _delete_positions(stores: Stores, suspects: Suspects, is_dry: bool) -> Delet
     if count and not is_dry:
         if stores.ledger.holds(POSITIONS):
             raise HeldError("delete from", POSITIONS, "it is under legal hold", "Lift it: `tiering hold lift`.")
-        with invalidating(stores, dataset_named(stores, POSITIONS)) as changed:
-            changed.add_unknown()
+        with invalidate_on_exit(stores, require_dataset(stores, POSITIONS)) as changed_keys:
+            changed_keys.add_unknown()
             count = ledger.wrong_positions(stores, suspects, removes=True)
     return Deleted(POSITIONS, count, ())

@@ -14,7 +14,7 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.ingest.cache_invalidation import invalidating, primary_key
+from tiering.ingest.cache_invalidation import invalidate_on_exit, primary_key
 from tiering.ingest.platform.documents import DocumentMatch, SetAside
 from tiering.ingest.platform.plan.routes import STATE_ROUTES
 from tiering.ingest.platform.plan.users import (
@@ -23,15 +23,15 @@ from tiering.ingest.platform.plan.users import (
     POSITIONS,
     Key,
     Row,
-    close_sold,
+    close_sold_positions,
     merge_rows,
-    overlay,
+    overlay_settings,
 )
 from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, fetch, fetch_one, identifier, names
+from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_one, identifier
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,41 +54,41 @@ def read(
     for route in STATE_ROUTES:
         if route.collection in existing:
             counts.append(ConversionCounts(route.collection, route.dataset))
-            keep = partial(aside.add, route.collection) if aside else None
-            found = reader.read(route, counts[-1], progress, keep)
-            parts[route.dataset] += [adopted.values for _, adopted in found]
+            set_aside = partial(aside.add, route.collection) if aside else None
+            documents = reader.read(route, counts[-1], progress, set_aside)
+            parts[route.dataset] += [adopted.values for _, adopted in documents]
     return {table: merge_rows(table, rows) for table, rows in parts.items()} if counts else {}, counts
 
 
-def compare(stores: Stores, wanted: Mapping[str, dict[Key, Row]], *, is_partial: bool) -> list[TableDiff]:
+def compare(stores: Stores, expected: Mapping[str, dict[Key, Row]], *, is_partial: bool) -> list[TableDiff]:
     """Compare converted rows with the state tables, including positions that are open only here.
 
     With `is_partial` the source is incomplete, so settings are merged and no position is closed.
     """
-    users = sorted({key[0] for rows in wanted.values() for key in rows})
-    found = []
+    users = sorted({key[0] for rows in expected.values() for key in rows})
+    diffs = []
     with stores.hot.transaction("read", "user state", read_only=True) as connection:
-        for table, rows in wanted.items():
-            existing = _rows(connection, table, users)
+        for table, rows in expected.items():
+            existing = _read_user_rows(connection, table, users)
             if is_partial and table == CONFIGURATIONS:
-                rows = {key: overlay(row, existing.get(key)) for key, row in rows.items()}
+                rows = {key: overlay_settings(row, existing.get(key)) for key, row in rows.items()}
             elif not is_partial and table == POSITIONS:
-                rows = rows | close_sold(wanted.get(CONFIGURATIONS, {}), rows, existing)
+                rows = rows | close_sold_positions(expected.get(CONFIGURATIONS, {}), rows, existing)
             missing = [row for key, row in rows.items() if key not in existing]
-            different = [row for key, row in rows.items() if key in existing and not _is_same(row, existing[key])]
-            found.append(TableDiff(table, len(rows), missing, different))
-    return found
+            different = [row for key, row in rows.items() if key in existing and not _is_same_row(row, existing[key])]
+            diffs.append(TableDiff(table, len(rows), missing, different))
+    return diffs
 
 
 def write(stores: Stores, diff: TableDiff, wanted: frozenset[DocumentMatch]) -> int:
     """Write the missing rows, and the different ones if `wanted`, in one transaction. Return their number."""
     rows = [*diff.missing, *(diff.different if DocumentMatch.DIFFERENT in wanted else ())]
     if rows:
-        dataset = dataset_named(stores, diff.table)
-        with invalidating(stores, dataset) as changed, stores.hot.transaction("write", diff.table) as connection:
+        dataset = require_dataset(stores, diff.table)
+        with invalidate_on_exit(stores, dataset) as changed, stores.hot.transaction("write", diff.table) as connection:
             changed.add(primary_key(connection, f"hot.{diff.table}"), rows)
             for row in rows:
-                _put(connection, diff.table, row)
+                _upsert_row(connection, diff.table, row)
     return len(rows)
 
 
@@ -109,31 +109,31 @@ def rows_since(stores: Stores, at: datetime) -> Iterator[tuple[str, int]]:
             yield table, int(row[0])
 
 
-def _is_same(row: Row, existing: Row) -> bool:
+def _is_same_row(row: Row, existing: Row) -> bool:
     """Compare only the migrated columns; the table may have more."""
     return all(existing[name] == value for name, value in row.items())
 
 
-def _rows(connection: Connection, table: str, users: list[str]) -> dict[Key, Row]:
+def _read_user_rows(connection: Connection, table: str, users: list[str]) -> dict[Key, Row]:
     hot = f"hot.{table}"
     columns = [name for name, _, _ in partitions.described_columns(connection, hot)]
-    statement = sql.SQL("SELECT {} FROM {} WHERE user_id = ANY(%s)").format(names(columns), identifier(hot))
-    found = {}
+    statement = sql.SQL("SELECT {} FROM {} WHERE user_id = ANY(%s)").format(column_list(columns), identifier(hot))
+    rows = {}
     for values in fetch(connection, statement, (users,)):
         row = dict(zip(columns, values, strict=True))
         row |= {name: value.astimezone(UTC) for name, value in row.items() if isinstance(value, datetime)}
-        found[tuple(str(row[name]) for name in KEYS[table])] = row
-    return found
+        rows[tuple(str(row[name]) for name in KEYS[table])] = row
+    return rows
 
 
-def _put(connection: Connection, table: str, row: Row) -> None:
-    others = [name for name in row if name not in KEYS[table]]
+def _upsert_row(connection: Connection, table: str, row: Row) -> None:
+    non_key = [name for name in row if name not in KEYS[table]]
     statement = sql.SQL("INSERT INTO {} ({}) VALUES ({}) ON CONFLICT ({}) DO UPDATE SET {}").format(
         identifier(f"hot.{table}"),
-        names(list(row)),
+        column_list(list(row)),
         sql.SQL(", ").join(sql.Placeholder() for _ in row),
-        names(KEYS[table]),
-        sql.SQL(", ").join(sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in others),
+        column_list(KEYS[table]),
+        sql.SQL(", ").join(sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in non_key),
     )
     values = [json.dumps(value, ensure_ascii=False) if isinstance(value, dict) else value for value in row.values()]
     execute(connection, statement, values)

@@ -14,11 +14,11 @@ import pyarrow as pa
 from tiering.ingest.platform import documents, state
 from tiering.ingest.platform.documents import NOT_SAME, DocumentMatch
 from tiering.ingest.platform.plan.routes import DELETED_AT, NEWS, ROUTES, CollectionRoute
-from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, digest_of
-from tiering.ingest.platform.tables import compared, load_wanted
+from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, article_digest
+from tiering.ingest.platform.tables import load_differences, open_comparison
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.plan.compliance import ErasureRegistry, subject_path
-from tiering.lifecycle.planning.survey import dataset_named
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model import Dataset, Form
 from tiering.stores.opening import Stores
 
@@ -50,34 +50,34 @@ def sync(
     stores: Stores, reader: PlatformReader, progress: Progress, wanted: frozenset[DocumentMatch] = NOT_SAME
 ) -> Result:
     """Write the rows whose comparison result is in `wanted`. Unless it is `READ_ONLY`, hold the migration lock."""
-    if (registry := erased.registry(stores)).requests:
+    if (registry := erased.read_registry(stores)).requests:
         datasets = {dataset.name: dataset for dataset in stores.policies.datasets if dataset.subject}
         reader = replace(reader, is_erased=partial(_is_erased, registry, datasets))
-    present = {one.name for one in reader.platform.collections()}
+    collections = {stats.name for stats in reader.platform.collections()}
     routes = defaultdict[str, list[CollectionRoute]](list)
     for route in ROUTES:
-        if route.collection in present:
+        if route.collection in collections:
             routes[route.dataset].append(route)
     aside = documents.SetAside(stores) if wanted else None
-    found, counts = [], []
-    for name, those in routes.items():
-        dataset = dataset_named(stores, name)
-        ours = [ConversionCounts(route.collection, name) for route in those]
-        source = _DatasetSource(reader, those, ours, progress, aside)
-        of_form = _documents if dataset.form is Form.DOCUMENTS else _rows
-        found.append(of_form(stores, dataset, source, wanted))
-        counts += ours
+    results, counts = [], []
+    for name, own_routes in routes.items():
+        dataset = require_dataset(stores, name)
+        own_counts = [ConversionCounts(route.collection, name) for route in own_routes]
+        source = _DatasetSource(reader, own_routes, own_counts, progress, aside)
+        sync_dataset = _sync_documents if dataset.form is Form.DOCUMENTS else _sync_rows
+        results.append(sync_dataset(stores, dataset, source, wanted))
+        counts += own_counts
         pa.default_memory_pool().release_unused()  # or the next dataset's peak memory adds to this one's
-    rows, of_users = state.read(reader, present, progress, aside)
-    for one in state.compare(stores, rows, is_partial=reader.is_partial):
-        missing, different = len(one.missing), len(one.different)
+    rows, state_counts = state.read(reader, collections, progress, aside)
+    for diff in state.compare(stores, rows, is_partial=reader.is_partial):
+        missing, different = len(diff.missing), len(diff.different)
         if wanted:
-            found.append(ComparisonResult(one.table, one.expected, 0, written=state.write(stores, one, wanted)))
+            results.append(ComparisonResult(diff.table, diff.expected, 0, written=state.write(stores, diff, wanted)))
         else:
-            found.append(ComparisonResult(one.table, one.expected, missing, different))
+            results.append(ComparisonResult(diff.table, diff.expected, missing, different))
     if aside:
         aside.flush()
-    return found, counts + of_users
+    return results, counts + state_counts
 
 
 def _is_erased(registry: ErasureRegistry, datasets: Mapping[str, Dataset], name: str, row: Mapping[str, Any]) -> bool:
@@ -107,14 +107,14 @@ class _DatasetSource:
     def __iter__(self) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
         """Yield the collection name, source document and converted values of each document."""
         for route, count in zip(self.routes, self.counts, strict=True):
-            keep = partial(self.aside.add, route.collection) if self.aside else None
-            for document, adopted in self.reader.read(route, count, self.progress, keep):
+            set_aside = partial(self.aside.add, route.collection) if self.aside else None
+            for document, adopted in self.reader.read(route, count, self.progress, set_aside):
                 yield route.collection, document, adopted.values
 
-    def once(self, first: Mapping[bytes, Any]) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
+    def without_duplicates(self, first: Mapping[bytes, Any]) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
         """Iterate without duplicate articles; `first` maps each article's digest to the `_id` to keep."""
         for name, document, values in self:
-            if name == NEWS and first.get(digest_of(values), document["_id"]) != document["_id"]:
+            if name == NEWS and first.get(article_digest(values), document["_id"]) != document["_id"]:
                 self.counts[0].twice += 1
             else:
                 yield name, document, values
@@ -130,39 +130,39 @@ class _DatasetSource:
         return (first.replace(microsecond=first.microsecond // 1000 * 1000), last) if first and last else None
 
 
-def _documents(
+def _sync_documents(
     stores: Stores, dataset: Dataset, source: _DatasetSource, wanted: frozenset[DocumentMatch]
 ) -> ComparisonResult:
     span = None
-    if not source.reader.is_whole(source.routes):
+    if not source.reader.is_unfiltered(source.routes):
         span = source.span(dataset.time_column)
         if span is None:
             return ComparisonResult(dataset.name, 0, 0)
     existing = documents.read_digests(stores, dataset, span)
     is_news = NEWS in {route.collection for route in source.routes}
-    chosen = source.once(source.reader.first_articles(existing, span) if is_news else {})
-    made = ({"_id": old["_id"], "source_collection": name} | new for name, old, new in chosen)
+    entries = source.without_duplicates(source.reader.first_articles(existing, span) if is_news else {})
+    converted = ({"_id": old["_id"], "source_collection": name} | new for name, old, new in entries)
     if wanted:
-        written = documents.write(stores, dataset, made, existing, wanted)
+        written = documents.write(stores, dataset, converted, existing, wanted)
         expected = sum(count.usable - count.twice for count in source.counts)
         return ComparisonResult(dataset.name, expected, 0, written=written)
-    found = documents.compare(dataset, made, existing)
-    return ComparisonResult(dataset.name, found.total(), found[DocumentMatch.MISSING], found[DocumentMatch.DIFFERENT])
+    tally = documents.compare(dataset, converted, existing)
+    return ComparisonResult(dataset.name, tally.total(), tally[DocumentMatch.MISSING], tally[DocumentMatch.DIFFERENT])
 
 
-def _rows(
+def _sync_rows(
     stores: Stores, dataset: Dataset, source: _DatasetSource, wanted: frozenset[DocumentMatch]
 ) -> ComparisonResult:
-    with compared(stores, dataset, ((_order(old), new) for _, old, new in source)) as comparison:
+    with open_comparison(stores, dataset, ((_write_order(old), new) for _, old, new in source)) as comparison:
         if wanted:
-            written = load_wanted(comparison, stores, dataset, is_replacing=DocumentMatch.DIFFERENT in wanted)
+            written = load_differences(comparison, stores, dataset, is_replacing=DocumentMatch.DIFFERENT in wanted)
             return ComparisonResult(dataset.name, comparison.rows, 0, written=written)
         differences = [comparison.differences() for _ in comparison.parts()]
         missing, different = (sum(counts) for counts in zip((0, 0), *differences, strict=True))
         return ComparisonResult(dataset.name, comparison.rows, missing, different)
 
 
-def _order(document: dict[str, Any]) -> str:
+def _write_order(document: dict[str, Any]) -> str:
     """Return the sort key that identifies the last write among rows with the same primary key. Deleted ones lose."""
     written = document.get("updated_at") or document.get("created_at") or ""
     return f"{DELETED_AT not in document:d} {written} {document['_id']}"

@@ -18,7 +18,7 @@ from tiering.ingest.platform.plan.values import jsonb_text
 from tiering.ingest.platform.stores.spool import SpoolTable, open_spool
 from tiering.model import Dataset
 from tiering.query.api import query
-from tiering.query.engine import literal, opened, quoted
+from tiering.query.engine import open_engine, quote_identifier, quote_literal
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.temporary import temporary_directory
@@ -31,7 +31,7 @@ PART_CHARACTERS = 4 << 20
 """The size of a part: about 27,000 bars or 20 financial statements."""
 
 
-def _text(value: Any) -> str | None:
+def _to_text(value: Any) -> str | None:
     if value is None:
         return None
     if isinstance(value, str):
@@ -46,8 +46,8 @@ def _text(value: Any) -> str | None:
 class RowComparison:
     """Compares spooled rows with a dataset's rows in all tiers. `types` maps its columns to PostgreSQL types."""
 
-    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], given: SpoolTable) -> None:
-        self._engine, self._stores, self._dataset, self._given = engine, stores, dataset, given
+    def __init__(self, engine: Any, stores: Stores, dataset: Dataset, types: dict[str, str], spool: SpoolTable) -> None:
+        self._engine, self._stores, self._dataset, self._given = engine, stores, dataset, spool
         self.types = types
         self.rows = 0
         """The number of distinct keys in the parts processed so far."""
@@ -57,8 +57,8 @@ class RowComparison:
 
         The key includes the timestamp, so duplicates are always in the same part; the last write wins.
         """
-        time, names = quoted(self._dataset.time_column), ", ".join(map(quoted, self.types))
-        key = ", ".join(map(quoted, self._dataset.key))
+        time, names = quote_identifier(self._dataset.time_column), ", ".join(map(quote_identifier, self.types))
+        key = ", ".join(map(quote_identifier, self._dataset.key))
         for first, last, rows in self._given.parts(PART_CHARACTERS):
             self._engine.register("given", rows)
             self._engine.execute(
@@ -67,46 +67,46 @@ class RowComparison:
             )
             self._engine.unregister("given")
             self.rows += self._count("part")
-            within = f"{time} >= '{first}' AND {time} <= '{last}'"
-            select = f"SELECT {names} FROM {self._dataset.name} WHERE {within}"
-            found = query(self._stores, select, memory_limit=MEMORY, threads=THREADS)
-            self._engine.register("there", found)
+            in_range = f"{time} >= '{first}' AND {time} <= '{last}'"
+            select = f"SELECT {names} FROM {self._dataset.name} WHERE {in_range}"
+            stored_rows = query(self._stores, select, memory_limit=MEMORY, threads=THREADS)
+            self._engine.register("there", stored_rows)
             yield
             self._engine.unregister("there")
-            del found, rows
+            del stored_rows, rows
             pa.default_memory_pool().release_unused()  # or fragmentation adds up to 100 MB
 
-    def write_wanted(self, file: Path, *, is_replacing: bool) -> int:
+    def write_differences(self, file: Path, *, is_replacing: bool) -> int:
         """Write this part's missing rows, and if replacing its different rows, to Parquet. Return their number."""
-        listed = ", ".join(f"g.{quoted(name)}" for name in self.types)
+        columns = ", ".join(f"g.{quote_identifier(name)}" for name in self.types)
         missing, different = self._conditions()
-        select = f"SELECT {listed} {self._join()} WHERE {missing} OR ({different} AND {is_replacing})"
-        wanted = self._count(f"({select})")
-        if wanted:
-            self._engine.execute(f"COPY ({select}) TO {literal(str(file))} (FORMAT parquet)")
-        return wanted
+        select = f"SELECT {columns} {self._join_clause()} WHERE {missing} OR ({different} AND {is_replacing})"
+        row_count = self._count(f"({select})")
+        if row_count:
+            self._engine.execute(f"COPY ({select}) TO {quote_literal(str(file))} (FORMAT parquet)")
+        return row_count
 
     def differences(self) -> tuple[int, int]:
         """Count this part's missing rows and different rows."""
         missing, different = self._conditions()
-        select = f"SELECT count(*) FILTER ({missing}), count(*) FILTER ({different}) {self._join()}"
+        select = f"SELECT count(*) FILTER ({missing}), count(*) FILTER ({different}) {self._join_clause()}"
         row = self._engine.execute(select).fetchone()
         return int(row[0]), int(row[1])
 
-    def _join(self) -> str:
-        same = " AND ".join(self._same(name) for name in self._dataset.key)
-        return f"FROM part g LEFT JOIN there t ON {same}"
+    def _join_clause(self) -> str:
+        same_key = " AND ".join(self._equal_sql(name) for name in self._dataset.key)
+        return f"FROM part g LEFT JOIN there t ON {same_key}"
 
     def _conditions(self) -> tuple[str, str]:
         """Return the SQL conditions for a missing row and for a different row."""
-        existing = f"t.{quoted(self._dataset.key[0])}"
-        equal = " AND ".join(self._same(name) for name in self.types if name not in self._dataset.key) or "true"
+        existing = f"t.{quote_identifier(self._dataset.key[0])}"
+        equal = " AND ".join(self._equal_sql(name) for name in self.types if name not in self._dataset.key) or "true"
         return f"{existing} IS NULL", f"({existing} IS NOT NULL AND NOT ({equal}))"
 
-    def _same(self, name: str) -> str:
+    def _equal_sql(self, name: str) -> str:
         """Return the SQL condition that a spooled string equals the stored, typed value."""
         kind = self.types[name]
-        column = quoted(name)
+        column = quote_identifier(name)
         if kind.startswith("timestamp"):
             return f"g.{column}::TIMESTAMPTZ = t.{column}"
         if kind == "inet":
@@ -118,24 +118,28 @@ class RowComparison:
 
 
 @contextmanager
-def compared(stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]) -> Iterator[RowComparison]:
+def open_comparison(
+    stores: Stores, dataset: Dataset, rows: Iterable[tuple[str, dict[str, Any]]]
+) -> Iterator[RowComparison]:
     """Spool rows as text and yield their comparison. Each item of `rows` is the value for `ORDER` and the row."""
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        described = partitions.described_columns(connection, partitions.hot_parent(dataset))
-    types = {name: pg_type for name, pg_type, _ in described}
-    with open_spool([*types, ORDER], stores.scratch_dir) as given:
-        given.add((row[dataset.time_column], [*(_text(row.get(name)) for name in types), order]) for order, row in rows)
-        with opened(stores, MEMORY, THREADS) as engine:
-            yield RowComparison(engine, stores, dataset, types, given)
+        columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
+    types = {name: pg_type for name, pg_type, _ in columns}
+    with open_spool([*types, ORDER], stores.scratch_dir) as spool:
+        spool.add(
+            (row[dataset.time_column], [*(_to_text(row.get(name)) for name in types), order]) for order, row in rows
+        )
+        with open_engine(stores, MEMORY, THREADS) as engine:
+            yield RowComparison(engine, stores, dataset, types, spool)
 
 
-def load_wanted(comparison: RowComparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
+def load_differences(comparison: RowComparison, stores: Stores, dataset: Dataset, *, is_replacing: bool) -> int:
     """Load the missing rows, and if replacing the different ones, one transaction per part. Return their number."""
-    loaded = 0
-    with temporary_directory("tiering-adopt-part-", stores.scratch_dir) as private:
+    row_count = 0
+    with temporary_directory("tiering-adopt-part-", stores.scratch_dir) as directory:
         for _ in comparison.parts():
-            file = Path(private) / f"{dataset.name}.parquet"
-            if comparison.write_wanted(file, is_replacing=is_replacing):
-                done = load_file(stores, file, dataset.name, on_conflict="replace")
-                loaded += done.inserted + done.replaced
-    return loaded
+            file = Path(directory) / f"{dataset.name}.parquet"
+            if comparison.write_differences(file, is_replacing=is_replacing):
+                result = load_file(stores, file, dataset.name, on_conflict="replace")
+                row_count += result.inserted + result.replaced
+    return row_count

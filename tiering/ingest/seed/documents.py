@@ -37,13 +37,13 @@ def load_documents(
 
     `counts` is the number of symbols and of users.
     """
-    place = locations.hot(stores, dataset)
+    hot = locations.hot_collection(stores, dataset)
     total = max(1, round(SHAPES[dataset.name][1] * counts[0]))
     inserted = 0
     for first in range(0, total, BATCH_DOCUMENTS):
         numbers = range(first, min(first + BATCH_DOCUMENTS, total))
-        made = [make_document(dataset, unit, number, now, counts, seed) for number in numbers]
-        inserted += place.documents.insert_missing(place.collection, encode_documents(made))
+        documents = [make_document(dataset, unit, number, now, counts, seed) for number in numbers]
+        inserted += hot.documents.insert_missing(hot.collection, encode_documents(documents))
     return inserted
 
 
@@ -55,8 +55,8 @@ def make_document(
     rng = Random(name)
     end = min(unit.end, now + MS)
     at = end - MS if number == 0 else unit.begin + rng.randrange(max(1, (end - unit.begin) // MS)) * MS
-    make, _ = SHAPES[dataset.name]
-    return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | make(DocumentSampler(rng, at, number, *counts))
+    generate, _ = SHAPES[dataset.name]
+    return {"_id": hashlib.sha256(name.encode()).digest()[:12]} | generate(DocumentSampler(rng, at, number, *counts))
 
 
 def load_files(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, seed: int) -> int:

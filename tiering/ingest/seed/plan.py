@@ -9,7 +9,7 @@ from itertools import pairwise
 from math import ceil
 
 from tiering.model import Dataset, Form, Policy, Span
-from tiering.policy.spans import in_utc, subtract, unit_of
+from tiering.policy.spans import in_utc, subtract_span, unit_bounds
 
 SESSION_BEGIN = time(14, 30)
 SESSION_MINUTES = 390
@@ -40,7 +40,7 @@ def age_ranges(policy: Policy, now: datetime) -> list[AgeRange]:
     ]
     ranges, end = [], now
     for name, span in edges:
-        begin = subtract(now, span) if span else end - BEYOND_RETENTION
+        begin = subtract_span(now, span) if span else end - BEYOND_RETENTION
         if begin < end:
             ranges.append(AgeRange(name, begin, end))
             end = begin
@@ -55,10 +55,10 @@ def trading_days(dataset: Dataset, now: datetime, per_range: int) -> list[dateti
     The hot range gets its newest days, up to the latest day whose session has started. That day's last row is the
     reference time for all ages.
     """
-    chosen: set[datetime] = set()
+    days: set[datetime] = set()
     for span in age_ranges(dataset.policy, now):
-        chosen.update(_newest_days(span, now, per_range) if span.name == "hot" else _spread_days(span, per_range))
-    return sorted(chosen)
+        days.update(_newest_days(span, now, per_range) if span.name == "hot" else _spread_days(span, per_range))
+    return sorted(days)
 
 
 def sample_units(dataset: Dataset, now: datetime, per_range: int) -> list[tuple[datetime, datetime]]:
@@ -68,28 +68,28 @@ def sample_units(dataset: Dataset, now: datetime, per_range: int) -> list[tuple[
     units lie entirely inside their range, away from its boundaries.
     """
     now = in_utc(now)
-    newest, *older = _ranges(dataset, now)[::-1]
-    unit = unit_of(now, dataset.unit)
+    newest, *older = _dataset_age_ranges(dataset, now)[::-1]
+    unit = unit_bounds(now, dataset.unit)
     units = {unit}
     while len(units) < per_range and unit[1] > newest.begin:
         units.add(unit)
-        unit = unit_of(unit[0] - timedelta(microseconds=1), dataset.unit)
+        unit = unit_bounds(unit[0] - timedelta(microseconds=1), dataset.unit)
     for span in older:
         edge = min(EDGE, (span.end - span.begin) / 8)
         begin, length = span.begin + edge, span.end - span.begin - 2 * edge
         for number in range(per_range):
-            unit = unit_of(begin + length * (number + 0.5) / per_range, dataset.unit)
+            unit = unit_bounds(begin + length * (number + 0.5) / per_range, dataset.unit)
             if span.begin <= unit[0] and unit[1] <= span.end - edge:
                 units.add(unit)
     return sorted(units)
 
 
-def _ranges(dataset: Dataset, now: datetime) -> list[AgeRange]:
+def _dataset_age_ranges(dataset: Dataset, now: datetime) -> list[AgeRange]:
     """Return a dataset's age ranges, oldest first. For files, these are the ranges of the storage classes."""
     if dataset.form is not Form.FILES:
         return age_ranges(dataset.policy, now)
     ages = [*(age for _, age in dataset.storage), *filter(None, [dataset.policy.retention])]
-    edges = [now, *(subtract(now, age) for age in ages)]
+    edges = [now, *(subtract_span(now, age) for age in ages)]
     edges.append(edges[-1] - BEYOND_RETENTION)
     return [AgeRange("hot" if end == now else "older", begin, end) for end, begin in pairwise(edges)][::-1]
 

@@ -5,8 +5,8 @@
 combines both into one validation result. `trial.py` refuses the suites that cannot run.
 """
 
-from tiering.lifecycle.checkpoints.gx import prepare
+from tiering.lifecycle.checkpoints.gx import ensure_gx_imported
 from tiering.lifecycle.checkpoints.in_sql import run_checkpoint
 from tiering.lifecycle.checkpoints.report import CheckpointFailed, CheckpointReport, RuleFailure
 
-__all__ = ["CheckpointFailed", "CheckpointReport", "RuleFailure", "prepare", "run_checkpoint"]
+__all__ = ["CheckpointFailed", "CheckpointReport", "RuleFailure", "ensure_gx_imported", "run_checkpoint"]

@@ -30,101 +30,114 @@ class PageSection:
 
 def render_overview(validation: Json) -> str:
     """Render a result's statistics and the information about its run."""
-    gx.prepare()
+    gx.ensure_gx_imported()
     from great_expectations.core import ExpectationSuiteValidationResult
     from great_expectations.render.renderer.page_renderer import ValidationResultsPageRenderer
 
-    empty = ExpectationSuiteValidationResult(
+    empty_result = ExpectationSuiteValidationResult(
         validation["success"],
         [],
         str(validation.get("suite_name", "")),
         statistics=validation.get("statistics") or {},
         meta=dict(validation["meta"]),
     )
-    overview = ValidationResultsPageRenderer().render(empty).to_json_dict()["sections"][0]
-    return markup.write(overview["content_blocks"][1:])  # the first block links to files of a static site
+    overview = ValidationResultsPageRenderer().render(empty_result).to_json_dict()["sections"][0]
+    return markup.render_block(overview["content_blocks"][1:])  # the first block links to files of a static site
 
 
 def render_results(results: Iterable[Json]) -> list[PageSection]:
     """Render the results of expectations as a table for each column."""
-    gx.prepare()
-    heads = ("Status", "Expectation", "Observed Value")
+    gx.ensure_gx_imported()
+    headers = ("Status", "Expectation", "Observed Value")
     return [
         PageSection(
-            title, markup.table(heads, map(_result_row, group), "results"), sum(not r["success"] for r in group)
+            title,
+            markup.render_table(headers, map(_render_result_row, group), "results"),
+            sum(not r["success"] for r in group),
         )
-        for title, group in _by_column(results, lambda result: result["expectation_config"])
+        for title, group in _group_by_column(results, lambda result: result["expectation_config"])
     ]
 
 
 def render_expectations(expectations: Iterable[Json]) -> list[PageSection]:
     """Render the expectations of a suite as a list for each column."""
-    gx.prepare()
+    gx.ensure_gx_imported()
     return [
-        PageSection(title, f"<ul>{''.join(f'<li>{_expectation(one)}</li>' for one in group)}</ul>")
-        for title, group in _by_column(expectations, lambda expectation: expectation)
+        PageSection(
+            title, f"<ul>{''.join(f'<li>{_render_expectation(expectation)}</li>' for expectation in group)}</ul>"
+        )
+        for title, group in _group_by_column(expectations, lambda expectation: expectation)
     ]
 
 
-def _by_column(items: Iterable[Json], config_of: Callable[[Json], Json]) -> list[tuple[str, list[Json]]]:
+def _group_by_column(items: Iterable[Json], config_of: Callable[[Json], Json]) -> list[tuple[str, list[Json]]]:
     groups: dict[str, list[Json]] = {}
     for item in items:
         groups.setdefault(str(config_of(item).get("kwargs", {}).get("column", "")), []).append(item)
     return [(column or TABLE_LEVEL, groups[column]) for column in sorted(groups)]
 
 
-def _configuration(expectation: Json) -> Any:
+def _build_configuration(expectation: Json) -> Any:
     from great_expectations.expectations.expectation_configuration import ExpectationConfiguration
 
-    given = {key: expectation[key] for key in ("notes", "description") if expectation.get(key)}
-    return ExpectationConfiguration(expectation["type"], dict(expectation.get("kwargs", {})), **given)
+    notes = {key: expectation[key] for key in ("notes", "description") if expectation.get(key)}
+    return ExpectationConfiguration(expectation["type"], dict(expectation.get("kwargs", {})), **notes)
 
 
-def _expectation(expectation: Json) -> str:
+def _render_expectation(expectation: Json) -> str:
     from great_expectations.render.renderer.content_block import bullet_list_content_block as lists
 
     def render() -> Any:
         renderer = lists.ExpectationSuiteBulletListContentBlockRenderer
-        items = _json(renderer.render([_configuration(expectation)], include_column_name=False))["bullet_list"]
+        items = _block_to_json(renderer.render([_build_configuration(expectation)], include_column_name=False))[
+            "bullet_list"
+        ]
         return items[:-1]  # the last one is a horizontal line
 
-    return markup.write(_rendered(render) or _call(expectation)) + _rule(expectation)
+    return markup.render_block(_try_render(render) or _format_as_call(expectation)) + _render_rule(expectation)
 
 
-def _rule(expectation: Json) -> str:
+def _render_rule(expectation: Json) -> str:
     """Render what the renderers leave out: the severity, and the name that messages give the expectation."""
     meta, severity = expectation.get("meta") or {}, expectation.get("severity") or "critical"
-    badge = f' <span class="badge badge-warning">{markup.text(severity)}</span>' if severity != "critical" else ""
-    named = ": ".join(str(meta[key]) for key in ("rule", "description") if meta.get(key))
-    return badge + (f'<p class="text-muted">{markup.text(named)}</p>' if named else "")
+    badge = (
+        f' <span class="badge badge-warning">{markup.escape_text(severity)}</span>' if severity != "critical" else ""
+    )
+    label = ": ".join(str(meta[key]) for key in ("rule", "description") if meta.get(key))
+    return badge + (f'<p class="text-muted">{markup.escape_text(label)}</p>' if label else "")
 
 
-def _json(block: Any) -> Any:
+def _block_to_json(block: Any) -> Any:
     return block.to_json_dict()
 
 
-def _result_row(result: Json) -> Sequence[str]:
+def _render_result_row(result: Json) -> Sequence[str]:
     from great_expectations.core import ExpectationValidationResult
     from great_expectations.render.renderer.content_block import validation_results_table_content_block as tables
 
-    config, found = result["expectation_config"], result["result"]
+    config, outcome = result["expectation_config"], result["result"]
 
     def render() -> Any:
-        one = ExpectationValidationResult(
-            result["success"], _configuration(config), _with_flat_values(found), {}, result["exception_info"]
+        gx_result = ExpectationValidationResult(
+            result["success"], _build_configuration(config), _with_flat_values(outcome), {}, result["exception_info"]
         )
-        table = tables.ValidationResultsTableContentBlockRenderer.render([one], include_column_name=False)
-        status, expectation, observed, *_ = _json(table)["table"][0]
+        table = tables.ValidationResultsTableContentBlockRenderer.render([gx_result], include_column_name=False)
+        status, expectation, observed, *_ = _block_to_json(table)["table"][0]
         return status, expectation, observed
 
-    plain = _call(config), result["exception_info"].get("exception_message") or _flat(found)
-    status, expectation, observed = _rendered(render) or ("passed" if result["success"] else "failed", *plain)
+    fallback = _format_as_call(config), result["exception_info"].get("exception_message") or _flatten_value(outcome)
+    status, expectation, observed = _try_render(render) or ("passed" if result["success"] else "failed", *fallback)
     statement, *findings = expectation if isinstance(expectation, list) else [expectation]
-    middle = markup.write(statement) + _rule(config) + markup.write(findings) + _sample_rows(found)
-    return markup.write(status), middle, markup.write(observed)
+    description = (
+        markup.render_block(statement)
+        + _render_rule(config)
+        + markup.render_block(findings)
+        + _render_sample_rows(outcome)
+    )
+    return markup.render_block(status), description, markup.render_block(observed)
 
 
-def _rendered(render: Callable[[], Any]) -> Any:
+def _try_render(render: Callable[[], Any]) -> Any:
     """Return what a renderer makes; None if it fails, as it does for a type or arguments that it does not know."""
     try:
         return render()
@@ -132,31 +145,33 @@ def _rendered(render: Callable[[], Any]) -> Any:
         return None
 
 
-def _call(expectation: Json) -> str:
-    return f"{expectation['type']}({_flat(expectation.get('kwargs', {}))})"
+def _format_as_call(expectation: Json) -> str:
+    return f"{expectation['type']}({_flatten_value(expectation.get('kwargs', {}))})"
 
 
-def _flat(value: Any) -> Any:
+def _flatten_value(value: Any) -> Any:
     """Turn a list or an object into JSON text, which cannot be mistaken for a content block."""
     return json.dumps(value, ensure_ascii=False) if isinstance(value, Mapping | list) else value
 
 
-def _with_flat_values(found: Json) -> dict[str, Any]:
-    flat = dict(found)
-    if found.get("unexpected_percent") is None:  # as for distinct values; the renderer fails on a count without it
-        flat["unexpected_count"] = 0
-    if values := found.get("partial_unexpected_list"):
-        flat["partial_unexpected_list"] = [_flat(value) for value in values]
-    if counts := found.get("partial_unexpected_counts"):
-        flat["partial_unexpected_counts"] = [{key: _flat(value) for key, value in one.items()} for one in counts]
-    return flat
+def _with_flat_values(outcome: Json) -> dict[str, Any]:
+    flat_outcome = dict(outcome)
+    if outcome.get("unexpected_percent") is None:  # as for distinct values; the renderer fails on a count without it
+        flat_outcome["unexpected_count"] = 0
+    if values := outcome.get("partial_unexpected_list"):
+        flat_outcome["partial_unexpected_list"] = [_flatten_value(value) for value in values]
+    if counts := outcome.get("partial_unexpected_counts"):
+        flat_outcome["partial_unexpected_counts"] = [
+            {key: _flatten_value(value) for key, value in entry.items()} for entry in counts
+        ]
+    return flat_outcome
 
 
-def _sample_rows(found: Json) -> str:
+def _render_sample_rows(outcome: Json) -> str:
     """Render the sample rows, or else their keys. The renderers show only the unexpected values."""
-    rows = found.get("unexpected_rows") or (found.get("details") or {}).get("unexpected_rows")
-    rows = rows or found.get("partial_unexpected_index_list") or ()
+    rows = outcome.get("unexpected_rows") or (outcome.get("details") or {}).get("unexpected_rows")
+    rows = rows or outcome.get("partial_unexpected_index_list") or ()
     rows = [row for row in rows if isinstance(row, Mapping)]
     names = list(dict.fromkeys(name for row in rows for name in row))
-    cells = ([markup.write(_flat(row.get(name))) for name in names] for row in rows)
-    return f"<h6>Sample Rows</h6>{markup.table(names, cells)}" if rows else ""
+    cells = ([markup.render_block(_flatten_value(row.get(name))) for name in names] for row in rows)
+    return f"<h6>Sample Rows</h6>{markup.render_table(names, cells)}" if rows else ""

@@ -8,7 +8,7 @@ import io
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from tiering.lifecycle.checkpoints.gx import LOCK, expectation_of, prepare
+from tiering.lifecycle.checkpoints.gx import LOCK, build_expectation, ensure_gx_imported
 from tiering.model.text import one_line
 
 PANDAS_ONLY = frozenset(
@@ -37,7 +37,7 @@ def needs_pandas(expectation: Mapping[str, Any]) -> bool:
 
 def is_row_wise(expectation: Mapping[str, Any]) -> bool:
     """Return whether each row passes or fails by itself, so that the counts of batches can be added."""
-    prepare()
+    ensure_gx_imported()
     from great_expectations.expectations.registry import get_expectation_impl
 
     is_map = bool(getattr(get_expectation_impl(expectation["type"]), "map_metric", None))
@@ -48,29 +48,29 @@ def columns_read(expectations: Sequence[Mapping[str, Any]]) -> frozenset[str] | 
     """Return the columns that the expectations read, or None if one of them may read any column."""
     names: set[str] = set()
     for expectation in expectations:
-        given = expectation.get("kwargs", {})
-        named = [*(given[name] for name in _COLUMN_ARGUMENTS if name in given), *given.get("column_list", ())]
-        if not named or given.get("row_condition") or given.get("column_index") is not None:
+        kwargs = expectation.get("kwargs", {})
+        columns = [*(kwargs[name] for name in _COLUMN_ARGUMENTS if name in kwargs), *kwargs.get("column_list", ())]
+        if not columns or kwargs.get("row_condition") or kwargs.get("column_index") is not None:
             return None
-        names.update(named)
+        names.update(columns)
     return frozenset(names)
 
 
 def find_problems(expectations: Sequence[Mapping[str, Any]], *, has_sql: bool) -> list[str]:
     """Describe each expectation that Great Expectations rejects, or that needs SQL where there is none."""
-    prepare()
-    found = ((one, _problem(one, has_sql=has_sql)) for one in expectations)
-    return [f"{one['type']}: {problem}" for one, problem in found if problem]
+    ensure_gx_imported()
+    problems = ((expectation, _find_problem(expectation, has_sql=has_sql)) for expectation in expectations)
+    return [f"{expectation['type']}: {problem}" for expectation, problem in problems if problem]
 
 
-def _problem(expectation: Mapping[str, Any], *, has_sql: bool) -> str:
+def _find_problem(expectation: Mapping[str, Any], *, has_sql: bool) -> str:
     from great_expectations.exceptions.exceptions import GreatExpectationsError
     from great_expectations.expectations.registry import list_registered_expectation_implementations
 
-    kind, known = expectation["type"], list_registered_expectation_implementations()
-    if kind not in known:
-        close = difflib.get_close_matches(kind, known, 1)
-        return "unknown expectation" + (f" (did you mean {close[0]}?)" if close else "")
+    kind, known_types = expectation["type"], list_registered_expectation_implementations()
+    if kind not in known_types:
+        suggestions = difflib.get_close_matches(kind, known_types, 1)
+        return "unknown expectation" + (f" (did you mean {suggestions[0]}?)" if suggestions else "")
     if kind in OTHER_SOURCE:
         return "a checkpoint has no second data source. For a table, use unexpected_rows_expectation with a query"
     if kind in SQL_ONLY and not has_sql:
@@ -79,9 +79,9 @@ def _problem(expectation: Mapping[str, Any], *, has_sql: bool) -> str:
         return "a checkpoint has no suite parameters. Write the value in place of $PARAMETER"
     try:
         with LOCK, contextlib.redirect_stdout(io.StringIO()):  # it prints advice, which would corrupt --json
-            expectation_of(expectation)
+            build_expectation(expectation)
     except (ValueError, TypeError, GreatExpectationsError) as exc:
-        listed = [f"{error['loc'][0]}: {error['msg']}" for error in getattr(exc, "errors", list)()]
-        return one_line("; ".join(dict.fromkeys(listed)).replace("__root__: ", "") or str(exc))[:400]
+        messages = [f"{error['loc'][0]}: {error['msg']}" for error in getattr(exc, "errors", list)()]
+        return one_line("; ".join(dict.fromkeys(messages)).replace("__root__: ", "") or str(exc))[:400]
     query = expectation.get("kwargs", {}).get("unexpected_rows_query", "{batch}")
     return "" if "{batch}" in query else "the query lacks {batch}, which stands for the unit's rows"

@@ -19,14 +19,14 @@ LOCK = threading.RLock()
 _POSITION = "tiering_position"
 
 
-def prepare() -> None:
+def ensure_gx_imported() -> None:
     """Import Great Expectations. The first call takes about 2 CPU seconds; thread-safe."""
     with LOCK:
-        _import()
+        _import_gx()
 
 
 @functools.cache
-def _import() -> None:
+def _import_gx() -> None:
     # Only charts and statistical expectations need these two packages (docs/decisions/0028-deferred-imports.md).
     with deferred_imports("altair", "scipy.stats"):
         from great_expectations.data_context.data_context.context_factory import project_manager
@@ -39,7 +39,7 @@ def _import() -> None:
 
 
 @functools.cache
-def version() -> str:
+def gx_version() -> str:
     """Return the installed version of Great Expectations, without importing it."""
     return importlib.metadata.version("great_expectations")
 
@@ -57,15 +57,15 @@ def new_context() -> Any:
     return EphemeralDataContext(config)
 
 
-def expectation_of(expectation: Mapping[str, Any], **meta: object) -> Any:
+def build_expectation(expectation: Mapping[str, Any], **meta: object) -> Any:
     """Build an `Expectation` from its JSON form. The result format and error handling are the checkpoint's."""
     from great_expectations.expectations.registry import get_expectation_impl
 
-    given = {key: value for key, value in expectation.get("kwargs", {}).items() if key not in _OURS}
-    return get_expectation_impl(expectation["type"])(**given, meta=meta)
+    kwargs = {key: value for key, value in expectation.get("kwargs", {}).items() if key not in _RESERVED_KWARGS}
+    return get_expectation_impl(expectation["type"])(**kwargs, meta=meta)
 
 
-_OURS = ("result_format", "catch_exceptions", "batch_id", "meta")
+_RESERVED_KWARGS = ("result_format", "catch_exceptions", "batch_id", "meta")
 
 
 def run_gx_checkpoint(
@@ -79,15 +79,17 @@ def run_gx_checkpoint(
     `define_batch` adds a data source to the context's `data_sources` and returns its batch definition. Checkpoints of
     different threads share nothing, so a long query does not delay the others.
     """
-    prepare()
+    ensure_gx_imported()
     from great_expectations import Checkpoint, ExpectationSuite, ValidationDefinition
 
     context = new_context()
-    numbered = [expectation_of(one, **{_POSITION: position}) for position, one in enumerate(expectations)]
-    suite = context.suites.add(ExpectationSuite(name="unit", expectations=numbered))
+    gx_expectations = [
+        build_expectation(config, **{_POSITION: position}) for position, config in enumerate(expectations)
+    ]
+    suite = context.suites.add(ExpectationSuite(name="unit", expectations=gx_expectations))
     definition = ValidationDefinition(name="unit", data=define_batch(context.data_sources), suite=suite)
     definitions = [context.validation_definitions.add(definition)]
     checkpoint = Checkpoint(name="unit", validation_definitions=definitions, result_format=result_format)
     (validation,) = context.checkpoints.add(checkpoint).run(batch_parameters).run_results.values()
-    found = {result.expectation_config.meta[_POSITION]: result.to_json_dict() for result in validation.results}
-    return [found[position] | {"expectation_config": dict(one)} for position, one in enumerate(expectations)]
+    results = {result.expectation_config.meta[_POSITION]: result.to_json_dict() for result in validation.results}
+    return [results[position] | {"expectation_config": dict(config)} for position, config in enumerate(expectations)]

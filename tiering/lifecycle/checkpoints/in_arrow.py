@@ -79,13 +79,13 @@ class ArrowValidator:
         self._counts = {check: CheckCounts() for check in checks.compiled}
         self._statistics = {check: _Statistic(check) for check in checks.compiled if check.operation in AGGREGATES}
         self._violations = Counter(dict.fromkeys(self._joint, 0))
-        others = [one.to_json() for one in checks.in_gx]
-        self._in_gx = in_gx.BatchValidator(others, checks.dataset.key) if others else None
+        gx_expectations = [expectation.to_json() for expectation in checks.in_gx]
+        self._in_gx = in_gx.BatchValidator(gx_expectations, checks.dataset.key) if gx_expectations else None
         self.row_count, self._seconds = 0, 0.0
 
     def add(self, rows: pa.RecordBatch) -> None:
         """Count the unexpected and missing rows of a batch, and keep the first unexpected ones."""
-        began = time.perf_counter()
+        started_at = time.perf_counter()
         self.row_count += rows.num_rows
         masks: dict[CompiledCheck, Mask] = {}
         for check, counts in self._counts.items():
@@ -99,55 +99,59 @@ class ArrowValidator:
             if (mask := unexpected_rows(check, arrays)) is not None:
                 masks[check] = mask
                 counts.unexpected += mask.true_count
-                if wanted := SAMPLES_MAX - len(counts.samples):
-                    counts.samples += _samples(rows, mask, wanted, self._checks.sample_columns(check))
+                if free_slots := SAMPLES_MAX - len(counts.samples):
+                    counts.samples += _sample_rows(rows, mask, free_slots, self._checks.sample_columns(check))
         for rule, members in self._joint.items() if masks else ():
-            self._violations[rule] += _count(union(masks.get(check) for check in members))
+            self._violations[rule] += _count_marks(union_masks(masks.get(check) for check in members))
         if self._in_gx:
             self._in_gx.add(rows)
-        self._seconds += time.perf_counter() - began
+        self._seconds += time.perf_counter() - started_at
 
     def report(self, stage: str) -> CheckpointReport:
         """Build the report, after the last batch."""
-        began = time.perf_counter() - self._seconds
+        started_at = time.perf_counter() - self._seconds
         for check, statistic in self._statistics.items():
             self._counts[check].observed = statistic.value()
         from_gx = self._in_gx.results() if self._in_gx else []
-        measured = UnitMeasurements(self.row_count, self._counts, dict(self._violations), from_gx)
-        return build_report(self._checks, measured, stage, began)
+        measurements = UnitMeasurements(self.row_count, self._counts, dict(self._violations), from_gx)
+        return build_report(self._checks, measurements, stage, started_at)
 
 
 def unexpected_rows(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
     """Mark the rows that do not meet a condition. `arrays` are the check's columns."""
     array, operation = arrays[0], check.operation
     if operation is CheckOperation.NULL:
-        return _marks(array.is_valid()) if not check.is_negated else array.is_null() if array.null_count else None
+        return (
+            _mask_or_none(array.is_valid()) if not check.is_negated else array.is_null() if array.null_count else None
+        )
     if operation is CheckOperation.PAIR:
         return _unexpected_pairs(check, arrays)
     if operation is CheckOperation.BETWEEN:
-        return _outside(array, check.columns[0], check.bounds)
+        return _mask_out_of_bounds(array, check.columns[0], check.bounds)
     if operation is CheckOperation.LENGTH:
-        return _per_value(array, lambda texts: _outside_range(pc.utf8_length(texts), *integer_range(check.bounds)))
+        return _test_each_value(
+            array, lambda texts: _mask_out_of_range(pc.utf8_length(texts), *integer_range(check.bounds))
+        )
 
-    def unexpected(values: pa.Array) -> Mask:
-        matches = _matches(check, values)
-        marks = _marks(matches if check.is_negated else pc.invert(matches))
-        return _marks(pc.and_(marks, values.is_valid())) if marks is not None and values.null_count else marks
+    def mask_unexpected(values: pa.Array) -> Mask:
+        matches = _match_values(check, values)
+        marks = _mask_or_none(matches if check.is_negated else pc.invert(matches))
+        return _mask_or_none(pc.and_(marks, values.is_valid())) if marks is not None and values.null_count else marks
 
-    return _per_value(array, unexpected)
+    return _test_each_value(array, mask_unexpected)
 
 
-def union(masks: Iterable[Mask]) -> Mask:
+def union_masks(masks: Iterable[Mask]) -> Mask:
     """Mark the rows that any of the masks marks."""
-    marking = [mask for mask in masks if _count(mask)]
-    return functools.reduce(pc.or_kleene, marking) if marking else None
+    nonempty_masks = [mask for mask in masks if _count_marks(mask)]
+    return functools.reduce(pc.or_kleene, nonempty_masks) if nonempty_masks else None
 
 
-def _marks(mask: pa.BooleanArray) -> Mask:
+def _mask_or_none(mask: pa.BooleanArray) -> Mask:
     return mask if mask.true_count else None
 
 
-def _count(mask: Mask) -> int:
+def _count_marks(mask: Mask) -> int:
     return 0 if mask is None else int(mask.true_count)
 
 
@@ -160,67 +164,67 @@ def _count_missing(check: CompiledCheck, arrays: Sequence[pa.Array]) -> int:
     if len(with_nulls) == 1:
         return int(with_nulls[0].null_count)
     combine = pc.and_ if check.missing is NullHandling.ALL else pc.or_
-    return _count(functools.reduce(combine, (array.is_null() for array in with_nulls)))
+    return _count_marks(functools.reduce(combine, (array.is_null() for array in with_nulls)))
 
 
-def _per_value(array: pa.Array, test: Callable[[pa.Array], Mask]) -> Mask:
+def _test_each_value(array: pa.Array, test: Callable[[pa.Array], Mask]) -> Mask:
     """Apply a test to an array, or only to its distinct values if it is dictionary-encoded."""
     if not isinstance(array, pa.DictionaryArray):
         return test(array)
     marks = test(array.dictionary)
-    return None if marks is None else _marks(marks.take(array.indices))
+    return None if marks is None else _mask_or_none(marks.take(array.indices))
 
 
-def _matches(check: CompiledCheck, values: pa.Array) -> pa.BooleanArray:
+def _match_values(check: CompiledCheck, values: pa.Array) -> pa.BooleanArray:
     column, operand = check.columns[0], check.operand
     if check.operation is CheckOperation.LIKE:
         return pc.match_like(values, operand)
     if column.kind in FLOATS:  # adding zero turns -0.0 into 0.0, which Arrow would tell apart
-        values, operand = pc.add(values, 0.0), [float(one) + 0.0 for one in operand]
+        values, operand = pc.add(values, 0.0), [float(value) + 0.0 for value in operand]
     elif isinstance(operand[0], Decimal):
-        scaled = (Fraction(one) * 10**column.scale for one in operand)
-        operand = [int(one) for one in scaled if one.denominator == 1 and _INT64_MIN <= one <= _INT64_MAX]
-        values = _numbers(values).cast(pa.int64())
+        fractions = (Fraction(value) * 10**column.scale for value in operand)
+        operand = [int(value) for value in fractions if value.denominator == 1 and _INT64_MIN <= value <= _INT64_MAX]
+        values = _as_numbers(values).cast(pa.int64())
     return pc.equal(values, operand[0]) if len(operand) == 1 else pc.is_in(values, pa.array(operand, values.type))
 
 
-def _outside(array: pa.Array, column: Column, bounds: Bounds) -> Mask:
-    numbers = _numbers(array)
+def _mask_out_of_bounds(array: pa.Array, column: Column, bounds: Bounds) -> Mask:
+    numbers = _as_numbers(array)
     if column.kind in FLOATS:
         masks = [_VIOLATED_BY[sign](numbers, value) for sign, value in bounds]
-        return union([*masks, pc.is_nan(numbers) if "<" in bounds[-1][0] else None])
+        return union_masks([*masks, pc.is_nan(numbers) if "<" in bounds[-1][0] else None])
     if column.kind in TIMES:
         tick = 86_400_000_000 if column.kind is Kind.DATE else 1
         bounds = tuple((sign, Fraction((at - EPOCH) // timedelta(microseconds=1), tick)) for sign, at in bounds)
-    return _outside_range(numbers, *integer_range(bounds, column.scale))
+    return _mask_out_of_range(numbers, *integer_range(bounds, column.scale))
 
 
-def _outside_range(integers: pa.Array, lowest: int | None, highest: int | None) -> Mask:
+def _mask_out_of_range(integers: pa.Array, lowest: int | None, highest: int | None) -> Mask:
     if (lowest or 0) > _INT64_MAX or (highest or 0) < _INT64_MIN:
-        return _marks(integers.is_valid())
+        return _mask_or_none(integers.is_valid())
     below = pc.less(integers, lowest) if lowest is not None and lowest > _INT64_MIN else None
     above = pc.greater(integers, highest) if highest is not None and highest < _INT64_MAX else None
-    return union([below, above])
+    return union_masks([below, above])
 
 
 def _unexpected_pairs(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
-    a, b = (one.dictionary_decode() if isinstance(one, pa.DictionaryArray) else _numbers(one) for one in arrays)
+    a, b = (side.dictionary_decode() if isinstance(side, pa.DictionaryArray) else _as_numbers(side) for side in arrays)
     has_floats = any(column.kind in FLOATS for column in check.columns)
     if has_floats:
-        a, b = (one.cast(pa.float64(), safe=False) for one in (a, b))
+        a, b = (side.cast(pa.float64(), safe=False) for side in (a, b))
     unexpected = pc.not_equal(a, b) if check.operand == "=" else _VIOLATED_BY[check.operand](a, b)
-    if has_floats and _count(has_nan := pc.or_(pc.is_nan(a), pc.is_nan(b))):
+    if has_floats and _count_marks(has_nan := pc.or_(pc.is_nan(a), pc.is_nan(b))):
         # NaN equals NaN and is greater than any number, so the pair compares as its two flags do.
-        flags = [pc.is_nan(one).cast(pa.int8()) for one in (a, b)]
+        flags = [pc.is_nan(side).cast(pa.int8()) for side in (a, b)]
         by_flags = pc.not_equal(*flags) if check.operand == "=" else _VIOLATED_BY[check.operand](*flags)
         unexpected = pc.if_else(has_nan, by_flags, unexpected)
     if check.operand != "=" or check.missing is NullHandling.ANY:
-        return _marks(unexpected)
+        return _mask_or_none(unexpected)
     lacks_a_value = pc.xor if check.missing is NullHandling.ALL else pc.or_
-    return union([unexpected, lacks_a_value(a.is_null(), b.is_null())])
+    return union_masks([unexpected, lacks_a_value(a.is_null(), b.is_null())])
 
 
-def _numbers(array: pa.Array) -> pa.Array:
+def _as_numbers(array: pa.Array) -> pa.Array:
     """Return decimals unscaled, times as their ticks, and floating-point numbers as doubles."""
     if pa.types.is_decimal64(array.type) or pa.types.is_timestamp(array.type):
         return array.view(pa.int64())
@@ -238,11 +242,11 @@ class _Statistic:
         self._count, self._has_nan = 0, False
 
     def add(self, array: pa.Array) -> None:
-        numbers = _numbers(array)
+        numbers = _as_numbers(array)
         if not (count := len(numbers) - numbers.null_count):
             return
         self._count += count
-        if self._column.kind in FLOATS and (nans := _count(pc.is_nan(numbers))):
+        if self._column.kind in FLOATS and (nans := _count_marks(pc.is_nan(numbers))):
             self._has_nan = True
             if nans == count:
                 return
@@ -265,14 +269,17 @@ class _Statistic:
         return self._total / divisor if divisor > 1 else self._total  # type: ignore[no-any-return]
 
 
-def _samples(
+def _sample_rows(
     rows: pa.RecordBatch, mask: pa.BooleanArray, count: int, columns: Sequence[Column]
 ) -> list[dict[str, str | None]]:
     positions = pc.indices_nonzero(mask).slice(0, count).to_pylist()
-    return [{one.name: _text(rows.column(one.name)[position]) for one in columns} for position in positions]
+    return [
+        {column.name: _format_scalar(rows.column(column.name)[position]) for column in columns}
+        for position in positions
+    ]
 
 
-def _text(scalar: pa.Scalar) -> str | None:
+def _format_scalar(scalar: pa.Scalar) -> str | None:
     try:
         value = scalar.as_py()
     except (OverflowError, ValueError):

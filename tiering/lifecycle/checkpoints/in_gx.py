@@ -37,10 +37,10 @@ ITEMS_MAX = 50
 TEXT_MAX = 200
 
 _SUMMARY: Json = {"result_format": "SUMMARY", "partial_unexpected_count": SAMPLES_MAX}
-_SAMPLES = ("partial_unexpected_list", "partial_unexpected_index_list", "unexpected_rows")
-_COUNTS = ("element_count", "unexpected_count", "missing_count")
-_KEPT = (
-    *("observed_value", "unexpected_index_column_names", *_COUNTS, *_SAMPLES),
+_SAMPLE_FIELDS = ("partial_unexpected_list", "partial_unexpected_index_list", "unexpected_rows")
+_COUNT_FIELDS = ("element_count", "unexpected_count", "missing_count")
+_KEPT_FIELDS = (
+    *("observed_value", "unexpected_index_column_names", *_COUNT_FIELDS, *_SAMPLE_FIELDS),
     *("unexpected_percent", "missing_percent", "unexpected_percent_total", "unexpected_percent_nonmissing"),
 )
 
@@ -56,20 +56,20 @@ def validate_relation(
     Raises:
         TransientError: the server was unavailable, which says nothing about the rows.
     """
-    in_pandas = [one for one in expectations if needs_pandas(one)]
-    in_sql = [one for one in expectations if not needs_pandas(one)]
-    from_pandas = iter(_in_pandas(connection, relation, in_pandas, key) if in_pandas else ())
-    from_sql = iter(_in_sql(connection, relation, in_sql, key) if in_sql else ())
-    return [next(from_pandas if needs_pandas(one) else from_sql) for one in expectations]
+    in_pandas = [config for config in expectations if needs_pandas(config)]
+    in_sql = [config for config in expectations if not needs_pandas(config)]
+    from_pandas = iter(_validate_in_pandas(connection, relation, in_pandas, key) if in_pandas else ())
+    from_sql = iter(_validate_in_sql(connection, relation, in_sql, key) if in_sql else ())
+    return [next(from_pandas if needs_pandas(config) else from_sql) for config in expectations]
 
 
-def _in_sql(
+def _validate_in_sql(
     connection: Connection, relation: sql.Composable, expectations: Expectations, key: Sequence[str]
 ) -> list[Json]:
     # SQLAlchemy takes a colon for the start of a parameter, also in a literal such as a time.
     query = sql.SQL("SELECT * FROM {}").format(relation).as_string(connection).replace(":", r"\:")
     summary = _SUMMARY | ({"unexpected_index_column_names": list(key)} if key else {})
-    with read_only_engine.connector(connection, "checkpoint") as connect:
+    with read_only_engine.open_connector(connection, "checkpoint") as connect:
 
         def define_batch(sources: Any) -> Any:
             url = "postgresql+psycopg2://guest@localhost/unit"  # only chooses the dialect: `creator` connects
@@ -77,20 +77,22 @@ def _in_sql(
             return source.add_query_asset("rows", query).add_batch_definition_whole_table("all")
 
         # Only this format has the rows of a custom query. GX limits each of its lists to 200 entries.
-        queries = [one for one in expectations if one["type"] == "unexpected_rows_expectation"]
-        others = [one for one in expectations if one not in queries]
+        queries = [config for config in expectations if config["type"] == "unexpected_rows_expectation"]
+        others = [config for config in expectations if config not in queries]
         from_queries = iter(run_gx_checkpoint(define_batch, queries, {"result_format": "COMPLETE"}) if queries else ())
         from_others = iter(run_gx_checkpoint(define_batch, others, summary) if others else ())
-    return [_bounded(next(from_queries if one in queries else from_others)) for one in expectations]
+    return [_trim_result(next(from_queries if config in queries else from_others)) for config in expectations]
 
 
-def _in_pandas(
+def _validate_in_pandas(
     connection: Connection, relation: sql.Composable, expectations: Expectations, key: Sequence[str]
 ) -> list[Json]:
     import pandas
 
-    validator, wanted = BatchValidator(expectations, key), columns_read(expectations)
-    for names, rows in read_only_engine.read_rows(connection, relation, wanted and wanted | set(key), BATCH_ROWS):
+    validator, needed_columns = BatchValidator(expectations, key), columns_read(expectations)
+    for names, rows in read_only_engine.read_rows(
+        connection, relation, needed_columns and needed_columns | set(key), BATCH_ROWS
+    ):
         validator.add_frame(pandas.DataFrame(rows, columns=names, dtype=object).infer_objects())
     return validator.results()
 
@@ -103,8 +105,8 @@ class BatchValidator:
 
     def __init__(self, expectations: Expectations, key: Sequence[str]) -> None:
         self._expectations, self._key = list(expectations), list(key)
-        self._row_wise = [one for one in expectations if is_row_wise(one)]
-        self._whole = [one for one in expectations if one not in self._row_wise]
+        self._row_wise = [config for config in expectations if is_row_wise(config)]
+        self._whole = [config for config in expectations if config not in self._row_wise]
         self._totals: list[Json] = []
         self._pending: list[pandas.DataFrame] = []
         self._kept: list[pandas.DataFrame] = []
@@ -114,9 +116,9 @@ class BatchValidator:
         """Add a batch of typed rows."""
         if not self._expectations:
             return
-        names = self._select([name for name in rows.schema.names if name not in ("_raw", EXACT_COLUMN)], None)
-        plain = pa.table({name: _plain(rows.column(name)) for name in names})
-        self.add_frame(plain.to_pandas(integer_object_nulls=True))
+        names = self._select_columns([name for name in rows.schema.names if name not in ("_raw", EXACT_COLUMN)], None)
+        table = pa.table({name: _decode_array(rows.column(name)) for name in names})
+        self.add_frame(table.to_pandas(integer_object_nulls=True))
 
     def add_frame(self, frame: pandas.DataFrame) -> None:
         """Add a batch that is already a data frame."""
@@ -125,7 +127,7 @@ class BatchValidator:
             if sum(map(len, self._pending)) >= BATCH_ROWS:
                 self._validate_pending()
         if self._whole and self._kept_bytes <= WHOLE_BYTES_MAX:
-            self._kept.append(frame[self._select(list(frame.columns), self._whole)])
+            self._kept.append(frame[self._select_columns(list(frame.columns), self._whole)])
             self._kept_bytes += int(self._kept[-1].memory_usage(deep=True).sum())
 
     def results(self) -> list[Json]:
@@ -133,40 +135,42 @@ class BatchValidator:
         if self._row_wise and (self._pending or not self._totals):
             self._validate_pending()
         row_wise, whole = iter(self._totals), iter(self._validate_whole() if self._whole else ())
-        return [next(row_wise if one in self._row_wise else whole) for one in self._expectations]
+        return [next(row_wise if config in self._row_wise else whole) for config in self._expectations]
 
-    def _select(self, names: Sequence[str], expectations: Expectations | None) -> list[str]:
-        wanted = columns_read(expectations or self._expectations)
-        return [name for name in names if wanted is None or name in wanted or name in self._key]
+    def _select_columns(self, names: Sequence[str], expectations: Expectations | None) -> list[str]:
+        needed_columns = columns_read(expectations or self._expectations)
+        return [name for name in names if needed_columns is None or name in needed_columns or name in self._key]
 
     def _validate_pending(self) -> None:
-        found = self._validate(self._pending, self._row_wise, is_ordered=False)
-        self._totals = [_add(*pair) for pair in zip(self._totals, found, strict=True)] if self._totals else found
+        results = self._validate(self._pending, self._row_wise, is_ordered=False)
+        self._totals = (
+            [_combine_results(*pair) for pair in zip(self._totals, results, strict=True)] if self._totals else results
+        )
         self._pending = []
 
     def _validate_whole(self) -> list[Json]:
         if self._kept_bytes <= WHOLE_BYTES_MAX:
             return self._validate(self._kept, self._whole, is_ordered=True)
         message = f"its columns need more than {WHOLE_BYTES_MAX >> 20} MiB in pandas; use shorter units, or remove it"
-        return [_failed(one, message) for one in self._whole]
+        return [_error_result(config, message) for config in self._whole]
 
     def _validate(self, frames: list[pandas.DataFrame], expectations: Expectations, is_ordered: bool) -> list[Json]:
         import pandas
 
-        empty = pandas.DataFrame(columns=sorted({*(columns_read(expectations) or ()), *self._key}))
-        frame = pandas.concat(frames or [empty], ignore_index=True)
+        empty_frame = pandas.DataFrame(columns=sorted({*(columns_read(expectations) or ()), *self._key}))
+        frame = pandas.concat(frames or [empty_frame], ignore_index=True)
         key = [name for name in self._key if name in frame.columns]
         if is_ordered and key:
             frame = frame.sort_values(key, ignore_index=True)
-        found = run_gx_checkpoint(_define_frame, expectations, _SUMMARY, {"dataframe": frame})
-        return [_bounded(_with_keys(result, frame[key])) for result in found]
+        results = run_gx_checkpoint(_define_frame, expectations, _SUMMARY, {"dataframe": frame})
+        return [_trim_result(_with_sample_keys(result, frame[key])) for result in results]
 
 
 def _define_frame(sources: Any) -> Any:
     return sources.add_pandas("unit").add_dataframe_asset("rows").add_batch_definition_whole_dataframe("all")
 
 
-def _plain(array: pa.Array) -> pa.Array:
+def _decode_array(array: pa.Array) -> pa.Array:
     """Convert the encodings of internal batches to types that pandas compares by value."""
     if pa.types.is_dictionary(array.type):
         return array.dictionary_decode()
@@ -175,27 +179,27 @@ def _plain(array: pa.Array) -> pa.Array:
     return array
 
 
-def _with_keys(found: Json, keys: pandas.DataFrame) -> Json:
+def _with_sample_keys(result: Json, keys: pandas.DataFrame) -> Json:
     """Replace the positions of the sample rows by their keys. GX would look up the key of every unexpected row."""
-    positions = found["result"].get("partial_unexpected_index_list")
+    positions = result["result"].get("partial_unexpected_index_list")
     if not positions or keys.columns.empty:
-        return found
+        return result
     samples = [{name: str(value) for name, value in row.items()} for row in keys.iloc[positions].to_dict("records")]
-    named = {"partial_unexpected_index_list": samples, "unexpected_index_column_names": list(keys.columns)}
-    return found | {"result": found["result"] | named}
+    key_fields = {"partial_unexpected_index_list": samples, "unexpected_index_column_names": list(keys.columns)}
+    return result | {"result": result["result"] | key_fields}
 
 
-def _add(total: Json, batch: Json) -> Json:
+def _combine_results(total: Json, batch: Json) -> Json:
     """Combine the results of two batches into the one that Great Expectations gives for their rows together."""
-    for one in (total, batch):
-        if "unexpected_count" not in one["result"]:  # the expectation raised an error
-            return one
+    for outcome in (total, batch):
+        if "unexpected_count" not in outcome["result"]:  # the expectation raised an error
+            return outcome
     first, second = total["result"], batch["result"]
-    result = first | {name: (first[name] or 0) + (second[name] or 0) for name in _COUNTS if name in first}
-    for name in _SAMPLES:
+    result = first | {name: (first[name] or 0) + (second[name] or 0) for name in _COUNT_FIELDS if name in first}
+    for name in _SAMPLE_FIELDS:
         if name in first or name in second:
             result[name] = [*first.get(name, ()), *second.get(name, ())][:SAMPLES_MAX]
-    rows, unexpected, missing = (result.get(name, 0) for name in _COUNTS)
+    rows, unexpected, missing = (result.get(name, 0) for name in _COUNT_FIELDS)
     shares = {
         "unexpected_percent": (unexpected, rows - missing),
         "unexpected_percent_nonmissing": (unexpected, rows - missing),
@@ -208,37 +212,39 @@ def _add(total: Json, batch: Json) -> Json:
     return total | {"success": success, "result": result}
 
 
-def _bounded(found: Json) -> Json:
+def _trim_result(outcome: Json) -> Json:
     """Keep a result's counts and a few short samples, and reduce its errors to one message without a traceback."""
-    info = found.get("exception_info") or {}
+    info = outcome.get("exception_info") or {}
     infos = [info] if "raised_exception" in info else [value for value in info.values() if isinstance(value, dict)]
-    if raised := [str(one.get("exception_message")) for one in infos if one.get("raised_exception")]:
-        return _failed(found["expectation_config"], raised[0].partition("\n[SQL:")[0].strip())
-    given = found.get("result") or {}
-    if rows := (given.get("details") or {}).get("unexpected_rows"):
-        given = given | {"unexpected_rows": rows}
+    if messages := [str(entry.get("exception_message")) for entry in infos if entry.get("raised_exception")]:
+        return _error_result(outcome["expectation_config"], messages[0].partition("\n[SQL:")[0].strip())
+    fields = outcome.get("result") or {}
+    if rows := (fields.get("details") or {}).get("unexpected_rows"):
+        fields = fields | {"unexpected_rows": rows}
     result = {
-        name: _cut(given[name], SAMPLES_MAX if name in _SAMPLES else ITEMS_MAX) for name in _KEPT if name in given
+        name: _truncate_json(fields[name], SAMPLES_MAX if name in _SAMPLE_FIELDS else ITEMS_MAX)
+        for name in _KEPT_FIELDS
+        if name in fields
     }
-    return _result(found["expectation_config"], bool(found["success"]), result, None)
+    return _build_result(outcome["expectation_config"], bool(outcome["success"]), result, None)
 
 
-def _failed(expectation: Mapping[str, Any], message: str) -> Json:
-    return _result(expectation, False, {}, message[: 2 * TEXT_MAX])
+def _error_result(expectation: Mapping[str, Any], message: str) -> Json:
+    return _build_result(expectation, False, {}, message[: 2 * TEXT_MAX])
 
 
-def _result(expectation: Mapping[str, Any], success: bool, result: Json, error: str | None) -> Json:
+def _build_result(expectation: Mapping[str, Any], success: bool, result: Json, error: str | None) -> Json:
     info = {"raised_exception": error is not None, "exception_message": error, "exception_traceback": None}
     config = dict(expectation)
     return {"success": success, "expectation_config": config, "result": result, "meta": {}, "exception_info": info}
 
 
-def _cut(value: object, items_max: int) -> object:
+def _truncate_json(value: object, items_max: int) -> object:
     """Shorten the lists and strings in a JSON value, and spell out the numbers that JSON lacks."""
     if isinstance(value, dict):
-        return {name: _cut(item, ITEMS_MAX) for name, item in list(value.items())[:ITEMS_MAX]}
+        return {name: _truncate_json(item, ITEMS_MAX) for name, item in list(value.items())[:ITEMS_MAX]}
     if isinstance(value, list):
-        return [_cut(item, ITEMS_MAX) for item in value[:items_max]]
+        return [_truncate_json(item, ITEMS_MAX) for item in value[:items_max]]
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
     return value[:TEXT_MAX] if isinstance(value, str) else value

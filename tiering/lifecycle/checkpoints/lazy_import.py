@@ -27,10 +27,10 @@ class _Placeholder(ModuleType):
 @contextmanager
 def deferred_imports(*names: str) -> Iterator[None]:
     """Give imports inside the block placeholders for these modules. Later imports get the real ones."""
-    absent = [_Placeholder(name) for name in names if name not in sys.modules]
-    sys.modules.update({module.__name__: module for module in absent})
+    placeholders = [_Placeholder(name) for name in names if name not in sys.modules]
+    sys.modules.update({module.__name__: module for module in placeholders})
     try:
         yield
     finally:
-        for module in absent:
+        for module in placeholders:
             module.unregister()

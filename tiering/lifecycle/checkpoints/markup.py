@@ -17,68 +17,70 @@ _TAGS = frozenset(("span", "strong", "code", "i", "p", "div", "h5", "h6"))
 _PARAMETER = re.compile(r"\$(?:(\w+)|\{(\w+)\})")
 
 
-def text(value: object) -> str:
+def escape_text(value: object) -> str:
     """Escape a value for an HTML element or a quoted attribute. Control characters are shown as escapes."""
     return html.escape(lines(str(value)))
 
 
-def write(block: Any) -> str:
+def render_block(block: Any) -> str:
     """Return the HTML of a content block in its JSON form, of a list of them, or of a plain value."""
     if isinstance(block, list):
-        return "".join(map(write, block))
+        return "".join(map(render_block, block))
     kind = block.get("content_block_type") if isinstance(block, Mapping) else None
     if kind is None:
-        return _value("null" if block is None else block)
-    heads = "".join(write(block[key]) for key in ("header", "subheader") if block.get(key))
+        return _render_value("null" if block is None else block)
+    headers = "".join(render_block(block[key]) for key in ("header", "subheader") if block.get(key))
     match kind:
         case "string_template":
-            return _template(block["string_template"])
+            return _render_template(block["string_template"])
         case "table":
-            return heads + table(block.get("header_row") or (), ([write(one) for one in row] for row in block["table"]))
+            return headers + render_table(
+                block.get("header_row") or (), ([render_block(cell) for cell in row] for row in block["table"])
+            )
         case "collapse":
-            summary = write(block["collapse_toggle_link"])
-            return f"<details><summary>{summary}</summary>{write(block['collapse'])}</details>"
+            summary = render_block(block["collapse_toggle_link"])
+            return f"<details><summary>{summary}</summary>{render_block(block['collapse'])}</details>"
         case "markdown":
-            return _value(block["markdown"])
+            return _render_value(block["markdown"])
         case "graph":
-            return f'{heads}<p class="text-muted">Charts are not shown.</p>'
+            return f'{headers}<p class="text-muted">Charts are not shown.</p>'
     parts = block.get("text") or block.get("bullet_list") or block.get("content_blocks") or ()
-    return heads + "".join(f"<div>{write(part)}</div>" for part in parts)
+    return headers + "".join(f"<div>{render_block(part)}</div>" for part in parts)
 
 
-def table(heads: Iterable[Any], rows: Iterable[Iterable[str]], classes: str = "") -> str:
+def render_table(headers: Iterable[Any], rows: Iterable[Iterable[str]], classes: str = "") -> str:
     """Return a table. The cells of `rows` are HTML already."""
-    head = "".join(f"<th>{write(one)}</th>" for one in heads)
+    head = "".join(f"<th>{render_block(cell)}</th>" for cell in headers)
     body = "".join(f"<tr>{''.join(f'<td>{cell}</td>' for cell in row)}</tr>" for row in rows)
     parts = f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody>"
     return f'<div class="scroll"><table class="{classes}">{parts}</table></div>'
 
 
-def _value(value: object) -> str:
-    return f'<span class="value">{text(value)}</span>'
+def _render_value(value: object) -> str:
+    return f'<span class="value">{escape_text(value)}</span>'
 
 
-def _template(template: Mapping[str, Any]) -> str:
+def _render_template(template: Mapping[str, Any]) -> str:
     """Substitute the parameters in one pass, so that a `$name` inside a value stays as it is."""
     styling, parameters = template.get("styling") or {}, template.get("params") or {}
 
-    def substitute(found: re.Match[str]) -> str:
-        name = found[1] or found[2]
+    def substitute(match: re.Match[str]) -> str:
+        name = match[1] or match[2]
         if name not in parameters:
-            return found[0]
+            return match[0]
         value = parameters[name]
         if name == "formatted_json":  # the only parameter that a renderer has made HTML
             value = html.unescape(re.sub("</?pre>", "", value))
         style = (styling.get("params") or {}).get(name) or styling.get("default") or {}
-        return _element(style.get("tag"), style, text(value))
+        return _render_element(style.get("tag"), style, escape_text(value))
 
     source = str(template.get("template") or "")
     if parameters:  # without any, the template is a user's text, such as a description
         source = source.replace("<br>", "\n")
-    content = _PARAMETER.sub(substitute, text(source.strip("\n"))).replace("\n", "<br>")
-    return _element(template.get("tag"), styling, content)
+    content = _PARAMETER.sub(substitute, escape_text(source.strip("\n"))).replace("\n", "<br>")
+    return _render_element(template.get("tag"), styling, content)
 
 
-def _element(tag: object, styling: Mapping[str, Any], content: str) -> str:
+def _render_element(tag: object, styling: Mapping[str, Any], content: str) -> str:
     name = tag if tag in _TAGS else "span"
-    return f'<{name} class="{text(" ".join(styling.get("classes") or ()))}">{content}</{name}>'
+    return f'<{name} class="{escape_text(" ".join(styling.get("classes") or ()))}">{content}</{name}>'

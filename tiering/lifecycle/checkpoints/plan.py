@@ -25,7 +25,7 @@ FLOATS = (Kind.FLOAT4, Kind.FLOAT8)
 TIMES = (Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 SAMPLE_COLUMNS_MAX = 20
 
-_HOLDS = {">": operator.gt, ">=": operator.ge, "<": operator.lt, "<=": operator.le}
+_COMPARISONS = {">": operator.gt, ">=": operator.ge, "<": operator.lt, "<=": operator.le}
 _NUMERIC = re.compile(r"numeric(\(.*\))?")
 _PADDED_OR_CASELESS = re.compile(r"character\(\d+\)|bpchar|(.+\.)?citext")
 _ISO_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d(\.\d{1,6})?)?(Z|[+-]\d\d:\d\d)?)?")
@@ -54,7 +54,7 @@ AGGREGATES = (CheckOperation.MIN, CheckOperation.MAX, CheckOperation.MEAN, Check
 """The statistics of one column."""
 _NOT_PER_ROW = (*AGGREGATES, CheckOperation.ROW_COUNT, CheckOperation.EXISTS, CheckOperation.UNIQUE)
 
-COMPILED: dict[str, tuple[CheckOperation, Mapping[str, Any]]] = {
+COMPILED_TYPES: dict[str, tuple[CheckOperation, Mapping[str, Any]]] = {
     "expect_column_values_to_be_between": (CheckOperation.BETWEEN, {}),
     "expect_column_values_to_be_null": (CheckOperation.NULL, {}),
     "expect_column_values_to_not_be_null": (CheckOperation.NULL, {"is_negated": True}),
@@ -159,21 +159,25 @@ class UnitChecks:
     @property
     def rules_missing(self) -> set[str]:
         """The rules that name a missing column."""
-        return {one.rule for one in self.missing}
+        return {expectation.rule for expectation in self.missing}
 
     def joint_rules(self) -> dict[str, list[CompiledCheck]]:
         """Return the rules that consist of several conditions on each row. A row that breaks two is counted once."""
         checks = {check.expectation: check for check in self.compiled if check.is_per_row and check.mostly == 1}
-        others = {one.rule for one in self.expectations if one not in checks}
+        other_rules = {expectation.rule for expectation in self.expectations if expectation not in checks}
         rules: dict[str, list[CompiledCheck]] = {}
-        for one, check in checks.items():
-            rules.setdefault(one.rule, []).append(check)
-        return {rule: members for rule, members in rules.items() if len(members) > 1 and rule not in others}
+        for expectation, check in checks.items():
+            rules.setdefault(expectation.rule, []).append(check)
+        return {rule: members for rule, members in rules.items() if len(members) > 1 and rule not in other_rules}
 
     def sample_columns(self, check: CompiledCheck) -> list[Column]:
         """Return the columns of a check's sample rows: the first ones, and those that identify and explain a row."""
-        needed = {*self.dataset.key, self.dataset.subject, *check.expectation.columns}
-        return [one for index, one in enumerate(self.columns) if index < SAMPLE_COLUMNS_MAX or one.name in needed]
+        needed_names = {*self.dataset.key, self.dataset.subject, *check.expectation.columns}
+        return [
+            column
+            for index, column in enumerate(self.columns)
+            if index < SAMPLE_COLUMNS_MAX or column.name in needed_names
+        ]
 
 
 def plan_checks(
@@ -190,19 +194,21 @@ def plan_checks(
 
     `is_late` means that the rows are the late rows of a unit, so the suite's statistics do not apply to them.
     """
-    own = (one for one in suite.expectations if not (is_late and one.describes_whole_unit))
-    expectations = (*common_expectations(dataset, unit, row_count_before), *own)
+    suite_expectations = (
+        expectation for expectation in suite.expectations if not (is_late and expectation.describes_whole_unit)
+    )
+    expectations = (*common_expectations(dataset, unit, row_count_before), *suite_expectations)
     by_name = {column.name: column for column in columns}
     compiled, in_gx, missing = [], [], {}
-    for one in expectations:
-        if absent := missing_columns(one, by_name):
-            missing[one] = absent
-        elif (check := compile_expectation(one, by_name, dataset.key)) and accepts(check):
+    for expectation in expectations:
+        if absent_columns := missing_columns(expectation, by_name):
+            missing[expectation] = absent_columns
+        elif (check := compile_expectation(expectation, by_name, dataset.key)) and accepts(check):
             compiled.append(check)
         else:
-            in_gx.append(one)
-    found = (tuple(columns), expectations, tuple(compiled), tuple(in_gx), missing)
-    return UnitChecks(dataset, suite, unit, row_count_before, *found)
+            in_gx.append(expectation)
+    fields = (tuple(columns), expectations, tuple(compiled), tuple(in_gx), missing)
+    return UnitChecks(dataset, suite, unit, row_count_before, *fields)
 
 
 def missing_columns(expectation: Expectation, columns: Mapping[str, Column]) -> list[str]:
@@ -219,7 +225,7 @@ class _NotCompiled(Exception):
     """The expectation is left to Great Expectations, which also reports it if it is invalid."""
 
 
-def _require(condition: object) -> None:
+def _require_compilable(condition: object) -> None:
     if not condition:
         raise _NotCompiled
 
@@ -228,115 +234,121 @@ def compile_expectation(
     expectation: Expectation, columns: Mapping[str, Column], key: Sequence[str] = ()
 ) -> CompiledCheck | None:
     """Return the check that equals an expectation on these columns, or None if there is none."""
-    if expectation.type not in COMPILED:
+    if expectation.type not in COMPILED_TYPES:
         return None
-    operation, implied = COMPILED[expectation.type]
+    operation, implied_fields = COMPILED_TYPES[expectation.type]
     # Each step takes the arguments that it understands. Any that is left, such as a row condition, prevents compiling.
-    given = {name: value for name, value in expectation.kwargs.items() if value is not None}
-    given.pop("condition_parser", None)
+    kwargs = {name: value for name, value in expectation.kwargs.items() if value is not None}
+    kwargs.pop("condition_parser", None)
     try:
         if operation is CheckOperation.EXISTS:
-            _require(given.keys() == {"column"} and expectation.columns)
+            _require_compilable(kwargs.keys() == {"column"} and expectation.columns)
             return CompiledCheck(expectation, operation, tuple(columns[n] for n in expectation.columns if n in columns))
-        used = _take_columns(expectation.type, operation, given, columns)
-        fields = _take_arguments(expectation.type, operation, given, used, key)
+        used_columns = _take_columns(expectation.type, operation, kwargs, columns)
+        fields = _take_arguments(expectation.type, operation, kwargs, used_columns, key)
         if operation not in (*AGGREGATES, CheckOperation.ROW_COUNT):
-            fields["mostly"] = given.pop("mostly", 1)
-            _require(type(fields["mostly"]) in (int, float) and 0 <= fields["mostly"] <= 1)
-        _require(not given)
+            fields["mostly"] = kwargs.pop("mostly", 1)
+            _require_compilable(type(fields["mostly"]) in (int, float) and 0 <= fields["mostly"] <= 1)
+        _require_compilable(not kwargs)
     except _NotCompiled:
         return None
-    return CompiledCheck(expectation, operation, used, **implied, **fields)
+    return CompiledCheck(expectation, operation, used_columns, **implied_fields, **fields)
 
 
 def _take_columns(
-    name: str, operation: CheckOperation, given: dict[str, Any], columns: Mapping[str, Column]
+    name: str, operation: CheckOperation, kwargs: dict[str, Any], columns: Mapping[str, Column]
 ) -> tuple[Column, ...]:
     if name == "expect_compound_columns_to_be_unique":
-        names = given.pop("column_list", None)
-        _require(isinstance(names, list) and len(names) > 1)
+        names = kwargs.pop("column_list", None)
+        _require_compilable(isinstance(names, list) and len(names) > 1)
     else:
         keys = {CheckOperation.PAIR: ("column_A", "column_B"), CheckOperation.ROW_COUNT: ()}.get(operation, ("column",))
-        names = [given.pop(key, None) for key in keys]
-    _require(all(isinstance(one, str) and one in columns for one in names) and len(set(names)) == len(names))
-    return tuple(columns[one] for one in names)
+        names = [kwargs.pop(key, None) for key in keys]
+    _require_compilable(
+        all(isinstance(column, str) and column in columns for column in names) and len(set(names)) == len(names)
+    )
+    return tuple(columns[column] for column in names)
 
 
 def _take_arguments(
-    name: str, operation: CheckOperation, given: dict[str, Any], used: Sequence[Column], key: Sequence[str]
+    name: str, operation: CheckOperation, kwargs: dict[str, Any], columns: Sequence[Column], key: Sequence[str]
 ) -> dict[str, Any]:
     """Return the fields of `CompiledCheck` that follow from the arguments."""
     if operation in (CheckOperation.LENGTH, CheckOperation.ROW_COUNT):
-        _require(all(column.kind is Kind.TEXT for column in used))
+        _require_compilable(all(column.kind is Kind.TEXT for column in columns))
         if name.endswith("_equal"):
-            value = _count(given.pop("value", None))
+            value = _parse_count(kwargs.pop("value", None))
             return {"bounds": ((">=", value), ("<=", value))}
-        return {"bounds": _take_bounds(given, _count)}
-    if operation is CheckOperation.BETWEEN and used[0].kind in TIMES:
-        _require(len({_form_of_time(given[one]) for one in ("min_value", "max_value") if one in given}) == 1)
-        return {"bounds": _take_bounds(given, _time)}
+        return {"bounds": _take_bounds(kwargs, _parse_count)}
+    if operation is CheckOperation.BETWEEN and columns[0].kind in TIMES:
+        _require_compilable(
+            len({_form_of_time(kwargs[bound]) for bound in ("min_value", "max_value") if bound in kwargs}) == 1
+        )
+        return {"bounds": _take_bounds(kwargs, _parse_time)}
     if operation is CheckOperation.BETWEEN or operation in AGGREGATES:
-        _require(is_number(used[0]))
-        bounds = _take_bounds(given, _number)
-        _require(all(value != (math.inf if ">" in sign else -math.inf) for sign, value in bounds))
+        _require_compilable(is_number(columns[0]))
+        bounds = _take_bounds(kwargs, _parse_number)
+        _require_compilable(all(value != (math.inf if ">" in sign else -math.inf) for sign, value in bounds))
         return {"bounds": bounds}
     if operation is CheckOperation.IN_SET:
-        return {"operand": _values(given.pop("value_set", None), used[0])}
+        return {"operand": _parse_value_set(kwargs.pop("value_set", None), columns[0])}
     if operation in (CheckOperation.REGEX, CheckOperation.LIKE):
-        pattern = given.pop("regex" if operation is CheckOperation.REGEX else "like_pattern", None)
-        _require(used[0].kind is Kind.TEXT and isinstance(pattern, str))
-        _require(operation is CheckOperation.REGEX or not pattern.endswith("\\"))
+        pattern = kwargs.pop("regex" if operation is CheckOperation.REGEX else "like_pattern", None)
+        _require_compilable(columns[0].kind is Kind.TEXT and isinstance(pattern, str))
+        _require_compilable(operation is CheckOperation.REGEX or not pattern.endswith("\\"))
         return {"operand": pattern}
     if operation is CheckOperation.PAIR:
         is_equality = name.endswith("_equal")
-        is_ordered = all(map(is_number, used)) or all(column.kind in TIMES for column in used)
-        is_alike = used[0].kind is used[1].kind and used[0].kind in (Kind.TEXT, Kind.BOOL)
-        _require(is_ordered or (is_equality and is_alike))
-        sign = "=" if is_equality else ">=" if _take_flag(given, "or_equal") else ">"
-        return {"operand": sign, "missing": _take_missing(given, _PAIR_MISSING)}
+        is_ordered = all(map(is_number, columns)) or all(column.kind in TIMES for column in columns)
+        is_alike = columns[0].kind is columns[1].kind and columns[0].kind in (Kind.TEXT, Kind.BOOL)
+        _require_compilable(is_ordered or (is_equality and is_alike))
+        sign = "=" if is_equality else ">=" if _take_flag(kwargs, "or_equal") else ">"
+        return {"operand": sign, "missing": _take_null_handling(kwargs, _PAIR_MISSING)}
     if operation is CheckOperation.UNIQUE:
         # Some of the types that are stored as text, such as json, have no equality.
-        _require(all(one.kind is not Kind.EXACT_TEXT or is_number(one) or one.name in key for one in used))
-        return {"missing": _take_missing(given, _LIST_MISSING) if len(used) > 1 else NullHandling.ANY}
+        _require_compilable(
+            all(column.kind is not Kind.EXACT_TEXT or is_number(column) or column.name in key for column in columns)
+        )
+        return {"missing": _take_null_handling(kwargs, _LIST_MISSING) if len(columns) > 1 else NullHandling.ANY}
     return {"missing": NullHandling.NONE}
 
 
-def _take_bounds(given: dict[str, Any], convert: Callable[[object], Any]) -> Bounds:
+def _take_bounds(kwargs: dict[str, Any], convert: Callable[[object], Any]) -> Bounds:
     bounds = []
     for end, sign in (("min", ">"), ("max", "<")):
-        is_strict = _take_flag(given, f"strict_{end}")
-        if f"{end}_value" in given:
-            bounds.append((sign if is_strict else f"{sign}=", convert(given.pop(f"{end}_value"))))
-    _require(bounds and bounds[0][1] <= bounds[-1][1])
+        is_strict = _take_flag(kwargs, f"strict_{end}")
+        if f"{end}_value" in kwargs:
+            bounds.append((sign if is_strict else f"{sign}=", convert(kwargs.pop(f"{end}_value"))))
+    _require_compilable(bounds and bounds[0][1] <= bounds[-1][1])
     return tuple(bounds)
 
 
-def _take_flag(given: dict[str, Any], name: str) -> bool:
-    flag = given.pop(name, False)
-    _require(isinstance(flag, bool))
+def _take_flag(kwargs: dict[str, Any], name: str) -> bool:
+    flag = kwargs.pop(name, False)
+    _require_compilable(isinstance(flag, bool))
     return bool(flag)
 
 
-def _take_missing(given: dict[str, Any], choices: Mapping[str, NullHandling]) -> NullHandling:
-    choice = given.pop("ignore_row_if", next(iter(choices)))
-    _require(isinstance(choice, str) and choice in choices)
+def _take_null_handling(kwargs: dict[str, Any], choices: Mapping[str, NullHandling]) -> NullHandling:
+    choice = kwargs.pop("ignore_row_if", next(iter(choices)))
+    _require_compilable(isinstance(choice, str) and choice in choices)
     return choices[choice]
 
 
-def _count(value: object) -> int:
-    number = _number(value)
-    _require(not isinstance(value, str) and number.is_integer() and abs(number) < 2**53)
+def _parse_count(value: object) -> int:
+    number = _parse_number(value)
+    _require_compilable(not isinstance(value, str) and number.is_integer() and abs(number) < 2**53)
     return int(number)
 
 
-def _number(value: Any) -> float:
+def _parse_number(value: Any) -> float:
     """Read a bound as Great Expectations does: as a double, also from a string such as "Infinity"."""
-    _require(type(value) in (int, float, str))
+    _require_compilable(type(value) in (int, float, str))
     try:
         number = float(value)
     except (ValueError, OverflowError):
         raise _NotCompiled from None
-    _require(not math.isnan(number))
+    _require_compilable(not math.isnan(number))
     return number
 
 
@@ -348,7 +360,7 @@ def _form_of_time(value: object) -> tuple[bool, bool]:
     return bool(match[1]), bool(match[4])
 
 
-def _time(value: object) -> datetime:
+def _parse_time(value: object) -> datetime:
     try:
         at = datetime.fromisoformat(str(value))
         return at.astimezone(UTC) if at.tzinfo else at.replace(tzinfo=UTC)
@@ -356,16 +368,16 @@ def _time(value: object) -> datetime:
         raise _NotCompiled from None
 
 
-def _values(given: Any, column: Column) -> tuple[Any, ...]:
+def _parse_value_set(value_set: Any, column: Column) -> tuple[Any, ...]:
     """Read a value set. A null in it has no effect, because NULLs are missing rather than unexpected."""
-    _require(isinstance(given, list))
-    values = [value for value in given if value is not None]
+    _require_compilable(isinstance(value_set, list))
+    values = [value for value in value_set if value is not None]
     types = {type(value) for value in values}
     if is_number(column):
-        _require(values and types <= {int, float} and all(abs(value) < 1e30 for value in values))
+        _require_compilable(values and types <= {int, float} and all(abs(value) < 1e30 for value in values))
         return tuple(map(decimal_of, values))
     is_text = column.kind is Kind.TEXT or _PADDED_OR_CASELESS.fullmatch(column.pg_type)
-    _require((is_text and types == {str}) or (column.kind is Kind.BOOL and types == {bool}))
+    _require_compilable((is_text and types == {str}) or (column.kind is Kind.BOOL and types == {bool}))
     return tuple(values)
 
 
@@ -396,7 +408,9 @@ def integer_range(bounds: Iterable[tuple[str, Any]], scale: int = 0) -> tuple[in
 def unsigned_columns(suite: Suite, columns: Iterable[Column]) -> frozenset[str]:
     """Return the columns that have no negative value in a unit that passed this suite."""
     numbers = {column.name: column for column in columns if is_number(column)}
-    checks = (compile_expectation(one, numbers) for one in suite.expectations if one.is_critical)
+    checks = (
+        compile_expectation(expectation, numbers) for expectation in suite.expectations if expectation.is_critical
+    )
     return frozenset(
         check.columns[0].name
         for check in checks
@@ -408,7 +422,7 @@ def unsigned_columns(suite: Suite, columns: Iterable[Column]) -> frozenset[str]:
 # --- results ----------------------------------------------------------------------------------------------------
 
 
-def result_of(check: CompiledCheck, row_count: int, counts: CheckCounts) -> tuple[bool, dict[str, Any]]:
+def compute_result(check: CompiledCheck, row_count: int, counts: CheckCounts) -> tuple[bool, dict[str, Any]]:
     """Return `success` and `result` as Great Expectations computes them from these counts, without sample rows."""
     if check.operation is CheckOperation.EXISTS:
         return bool(check.columns), {}
@@ -416,9 +430,9 @@ def result_of(check: CompiledCheck, row_count: int, counts: CheckCounts) -> tupl
         value = row_count if check.operation is CheckOperation.ROW_COUNT else counts.observed
         if value is None or math.isnan(value):
             return False, {"observed_value": None}
-        return all(_HOLDS[sign](value, bound) for sign, bound in check.bounds), {"observed_value": value}
-    unexpected, considered = counts.unexpected, row_count - counts.missing
-    percent = _percent(unexpected, considered)
+        return all(_COMPARISONS[sign](value, bound) for sign, bound in check.bounds), {"observed_value": value}
+    unexpected, nonmissing_count = counts.unexpected, row_count - counts.missing
+    percent = _percent(unexpected, nonmissing_count)
     result = {"element_count": row_count, "unexpected_count": unexpected, "unexpected_percent": percent}
     if check.operation is not CheckOperation.NULL:
         result |= {
@@ -427,7 +441,7 @@ def result_of(check: CompiledCheck, row_count: int, counts: CheckCounts) -> tupl
             "unexpected_percent_total": _percent(unexpected, row_count),
             "unexpected_percent_nonmissing": percent,
         }
-    success = not considered or (considered - unexpected) / considered >= check.mostly
+    success = not nonmissing_count or (nonmissing_count - unexpected) / nonmissing_count >= check.mostly
     return success, {**result, "partial_unexpected_list": []}
 
 

@@ -8,19 +8,19 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from tiering.lifecycle.checkpoints.gx import Json, version
+from tiering.lifecycle.checkpoints.gx import Json, gx_version
 from tiering.lifecycle.checkpoints.plan import (
     CheckCounts,
     CheckOperation,
     CompiledCheck,
     UnitChecks,
+    compute_result,
     is_number,
-    result_of,
 )
 from tiering.lifecycle.integrity.validation_results import observes_no_value
 from tiering.model import Column
 from tiering.model.text import plural
-from tiering.policy.suites import ROW_COUNT, WARN_BELOW, Expectation, is_comparable, row_count_floor
+from tiering.policy.suites import ROW_COUNT, WARN_BELOW, Expectation, is_row_count_comparable, row_count_floor
 
 SAMPLES_MAX = 5
 SAMPLE_VALUE_MAX = 200
@@ -95,108 +95,125 @@ class UnitMeasurements:
     from_gx: list[Json] = field(default_factory=list)
 
 
-def build_report(checks: UnitChecks, measured: UnitMeasurements, stage: str, began: float) -> CheckpointReport:
-    """Build the report of a unit. `began` is the `perf_counter` at which its evaluation started."""
-    results = dict(zip(checks.in_gx, measured.from_gx, strict=True))
-    for one, missing in checks.missing.items():
-        results[one] = _result(one, False, {}, f"column missing: {', '.join(missing)}")
+def build_report(checks: UnitChecks, measurements: UnitMeasurements, stage: str, started_at: float) -> CheckpointReport:
+    """Build the report of a unit. `started_at` is the `perf_counter` at which its evaluation started."""
+    results = dict(zip(checks.in_gx, measurements.from_gx, strict=True))
+    for expectation, missing in checks.missing.items():
+        results[expectation] = _build_result(expectation, False, {}, f"column missing: {', '.join(missing)}")
     samples: dict[Expectation, list[dict[str, str | None]]] = {}
-    for check, counts in measured.counts.items():
-        success, result = result_of(check, measured.row_count, counts)
+    for check, counts in measurements.counts.items():
+        success, result = compute_result(check, measurements.row_count, counts)
         if not success and counts.samples:
             samples[check.expectation] = counts.samples
             result |= _sample_lists(check, counts.samples, checks)
-        results[check.expectation] = _result(check.expectation, success, result)
+        results[check.expectation] = _build_result(check.expectation, success, result)
     rules: dict[str, list[Expectation]] = {}
-    for one in checks.expectations:
-        rules.setdefault(one.rule, []).append(one)
-    failures, warnings, metrics = [], _row_count_warnings(checks, measured.row_count), {}
+    for expectation in checks.expectations:
+        rules.setdefault(expectation.rule, []).append(expectation)
+    failures, warnings, metrics = [], _row_count_warnings(checks, measurements.row_count), {}
     for rule, members in rules.items():
-        failed = [one for one in members if not results[one]["success"]]
-        counted = [results[one]["result"].get("unexpected_count") for one in failed or members]
-        metrics[rule] = measured.violations.get(rule, None if None in counted else sum(counted))
+        failed = [expectation for expectation in members if not results[expectation]["success"]]
+        unexpected_counts = [
+            results[expectation]["result"].get("unexpected_count") for expectation in failed or members
+        ]
+        metrics[rule] = measurements.violations.get(rule, None if None in unexpected_counts else sum(unexpected_counts))
         if failed:
-            rows = [row for one in failed for row in samples.get(one) or _rows_of(results[one])]
-            observed = _observed([results[one] for one in failed], metrics[rule], rule in checks.rules_missing)
-            if checks.dataset.subject and _may_quote([results[one] for one in failed if one not in checks.missing]):
+            rows = [
+                row
+                for expectation in failed
+                for row in samples.get(expectation) or _sample_rows_of(results[expectation])
+            ]
+            observed = _describe_observed(
+                [results[expectation] for expectation in failed], metrics[rule], rule in checks.rules_missing
+            )
+            if checks.dataset.subject and _may_quote_row_values(
+                [results[expectation] for expectation in failed if expectation not in checks.missing]
+            ):
                 observed = "see its validation result"  # a message goes to the audit trail, which cannot be erased
             texts = tuple(dict.fromkeys(map(_row_text, rows)))[:SAMPLES_MAX]
             failure = RuleFailure(rule, observed, failed[0].description, texts)
             failures += [failure] if failed[0].is_critical else []
             warnings += [] if failed[0].is_critical else [str(failure)]
-    validation = _validation(checks, [results[one] for one in checks.expectations])
+    validation = _build_validation(checks, [results[expectation] for expectation in checks.expectations])
     return CheckpointReport(
         subject=str(checks.unit),
         stage=stage,
         expectations=len(checks.expectations),
         failures=tuple(failures),
-        metrics=tuple((metrics | {ROW_COUNT: measured.row_count}).items()),
-        seconds=time.perf_counter() - began,
+        metrics=tuple((metrics | {ROW_COUNT: measurements.row_count}).items()),
+        seconds=time.perf_counter() - started_at,
         warnings=tuple(warnings),
         validation=validation,
     )
 
 
 def _row_count_warnings(checks: UnitChecks, row_count: int) -> list[str]:
-    unit, before = checks.unit, checks.row_count_before
-    if not is_comparable(unit, before) or row_count >= row_count_floor(unit, before, WARN_BELOW):
+    unit, previous_count = checks.unit, checks.row_count_before
+    if not is_row_count_comparable(unit, previous_count) or row_count >= row_count_floor(
+        unit, previous_count, WARN_BELOW
+    ):
         return []
-    return [f"the row count, {row_count:,}, is less than half of the previous unit's {before:,}"]
+    return [f"the row count, {row_count:,}, is less than half of the previous unit's {previous_count:,}"]
 
 
-def error_of(result: Json) -> str:
+def exception_message(result: Json) -> str:
     """Return the message of the exception that an expectation raised, or an empty string."""
     return str(result["exception_info"].get("exception_message") or "")
 
 
-def _observed(failed: Sequence[Json], violations: int | None, lacks_columns: bool) -> str:
-    if error := next(filter(None, map(error_of, failed)), ""):
+def _describe_observed(results: Sequence[Json], violations: int | None, lacks_columns: bool) -> str:
+    if error := next(filter(None, map(exception_message, results)), ""):
         return error if lacks_columns else f"the expectation itself failed: {error}"
     if violations is not None:
         return plural(violations, "violation")
-    value = failed[0]["result"].get("observed_value", "not met")
+    value = results[0]["result"].get("observed_value", "not met")
     if isinstance(value, int | float):
         return f"{value:,}"
     return "no value" if value is None else str(value)[:SAMPLE_TEXT_MAX]
 
 
-def _may_quote(failed: Sequence[Json]) -> bool:
+def _may_quote_row_values(results: Sequence[Json]) -> bool:
     """Return whether the summary of these results could contain a value from the rows."""
-    is_counted = all(one["result"].get("unexpected_count") is not None for one in failed)
-    return any(map(error_of, failed)) or not (is_counted or all(map(observes_no_value, failed)))
+    is_counted = all(result["result"].get("unexpected_count") is not None for result in results)
+    return any(map(exception_message, results)) or not (is_counted or all(map(observes_no_value, results)))
 
 
-def _rows_of(result: Json) -> list[Mapping[str, object]]:
-    found = result["result"]
-    rows = found.get("unexpected_rows") or found.get("partial_unexpected_index_list") or ()
+def _sample_rows_of(result: Json) -> list[Mapping[str, object]]:
+    outcome = result["result"]
+    rows = outcome.get("unexpected_rows") or outcome.get("partial_unexpected_index_list") or ()
     return [row for row in rows if isinstance(row, dict)]
 
 
 def _row_text(row: Mapping[str, object]) -> str:
-    return ", ".join(f"{name}={'NULL' if one is None else str(one)[:SAMPLE_TEXT_MAX]}" for name, one in row.items())
+    return ", ".join(
+        f"{name}={'NULL' if value is None else str(value)[:SAMPLE_TEXT_MAX]}" for name, value in row.items()
+    )
 
 
 def _sample_lists(check: CompiledCheck, samples: Sequence[Mapping[str, str | None]], checks: UnitChecks) -> Json:
     """Arrange sample rows as Great Expectations does: the values, the values with their keys, and the rows."""
     columns = checks.sample_columns(check)
-    rows = [{column.name: _typed(sample[column.name], column) for column in columns} for sample in samples]
-    tested, key = [column.name for column in check.columns], [name for name in checks.dataset.key if name in rows[0]]
+    rows = [{column.name: _parse_sample_value(sample[column.name], column) for column in columns} for sample in samples]
+    tested_columns, key = (
+        [column.name for column in check.columns],
+        [name for name in checks.dataset.key if name in rows[0]],
+    )
     values: list[object]
-    if len(tested) == 1:
-        values = [row[tested[0]] for row in rows]
+    if len(tested_columns) == 1:
+        values = [row[tested_columns[0]] for row in rows]
     elif check.operation is CheckOperation.UNIQUE:
-        values = [{name: row[name] for name in tested} for row in rows]
+        values = [{name: row[name] for name in tested_columns} for row in rows]
     else:
-        values = [[row[name] for name in tested] for row in rows]
+        values = [[row[name] for name in tested_columns] for row in rows]
     return {
         "partial_unexpected_list": values,
         "unexpected_index_column_names": key,
-        "partial_unexpected_index_list": [{name: row[name] for name in (*key, *tested)} for row in rows],
+        "partial_unexpected_index_list": [{name: row[name] for name in (*key, *tested_columns)} for row in rows],
         "unexpected_rows": rows,
     }
 
 
-def _typed(text: str | None, column: Column) -> object:
+def _parse_sample_value(text: str | None, column: Column) -> object:
     if text is None or not is_number(column):
         return text
     if text.lower() == "nan":  # as Great Expectations writes it
@@ -204,39 +221,39 @@ def _typed(text: str | None, column: Column) -> object:
     return int(text) if text.lstrip("-").isdigit() else float(text)
 
 
-def _result(expectation: Expectation, success: bool, result: Json, error: str | None = None) -> Json:
+def _build_result(expectation: Expectation, success: bool, result: Json, error: str | None = None) -> Json:
     """Build the JSON of an ExpectationValidationResult. Importing that class takes longer than most moves."""
     info = {"raised_exception": error is not None, "exception_message": error, "exception_traceback": None}
     config = expectation.to_json()
     return {"success": success, "expectation_config": config, "result": result, "meta": {}, "exception_info": info}
 
 
-def _validation(checks: UnitChecks, results: Sequence[Json]) -> Json:
+def _build_validation(checks: UnitChecks, results: Sequence[Json]) -> Json:
     """Build the JSON of the suite's result. As in Great Expectations, `success` disregards severities."""
-    met = sum(result["success"] for result in results)
+    success_count = sum(result["success"] for result in results)
     statistics = {
         "evaluated_expectations": len(results),
-        "successful_expectations": met,
-        "unsuccessful_expectations": len(results) - met,
-        "success_percent": met / len(results) * 100,
+        "successful_expectations": success_count,
+        "unsuccessful_expectations": len(results) - success_count,
+        "success_percent": success_count / len(results) * 100,
     }
     return {
-        "success": met == len(results),
-        "results": _storable(list(results)),
+        "success": success_count == len(results),
+        "results": _sanitize_json(list(results)),
         "suite_name": checks.suite.name,
         "suite_parameters": {},
         "statistics": statistics,
-        "meta": {"great_expectations_version": version()},
+        "meta": {"great_expectations_version": gx_version()},
         "id": None,
     }
 
 
-def _storable(value: Any) -> Any:
+def _sanitize_json(value: Any) -> Any:
     """Replace what JSON or PostgreSQL cannot hold: NaN and the infinities by their names, and NUL by U+FFFD."""
     if isinstance(value, dict):
-        return {name: _storable(item) for name, item in value.items()}
+        return {name: _sanitize_json(item) for name, item in value.items()}
     if isinstance(value, list):
-        return [_storable(item) for item in value]
+        return [_sanitize_json(item) for item in value]
     if isinstance(value, float) and not math.isfinite(value):
         return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
     return value.replace("\x00", "\ufffd") if isinstance(value, str) else value

@@ -12,21 +12,21 @@ from psycopg2 import sql
 from tiering import errors
 from tiering.lifecycle.checkpoints import in_gx
 from tiering.lifecycle.checkpoints.in_arrow import can_evaluate
-from tiering.lifecycle.checkpoints.plan import COMPILED, compile_expectation, missing_columns
-from tiering.lifecycle.checkpoints.report import error_of
+from tiering.lifecycle.checkpoints.plan import COMPILED_TYPES, compile_expectation, missing_columns
+from tiering.lifecycle.checkpoints.report import exception_message
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.policy.lint import LintFinding, PolicyFile
 from tiering.policy.suites import Expectation, Suite
 from tiering.stores.arrow.types import batch_type
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
-from tiering.stores.postgres.connection import Postgres, execute, mapped, typed_literal
-from tiering.suite_files import bad_suite, describe_missing, load_suite, remedy_for, suite_path
+from tiering.stores.postgres.connection import Postgres, execute, map_errors, typed_literal
+from tiering.suite_files import bad_suite_finding, describe_missing_columns, load_suite, suite_path, suite_remedy
 
 PROBLEMS_SHOWN = 5
 RETRY_SECONDS = 30
 """After this time an unchanged suite is tried again: a table that its query needs may have been created."""
 
-_TRIED = (*COMPILED, "unexpected_rows_expectation")
+_TRIAL_TYPES = (*COMPILED_TYPES, "unexpected_rows_expectation")
 """The types that raise an error on a trial unit only if they would on every unit."""
 _TRIAL_VALUES = {Kind.TEXT: "", Kind.EXACT_TEXT: "", Kind.BOOL: False, Kind.UUID: bytes(16)}
 
@@ -38,24 +38,26 @@ def field_columns(dataset: Dataset) -> tuple[Column, ...]:
 
 def lint_suites(policy: PolicyFile) -> Iterator[LintFinding]:
     """Report what is wrong with the user's own suites, as far as that shows without the columns of a table."""
-    for dataset in (one for one in policy.policies.datasets if one.suite_file and one.form is not Form.FILES):
+    for dataset in (
+        dataset for dataset in policy.policies.datasets if dataset.suite_file and dataset.form is not Form.FILES
+    ):
         with suppress(errors.PolicyError):  # `lint_suite_files` reports an unreadable file
             suite = load_suite(dataset)
             if dataset.form is Form.DOCUMENTS:
                 problems = find_problems(dataset, suite, field_columns(dataset), None)
             else:
-                problems = _invalid(suite.expectations, dataset.form)
-            yield from (bad_suite(dataset, problem) for problem in problems)
+                problems = _find_invalid_expectations(suite.expectations, dataset.form)
+            yield from (bad_suite_finding(dataset, problem) for problem in problems)
 
 
 def find_table_problems(dataset: Dataset, columns: tuple[Column, ...], server: Postgres) -> list[str]:
     """Describe the problems of a table's suite that `lint_suites` does not find. Raises PolicyError as `load_suite`."""
     suite = load_suite(dataset)
-    linted = _invalid(suite.expectations, dataset.form) if dataset.suite_file else ()
-    return [problem for problem in find_problems(dataset, suite, columns, server) if problem not in linted]
+    lint_problems = _find_invalid_expectations(suite.expectations, dataset.form) if dataset.suite_file else ()
+    return [problem for problem in find_problems(dataset, suite, columns, server) if problem not in lint_problems]
 
 
-def require_runnable(dataset: Dataset, columns: Sequence[Column], server: Postgres) -> None:
+def require_runnable_suite(dataset: Dataset, columns: Sequence[Column], server: Postgres) -> None:
     """Refuse a suite that would fail every unit with these columns. `server` has the rows of a table.
 
     Raises:
@@ -65,11 +67,11 @@ def require_runnable(dataset: Dataset, columns: Sequence[Column], server: Postgr
     if problems := find_problems(dataset, load_suite(dataset), columns, server):
         cause = "; ".join(problems[:PROBLEMS_SHOWN]) + ("; …" if len(problems) > PROBLEMS_SHOWN else "")
         raise errors.PolicyError(
-            f"check the suite of {dataset.name}", str(suite_path(dataset)), cause, remedy_for(dataset)
+            f"check the suite of {dataset.name}", str(suite_path(dataset)), cause, suite_remedy(dataset)
         )
 
 
-_found: dict[tuple[Dataset, tuple[Column, ...]], tuple[Suite, tuple[str, ...], float]] = {}
+_problem_cache: dict[tuple[Dataset, tuple[Column, ...]], tuple[Suite, tuple[str, ...], float]] = {}
 """The last result of `find_problems`, and its time. A trial in Great Expectations costs more than a small move."""
 
 
@@ -77,74 +79,89 @@ def find_problems(
     dataset: Dataset, suite: Suite, columns: tuple[Column, ...], server: Postgres | None
 ) -> tuple[str, ...]:
     """Describe the expectations that cannot run on these columns. A table needs a `server` to try them on."""
-    tried, problems, at = _found.get((dataset, columns), (None, (), 0.0))
-    if tried is not suite or (problems and time.monotonic() - at > RETRY_SECONDS):
+    cached_suite, problems, cached_at = _problem_cache.get((dataset, columns), (None, (), 0.0))
+    if cached_suite is not suite or (problems and time.monotonic() - cached_at > RETRY_SECONDS):
         problems = tuple(dict.fromkeys(_find_problems(dataset, suite, columns, server)))
-        _found[dataset, columns] = suite, problems, time.monotonic()
+        _problem_cache[dataset, columns] = suite, problems, time.monotonic()
     return problems
 
 
 def _find_problems(dataset: Dataset, suite: Suite, columns: Sequence[Column], server: Postgres | None) -> list[str]:
     by_name = {column.name: column for column in columns}
     problems: list[str] = []
-    others = []
-    for one in suite.expectations:
-        absent = missing_columns(one, by_name)
-        problems += describe_missing(dataset, absent, list(by_name))
-        check = compile_expectation(one, by_name, dataset.key)
+    gx_expectations = []
+    for expectation in suite.expectations:
+        absent_columns = missing_columns(expectation, by_name)
+        problems += describe_missing_columns(dataset, absent_columns, list(by_name))
+        check = compile_expectation(expectation, by_name, dataset.key)
         is_compiled = check is not None and (dataset.form is Form.TABLE or can_evaluate(check, ("_id",)))
-        others += [] if absent or is_compiled else [one]
-    problems += _invalid(others, dataset.form)
+        gx_expectations += [] if absent_columns or is_compiled else [expectation]
+    problems += _find_invalid_expectations(gx_expectations, dataset.form)
     if not problems and dataset.form is Form.DOCUMENTS:
-        problems += _try_on_a_document([one for one in others if one.type in _TRIED], columns)
+        problems += _try_on_a_document(
+            [expectation for expectation in gx_expectations if expectation.type in _TRIAL_TYPES], columns
+        )
     elif not problems and server:
         problems += _try_patterns(server, suite.expectations)
-        problems += _try_on_no_rows(server, [one for one in others if one.type in _TRIED], columns)
+        problems += _try_on_no_rows(
+            server, [expectation for expectation in gx_expectations if expectation.type in _TRIAL_TYPES], columns
+        )
     return problems
 
 
-def _invalid(expectations: Sequence[Expectation], form: Form) -> tuple[str, ...]:
+def _find_invalid_expectations(expectations: Sequence[Expectation], form: Form) -> tuple[str, ...]:
     """Describe unknown types and bad arguments. Great Expectations notices reversed bounds only when it runs."""
     if not expectations:
         return ()
-    problems = in_gx.find_problems([one.to_json() for one in expectations], has_sql=form is Form.TABLE)
-    for one in expectations:
-        lowest, highest = one.kwargs.get("min_value"), one.kwargs.get("max_value")
+    problems = in_gx.find_problems([expectation.to_json() for expectation in expectations], has_sql=form is Form.TABLE)
+    for expectation in expectations:
+        lowest, highest = expectation.kwargs.get("min_value"), expectation.kwargs.get("max_value")
         if isinstance(lowest, int | float) and isinstance(highest, int | float) and lowest > highest:
-            problems.append(f"{one.rule}: min_value is greater than max_value")
+            problems.append(f"{expectation.rule}: min_value is greater than max_value")
     return tuple(problems)
 
 
 def _try_patterns(server: Postgres, expectations: Iterable[Expectation]) -> list[str]:
     problems = []
-    for one in expectations:
-        if one.kwargs.get("condition_parser") == "pandas":  # evaluated by Python
+    for expectation in expectations:
+        if expectation.kwargs.get("condition_parser") == "pandas":  # evaluated by Python
             continue
-        for pattern in filter(None, (one.kwargs.get("regex"), *(one.kwargs.get("regex_list") or ()))):
-            with server.transaction("try", one.rule, read_only=True) as connection:
+        for pattern in filter(None, (expectation.kwargs.get("regex"), *(expectation.kwargs.get("regex_list") or ()))):
+            with server.transaction("try", expectation.rule, read_only=True) as connection:
                 try:
-                    with mapped("try", one.rule):
+                    with map_errors("try", expectation.rule):
                         execute(connection, "SELECT '' ~ %s", (str(pattern),))
                 except errors.PermanentError as exc:
-                    problems.append(f"{one.rule}: PostgreSQL rejects the pattern: {exc.cause}")
+                    problems.append(f"{expectation.rule}: PostgreSQL rejects the pattern: {exc.cause}")
     return problems
 
 
 def _try_on_no_rows(server: Postgres, expectations: Sequence[Expectation], columns: Sequence[Column]) -> list[str]:
     if not expectations:
         return []
-    nulls = (sql.SQL("{} AS {}").format(typed_literal(None, one.pg_type), sql.Identifier(one.name)) for one in columns)
+    nulls = (
+        sql.SQL("{} AS {}").format(typed_literal(None, column.pg_type), sql.Identifier(column.name))
+        for column in columns
+    )
     relation = sql.SQL("(SELECT {} LIMIT 0) AS trial").format(sql.SQL(", ").join(nulls))
     with server.transaction("try", "a suite", read_only=True) as connection:
-        results = in_gx.validate_relation(connection, relation, [one.to_json() for one in expectations], ())
-    raised = ((one, error_of(result)) for one, result in zip(expectations, results, strict=True))
-    return [f"{one.rule}: {' '.join(error.split())}" for one, error in raised if error and "by zero" not in error]
+        results = in_gx.validate_relation(
+            connection, relation, [expectation.to_json() for expectation in expectations], ()
+        )
+    messages = (
+        (expectation, exception_message(result)) for expectation, result in zip(expectations, results, strict=True)
+    )
+    return [
+        f"{expectation.rule}: {' '.join(error.split())}"
+        for expectation, error in messages
+        if error and "by zero" not in error
+    ]
 
 
 def _try_on_a_document(expectations: Sequence[Expectation], columns: Sequence[Column]) -> list[str]:
     if not expectations:
         return []
-    validator = in_gx.BatchValidator([one.to_json() for one in expectations], ())
+    validator = in_gx.BatchValidator([expectation.to_json() for expectation in expectations], ())
     validator.add(pa.record_batch({c.name: pa.array([_TRIAL_VALUES.get(c.kind, 0)], batch_type(c)) for c in columns}))
-    raised = zip(expectations, map(error_of, validator.results()), strict=True)
-    return [f"{one.rule}: {' '.join(error.split())}" for one, error in raised if error]
+    messages = zip(expectations, map(exception_message, validator.results()), strict=True)
+    return [f"{expectation.rule}: {' '.join(error.split())}" for expectation, error in messages if error]

@@ -11,14 +11,14 @@ from tiering.lifecycle.integrity import anchors, marks
 from tiering.lifecycle.plan import audit as chain
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Span
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.stores.ledger import audit
 from tiering.stores.opening import Stores
 
 FINDINGS_MAX = 10
 """The most breaks to report: all after the first may be its consequences."""
 
-ANCHOR_KEPT = Span(months=12)
+ANCHOR_LOCK_PERIOD = Span(months=12)
 """The object lock period of an anchor, if the bucket supports object lock."""
 
 
@@ -27,16 +27,16 @@ def anchor_head(stores: Stores, now: datetime) -> chain.ChainAnchor | None:
 
     Also advances the high-water marks. If the bucket is unavailable or the stores diverge, a later run writes it.
     """
-    head = audit.head(stores.warm)
+    head = audit.read_chain_head(stores.warm)
     if head is None:
         return None
     position, digest, clock = head
     anchor = chain.ChainAnchor(position, digest)
     # Without object lock, only the bucket's access policy protects the anchor.
-    until = add(max(now, clock), ANCHOR_KEPT) if stores.objects.is_lockable() else None
-    if mark := marks.advance(stores):
+    locked_until = add_span(max(now, clock), ANCHOR_LOCK_PERIOD) if stores.objects.is_lockable() else None
+    if mark := marks.advance_marks(stores):
         with suppress(errors.AlreadyExists, errors.TransientError):
-            anchors.write(stores.objects, anchor, mark, now, until)
+            anchors.write_anchor(stores.objects, anchor, mark, now, locked_until)
     return anchor
 
 
@@ -46,16 +46,18 @@ def check_chain(stores: Stores, *, went_back: bool = False) -> list[FsckFinding]
     Anchors that a restore explains are no breaks. They are a divergence until a reconciliation accepts them, and a note
     from then on. `went_back` says that the high-water marks show a restore of the ledger.
     """
-    applying = set(anchors.listed(stores.objects))
-    abandoned, acceptances = anchors.abandoned(stores, went_back=went_back), anchors.acceptances(stores.warm)
-    applying.difference_update(abandoned, *(acceptance.anchors for acceptance in acceptances))
-    breaks = chain.breaks((chain.ChainLink(*link) for link in audit.links(stores.warm)), applying)
+    valid_anchors = set(anchors.list_anchors(stores.objects))
+    abandoned, acceptances = anchors.find_abandoned(stores, went_back=went_back), anchors.read_acceptances(stores.warm)
+    valid_anchors.difference_update(abandoned, *(acceptance.anchors for acceptance in acceptances))
+    breaks = chain.find_breaks((chain.ChainLink(*link) for link in audit.read_chain_links(stores.warm)), valid_anchors)
     findings = [
-        FsckFinding(FindingCode.BROKEN_CHAIN, found.subject, found.text) for found in islice(breaks, FINDINGS_MAX)
+        FsckFinding(FindingCode.BROKEN_CHAIN, chain_break.subject, chain_break.text)
+        for chain_break in islice(breaks, FINDINGS_MAX)
     ]
     if abandoned:
         text = f"the lake has an anchor of link {abandoned[-1].position} from a history that a restore abandoned"
         findings.append(FsckFinding(FindingCode.DIVERGED, "audit trail", text))
     return findings + [
-        FsckFinding(FindingCode.RESTORED_CHAIN, f"audit row {a.audit_id}", a.describe(applying)) for a in acceptances
+        FsckFinding(FindingCode.RESTORED_CHAIN, f"audit row {a.audit_id}", a.describe(valid_anchors))
+        for a in acceptances
     ]

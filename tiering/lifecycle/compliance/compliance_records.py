@@ -47,7 +47,9 @@ _INSTALLATION = re.compile(rb'{"installation_id":"([0-9a-f-]+)"')
 
 Record = HoldChange | ErasureRequest | ErasureCertificate | ErasedObjects
 AnyRecord = TypeVar("AnyRecord", HoldChange, ErasureRequest, ErasureCertificate, ErasedObjects)
-_ADAPTERS: dict[str, TypeAdapter[Any]] = {form.KIND: TypeAdapter(form) for form in get_args(Record)}
+_ADAPTERS: dict[str, TypeAdapter[Any]] = {
+    record_type.KIND: TypeAdapter(record_type) for record_type in get_args(Record)
+}
 
 
 @dataclass
@@ -68,76 +70,78 @@ class _RecordLocation:
                 self.listed.setdefault(match[1], []).append(stat.key)
 
     def key_of(self, name: str) -> str:
-        return PREFIX + name + (f".{self.keys.newest()[0].hex()}" if self.keys else "")
+        return PREFIX + name + (f".{self.keys.newest_key()[0].hex()}" if self.keys else "")
 
-    def lacks(self, name: str) -> bool:
+    def lacks_record(self, name: str) -> bool:
         return not self.problem and self.key_of(name) not in self.listed.get(name, ())
 
     def get(self, name: str, key: str) -> bytes:
         body = fetch_bytes(self.objects, key, RECORD_BYTES_MAX)
         body = self.keys.decrypt(body, name) if self.keys else body
-        if _name(name.partition("/")[0], body) != name:
+        if _record_name(name.partition("/")[0], body) != name:
             raise errors.CorruptCopy("read", key, "its content does not match its name")
         return body
 
     def put(self, bodies: Mapping[str, bytes]) -> None:
-        for name in filter(self.lacks, bodies):
+        for name in filter(self.lacks_record, bodies):
             body = self.keys.encrypt(bodies[name], name) if self.keys else bodies[name]
             with suppress(errors.AlreadyExists):
                 self.objects.put_new(self.key_of(name), io.BytesIO(body), len(body), hashlib.sha256(body).hexdigest())
 
 
-def add(stores: Stores, records: Sequence[Record], *, requires_lake: bool = False) -> list[str]:
+def add_records(stores: Stores, records: Sequence[Record], *, requires_lake: bool = False) -> list[str]:
     """Write records to every location, and last to the ledger. Return a sentence for each location that failed.
 
     Raises:
         BadArgument: a record contains text that cannot be stored.
         StoreUnavailable: `requires_lake` is set and the lake bucket cannot be written.
     """
-    bodies = dict(_encode(record, stores.ownership.installation_id()) for record in records)
+    bodies = dict(_encode_record(record, stores.ownership.installation_id()) for record in records)
     if not bodies:
         return []
-    locations, problems = _open(stores)
+    locations, problems = _open_locations(stores)
     if requires_lake:
         locations[0].put(bodies)
-    _on_each(locations[1:] if requires_lake else locations, lambda location: location.put(bodies))
+    _run_on_locations(locations[1:] if requires_lake else locations, lambda location: location.put(bodies))
     compliance.put_records(stores.warm, bodies)
-    return _report(locations, problems)
+    return _report_problems(locations, problems)
 
 
 def synchronize(stores: Stores, kind: str = "") -> list[str]:
     """Copy every record, or those of one kind, to each location that lacks it. Return a sentence for each failure."""
-    locations, problems = _open(stores)
-    _on_each(locations, lambda location: location.scan(kind))
-    known = compliance.record_names(stores.warm, kind)
-    fetched = _fetch_own(stores, locations, known, problems)
-    compliance.put_records(stores.warm, fetched)
-    lacking = [name for name in known | fetched.keys() if any(location.lacks(name) for location in locations)]
-    if lacking:
-        bodies = compliance.record_bodies(stores.warm, kind, lacking)
-        _on_each(locations, lambda location: location.put(bodies))
-    return _report(locations, problems)
+    locations, problems = _open_locations(stores)
+    _run_on_locations(locations, lambda location: location.scan(kind))
+    known_names = compliance.record_names(stores.warm, kind)
+    new_bodies = _fetch_own_records(stores, locations, known_names, problems)
+    compliance.put_records(stores.warm, new_bodies)
+    missing_names = [
+        name for name in known_names | new_bodies.keys() if any(location.lacks_record(name) for location in locations)
+    ]
+    if missing_names:
+        bodies = compliance.record_bodies(stores.warm, kind, missing_names)
+        _run_on_locations(locations, lambda location: location.put(bodies))
+    return _report_problems(locations, problems)
 
 
-def read(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False) -> list[AnyRecord]:
+def read_records(stores: Stores, form: type[AnyRecord], *, is_synchronized: bool = False) -> list[AnyRecord]:
     """Return the records of one kind from all reachable locations. Read-only.
 
     After `synchronize` the ledger has them all, and `is_synchronized` saves the requests to the other locations.
     """
     bodies = compliance.record_bodies(stores.warm, form.KIND)
     if not is_synchronized:
-        locations, problems = _open(stores)
-        _on_each(locations, lambda location: location.scan(form.KIND))
-        bodies |= _fetch_own(stores, locations, bodies.keys(), problems)
-        _report(locations, problems)
-    return _decode(form, bodies)
+        locations, problems = _open_locations(stores)
+        _run_on_locations(locations, lambda location: location.scan(form.KIND))
+        bodies |= _fetch_own_records(stores, locations, bodies.keys(), problems)
+        _report_problems(locations, problems)
+    return _decode_records(form, bodies)
 
 
-def read_backed_up(objects: ObjectStore, keys: Keyring, form: type[AnyRecord]) -> list[AnyRecord]:
+def read_backed_up(objects: ObjectStore, keys: Keyring, record_type: type[AnyRecord]) -> list[AnyRecord]:
     """Return the records of one kind from the backup location alone; raise if it cannot be listed."""
     location = _RecordLocation("the backup location", objects, keys)
-    location.scan(form.KIND)
-    return _decode(form, _fetch([location], (), []))
+    location.scan(record_type.KIND)
+    return _decode_records(record_type, _fetch_records([location], (), []))
 
 
 class BucketRecords:
@@ -153,14 +157,14 @@ class BucketRecords:
         locations, problems = [_RecordLocation("a lake bucket", bucket) for bucket in self._buckets], list[str]()
         for location in locations:
             location.scan(ErasedObjects.KIND)
-        bodies = _fetch(locations, self._names, problems)
-        _report(locations, problems)
+        bodies = _fetch_records(locations, self._names, problems)
+        _report_problems(locations, problems)
         self._names |= bodies.keys()
-        self._records += _decode(ErasedObjects, bodies)
+        self._records += _decode_records(ErasedObjects, bodies)
         return successors_of(self._records)
 
 
-def _open(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
+def _open_locations(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
     """Return the locations, this region's lake bucket first, and a sentence for each that is misconfigured."""
     locations, problems = [_RecordLocation("the lake bucket", stores.objects, store=LAKE)], []
     try:
@@ -176,7 +180,7 @@ def _open(stores: Stores) -> tuple[list[_RecordLocation], list[str]]:
     return locations, problems
 
 
-def _on_each(locations: Sequence[_RecordLocation], action: Callable[[_RecordLocation], None]) -> None:
+def _run_on_locations(locations: Sequence[_RecordLocation], action: Callable[[_RecordLocation], None]) -> None:
     def attempt(location: _RecordLocation) -> None:
         try:
             action(location)
@@ -187,29 +191,31 @@ def _on_each(locations: Sequence[_RecordLocation], action: Callable[[_RecordLoca
         list(pool.map(attempt, locations))
 
 
-def _fetch_own(
-    stores: Stores, locations: Sequence[_RecordLocation], known: Collection[str], problems: list[str]
+def _fetch_own_records(
+    stores: Stores, locations: Sequence[_RecordLocation], known_names: Collection[str], problems: list[str]
 ) -> dict[str, bytes]:
-    """Like `_fetch`, without the records of other installations. An old record has no ID, so its location decides."""
+    """Like `_fetch_records`, without the records of other installations. An old record has no ID, so its location decides."""
     installation_id = stores.ownership.installation_id()
     for location in locations:
-        if location.store and any(name not in known for name in location.listed):
+        if location.store and any(name not in known_names for name in location.listed):
             survey = stores.ownership.survey([location.store])
             if survey.refusal and survey.refusal.kind is RefusalKind.STRANGER:
                 location.listed, location.problem = {}, survey.refusal.cause
-    fetched = _fetch(locations, known, problems)
-    return {name: body for name, body in fetched.items() if not _is_foreign(body, installation_id)}
+    new_bodies = _fetch_records(locations, known_names, problems)
+    return {name: body for name, body in new_bodies.items() if not _is_foreign_record(body, installation_id)}
 
 
-def _is_foreign(body: bytes, installation_id: str) -> bool:
-    found = _INSTALLATION.match(body)
-    return bool(found and installation_id and found[1].decode() != installation_id)
+def _is_foreign_record(body: bytes, installation_id: str) -> bool:
+    match = _INSTALLATION.match(body)
+    return bool(match and installation_id and match[1].decode() != installation_id)
 
 
-def _fetch(locations: Sequence[_RecordLocation], known: Collection[str], problems: list[str]) -> dict[str, bytes]:
-    """Fetch the listed records that are not `known`, each from the first location that has an intact copy."""
+def _fetch_records(
+    locations: Sequence[_RecordLocation], known_names: Collection[str], problems: list[str]
+) -> dict[str, bytes]:
+    """Fetch the listed records that are not `known_names`, each from the first location that has an intact copy."""
 
-    def first_intact(name: str) -> bytes | None:
+    def fetch_intact_copy(name: str) -> bytes | None:
         cause = ""
         for location in locations:
             for key in location.listed.get(name, ()):
@@ -220,12 +226,12 @@ def _fetch(locations: Sequence[_RecordLocation], known: Collection[str], problem
         problems.append(f"The compliance record {name} cannot be read, so it is not applied: {cause}.")
         return None
 
-    names = sorted({name for location in locations for name in location.listed if name not in known})
+    names = sorted({name for location in locations for name in location.listed if name not in known_names})
     with ThreadPoolExecutor(PARALLEL_REQUESTS, "compliance") as pool:
-        return {name: body for name, body in zip(names, pool.map(first_intact, names), strict=True) if body}
+        return {name: body for name, body in zip(names, pool.map(fetch_intact_copy, names), strict=True) if body}
 
 
-def _report(locations: Sequence[_RecordLocation], problems: list[str]) -> list[str]:
+def _report_problems(locations: Sequence[_RecordLocation], problems: list[str]) -> list[str]:
     problems += [
         f"The compliance records in {location.name} are not up to date: {location.problem}."
         for location in locations
@@ -236,11 +242,11 @@ def _report(locations: Sequence[_RecordLocation], problems: list[str]) -> list[s
     return problems
 
 
-def _name(kind: str, body: bytes) -> str:
+def _record_name(kind: str, body: bytes) -> str:
     return f"{kind}/{hashlib.sha256(body).hexdigest()[:32]}"
 
 
-def _encode(record: Record, installation_id: str) -> tuple[str, bytes]:
+def _encode_record(record: Record, installation_id: str) -> tuple[str, bytes]:
     """Return a record's name and content. One that the ledger would reject must never be written: it would stay."""
     hint = "Use UTF-8 text without NUL characters."
     if "\0" in getattr(record, "reason", ""):
@@ -251,14 +257,14 @@ def _encode(record: Record, installation_id: str) -> tuple[str, bytes]:
         raise errors.BadArgument("record", "the reason", "it is not valid Unicode", hint) from exc
     if installation_id:
         body = b'{"installation_id":"%s",%s' % (installation_id.encode(), body[1:])
-    return _name(record.KIND, body), body
+    return _record_name(record.KIND, body), body
 
 
-def _decode(form: type[AnyRecord], bodies: Mapping[str, bytes]) -> list[AnyRecord]:
+def _decode_records(record_type: type[AnyRecord], bodies: Mapping[str, bytes]) -> list[AnyRecord]:
     records = []
     for name in sorted(bodies):
         try:
-            records.append(_ADAPTERS[form.KIND].validate_json(bodies[name]))
+            records.append(_ADAPTERS[record_type.KIND].validate_json(bodies[name]))
         except ValueError:
             log.warning("The compliance record %s is malformed, so it is not applied.", name)
     return records

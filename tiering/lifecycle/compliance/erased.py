@@ -16,43 +16,47 @@ from tiering.stores.ledger.compliance import erasure_certificate, erasure_rows
 from tiering.stores.opening import Stores
 
 
-def registry(stores: Stores, *, is_synchronized: bool = False) -> ErasureRegistry:
+def read_registry(stores: Stores, *, is_synchronized: bool = False) -> ErasureRegistry:
     """Return the registry of erased people. Read-only."""
-    requests = compliance_records.read(stores, ErasureRequest, is_synchronized=is_synchronized)
-    return ErasureRegistry([*requests, *_unrecorded(stores, requests)])
+    requests = compliance_records.read_records(stores, ErasureRequest, is_synchronized=is_synchronized)
+    return ErasureRegistry([*requests, *_find_unrecorded_requests(stores, requests)])
 
 
-def erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dict[str, str | None]:
+def read_erased_objects(stores: Stores, *, is_synchronized: bool = False) -> dict[str, str | None]:
     """Map the key of each lake object that an erasure deleted to its successor; see `ErasedObjects`. Read-only."""
-    return successors_of(compliance_records.read(stores, ErasedObjects, is_synchronized=is_synchronized))
+    return successors_of(compliance_records.read_records(stores, ErasedObjects, is_synchronized=is_synchronized))
 
 
-def synchronize(stores: Stores) -> None:
+def synchronize_records(stores: Stores) -> None:
     """Copy all records to the locations that lack them, and record the erasures that only the ledger knows."""
     compliance_records.synchronize(stores)
     records: list[compliance_records.Record] = []
-    for request in _unrecorded(stores, compliance_records.read(stores, ErasureRequest, is_synchronized=True)):
+    for request in _find_unrecorded_requests(
+        stores, compliance_records.read_records(stores, ErasureRequest, is_synchronized=True)
+    ):
         if certificate := erasure_certificate(stores.warm, request.erasure_id):
-            deleted = [p for p in certificate["places"] if p["store"] == "lake" and p["state"] == "ERASED"]
-            successors = {_key(place["place"]): _key(place["details"].get("new")) for place in deleted}
+            erased_places = [p for p in certificate["places"] if p["store"] == "lake" and p["state"] == "ERASED"]
+            successors = {
+                _object_key(place["place"]): _object_key(place["details"].get("new")) for place in erased_places
+            }
             records.append(ErasedObjects(request.subject_hash, {key: new for key, new in successors.items() if key}))
             records.append(ErasureCertificate(request.subject_hash, request.opened_at, certificate))
         records.append(request)  # last, because it marks the erasure as recorded
-    compliance_records.add(stores, records)
+    compliance_records.add_records(stores, records)
 
 
-def _unrecorded(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
+def _find_unrecorded_requests(stores: Stores, requests: Sequence[ErasureRequest]) -> list[ErasureRequest]:
     """Make the requests of the erasures that an earlier release ran."""
-    recorded = {(request.subject_hash, request.opened_at) for request in requests}
+    recorded_keys = {(request.subject_hash, request.opened_at) for request in requests}
     return [
         ErasureRequest(
             r.erasure_id, r.salt, r.subject_hash, r.reason, r.asked_by, r.opened_at, r.closed_at or r.opened_at
         )
         for r in erasure_rows(stores.warm)
-        if (r.subject_hash, r.opened_at) not in recorded
+        if (r.subject_hash, r.opened_at) not in recorded_keys
     ]
 
 
-def _key(location: str | None) -> str | None:
+def _object_key(location: str | None) -> str | None:
     """Return the key in `s3://bucket/key`, whichever bucket it is. None and the empty string stay as they are."""
     return location and location.split("/", 3)[-1]

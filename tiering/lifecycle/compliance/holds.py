@@ -16,13 +16,13 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.compliance import HoldChange, Subject, holds_in_force
 from tiering.model import Unit
 from tiering.stores.ledger.compliance import HoldRow, hold_rows, server_time
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import LAKE
-from tiering.stores.postgres.connection import lock_name
+from tiering.stores.postgres.connection import take_advisory_lock
 
 
-def place(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
+def place_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
     """Place a hold on one unit or, if `begin` is None, a dataset. Repeating it replaces the reason.
 
     It covers the dataset's parent and children too, because their rows are parts of the same records.
@@ -33,120 +33,133 @@ def place(stores: Stores, dataset: str, begin: datetime | None, reason: str, act
     if not reason.strip():
         raise errors.BadArgument("hold", dataset, "the reason is empty", "Give the case or the order as the reason.")
     stores.ownership.require("place a hold", [LAKE])
-    with _current(stores, actor) as changes:
+    with _lock_current_holds(stores, actor) as changes:
         placed_at = server_time(stores.warm)
-        ends = {name: _placements(changes, (name, begin)) for name in _relatives(stores, dataset)}
-        problems = compliance_records.add(
-            stores, [HoldChange(name, _utc(begin), placed_at, reason, actor, ends[name]) for name in ends]
+        ends = {name: _placement_times(changes, (name, begin)) for name in _family_names(stores, dataset)}
+        problems = compliance_records.add_records(
+            stores, [HoldChange(name, _to_utc(begin), placed_at, reason, actor, ends[name]) for name in ends]
         )
         for name in ends:
             stores.ledger.place_hold(name, begin, reason, actor, placed_at)
-    marks.advance(stores)
+    marks.advance_marks(stores)
     return problems
 
 
-def lift(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
+def lift_hold(stores: Stores, dataset: str, begin: datetime | None, reason: str, actor: str) -> list[str]:
     """Lift a hold; NotFound if there is none. Return a sentence for each location that the record did not reach."""
     stores.ownership.require("lift a hold", [LAKE])
-    with _current(stores, actor) as changes:
-        ends = {name: placed for name in _relatives(stores, dataset) if (placed := _placements(changes, (name, begin)))}
-        problems = compliance_records.add(
-            stores, [HoldChange(name, _utc(begin), None, reason, actor, ends[name]) for name in ends]
+    with _lock_current_holds(stores, actor) as changes:
+        ends = {
+            name: times
+            for name in _family_names(stores, dataset)
+            if (times := _placement_times(changes, (name, begin)))
+        }
+        problems = compliance_records.add_records(
+            stores, [HoldChange(name, _to_utc(begin), None, reason, actor, ends[name]) for name in ends]
         )
         for name in ends or [dataset]:
             stores.ledger.lift_hold(name, begin, reason, actor)
-    marks.advance(stores)
+    marks.advance_marks(stores)
     return problems
 
 
-def _relatives(stores: Stores, name: str) -> list[str]:
+def _family_names(stores: Stores, name: str) -> list[str]:
     dataset = stores.policies.dataset(name)
-    return [one.name for one in stores.policies.datasets if dataset and one.root.name == dataset.root.name] or [name]
+    return [
+        member.name for member in stores.policies.datasets if dataset and member.root.name == dataset.root.name
+    ] or [name]
 
 
-def reapply(stores: Stores, actor: str, *, dry_run: bool = False) -> list[str]:
+def reapply_holds(stores: Stores, actor: str, *, dry_run: bool = False) -> list[str]:
     """Bring the ledger's holds and the records into agreement, and return a sentence for each hold that changed."""
     if dry_run:
-        rows, changes = hold_rows(stores.warm), compliance_records.read(stores, HoldChange)
-        return [_sentence(change) for change in _due(rows, [*changes, *_unrecorded(rows, changes)])]
+        rows, changes = hold_rows(stores.warm), compliance_records.read_records(stores, HoldChange)
+        return [
+            _describe_change(change)
+            for change in _find_pending_changes(rows, [*changes, *_find_unrecorded_holds(rows, changes)])
+        ]
     compliance_records.synchronize(stores, HoldChange.KIND)
-    with _locked(stores):
-        applied = _apply(stores, actor)
-    if applied:
-        marks.advance(stores)
-    return [_sentence(change) for change in applied]
+    with _lock_holds(stores):
+        applied_changes = _apply_records(stores, actor)
+    if applied_changes:
+        marks.advance_marks(stores)
+    return [_describe_change(change) for change in applied_changes]
 
 
 @contextmanager
-def _locked(stores: Stores) -> Iterator[None]:
+def _lock_holds(stores: Stores) -> Iterator[None]:
     with stores.warm.transaction("change", "holds") as connection:
-        lock_name(connection, "tiering.holds")
+        take_advisory_lock(connection, "tiering.holds")
         yield
 
 
 @contextmanager
-def _current(stores: Stores, actor: str) -> Iterator[list[HoldChange]]:
+def _lock_current_holds(stores: Stores, actor: str) -> Iterator[list[HoldChange]]:
     """Apply what the ledger has missed, and yield all records while no other process can change a hold."""
     compliance_records.synchronize(stores, HoldChange.KIND)
-    with _locked(stores):
-        _apply(stores, actor)
-        yield compliance_records.read(stores, HoldChange, is_synchronized=True)
+    with _lock_holds(stores):
+        _apply_records(stores, actor)
+        yield compliance_records.read_records(stores, HoldChange, is_synchronized=True)
 
 
-def _apply(stores: Stores, actor: str) -> list[HoldChange]:
-    rows, changes = hold_rows(stores.warm), compliance_records.read(stores, HoldChange, is_synchronized=True)
-    unrecorded = _unrecorded(rows, changes)
-    compliance_records.add(stores, unrecorded)
-    due = _due(rows, [*changes, *unrecorded])
-    for change in due:
+def _apply_records(stores: Stores, actor: str) -> list[HoldChange]:
+    rows, changes = hold_rows(stores.warm), compliance_records.read_records(stores, HoldChange, is_synchronized=True)
+    unrecorded = _find_unrecorded_holds(rows, changes)
+    compliance_records.add_records(stores, unrecorded)
+    pending_changes = _find_pending_changes(rows, [*changes, *unrecorded])
+    for change in pending_changes:
         if change.placed_at:
             stores.ledger.place_hold(change.dataset, change.begin, change.reason, change.actor, change.placed_at)
         else:
             stores.ledger.lift_hold(change.dataset, change.begin, change.reason, change.actor)
         with stores.warm.transaction("audit", change.dataset) as connection:
-            audit(connection, actor, "reapply-hold", change.dataset, change.begin, {"placed_at": change.placed_at})
-    return due
+            append_audit(
+                connection, actor, "reapply-hold", change.dataset, change.begin, {"placed_at": change.placed_at}
+            )
+    return pending_changes
 
 
-def _unrecorded(rows: Sequence[HoldRow], changes: Sequence[HoldChange]) -> list[HoldChange]:
+def _find_unrecorded_holds(rows: Sequence[HoldRow], changes: Sequence[HoldChange]) -> list[HoldChange]:
     """Make the records of holds that only the ledger knows, because an earlier release placed or lifted them."""
-    placed = {(change.dataset, change.begin, change.placed_at) for change in changes}
-    ended = {(change.dataset, change.begin, at) for change in changes for at in change.ends}
-    made = []
+    placed_holds = {(change.dataset, change.begin, change.placed_at) for change in changes}
+    ended_holds = {(change.dataset, change.begin, at) for change in changes for at in change.ends}
+    new_changes = []
     for row in rows:
-        if row.is_lifted and (row.dataset, row.begin, row.placed_at) not in ended:
-            made.append(HoldChange(row.dataset, row.begin, None, "lifted in the ledger", "", (row.placed_at,)))
-        elif not row.is_lifted and (row.dataset, row.begin, row.placed_at) not in placed:
-            made.append(HoldChange(row.dataset, row.begin, row.placed_at, row.reason, row.placed_by))
-    return made
+        if row.is_lifted and (row.dataset, row.begin, row.placed_at) not in ended_holds:
+            new_changes.append(HoldChange(row.dataset, row.begin, None, "lifted in the ledger", "", (row.placed_at,)))
+        elif not row.is_lifted and (row.dataset, row.begin, row.placed_at) not in placed_holds:
+            new_changes.append(HoldChange(row.dataset, row.begin, row.placed_at, row.reason, row.placed_by))
+    return new_changes
 
 
-def _due(rows: Sequence[HoldRow], changes: Sequence[HoldChange]) -> list[HoldChange]:
+def _find_pending_changes(rows: Sequence[HoldRow], changes: Sequence[HoldChange]) -> list[HoldChange]:
     """List the placements that the ledger lacks, and the records that lift a hold which it still has."""
     in_force = holds_in_force(changes)
-    active = {(row.dataset, row.begin): row.placed_at for row in rows if not row.is_lifted}
-    due = [
+    active_holds = {(row.dataset, row.begin): row.placed_at for row in rows if not row.is_lifted}
+    pending_changes = [
         placements[0]
         for subject, placements in in_force.items()
-        if active.get(subject) not in [change.placed_at for change in placements]
+        if active_holds.get(subject) not in [change.placed_at for change in placements]
     ]
     lifts = {(change.dataset, change.begin): change for change in changes if not change.placed_at}
     lifts |= {
         (change.dataset, change.begin): change
         for change in changes
-        if not change.placed_at and active.get((change.dataset, change.begin)) in change.ends
+        if not change.placed_at and active_holds.get((change.dataset, change.begin)) in change.ends
     }
-    return due + [lifts[subject] for subject in active if subject not in in_force and subject in lifts]
+    return pending_changes + [
+        lifts[subject] for subject in active_holds if subject not in in_force and subject in lifts
+    ]
 
 
-def _placements(changes: Sequence[HoldChange], subject: Subject) -> tuple[datetime, ...]:
+def _placement_times(changes: Sequence[HoldChange], subject: Subject) -> tuple[datetime, ...]:
     return tuple(sorted({c.placed_at for c in holds_in_force(changes).get(subject, ()) if c.placed_at}))
 
 
-def _sentence(change: HoldChange) -> str:
+def _describe_change(change: HoldChange) -> str:
     subject = Unit(change.dataset, change.begin, change.begin).name if change.begin else change.dataset
     return f"The legal hold on {subject} is {'placed' if change.placed_at else 'lifted'} again: {change.reason}"
 
 
-def _utc(begin: datetime | None) -> datetime | None:
+def _to_utc(begin: datetime | None) -> datetime | None:
     return begin and begin.astimezone(UTC)

@@ -14,7 +14,7 @@ from tiering.model import Dataset, Form
 from tiering.model.definition import Definition, PinnedColumn
 from tiering.model.text import plural
 from tiering.stores.ledger import definitions as ledger
-from tiering.stores.ledger.columns import identity_of, without_timeline
+from tiering.stores.ledger.columns import table_identity, without_timeline
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
@@ -49,22 +49,24 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     present, names = source.identify(pinned)
     for name, identity in unpinned.items():
         definitions[name] = Definition("postgresql", source_identity=without_timeline(identity))
-    for other in plan.find_namesakes(dataset.name, present, definitions, stores.policies):
-        units = count_dependent_units(stores, other, all_trash=True)
+    for namesake in plan.find_namesakes(dataset.name, present, definitions, stores.policies):
+        units = count_dependent_units(stores, namesake, all_trash=True)
         if units and not (is_untier and count_dependent_units(stores, dataset.name)):
-            raise plan.refuse_rename(dataset.name, other, present.source, units)
+            raise plan.refuse_rename(dataset.name, namesake, present.source, units)
     if not dataset.is_tiered:
         if units := count_dependent_units(stores, dataset.name):
             raise plan.refuse_state(dataset.name, dataset.state, units)
         return DefinitionCheck(pinned, present, present, ())
     recorded = plan.follow_renames(pinned or source.recover(present, names), present, names)
     edits = plan.find_edits(recorded, present)
-    require_harmless(stores, dataset, recorded, edits)
+    require_harmless_edits(stores, dataset, recorded, edits)
     source.require_time_format()
     return DefinitionCheck(pinned, recorded, present, edits)
 
 
-def require_harmless(stores: Stores, dataset: Dataset, recorded: Definition, edits: Sequence[plan.PolicyEdit]) -> None:
+def require_harmless_edits(
+    stores: Stores, dataset: Dataset, recorded: Definition, edits: Sequence[plan.PolicyEdit]
+) -> None:
     """Raise PolicyError if a copy of any rows depends on what the edits change."""
     if not edits:
         return
@@ -73,7 +75,7 @@ def require_harmless(stores: Stores, dataset: Dataset, recorded: Definition, edi
     is_by_time = recorded.hot == "mongodb" and keys != {"fields"}
     units = count_dependent_units(stores, dataset.name, in_lake=keys == {"fields"}, all_trash=is_by_time)
     if not units and recorded.hot == "postgresql":
-        units = _count_sealed(stores, dataset.name, is_child=bool(recorded.parent))
+        units = _count_sealed_tables(stores, dataset.name, is_child=bool(recorded.parent))
     if units:
         root = recorded.parent or dataset.name
         raise plan.refuse_edits(dataset.name, (stores.policies.dataset(root) or dataset).root.name, edits, units)
@@ -85,13 +87,13 @@ def count_dependent_units(stores: Stores, name: str, *, in_lake: bool = False, a
         return ledger.count_dependent_units(connection, name, in_lake=in_lake, all_trash=all_trash)
 
 
-def _count_sealed(stores: Stores, name: str, *, is_child: bool) -> int:
+def _count_sealed_tables(stores: Stores, name: str, *, is_child: bool) -> int:
     """Count the tables with rows that have left the application's table, such as those that an untier left behind."""
     with stores.hot.transaction("count the sealed units of", name, read_only=True) as connection:
-        found = partitions.existing(connection, [f"hot.{name}_late"] if is_child else [])
-        if partitions.exists(connection, partitions.sealed_parent(name)):
-            found += partitions.children(connection, partitions.sealed_parent(name))
-        return sum(partitions.has_rows(connection, table) for table in found)
+        tables = partitions.existing_relations(connection, [f"hot.{name}_late"] if is_child else [])
+        if partitions.relation_exists(connection, partitions.sealed_parent(name)):
+            tables += partitions.child_tables(connection, partitions.sealed_parent(name))
+        return sum(partitions.has_rows(connection, table) for table in tables)
 
 
 @dataclass(frozen=True)
@@ -115,24 +117,24 @@ class _DatasetSource:
 
 class _TableSource(_DatasetSource):
     def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
-        dataset, named = self.dataset, Definition.of(self.dataset)
+        dataset, definition = self.dataset, Definition.of(self.dataset)
         identities: dict[str, dict[str, str]] = {}
         source_identity = ""
         with self.stores.hot.transaction("identify", dataset.name, read_only=True) as connection:
             for table in dict.fromkeys((dataset.root.hot_table, dataset.hot_table)):
                 columns = partitions.numbered_columns(connection, table)
-                source_identity = without_timeline(identity_of(connection, table)) if columns else ""
+                source_identity = without_timeline(table_identity(connection, table)) if columns else ""
                 identities[table] = {name: f"{source_identity}/{attnum}" for attnum, name, _, _ in columns}
 
-        def identified(column: PinnedColumn, table: str) -> PinnedColumn:
+        def with_identity(column: PinnedColumn, table: str) -> PinnedColumn:
             return replace(column, identity=identities[table].get(column.name, ""))
 
         present = replace(
-            named,
+            definition,
             source_identity=source_identity,
-            time_column=identified(named.time_column, dataset.root.hot_table),
-            key=tuple(identified(column, dataset.hot_table) for column in named.key),
-            subject=identified(named.subject, dataset.root.hot_table),
+            time_column=with_identity(definition.time_column, dataset.root.hot_table),
+            key=tuple(with_identity(column, dataset.hot_table) for column in definition.key),
+            subject=with_identity(definition.subject, dataset.root.hot_table),
         )
         return present, {identity: name for columns in identities.values() for name, identity in columns.items()}
 
@@ -145,7 +147,7 @@ class _CollectionSource(_DatasetSource):
         present = Definition.of(self.dataset)
         if pinned is None or pinned.source != present.source:
             with suppress(errors.SettingsError):  # no MongoDB is configured, which only work on the documents needs
-                identity = self.stores.hot_documents.identity(self.dataset.hot_collection)
+                identity = self.stores.hot_documents.collection_uuid(self.dataset.hot_collection)
                 present = replace(present, source_identity=identity)
         return present, {}
 
@@ -168,12 +170,12 @@ def find_refusal(stores: Stores, dataset: Dataset) -> errors.PolicyError | None:
     return None
 
 
-def find_orphans(stores: Stores) -> Iterator[tuple[str, str]]:
+def find_orphaned_datasets(stores: Stores) -> Iterator[tuple[str, str]]:
     """Yield each dataset that has warm or cold units but that the policy does not tier, with a description."""
     with stores.warm.transaction("count", "the units", read_only=True) as connection:
-        stored = ledger.count_stored(connection)
-    for name, units, rows in stored:
+        counts = ledger.count_stored_units(connection)
+    for name, units, rows in counts:
         dataset = stores.policies.dataset(name)
         if dataset is None or not dataset.is_tiered:
-            why = f"has `state: {dataset.state}` for it" if dataset else "has no such dataset"
-            yield name, f"{plural(units, 'unit')} with {plural(rows, 'row')} left the hot tier, but the policy {why}"
+            reason = f"has `state: {dataset.state}` for it" if dataset else "has no such dataset"
+            yield name, f"{plural(units, 'unit')} with {plural(rows, 'row')} left the hot tier, but the policy {reason}"

@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.model import Dataset, LakeColumn, StorageClass, Tier
 from tiering.model.definition import Definition, PinnedColumn
 from tiering.stores.bson.columns import TIME_FIELD_ID
-from tiering.stores.ledger.columns import known_columns, table_with, tagged_columns, without_timeline
+from tiering.stores.ledger.columns import find_table_by_identity, known_columns, tagged_columns, without_timeline
 from tiering.stores.ledger.definitions import count_dependent_units
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
@@ -32,38 +32,42 @@ _PRIMARY_KEY = """SELECT attname FROM pg_index, unnest(indkey) WITH ORDINALITY k
 def recover_table(stores: Stores, dataset: Dataset, present: Definition, names: Mapping[str, str]) -> Definition:
     """Return the definition under which a table's rows moved. `names` maps column identities to present names."""
     with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
-        if not partitions.exists(connection, "tiering.lake_column"):
+        if not partitions.relation_exists(connection, "tiering.lake_column"):
             return present
-        source, known = known_columns(connection, dataset.name)
-        key = _pinned(connection, partitions.warm_parent(dataset.name), source, known, is_key=True)
+        source, lake_columns = known_columns(connection, dataset.name)
+        key = _read_pinned_columns(connection, partitions.warm_parent(dataset.name), source, lake_columns, is_key=True)
         has_moved = bool(count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False))
-    if not known or dataset.parent:  # a child's time is checked with its parent's
+    if not lake_columns or dataset.parent:  # a child's time is checked with its parent's
         return present
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
-        table = table_with(connection, source)
-        time = _pinned(connection, partitions.sealed_parent(dataset.name), source, known, is_key=False)
-    recovered = replace(present, time_column=time[0] if time else present.time_column)
+        table = find_table_by_identity(connection, source)
+        time = _read_pinned_columns(
+            connection, partitions.sealed_parent(dataset.name), source, lake_columns, is_key=False
+        )
+    definition = replace(present, time_column=time[0] if time else present.time_column)
     if table:
-        recovered = replace(recovered, source=table, source_identity=without_timeline(source))
+        definition = replace(definition, source=table, source_identity=without_timeline(source))
     # The warm table has the key of the first installation. That of the policy may be the one that the rows moved with.
     is_other_key = tuple(names.get(column.identity, column.name) for column in key) != dataset.key
     if key and is_other_key and (not has_moved or _has_other_fingerprint(stores, dataset)):
-        if dataset.table_key and key[-1] == recovered.time_column:
+        if dataset.table_key and key[-1] == definition.time_column:
             key = key[:-1]
-        recovered = replace(recovered, key=key)
-    return recovered
+        definition = replace(definition, key=key)
+    return definition
 
 
-def _pinned(
-    connection: Connection, table: str, source: str, known: Sequence[LakeColumn], *, is_key: bool
+def _read_pinned_columns(
+    connection: Connection, table: str, source: str, lake_columns: Sequence[LakeColumn], *, is_key: bool
 ) -> tuple[PinnedColumn, ...]:
     """Return the hot table's columns by which a companion table is partitioned, or that are its primary key."""
     if is_key:
         names = [name for (name,) in fetch(connection, _PRIMARY_KEY, (partitions.regclass(table),))]
     else:
         names = list(filter(None, [partitions.partition_column(connection, table)]))
-    tagged, table_identity = tagged_columns(connection, table), without_timeline(source)
-    columns = {tagged.get(c.field_id, c.name): PinnedColumn(c.name, f"{table_identity}/{c.attnum}") for c in known}
+    names_by_id, table_identity = tagged_columns(connection, table), without_timeline(source)
+    columns = {
+        names_by_id.get(c.field_id, c.name): PinnedColumn(c.name, f"{table_identity}/{c.attnum}") for c in lake_columns
+    }
     return tuple(columns.get(name, PinnedColumn(name)) for name in names)
 
 
@@ -76,7 +80,7 @@ def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:
     """Return whether the smallest lake file was fingerprinted with another key than the policy's."""
     # Deferred: planning must not import Arrow.
     from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
-    from tiering.stores.arrow.types import columns_in
+    from tiering.stores.arrow.types import columns_in_file
     from tiering.stores.parquet.file import read_parquet_batches
     from tiering.stores.postgres.fingerprint import fingerprint_batches
 
@@ -85,27 +89,27 @@ def _has_other_fingerprint(stores: Stores, dataset: Dataset) -> bool:
     if record is None or record.fingerprint is None:
         return False
     with stores.objects.open(stores.key(record.location)) as file:
-        in_file = columns_in(file, read_layout(stores, dataset).stored)
-        expected, columns = recorded_fingerprint(file, record.fingerprint, in_file)
+        file_columns = columns_in_file(file, read_layout(stores, dataset).stored)
+        expected, columns = recorded_fingerprint(file, record.fingerprint, file_columns)
         if not set(dataset.key) <= {column.name for column in columns}:
             return True
-        found = fingerprint_batches(read_parquet_batches(file, columns), columns, dataset.key, expected.version)
-    return bool(expected.differences(found))
+        actual = fingerprint_batches(read_parquet_batches(file, columns), columns, dataset.key, expected.version)
+    return bool(expected.differences(actual))
 
 
 def recover_documents(stores: Stores, dataset: Dataset, present: Definition) -> Definition:
     """Return the definition under which documents moved: the time field is that of the newest lake file."""
     with stores.warm.transaction("read the columns of", dataset.name, read_only=True) as connection:
-        if not partitions.exists(connection, "tiering.lake_column"):
+        if not partitions.relation_exists(connection, "tiering.lake_column"):
             return present
         if not count_dependent_units(connection, dataset.name, in_lake=False, all_trash=False):
             return present
     for record in _readable_units(stores, dataset)[-1:]:
-        from tiering.stores.arrow.types import fields_in  # planning must not import Arrow
+        from tiering.stores.arrow.types import read_file_fields  # planning must not import Arrow
 
         try:
             with stores.objects.open(stores.key(record.location)) as file:
-                return replace(present, time_column=PinnedColumn(fields_in(file)[TIME_FIELD_ID].name))
+                return replace(present, time_column=PinnedColumn(read_file_fields(file)[TIME_FIELD_ID].name))
         except errors.TieringError as exc:  # hot and warm documents do not need the lake
             log.info("definition not checked dataset=%s cause=%s", dataset.name, exc.cause)
     return present

@@ -6,16 +6,16 @@ from dataclasses import replace
 
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.definitions.check import DefinitionCheck, count_dependent_units, require_harmless
-from tiering.lifecycle.plan.columns import follows, plan_columns
+from tiering.lifecycle.definitions.check import DefinitionCheck, count_dependent_units, require_harmless_edits
+from tiering.lifecycle.plan.columns import is_compatible_type, plan_columns
 from tiering.lifecycle.schema.hot_table import require_tierable
 from tiering.model import Dataset
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.definitions import block_new_moves, put_definition
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, lock_name
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, take_advisory_lock
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.views import drop_marker
 
@@ -23,10 +23,10 @@ from tiering.stores.postgres.views import drop_marker
 def apply_table_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
     """Run `apply_edits` if the table fits the new definition. Otherwise raise SchemaMismatch, and change nothing."""
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        described = [column[1:] for column in hot_columns(connection, dataset)]
-    if described:  # otherwise the installation goes on to report the missing table
-        require_tierable(stores, dataset, plan_columns(described))
-        apply_edits(stores, dataset, check, {name: pg_type for name, pg_type, _ in described})
+        columns = [column[1:] for column in hot_columns(connection, dataset)]
+    if columns:  # otherwise the installation goes on to report the missing table
+        require_tierable(stores, dataset, plan_columns(columns))
+        apply_edits(stores, dataset, check, {name: pg_type for name, pg_type, _ in columns})
 
 
 def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column_types: dict[str, str]) -> None:
@@ -38,7 +38,7 @@ def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column
     keys = {edit.key for edit in check.edits}
     with stores.warm.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         block_new_moves(connection)
-        require_harmless(stores, dataset, check.recorded, check.edits)
+        require_harmless_edits(stores, dataset, check.recorded, check.edits)
         if check.recorded.hot == "postgresql" and keys != {"time_zone"}:
             if check.recorded.source != check.present.source:
                 _release_table(stores, dataset, check.recorded.source)
@@ -47,15 +47,15 @@ def apply_edits(stores: Stores, dataset: Dataset, check: DefinitionCheck, column
                 _retire_other_columns(connection, dataset, column_types)
         put_definition(connection, dataset.name, check.present)
         details = {edit.key: [edit.recorded, edit.present] for edit in check.edits}
-        audit(connection, "tiering", "redefine", dataset.name, None, details)
+        append_audit(connection, "tiering", "redefine", dataset.name, None, details)
 
 
 def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> None:
     """Record an unedited definition for the first time, or with the present names and identities."""
     definition = check.present
-    dropped = check.recorded.fields[len(definition.fields) :]
-    if dropped and count_dependent_units(stores, dataset.name, in_lake=True):
-        definition = replace(definition, fields=definition.fields + dropped)  # lake files have their field ids
+    dropped_fields = check.recorded.fields[len(definition.fields) :]
+    if dropped_fields and count_dependent_units(stores, dataset.name, in_lake=True):
+        definition = replace(definition, fields=definition.fields + dropped_fields)  # lake files have their field ids
     if not check.edits and definition != check.pinned:
         with stores.warm.transaction("record the definition of", dataset.name) as connection:
             put_definition(connection, dataset.name, definition)
@@ -63,10 +63,12 @@ def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
 
 def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_child: bool) -> None:
     """Drop the views and the empty tables of a dataset that has no rows away. The next installation creates them."""
-    late = [f"hot.{dataset.name}_late"] if is_child else []
+    late_tables = [f"hot.{dataset.name}_late"] if is_child else []
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        _drop_empty(connection, dataset, partitions.sealed_parent(dataset.name), *late)
-    _drop_empty(ledger, dataset, partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name))
+        _drop_empty_companions(connection, dataset, partitions.sealed_parent(dataset.name), *late_tables)
+    _drop_empty_companions(
+        ledger, dataset, partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)
+    )
     drop_marker(ledger, dataset.name)
 
 
@@ -76,14 +78,14 @@ def _release_table(stores: Stores, dataset: Dataset, table: str) -> None:
         if default := partitions.default_partition(connection, table):
             late_guard.drop_triggers(connection, default)
             if default == f"hot.{dataset.name}_late":  # the new table may need the name
-                partitions.rename(connection, default, f"{table}_default")
+                partitions.rename_table(connection, default, f"{table}_default")
 
 
-def _drop_empty(connection: Connection, dataset: Dataset, *companions: str) -> None:
-    lock_name(connection, f"tiering.redefine.{dataset.name}")
+def _drop_empty_companions(connection: Connection, dataset: Dataset, *companions: str) -> None:
+    take_advisory_lock(connection, f"tiering.redefine.{dataset.name}")
     execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
-    for table in partitions.existing(connection, companions):
-        partitions.lock(connection, table, "ACCESS EXCLUSIVE")
+    for table in partitions.existing_relations(connection, companions):
+        partitions.lock_table(connection, table, "ACCESS EXCLUSIVE")
         if not partitions.has_rows(connection, table):
             partitions.drop(connection, table)
 
@@ -91,7 +93,7 @@ def _drop_empty(connection: Connection, dataset: Dataset, *companions: str) -> N
 def _retire_other_columns(connection: Connection, dataset: Dataset, types: dict[str, str]) -> None:
     """Record the columns that the new table lacks as dropped, and have the others matched by name."""
     columns = [
-        replace(column, is_live=column.is_live and follows(column.pg_type, types.get(column.name, "")))
+        replace(column, is_live=column.is_live and is_compatible_type(column.pg_type, types.get(column.name, "")))
         for column in known_columns(connection, dataset.name)[1]
     ]
     put_columns(connection, dataset.name, "", columns)

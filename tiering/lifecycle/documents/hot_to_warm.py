@@ -17,31 +17,31 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
-from tiering.stores.ledger.trash import is_waiting
-from tiering.stores.pipe import map_behind, read_ahead
+from tiering.stores.ledger.trash import is_in_trash
+from tiering.stores.pipe import map_in_background, read_ahead
 
 
 class DocumentHotToWarm(SinglePassTransitionEffects):
     """Moves a range of documents to the warm collection."""
 
-    def seal(self, work: MoveContext) -> MoveRecord:
+    def seal(self, context: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
-        return work.advance_and_commit(State.SEALED, source=collections.hot_of(work).collection)
+        return context.advance_and_commit(State.SEALED, source=collections.hot_collection(context).collection)
 
-    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
+    def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Copy the unit's documents and validate them on the way. The copy of a unit that fails is removed."""
-        validator = DocumentValidator(work)
+        validator = DocumentValidator(context)
         try:
-            _copy(work, validator)
+            _copy_documents(context, validator)
         except CheckpointFailed:
-            _remove_copy(work)
+            _remove_copy(context)
         return validator.report
 
-    def copy(self, work: MoveContext) -> MoveRecord:
+    def copy(self, context: MoveContext) -> MoveRecord:
         """Copy the unit's documents without validation."""
-        return _copy(work, None)
+        return _copy_documents(context, None)
 
-    def verify(self, work: MoveContext) -> MoveRecord:
+    def verify(self, context: MoveContext) -> MoveRecord:
         """Read the whole warm range back and compare it with what was copied.
 
         If a document has left the range meanwhile (its time changed and another unit's move copied it), copy again.
@@ -49,55 +49,62 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         Raises:
             FingerprintMismatch: the copy differs from the source; both are kept.
         """
-        place = collections.warm_of(work)
+        warm = collections.warm_collection(context)
         for attempt in range(collections.RECOPIES_MAX + 1):
             try:
-                collections.verify_written(work, place.read_parallel(work.unit))
+                collections.verify_copied_documents(context, warm.read_parallel(context.unit))
                 break
             except errors.FingerprintMismatch:
-                is_fewer = place.count(work.unit) < collections.copied_fingerprint(work).row_count
-                if not is_fewer or attempt == collections.RECOPIES_MAX:
+                lacks_documents = warm.count(context.unit) < collections.copied_fingerprint(context).row_count
+                if not lacks_documents or attempt == collections.RECOPIES_MAX:
                     raise
-                work = work.at(work.advance_and_commit(State.SEALED))
-                work = work.at(self.copy(work))
-        return work.verified()
+                context = context.with_record(context.advance_and_commit(State.SEALED))
+                context = context.with_record(self.copy(context))
+        return context.mark_verified()
 
-    def commit(self, work: MoveContext) -> MoveRecord:
+    def commit(self, context: MoveContext) -> MoveRecord:
         """Make the warm copy authoritative. The hot documents are removed afterwards, by `retire_source`.
 
         They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
         """
-        place = collections.warm_of(work)
-        work = collections.recopy_if_outdated(
-            work, collections.hot_of(work), lambda work: place.ids(work.unit), (self.copy, self.verify)
+        warm = collections.warm_collection(context)
+        context = collections.recopy_if_outdated(
+            context,
+            collections.hot_collection(context),
+            lambda context: warm.read_ids(context.unit),
+            (self.copy, self.verify),
         )
-        record = work.record
-        with work.commit() as connection:
-            collections.trash_superseded(work, connection)
-            unit = UnitRecord(work.unit, Tier.WARM, place.collection, False, record.row_count, record.bytes_after)
-            work.stores.ledger.put_unit(connection, unit)
-            work.audit(connection, "hot-to-warm", rows=record.row_count, location=place.collection)
-            is_apart = work.stores.hot_documents.url.get_secret_value() != place.documents.url.get_secret_value()
-            sources = record_source(work, connection, "hot", record.bytes_before) if is_apart else {}
+        record = context.record
+        with context.commit() as connection:
+            collections.trash_superseded(context, connection)
+            unit = UnitRecord(context.unit, Tier.WARM, warm.collection, False, record.row_count, record.bytes_after)
+            context.stores.ledger.put_unit(connection, unit)
+            context.audit(connection, "hot-to-warm", rows=record.row_count, location=warm.collection)
+            is_separate_server = (
+                context.stores.hot_documents.url.get_secret_value() != warm.documents.url.get_secret_value()
+            )
+            sources = record_source(context, connection, "hot", record.bytes_before) if is_separate_server else {}
             details = MoveDetails(has_unretired_source=True, trash_collections=sources)
-            return work.advance(connection, State.COMMITTED, details=details)
+            return context.advance(connection, State.COMMITTED, details=details)
 
 
-def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    source, target, unit = collections.hot_of(work), collections.warm_of(work), work.unit
-    if work.record.target or _was_undone(work):
+def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
+    source, target, unit = collections.hot_collection(context), collections.warm_collection(context), context.unit
+    if context.record.target or _has_undone_copy(context):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
-        _remove_copy(work)
-    begun = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
+        _remove_copy(context)
+    copy_context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
     tally, state = collections.DocumentTally(), State.SEALED if validator else State.COPIED
     with closing(read_ahead(source.read(unit))) as batches:
-        unique = collections.deduplicated(batches)
-        read = validator.passing(unique) if validator else unique
-        for batch in map_behind(lambda part: collections.put(begun, target, part), read):
-            tally.note(batch)
+        unique_batches = collections.deduplicate_batches(batches)
+        checked_batches = validator.validate_batches(unique_batches) if validator else unique_batches
+        for batch in map_in_background(
+            lambda part: collections.write_documents(copy_context, target, part), checked_batches
+        ):
+            tally.add_batch(batch)
     if validator:
         validator.require_passed()
-    return begun.advance_and_commit(
+    return copy_context.advance_and_commit(
         state,
         row_count=tally.fingerprint.row_count,
         bytes_before=tally.size_bytes,
@@ -106,14 +113,14 @@ def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
     )
 
 
-def _was_undone(work: MoveContext) -> bool:
+def _has_undone_copy(context: MoveContext) -> bool:
     """Return whether the unit's warm range still has the copy of a move that was undone."""
-    location = trash_location(collections.warm_of(work), "warm", work.unit)
-    with work.stores.warm.transaction("find trash of", str(work.unit), read_only=True) as connection:
-        return is_waiting(connection, "documents", location)
+    location = trash_location(collections.warm_collection(context), "warm", context.unit)
+    with context.stores.warm.transaction("find trash of", str(context.unit), read_only=True) as connection:
+        return is_in_trash(connection, "documents", location)
 
 
-def _remove_copy(work: MoveContext) -> None:
-    target, unit = collections.warm_of(work), work.unit
-    with collections.fenced(work):
+def _remove_copy(context: MoveContext) -> None:
+    target, unit = collections.warm_collection(context), context.unit
+    with collections.hold_lease(context):
         target.documents.remove_range(target.collection, target.time_field, unit.begin, unit.end)

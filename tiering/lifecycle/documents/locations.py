@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from tiering.model import Dataset, Residence, Tier, Unit
 from tiering.model.document_time import TimeField, time_field
-from tiering.policy.spans import LATEST, unit_of
+from tiering.policy.spans import LATEST, unit_bounds
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.opening import Stores
 from tiering.stores.pipe import read_ahead
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
     from tiering.stores.mongo.documents import MongoDatabase
 
-COUNTED_AT_ONCE = timedelta(days=10)
+COUNT_QUERY_RANGE = timedelta(days=10)
 """The range of one count query. One query per unit would mean thousands; a single one would be an unbounded scan."""
 
 
@@ -40,7 +40,9 @@ class DatasetCollection:
 
     def read_parallel(self, unit: Unit) -> Iterator[RawBatch]:
         """Like `read`, but unordered: the two halves of the unit's range are read in parallel."""
-        return read_ahead(*(self.documents.read(self.collection, self.time_field, *half) for half in _halves(unit)))
+        return read_ahead(
+            *(self.documents.read(self.collection, self.time_field, *half) for half in _split_range(unit))
+        )
 
     def read_undated(self) -> Iterator[RawBatch]:
         """Read the documents that belong to no unit."""
@@ -50,34 +52,36 @@ class DatasetCollection:
         """Count the unit's documents."""
         return self.documents.count(self.collection, self.time_field, unit.begin, unit.end)
 
-    def ids(self, unit: Unit) -> set[bytes]:
+    def read_ids(self, unit: Unit) -> set[bytes]:
         """Read the `_id`s of the unit's documents: 20 to 50 bytes each, all in memory."""
-        halves = (self.documents.read_ids(self.collection, self.time_field, *half) for half in _halves(unit))
+        halves = (self.documents.read_ids(self.collection, self.time_field, *half) for half in _split_range(unit))
         return {identity for batch in read_ahead(*halves) for identity in batch}
 
 
-def _halves(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime, datetime]]:
+def _split_range(unit: Unit) -> tuple[tuple[datetime, datetime], tuple[datetime, datetime]]:
     middle = unit.begin + (unit.end - unit.begin) / 2
     return (unit.begin, middle), (middle, unit.end)
 
 
-def hot(stores: Stores, dataset: Dataset) -> DatasetCollection:
+def hot_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:
     """Return the collection that applications write to."""
     return DatasetCollection(stores.hot_documents, dataset.hot_collection, time_field(dataset))
 
 
-def warm(stores: Stores, dataset: Dataset) -> DatasetCollection:
+def warm_collection(stores: Stores, dataset: Dataset) -> DatasetCollection:
     """Return the warm tier's collection, which may be on the same server as the hot one."""
     return DatasetCollection(stores.warm_documents, f"warm_{dataset.name}", time_field(dataset))
 
 
-def hot_units(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
+def list_hot_units(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
     """Return the units with hot documents, and the newest timestamp. Sizes follow from the mean document size."""
-    place = hot(stores, dataset)
-    if (newest := place.documents.newest(place.collection, place.time_field)) is None:
+    place = hot_collection(stores, dataset)
+    if (newest := place.documents.newest_time(place.collection, place.time_field)) is None:
         return [], None
-    mean, counts = place.documents.size_bytes(place.collection, 1), count_by_unit(place, dataset).items()
-    return [Residence(unit, Tier.HOT, place.collection, False, count, count * mean) for unit, count in counts], newest
+    mean_bytes, counts = place.documents.size_bytes(place.collection, 1), count_by_unit(place, dataset).items()
+    return [
+        Residence(unit, Tier.HOT, place.collection, False, count, count * mean_bytes) for unit, count in counts
+    ], newest
 
 
 def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[tuple[Unit, int]], datetime | None]:
@@ -85,18 +89,18 @@ def survey_hot(stores: Stores, dataset: Dataset) -> tuple[list[Residence], list[
 
     For a cold unit, documents still in the warm collection also count as waiting: they changed during the export.
     """
-    residences, newest = hot_units(stores, dataset)
-    waiting = Counter({home.unit: home.row_count for home in residences})
+    residences, newest = list_hot_units(stores, dataset)
+    waiting_counts = Counter({residence.unit: residence.row_count for residence in residences})
     records = stores.ledger.units(dataset.name, fingerprints=False)
-    cold = {record.unit.begin: record.unit.end for record in records if record.tier is Tier.COLD}
-    if cold:
-        left = count_by_unit(warm(stores, dataset), dataset, until=max(cold.values()))
-        waiting.update({unit: count for unit, count in left.items() if unit.begin in cold})
+    cold_ends = {record.unit.begin: record.unit.end for record in records if record.tier is Tier.COLD}
+    if cold_ends:
+        warm_counts = count_by_unit(warm_collection(stores, dataset), dataset, until=max(cold_ends.values()))
+        waiting_counts.update({unit: count for unit, count in warm_counts.items() if unit.begin in cold_ends})
         with stores.warm.transaction("list superseded of", dataset.name, read_only=True) as connection:
             for entry in list_superseded(connection, dataset.name):
-                if entry.begin in cold:
-                    waiting[Unit(dataset.name, entry.begin, entry.end)] += 1
-    return residences, sorted(waiting.items()), newest
+                if entry.begin in cold_ends:
+                    waiting_counts[Unit(dataset.name, entry.begin, entry.end)] += 1
+    return residences, sorted(waiting_counts.items()), newest
 
 
 def count_by_unit(place: DatasetCollection, dataset: Dataset, until: datetime = LATEST) -> Counter[Unit]:
@@ -104,8 +108,8 @@ def count_by_unit(place: DatasetCollection, dataset: Dataset, until: datetime = 
     counts = Counter[Unit]()
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)
     while at is not None and at < until:
-        end = at + min(COUNTED_AT_ONCE, until - at)
+        end = at + min(COUNT_QUERY_RANGE, until - at)
         for hour, count in sorted(place.documents.count_by_hour(place.collection, place.time_field, at, end).items()):
-            counts[Unit(dataset.name, *unit_of(hour, dataset.unit))] += count
+            counts[Unit(dataset.name, *unit_bounds(hour, dataset.unit))] += count
         at = place.documents.first_at_or_after(place.collection, place.time_field, end)
     return counts

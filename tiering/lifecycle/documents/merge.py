@@ -14,107 +14,112 @@ from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
-from tiering.stores.bson.batches import RawBatch, hash_batches, ids
+from tiering.stores.bson.batches import RawBatch, document_ids, hash_batches
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding
+from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
 
 
 class DocumentMerge(CheckedTransitionEffects):
     """Builds a unit's next generation from its copy and its late documents."""
 
-    def seal(self, work: MoveContext) -> MoveRecord:
+    def seal(self, context: MoveContext) -> MoveRecord:
         """Record the source: the late documents are in the hot collection."""
-        return DocumentHotToWarm().seal(work)
+        return DocumentHotToWarm().seal(context)
 
-    def check(self, work: MoveContext) -> CheckpointReport:
+    def check(self, context: MoveContext) -> CheckpointReport:
         """Validate the late documents in a pass of their own, because a merge overwrites documents that readers use."""
-        validator, sources = DocumentValidator(work), [collections.hot_of(work)]
-        unit = work.stores.ledger.unit(work.dataset.name, work.unit.begin)
+        validator, sources = DocumentValidator(context), [collections.hot_collection(context)]
+        unit = context.stores.ledger.unit(context.dataset.name, context.unit.begin)
         if unit is not None and unit.tier is Tier.COLD:
-            sources.append(collections.warm_of(work))
+            sources.append(collections.warm_collection(context))
         for place in sources:
-            for _ in validator.passing(place.read(work.unit)):
+            for _ in validator.validate_batches(place.read(context.unit)):
                 pass
         return validator.report
 
-    def copy(self, work: MoveContext) -> MoveRecord:
+    def copy(self, context: MoveContext) -> MoveRecord:
         """Write the late documents over those of a warm or expired unit, or write the next file of a cold unit."""
-        old = work.home()
-        if old.tier is Tier.COLD:
-            readable.require_readable(work.stores, old, work.now)
-            return warm_to_cold.write_file(work, _merged(work, old))
-        source, target = collections.hot_of(work), collections.warm_of(work)
-        work = work.at(work.advance_and_commit(State.SEALED, target=target.collection))
-        for batch in source.read(work.unit):
-            _verify_batch(work, target, collections.put(work, target, batch))
-        return work.advance_and_commit(State.COPIED)
+        old_copy = context.unit_record()
+        if old_copy.tier is Tier.COLD:
+            readable.require_readable(context.stores, old_copy, context.now)
+            return warm_to_cold.write_file(context, _read_merged_documents(context, old_copy))
+        source, target = collections.hot_collection(context), collections.warm_collection(context)
+        context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
+        for batch in source.read(context.unit):
+            _verify_batch(context, target, collections.write_documents(context, target, batch))
+        return context.advance_and_commit(State.COPIED)
 
-    def verify(self, work: MoveContext) -> MoveRecord:
+    def verify(self, context: MoveContext) -> MoveRecord:
         """Read the whole merged unit back."""
-        if work.home().tier is Tier.COLD:
-            return warm_to_cold.DocumentWarmToCold().verify(work)
+        if context.unit_record().tier is Tier.COLD:
+            return warm_to_cold.DocumentWarmToCold().verify(context)
         tally = collections.DocumentTally()
-        for _ in tally.passing(collections.warm_of(work).read(work.unit)):
+        for _ in tally.tally_batches(collections.warm_collection(context).read(context.unit)):
             pass
-        return work.verified(
+        return context.mark_verified(
             row_count=tally.fingerprint.row_count,
             bytes_after=tally.size_bytes,
             details=MoveDetails(copied_fingerprint=fingerprint_to_json(tally.fingerprint)),
         )
 
-    def commit(self, work: MoveContext) -> MoveRecord:
+    def commit(self, context: MoveContext) -> MoveRecord:
         """Make the merged unit authoritative."""
-        old, record = work.home(), work.record
-        hot, warm = collections.hot_of(work), collections.warm_of(work)
-        sides = {"hot": hot, "warm": warm} if old.tier is Tier.COLD else {"hot": hot}
-        sizes = {side: one.documents.size_bytes(one.collection, one.count(work.unit)) for side, one in sides.items()}
-        with work.commit() as connection:
-            has_replaced = collections.trash_superseded(work, connection)
+        old_copy, record = context.unit_record(), context.record
+        hot, warm = collections.hot_collection(context), collections.warm_collection(context)
+        sides = {"hot": hot, "warm": warm} if old_copy.tier is Tier.COLD else {"hot": hot}
+        sizes = {
+            side: source.documents.size_bytes(source.collection, source.count(context.unit))
+            for side, source in sides.items()
+        }
+        with context.commit() as connection:
+            has_replaced = collections.trash_superseded(context, connection)
             sources: dict[str, str] = {}
             for side in filter(sizes.get, sizes):
-                sources |= record_source(work, connection, side, sizes[side])
-            if old.tier is Tier.COLD:
-                rehydrate.DocumentReadCopies().forget(work.stores, connection, work.dataset, work.unit.begin)
-                clear_superseded(connection, work.unit)
-                record = lake_file.publish(work, connection, replaces=old)
+                sources |= record_source(context, connection, side, sizes[side])
+            if old_copy.tier is Tier.COLD:
+                rehydrate.DocumentReadCopies().forget(context.stores, connection, context.dataset, context.unit.begin)
+                clear_superseded(connection, context.unit)
+                record = lake_file.publish_object(context, connection, replaces=old_copy)
             else:
-                unit = UnitRecord(work.unit, Tier.WARM, warm.collection, False, record.row_count, record.bytes_after)
-                work.stores.ledger.put_unit(connection, unit)
-                record = work.advance(connection, State.COMMITTED)
-            work.audit(connection, "merge", rows=record.row_count, tier=str(old.tier))
+                unit = UnitRecord(context.unit, Tier.WARM, warm.collection, False, record.row_count, record.bytes_after)
+                context.stores.ledger.put_unit(connection, unit)
+                record = context.advance(connection, State.COMMITTED)
+            context.audit(connection, "merge", rows=record.row_count, tier=str(old_copy.tier))
             details = MoveDetails(
                 has_unretired_source=True, has_replaced_documents=has_replaced, trash_collections=sources
             )
-            return work.at(record).advance(connection, State.COMMITTED, details=details | superseding(old))
+            return context.with_record(record).advance(
+                connection, State.COMMITTED, details=details | superseding_details(old_copy)
+            )
 
 
-def _merged(work: MoveContext, old: UnitRecord) -> Iterator[RawBatch]:
+def _read_merged_documents(context: MoveContext, old_copy: UnitRecord) -> Iterator[RawBatch]:
     """Yield each document of a cold unit once, preferring the hot version, then the warm one, then the old file's.
 
     Documents of the old file that have moved to another unit are omitted. A document that is both hot and warm is
     removed from the warm collection here, or it would reappear when the hot version is retired.
     """
-    seen: set[bytes] = set()
-    hot, warm = collections.hot_of(work), collections.warm_of(work)
-    for batch in hot.read(work.unit):
-        yield collections.unseen(batch, seen)
-        seen.update(ids(batch))
-        with collections.fenced(work):  # in any unit, because its time may have changed
-            collections.displace(work, warm, warm.documents.find(warm.collection, ids(batch)))
-    for batch in warm.read(work.unit):
-        yield collections.unseen(batch, seen)
-        seen.update(ids(batch))
-    with work.stores.warm.transaction("list superseded of", str(work.unit), read_only=True) as connection:
-        seen |= {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
-    for batch in collections.file_batches(work.stores, work.dataset, old):
-        yield collections.unseen(batch, seen)
+    seen_ids: set[bytes] = set()
+    hot, warm = collections.hot_collection(context), collections.warm_collection(context)
+    for batch in hot.read(context.unit):
+        yield collections.without_ids(batch, seen_ids)
+        seen_ids.update(document_ids(batch))
+        with collections.hold_lease(context):  # in any unit, because its time may have changed
+            collections.move_to_trash(context, warm, warm.documents.find(warm.collection, document_ids(batch)))
+    for batch in warm.read(context.unit):
+        yield collections.without_ids(batch, seen_ids)
+        seen_ids.update(document_ids(batch))
+    with context.stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
+        seen_ids |= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
+    for batch in collections.read_file_batches(context.stores, context.dataset, old_copy):
+        yield collections.without_ids(batch, seen_ids)
 
 
-def _verify_batch(work: MoveContext, target: locations.DatasetCollection, batch: RawBatch) -> None:
+def _verify_batch(context: MoveContext, target: locations.DatasetCollection, batch: RawBatch) -> None:
     """Read back a batch that was just written. The source may change, so it cannot be compared later."""
-    back = target.documents.find(target.collection, ids(batch))
-    if hash_batches([back]) != hash_batches([batch]):
+    stored_batch = target.documents.find(target.collection, document_ids(batch))
+    if hash_batches([stored_batch]) != hash_batches([batch]):
         raise errors.FingerprintMismatch(
-            "merge", str(work.unit), "the warm collection did not store the documents unchanged", "Run it again."
+            "merge", str(context.unit), "the warm collection did not store the documents unchanged", "Run it again."
         )

@@ -15,7 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections
-from tiering.lifecycle.move_context import require_equal
+from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.model import Dataset, Unit
 from tiering.model.document_time import time_field
 from tiering.stores.bson.batches import hash_batches
@@ -26,8 +26,8 @@ from tiering.stores.warm.rehydrate import (
     list_copies,
     lock_copies,
     lock_copy,
+    pop_copy_record,
     require_unit_unchanged,
-    take_record,
 )
 
 PREFIX, STAGE_PREFIX = "rehydrated_", "stage_rehydrated_"
@@ -64,7 +64,7 @@ class DocumentReadCopies:
     def forget(self, stores: Stores, connection: Connection, dataset: Dataset, begin: datetime) -> None:
         """Drop the collection before the commit. A copy that is recorded but missing is recreated on request."""
         lock_copy(connection, dataset.name, begin)
-        for copy in take_record(connection, dataset.name, begin):
+        for copy in pop_copy_record(connection, dataset.name, begin):
             stores.warm_documents.drop(copy.location)
 
     def sweep_leftovers(self, stores: Stores, dataset: Dataset, *, dry_run: bool = False) -> None:
@@ -72,17 +72,17 @@ class DocumentReadCopies:
 
         Does nothing while a read copy is being made; the next sweep catches up.
         """
-        if not (dataset.is_tiered and stores.ledger.knows(dataset.name)):
+        if not (dataset.is_tiered and stores.ledger.has_moves(dataset.name)):
             return  # it has never moved, and MongoDB may not even be running
         with (
             suppress(errors.CommitConflict, errors.LeaseHeld),
             stores.warm.transaction("sweep copies of", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
         ):
             lock_copies(connection, dataset.name, shared=False)
-            known = {copy.location for copy in list_copies(connection, dataset.name)}
+            known_names = {copy.location for copy in list_copies(connection, dataset.name)}
             prefixes = (f"{PREFIX}{dataset.name}_", f"{STAGE_PREFIX}{dataset.name}_")
             for name in stores.warm_documents.collections():
-                if name.startswith(prefixes) and name not in known and not dry_run:
+                if name.startswith(prefixes) and name not in known_names and not dry_run:
                     stores.warm_documents.drop(name)
 
 
@@ -93,13 +93,13 @@ def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> s
     stage = name.replace(PREFIX, STAGE_PREFIX, 1)
     for leftover in (stage, name):
         server.drop(leftover)
-    server.prepare(stage, time_field(dataset))
-    for batch in collections.file_batches(stores, dataset, record):
+    server.prepare_collection(stage, time_field(dataset))
+    for batch in collections.read_file_batches(stores, dataset, record):
         server.insert_missing(stage, batch)
     if record.fingerprint is not None:
         batches = server.read(stage, time_field(dataset), unit.begin, unit.end)
-        written = collections.sum_of(hash_batches([batch]) for batch in batches)
-        require_equal(f"{unit} (read copy)", record.fingerprint, written)
+        fingerprint = collections.sum_fingerprints(hash_batches([batch]) for batch in batches)
+        require_equal_fingerprints(f"{unit} (read copy)", record.fingerprint, fingerprint)
     if server.exists(stage):  # an empty unit has no collection
         server.rename(stage, name)
     return name

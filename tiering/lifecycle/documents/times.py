@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.model import Dataset, TimeFormat, Unit
 from tiering.model.document_time import TimeField, time_field
 from tiering.model.text import plural
-from tiering.policy.spans import EARLIEST, LATEST, unit_of
+from tiering.policy.spans import EARLIEST, LATEST, unit_bounds
 from tiering.stores.ledger import time_formats
 from tiering.stores.opening import Stores
 
@@ -30,9 +30,9 @@ def record_format(stores: Stores, dataset: Dataset, unit: Unit, batch: RawBatch)
         return
     from tiering.stores.bson.typed import narrowest_field  # readers of this module do not need numba
 
-    if (needed := narrowest_field(batch, time_field(dataset))).format is not TimeFormat.DATE:
+    if (needed_field := narrowest_field(batch, time_field(dataset))).format is not TimeFormat.DATE:
         with stores.warm.transaction("record the time format of", str(unit)) as connection:
-            time_formats.put_format(connection, unit, needed)
+            time_formats.put_format(connection, unit, needed_field)
 
 
 def require_format(stores: Stores, dataset: Dataset) -> None:
@@ -40,18 +40,18 @@ def require_format(stores: Stores, dataset: Dataset) -> None:
     with stores.warm.transaction("read the time format of", dataset.name, read_only=True) as connection:
         conflict = time_formats.find_conflict(connection, dataset.name, time_field(dataset))
     if conflict:
-        raise format_changed(dataset, *conflict)
+        raise format_changed_error(dataset, *conflict)
 
 
-def format_changed(dataset: Dataset, name: str, zone: str, begin: datetime, count: int) -> errors.PolicyError:
+def format_changed_error(dataset: Dataset, name: str, zone: str, begin: datetime, count: int) -> errors.PolicyError:
     """Return the error for a dataset of which `count` units, the first at `begin`, moved by another format."""
-    needed = TimeField(dataset.time_column, TimeFormat(name), zone)
-    first = Unit(dataset.name, *unit_of(begin, dataset.unit)).name
+    needed_field = TimeField(dataset.time_column, TimeFormat(name), zone)
+    first_unit = Unit(dataset.name, *unit_bounds(begin, dataset.unit)).name
     return errors.PolicyError(
         "date the documents of",
         dataset.name,
-        f"the policy has {time_field(dataset)}, but {plural(count, 'unit')} (first {first}) moved with {needed}",
-        f"Write {needed} again; BSON dates stay valid with it. The keys can change once those units are hot again "
+        f"the policy has {time_field(dataset)}, but {plural(count, 'unit')} (first {first_unit}) moved with {needed_field}",
+        f"Write {needed_field} again; BSON dates stay valid with it. The keys can change once those units are hot again "
         "or have expired, and their trash is swept.",
     )
 
@@ -65,12 +65,12 @@ def forget_formats(stores: Stores, dataset: Dataset) -> None:
 def suggest_format(stores: Stores, dataset: Dataset, begin: datetime = EARLIEST, end: datetime = LATEST) -> str:
     """Say which keys would date the undated hot documents; empty if none has a value that looks like a time."""
     field = time_field(dataset)
-    for other, matching in field.lookalikes(begin, end):
-        if (value := stores.hot_documents.first_value(dataset.hot_collection, field, matching)) is not None:
-            keys = f"`time_format: {other}`"
-            if other is TimeFormat.ISO and replace(field, format=other, zone="").instant(value) is None:
+    for other_format, value_filter in field.lookalikes(begin, end):
+        if (value := stores.hot_documents.first_value(dataset.hot_collection, field, value_filter)) is not None:
+            keys = f"`time_format: {other_format}`"
+            if other_format is TimeFormat.ISO and replace(field, format=other_format, zone="").instant(value) is None:
                 keys += " and the `time_zone` of text without a zone"
-            if field.format not in (TimeFormat.DATE, other):
+            if field.format not in (TimeFormat.DATE, other_format):
                 keys += f" instead of `{field.format}`; otherwise convert them to BSON dates"
             return f"Values such as {value!r} count as times if the policy file gives {dataset.name} {keys}."
     return ""

@@ -25,25 +25,25 @@ from tiering.stores.opening import Stores
 if TYPE_CHECKING:
     from tiering.lifecycle.move_context import MoveContext
 
-SHARED_MOVES_MAX, SHARED_FOR = 256, timedelta(hours=1)
+SHARED_MOVES_MAX, SHARED_GAP_MAX = 256, timedelta(hours=1)
 """A trash collection is shared by at most this many consecutive moves, with at most this long between two."""
 
 
-def is_trash(collection: str, dataset: str) -> bool:
+def is_trash_collection(collection: str, dataset: str) -> bool:
     """Return whether a collection is one of a dataset's trash collections."""
     return bool(re.fullmatch(rf"trash_{re.escape(dataset)}_\d+(_hot|_warm|_deleted)?", collection))
 
 
 def trash_location(place: DatasetCollection, side: str, unit: Unit | None = None) -> str:
     """Build the trash location of a whole collection, or of a unit's range in it."""
-    return _location(side, place.collection, unit)
+    return _format_location(side, place.collection, unit)
 
 
-def _location(side: str, collection: str, unit: Unit | None) -> str:
+def _format_location(side: str, collection: str, unit: Unit | None) -> str:
     return f"{side}:{collection}" + (f"@{unit.begin.isoformat()}/{unit.end.isoformat()}" if unit else "")
 
 
-def read_trash_location(stores: Stores, location: str) -> tuple[MongoDatabase, str, tuple[datetime, datetime] | None]:
+def parse_trash_location(stores: Stores, location: str) -> tuple[MongoDatabase, str, tuple[datetime, datetime] | None]:
     """Parse a `trash_location` into the store, the collection and the range (None for the whole collection)."""
     side, _, rest = location.partition(":")
     collection, _, bounds = rest.partition("@")
@@ -52,20 +52,22 @@ def read_trash_location(stores: Stores, location: str) -> tuple[MongoDatabase, s
     return (stores.hot_documents if side == "hot" else stores.warm_documents), collection, span
 
 
-def record_source(work: MoveContext, connection: Connection, side: str, size_bytes: int) -> dict[str, str]:
+def record_source(context: MoveContext, connection: Connection, side: str, size_bytes: int) -> dict[str, str]:
     """Record, in the commit's transaction, where the unit's documents of the hot or warm collection will be kept.
 
     Returns:
         `side` → the collection, for the move's details. `collections.retire_source` fills it.
     """
-    name, move_id = work.dataset.name, work.record.move_id
+    name, move_id = context.dataset.name, context.record.move_id
     collection = f"trash_{name}_{move_id}_{side}"
     pattern = f"^{side}:(trash_{name}_([0-9]+)_{side})@"
-    if found := re.match(pattern, trash.newest_like(connection, name, pattern, work.now - SHARED_FOR) or ""):
-        is_taken = trash.is_waiting(connection, "documents", _location(side, found[1], work.unit))
-        if abs(move_id - int(found[2])) < SHARED_MOVES_MAX and not is_taken:
-            collection = found[1]
-    work.trash(connection, "documents", _location(side, collection, work.unit), size_bytes)
+    if match := re.match(
+        pattern, trash.lock_newest_matching(connection, name, pattern, context.now - SHARED_GAP_MAX) or ""
+    ):
+        is_taken = trash.is_in_trash(connection, "documents", _format_location(side, match[1], context.unit))
+        if abs(move_id - int(match[2])) < SHARED_MOVES_MAX and not is_taken:
+            collection = match[1]
+    context.record_trash(connection, "documents", _format_location(side, collection, context.unit), size_bytes)
     return {side: collection}
 
 
@@ -74,8 +76,8 @@ def open_trash(stores: Stores, dataset: Dataset, item: TrashRecord) -> DatasetCo
 
     The time index is built only now, because most trash is dropped without ever being read.
     """
-    documents, collection, _ = read_trash_location(stores, item.location)
+    documents, collection, _ = parse_trash_location(stores, item.location)
     if not documents.exists(collection):
         return None
-    documents.prepare(collection, time_field(dataset))
+    documents.prepare_collection(collection, time_field(dataset))
     return DatasetCollection(documents, collection, time_field(dataset))

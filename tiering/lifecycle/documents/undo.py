@@ -14,17 +14,17 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.documents import collections, locations, trash
 from tiering.lifecycle.documents.locations import DatasetCollection
-from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, Tier, Transition, Unit
 from tiering.model.text import plural
-from tiering.stores.bson.batches import RawBatch, ids
+from tiering.stores.bson.batches import RawBatch, document_ids
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.takeover import recount_unit
-from tiering.stores.ledger.trash import take_back
+from tiering.stores.ledger.trash import remove_from_trash
 from tiering.stores.opening import Stores
 
 IDS_AT_ONCE = 1000
@@ -39,64 +39,77 @@ class DocumentUndo:
         if place and (place.count(move.unit) or "@" not in item.location):
             return True
         is_export = move.transition is Transition.WARM_TO_COLD
-        return is_export and locations.warm(stores, dataset).count(move.unit) >= move.row_count
+        return is_export and locations.warm_collection(stores, dataset).count(move.unit) >= move.row_count
 
-    def cancel(self, work: MoveContext, connection: Connection) -> None:
+    def cancel(self, context: MoveContext, connection: Connection) -> None:
         """Record the trash collection of an open move. The documents that it has copied are still in their source."""
-        place = collections.trash_of(work)
+        place = collections.trash_collection(context)
         if place.documents.exists(place.collection):
-            side = "hot" if work.record.transition is Transition.EXPIRE else "warm"
-            work.trash(connection, "documents", trash.trash_location(place, side))
+            side = "hot" if context.record.transition is Transition.EXPIRE else "warm"
+            context.record_trash(connection, "documents", trash.trash_location(place, side))
 
-    def require_complete(self, work: MoveContext, plan: UndoPlan) -> None:
+    def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
         """Raise CorruptCopy if the trash has fewer documents than the lake object that it is to replace."""
         if plan.copy and plan.move.transition is Transition.WARM_TO_COLD:
-            place = trash.open_trash(work.stores, work.dataset, plan.copy)
-            kept = collections.warm_of(work).ids(work.unit) | (place.ids(work.unit) if place else set())
-            with work.stores.warm.transaction("list superseded of", work.unit.name, read_only=True) as connection:
-                kept |= _superseded(work, connection)
-            if (lacking := plan.present.row_count - len(kept)) > 0:
-                cause = f"its trash lacks {plural(lacking, 'document')}"
-                raise errors.CorruptCopy("undo", work.unit.name, cause, "Nothing was changed; the unit stays cold.")
+            place = trash.open_trash(context.stores, context.dataset, plan.copy)
+            kept_ids = collections.warm_collection(context).read_ids(context.unit) | (
+                place.read_ids(context.unit) if place else set()
+            )
+            with context.stores.warm.transaction("list superseded of", context.unit.name, read_only=True) as connection:
+                kept_ids |= _superseded_ids(context, connection)
+            if (missing_count := plan.present.row_count - len(kept_ids)) > 0:
+                cause = f"its trash lacks {plural(missing_count, 'document')}"
+                raise errors.CorruptCopy("undo", context.unit.name, cause, "Nothing was changed; the unit stays cold.")
 
-    def give_back(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> int:
+    def give_back(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> int:
         """Copy the trashed late documents to the collection that they came from, and return how many there are.
 
         Documents of a warm unit may have been updated in place since, so their present version is the one that returns.
         Those that have been superseded in another unit, or deleted, stay in the trash.
         """
-        hot, warm, late = collections.hot_of(work), collections.warm_of(work), _late_ids(work, plan)
+        hot, warm, late_ids = (
+            collections.hot_collection(context),
+            collections.warm_collection(context),
+            _late_ids(context, plan),
+        )
         is_updatable = plan.present.tier is Tier.WARM and not plan.is_missing
-        gone = _superseded(work, connection) | _deleted_since(work, plan, late)
+        excluded_ids = _superseded_ids(context, connection) | _ids_deleted_since(context, plan, late_ids)
         if is_updatable:
-            _insert(hot, _merged(work, late) if plan.tier is Tier.WARM else warm.read(work.unit))
+            _insert_missing(
+                hot, _read_merged_documents(context, late_ids) if plan.tier is Tier.WARM else warm.read(context.unit)
+            )
         for item in plan.late:
             if plan.is_missing and plan.tier is Tier.HOT and item == plan.late[-1]:  # newer than what left the hot tier
-                _insert(hot, warm.read(work.unit))
-            batches = (collections.unseen(batch, gone) for batch in _read(work, item))
+                _insert_missing(hot, warm.read(context.unit))
+            batches = (collections.without_ids(batch, excluded_ids) for batch in _read_trash(context, item))
             if is_updatable:
-                batches = (collections.unseen(b, {*ids(warm.documents.find(warm.collection, ids(b)))}) for b in batches)
-            _insert(hot if item.location.startswith("hot:") else warm, batches)
-        return len(late - gone)
+                batches = (
+                    collections.without_ids(b, {*document_ids(warm.documents.find(warm.collection, document_ids(b)))})
+                    for b in batches
+                )
+            _insert_missing(hot if item.location.startswith("hot:") else warm, batches)
+        return len(late_ids - excluded_ids)
 
-    def retire(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> None:
+    def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
         """Record the warm documents of a unit that leaves the warm tier as trash, as an expiry does."""
         if plan.tier in (Tier.HOT, Tier.EXPIRED):
-            location = trash.trash_location(collections.warm_of(work), "warm", work.unit)
-            work.trash(connection, "documents", location, plan.present.size_bytes)
+            location = trash.trash_location(collections.warm_collection(context), "warm", context.unit)
+            context.record_trash(connection, "documents", location, plan.present.size_bytes)
 
-    def reinstate(self, work: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
+    def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
         """Copy the unit's trashed documents to the warm collection, except those that have moved to another unit."""
-        warm = collections.warm_of(work)
-        moved = _superseded(work, connection)
+        warm = collections.warm_collection(context)
+        moved_ids = _superseded_ids(context, connection)
         if plan.present.tier is Tier.WARM and not plan.is_missing:  # the merged documents are hot again
-            late = _late_ids(work, plan)
-            moved |= _deleted_since(work, plan, late)
-            for batch in _merged(work, late):
+            late_ids = _late_ids(context, plan)
+            moved_ids |= _ids_deleted_since(context, plan, late_ids)
+            for batch in _read_merged_documents(context, late_ids):
                 warm.documents.remove_unchanged(warm.collection, batch, warm.time_field)
         for item in filter(None, (plan.copy, plan.replaced)):
             if item.location != trash.trash_location(warm, "warm", unit):  # expired documents never left the collection
-                _insert(warm, (collections.unseen(batch, moved) for batch in _read(work, item)))
+                _insert_missing(
+                    warm, (collections.without_ids(batch, moved_ids) for batch in _read_trash(context, item))
+                )
         count = warm.count(unit)
         return UnitRecord(
             unit, Tier.WARM, warm.collection, False, count, warm.documents.size_bytes(warm.collection, count)
@@ -104,25 +117,25 @@ class DocumentUndo:
 
     def finish(
         self,
-        work: MoveContext,
+        context: MoveContext,
         connection: Connection,
         plan: UndoPlan,
         cold: UnitRecord | None,
         items: Sequence[TrashRecord],
     ) -> None:
         """Record which documents of the returned copy stay hidden."""
-        if cold and plan.move.transition is Transition.MERGE and not is_out_of_lake(cold):
-            record_moved(work, connection, plan, cold)
+        if cold and plan.move.transition is Transition.MERGE and not is_deep_archived(cold):
+            record_moved_documents(context, connection, plan, cold)
         if cold:  # what is superseded in the present file is also superseded in an older one
-            record_deleted(work, connection, plan, items)
+            record_deleted_documents(context, connection, plan, items)
         else:
-            clear_superseded(connection, work.unit)
+            clear_superseded(connection, context.unit)
         if plan.tier in (Tier.WARM, Tier.COLD):  # its range of the warm collection is visible again
-            take_back(connection, [item for item in items if item.location.startswith("warm:warm_")])
+            remove_from_trash(connection, [item for item in items if item.location.startswith("warm:warm_")])
 
-    def recount(self, work: MoveContext, connection: Connection, unit: Unit) -> None:
+    def recount(self, context: MoveContext, connection: Connection, unit: Unit) -> None:
         """Count the warm documents, which a merge or a delete changes before its commit."""
-        recount_unit(connection, unit, locations.warm(work.stores, work.dataset).count(unit))
+        recount_unit(connection, unit, locations.warm_collection(context.stores, context.dataset).count(unit))
 
     def prepare(self, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do nothing: the policy declares a collection's columns."""
@@ -132,70 +145,79 @@ class DocumentUndo:
         return []
 
 
-def _superseded(work: MoveContext, connection: Connection) -> set[bytes]:
-    return {entry.key for entry in list_superseded(connection, work.dataset.name, work.unit.begin)}
+def _superseded_ids(context: MoveContext, connection: Connection) -> set[bytes]:
+    return {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
 
 
-def _deleted_since(work: MoveContext, plan: UndoPlan, keys: Set[bytes]) -> set[bytes]:
+def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -> set[bytes]:
     """Return those `_id`s of a warm unit that a later delete has in its trash.
 
     The unit's moves need not show that delete: it may have been killed, or have found the document in another unit.
     """
     if plan.present.tier is not Tier.WARM or plan.is_missing:
         return set()
-    ledger, wanted, deleted_ids = work.stores.ledger, list(keys), set()
+    ledger, wanted_ids, deleted_ids = context.stores.ledger, list(keys), set()
     items = [
-        i for i in ledger.trash(work.dataset.name) if has_deleted_rows(i.location) and i.move_id > plan.move.move_id
+        i for i in ledger.trash(context.dataset.name) if has_deleted_rows(i.location) and i.move_id > plan.move.move_id
     ]
-    moves = ledger.moves_of([item.move_id for item in items])
+    moves = ledger.read_moves([item.move_id for item in items])
     by_delete = {m.details.delete_number: i for i, m in zip(items, moves, strict=True) if not m.details.is_given_back}
-    for place in filter(None, (trash.open_trash(work.stores, work.dataset, item) for item in by_delete.values())):
-        for start in range(0, len(wanted), IDS_AT_ONCE):
-            deleted_ids.update(ids(place.documents.find(place.collection, wanted[start : start + IDS_AT_ONCE])))
+    for place in filter(None, (trash.open_trash(context.stores, context.dataset, item) for item in by_delete.values())):
+        for start in range(0, len(wanted_ids), IDS_AT_ONCE):
+            deleted_ids.update(
+                document_ids(place.documents.find(place.collection, wanted_ids[start : start + IDS_AT_ONCE]))
+            )
     return deleted_ids
 
 
-def _late_ids(work: MoveContext, plan: UndoPlan) -> set[bytes]:
-    return {key for item in plan.late for batch in _read(work, item) for key in ids(batch)}
+def _late_ids(context: MoveContext, plan: UndoPlan) -> set[bytes]:
+    return {key for item in plan.late for batch in _read_trash(context, item) for key in document_ids(batch)}
 
 
-def _merged(work: MoveContext, late: Set[bytes]) -> Iterator[RawBatch]:
+def _read_merged_documents(context: MoveContext, late_ids: Set[bytes]) -> Iterator[RawBatch]:
     """Read the unit's warm documents that have these `_id`s."""
-    return (collections.unseen(batch, {*ids(batch)} - late) for batch in collections.warm_of(work).read(work.unit))
+    return (
+        collections.without_ids(batch, {*document_ids(batch)} - late_ids)
+        for batch in collections.warm_collection(context).read(context.unit)
+    )
 
 
-def record_moved(work: MoveContext, connection: Connection, plan: UndoPlan, record: UnitRecord) -> None:
+def record_moved_documents(context: MoveContext, connection: Connection, plan: UndoPlan, record: UnitRecord) -> None:
     """Record the documents of a returned file that the undone merge left out, or that now belong to another unit.
 
     The former may have been deleted since, so that only the present file shows them, if it can be read.
     """
-    kept: set[bytes] | None = None
-    if plan.present.tier is Tier.COLD and not plan.is_missing and not is_out_of_lake(plan.present):
+    kept_ids: set[bytes] | None = None
+    if plan.present.tier is Tier.COLD and not plan.is_missing and not is_deep_archived(plan.present):
         with suppress(errors.NotFound, errors.CorruptCopy):
-            batches = collections.file_batches(work.stores, work.dataset, plan.present)
-            kept = {key for batch in batches for key in ids(batch)}
-    for batch in collections.file_batches(work.stores, work.dataset, record):
-        left_out = set() if kept is None else {*ids(batch)} - kept
-        put_superseded(connection, record.unit, left_out.union(collections.moved_away(work, batch)))
+            batches = collections.read_file_batches(context.stores, context.dataset, plan.present)
+            kept_ids = {key for batch in batches for key in document_ids(batch)}
+    for batch in collections.read_file_batches(context.stores, context.dataset, record):
+        omitted_ids = set() if kept_ids is None else {*document_ids(batch)} - kept_ids
+        put_superseded(connection, record.unit, omitted_ids.union(collections.find_moved_ids(context, batch)))
 
 
-def record_deleted(work: MoveContext, connection: Connection, plan: UndoPlan, items: Iterable[TrashRecord]) -> None:
+def record_deleted_documents(
+    context: MoveContext, connection: Connection, plan: UndoPlan, items: Iterable[TrashRecord]
+) -> None:
     """Hide the documents of a returned file that were deleted since. It returns if the file without them is lost."""
     deletes = {move.move_id for move in plan.moves if not move.details.is_given_back}
     for item in items:
         if item.move_id in deletes and has_deleted_rows(item.location):
-            put_superseded(connection, work.unit, (key for batch in _read(work, item) for key in ids(batch)))
+            put_superseded(
+                connection, context.unit, (key for batch in _read_trash(context, item) for key in document_ids(batch))
+            )
 
 
-def _read(work: MoveContext, item: TrashRecord) -> Iterator[RawBatch]:
-    place = trash.open_trash(work.stores, work.dataset, item)
-    return place.read(work.unit) if place else iter(())
+def _read_trash(context: MoveContext, item: TrashRecord) -> Iterator[RawBatch]:
+    place = trash.open_trash(context.stores, context.dataset, item)
+    return place.read(context.unit) if place else iter(())
 
 
-def _insert(place: DatasetCollection, batches: Iterable[RawBatch]) -> None:
+def _insert_missing(place: DatasetCollection, batches: Iterable[RawBatch]) -> None:
     """Insert the documents whose `_id` the collection lacks, and check that it then has them all."""
     for batch in batches:
         place.documents.insert_missing(place.collection, batch)
-        if len(place.documents.find(place.collection, ids(batch))) < len(batch):
+        if len(place.documents.find(place.collection, document_ids(batch))) < len(batch):
             cause = "documents were deleted while they were copied back"
             raise errors.CommitConflict("undo", place.collection, cause, "Run it again.")

@@ -7,45 +7,48 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.lifecycle.documents import locations
-from tiering.lifecycle.documents.trash import is_trash, read_trash_location
+from tiering.lifecycle.documents.trash import is_trash_collection, parse_trash_location
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.text import plural
-from tiering.policy.spans import joined, unit_of
+from tiering.policy.spans import merge_ranges, unit_bounds
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 
 
-def find_unknown(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
+def find_unknown_documents(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]:
     """Report warm documents outside every unit, and trash collections of no known move."""
     # A move is open, then committed, then only a unit, so reading in this order misses none.
     moves = stores.ledger.moves(dataset.name, (*OPEN_STATES, State.COMMITTED))
     records = stores.ledger.units(dataset.name, fingerprints=False)
     items = (item for item in stores.ledger.trash(dataset.name) if item.store == "documents")
-    trash = [read_trash_location(stores, item.location)[1:] for item in items]
-    warm = locations.warm(stores, dataset)
+    trash = [parse_trash_location(stores, item.location)[1:] for item in items]
+    warm = locations.warm_collection(stores, dataset)
     units = [*(move.unit for move in moves), *(record.unit for record in records if record.tier is not Tier.EXPIRED)]
     spans = [span for collection, span in trash if span and collection == warm.collection]
-    yield from _outside(warm, dataset, joined([*spans, *((unit.begin, unit.end) for unit in units)]))
+    yield from _find_outside_units(warm, dataset, merge_ranges([*spans, *((unit.begin, unit.end) for unit in units)]))
 
-    known = {*(collection for collection, _ in trash), *(f"trash_{dataset.name}_{move.move_id}" for move in moves)}
-    for name in sorted({*stores.hot_documents.collections(), *stores.warm_documents.collections()} - known):
-        if is_trash(name, dataset.name):
+    known_names = {
+        *(collection for collection, _ in trash),
+        *(f"trash_{dataset.name}_{move.move_id}" for move in moves),
+    }
+    for name in sorted({*stores.hot_documents.collections(), *stores.warm_documents.collections()} - known_names):
+        if is_trash_collection(name, dataset.name):
             yield FsckFinding(FindingCode.UNKNOWN_TRASH, name, "a trash collection that the ledger does not list")
 
 
-def _outside(
+def _find_outside_units(
     place: locations.DatasetCollection, dataset: Dataset, spans: list[tuple[datetime, datetime]]
 ) -> Iterator[FsckFinding]:
     """Count the documents in the gaps between the known ranges, each of which is skipped with one index lookup."""
     at = place.documents.first_at_or_after(place.collection, place.time_field, None)
     while at is not None:
-        after = bisect_right(spans, at, key=lambda span: span[0])
-        if after and at < spans[after - 1][1]:
-            end = spans[after - 1][1]
+        position = bisect_right(spans, at, key=lambda span: span[0])
+        if position and at < spans[position - 1][1]:
+            end = spans[position - 1][1]
         else:
-            unit = Unit(dataset.name, *unit_of(at, dataset.unit))
-            end = min([unit.end, *(begin for begin, _ in spans[after : after + 1])])
+            unit = Unit(dataset.name, *unit_bounds(at, dataset.unit))
+            end = min([unit.end, *(begin for begin, _ in spans[position : position + 1])])
             count = place.documents.count(place.collection, place.time_field, at, end)
             text = f"{place.collection} has {plural(count, 'document')} outside every unit of the ledger"
             yield FsckFinding(FindingCode.UNKNOWN_DOCUMENTS, unit.name, text)

@@ -22,45 +22,45 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Transition
 from tiering.policy.suites import INSIDE_UNIT
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.suite_files import load_suite
 
 
 class DocumentValidator:
     """Accumulates the violations of a move's documents and evaluates them after the last batch."""
 
-    def __init__(self, work: MoveContext) -> None:
-        dataset, self._work, self._is_late = work.dataset, work, work.record.transition is Transition.MERGE
+    def __init__(self, context: MoveContext) -> None:
+        dataset, self._work, self._is_late = context.dataset, context, context.record.transition is Transition.MERGE
         checks = plan_checks(
             dataset,
             load_suite(dataset),
-            work.unit,
+            context.unit,
             field_columns(dataset),
-            work.row_count_before(),
+            context.row_count_before(),
             is_late=self._is_late,
             accepts=lambda check: can_evaluate(check, ("_id",)),
         )
         self._rows = ArrowValidator(checks, guaranteed=[INSIDE_UNIT])  # only the unit's time range was queried
         self._untyped = Counter[str]()
 
-    def passing(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
+    def validate_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
         """Yield the batches unchanged and count their violations."""
         for batch in batches:
-            self.add(*typed(batch, self._work.dataset))
+            self.add(*to_lake_batch(batch, self._work.dataset))
             yield batch
 
-    def add(self, rows: pa.RecordBatch, untyped: Mapping[str, int]) -> None:
+    def add(self, rows: pa.RecordBatch, untyped_counts: Mapping[str, int]) -> None:
         """Count the violations of documents that are already typed."""
         self._rows.add(rows)
-        self._untyped.update(untyped)
+        self._untyped.update(untyped_counts)
 
     @cached_property
     def report(self) -> CheckpointReport:
         """The checkpoint's report. Read it only after the last batch."""
-        work = self._work
+        context = self._work
         if self._is_late and not self._rows.row_count:
             # This merge only removes documents that have moved to another unit from the unit's file.
-            return CheckpointReport(str(work.unit), "sealed", 0, (), (("row_count", 0),), 0.0)
+            return CheckpointReport(str(context.unit), "sealed", 0, (), (("row_count", 0),), 0.0)
         report = self._rows.report("sealed")
         drift = (f"{n:,} values of {name} are not of its declared type" for name, n in self._untyped.items() if n)
         return replace(report, warnings=(*report.warnings, *drift))

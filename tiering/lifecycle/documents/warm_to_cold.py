@@ -19,7 +19,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import document_columns
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.pipe import read_ahead
@@ -28,67 +28,67 @@ from tiering.stores.pipe import read_ahead
 class DocumentWarmToCold(SinglePassTransitionEffects):
     """Exports a range of warm documents to the lake."""
 
-    def seal(self, work: MoveContext) -> MoveRecord:
+    def seal(self, context: MoveContext) -> MoveRecord:
         """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
-        return work.seal_unit(work.home(Tier.WARM))
+        return context.seal_unit(context.unit_record(Tier.WARM))
 
-    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
+    def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Write the documents to a Parquet object and validate them on the way. Nothing is uploaded if they fail."""
-        validator = DocumentValidator(work)
+        validator = DocumentValidator(context)
         with suppress(CheckpointFailed):
-            _copy(work, validator)
+            _export_documents(context, validator)
         return validator.report
 
-    def copy(self, work: MoveContext) -> MoveRecord:
+    def copy(self, context: MoveContext) -> MoveRecord:
         """Write the unit's documents to a Parquet object without validation."""
-        return _copy(work, None)
+        return _export_documents(context, None)
 
-    def verify(self, work: MoveContext) -> MoveRecord:
+    def verify(self, context: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with what was copied."""
-        collections.verify_file(work)
-        return work.verified(details=MoveDetails(fingerprint=work.record.details.copied_fingerprint))
+        collections.verify_file(context)
+        return context.mark_verified(details=MoveDetails(fingerprint=context.record.details.copied_fingerprint))
 
-    def commit(self, work: MoveContext) -> MoveRecord:
+    def commit(self, context: MoveContext) -> MoveRecord:
         """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
-        work = collections.recopy_if_outdated(
-            work, collections.warm_of(work), collections.file_ids, (self.copy, self.verify)
+        context = collections.recopy_if_outdated(
+            context, collections.warm_collection(context), collections.read_file_ids, (self.copy, self.verify)
         )
-        with work.commit() as connection:
-            record = lake_file.publish(work, connection, replaces=None)
-            work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
-            sources = record_source(work, connection, "warm", record.bytes_before)
+        with context.commit() as connection:
+            record = lake_file.publish_object(context, connection, replaces=None)
+            context.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
+            sources = record_source(context, connection, "warm", record.bytes_before)
             details = MoveDetails(has_unretired_source=True, trash_collections=sources)
-            return work.at(record).advance(connection, State.COMMITTED, details=details)
+            return context.with_record(record).advance(connection, State.COMMITTED, details=details)
 
 
-def _copy(work: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
-    with closing(read_ahead(collections.warm_of(work).read(work.unit))) as batches:
-        return write_file(work, batches, validator)
+def _export_documents(context: MoveContext, validator: DocumentValidator | None) -> MoveRecord:
+    with closing(read_ahead(collections.warm_collection(context).read(context.unit))) as batches:
+        return write_file(context, batches, validator)
 
 
 def write_file(
-    work: MoveContext, batches: Iterable[RawBatch], validator: DocumentValidator | None = None
+    context: MoveContext, batches: Iterable[RawBatch], validator: DocumentValidator | None = None
 ) -> MoveRecord:
     """Write documents as a lake file, and count the values that do not have their field's declared type.
 
     Raises:
         CheckpointFailed: the documents failed validation; nothing was uploaded.
     """
-    tally, untyped = collections.DocumentTally(), Counter[str]()
+    tally, untyped_counts = collections.DocumentTally(), Counter[str]()
     state = State.SEALED if validator else State.COPIED
 
-    def rows() -> Iterator[pa.RecordBatch]:
-        for batch in tally.passing(batches):
-            record_format(work.stores, work.dataset, work.unit, batch)
-            typed_rows, mistyped = typed(batch, work.dataset)
-            untyped.update(mistyped)
+    def typed_batches() -> Iterator[pa.RecordBatch]:
+        for batch in tally.tally_batches(batches):
+            record_format(context.stores, context.dataset, context.unit, batch)
+            typed_rows, mistyped = to_lake_batch(batch, context.dataset)
+            untyped_counts.update(mistyped)
             if validator:
                 validator.add(typed_rows, mistyped)
             yield typed_rows
         if validator:
             validator.require_passed()
 
-    def details() -> MoveDetails:
-        return tally.details(state) | MoveDetails(untyped_counts=dict(untyped))
+    def build_details() -> MoveDetails:
+        return tally.details(state) | MoveDetails(untyped_counts=dict(untyped_counts))
 
-    return lake_file.write_batches(work, rows(), document_columns(work.dataset), details, state)
+    return lake_file.write_batches(context, typed_batches(), document_columns(context.dataset), build_details, state)

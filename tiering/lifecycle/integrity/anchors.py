@@ -16,22 +16,24 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.plan.audit import ANCHOR_PREFIX, AnchorAcceptance, ChainAnchor, anchor_in
+from tiering.lifecycle.plan.audit import ANCHOR_PREFIX, AnchorAcceptance, ChainAnchor, parse_anchor_key
 from tiering.lifecycle.plan.marks import Mark
 from tiering.lifecycle.stores import mark_ledger
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import Postgres, fetch
 
-SETTLE = "settle"
+SETTLE_ACTION = "settle"
 """The action of the audit row that ends a reconciliation."""
 
 _BYTES_MAX = 1 << 16
 
 
-def write(objects: S3Objects, anchor: ChainAnchor, mark: Mark, now: datetime, locked_until: datetime | None) -> None:
+def write_anchor(
+    objects: S3Objects, anchor: ChainAnchor, mark: Mark, now: datetime, locked_until: datetime | None
+) -> None:
     """Store an anchor; AlreadyExists if the bucket has it."""
     document = {"position": anchor.position, "sha256": anchor.digest, "noted_at": now.isoformat()}
     data = json.dumps(document | {"mark": mark.number, "token": mark.token}).encode()
@@ -39,65 +41,67 @@ def write(objects: S3Objects, anchor: ChainAnchor, mark: Mark, now: datetime, lo
     objects.put_new(anchor.key, io.BytesIO(data), len(data), digest, locked_until=locked_until)
 
 
-def listed(objects: S3Objects) -> dict[ChainAnchor, datetime]:
+def list_anchors(objects: S3Objects) -> dict[ChainAnchor, datetime]:
     """List the anchors, and when each was stored. Includes those behind a delete marker, which object lock allows."""
     versions = (version for version in objects.versions(ANCHOR_PREFIX) if not version.is_delete_marker)
-    return {anchor: version.modified_at for version in versions if (anchor := anchor_in(version.key))}
+    return {anchor: version.modified_at for version in versions if (anchor := parse_anchor_key(version.key))}
 
 
-def unmatched(database: Postgres, anchors: Sequence[ChainAnchor]) -> dict[ChainAnchor, datetime | None]:
+def find_unmatched(database: Postgres, anchors: Sequence[ChainAnchor]) -> dict[ChainAnchor, datetime | None]:
     """Return the anchors that are not in the chain, and when the link in their place was written, if there is one."""
     links = mark_ledger.chain_links(database, [anchor.position for anchor in anchors])
-    in_place = {anchor: links.get(anchor.position, ("", None)) for anchor in anchors}
-    return {anchor: at for anchor, (digest, at) in in_place.items() if digest != anchor.digest}
+    links_by_anchor = {anchor: links.get(anchor.position, ("", None)) for anchor in anchors}
+    return {anchor: at for anchor, (digest, at) in links_by_anchor.items() if digest != anchor.digest}
 
 
-def abandoned(stores: Stores, *, went_back: bool) -> list[ChainAnchor]:
+def find_abandoned(stores: Stores, *, went_back: bool) -> list[ChainAnchor]:
     """List the anchors that a restore of the ledger explains and that no reconciliation has accepted yet.
 
     An anchor from before marks existed names none. It is explained if the ledger `went_back` by other evidence, and the
     link in its place is missing or newer than the anchor.
     """
-    accepted = {anchor for acceptance in acceptances(stores.warm) for anchor in acceptance.anchors}
-    stored_at = listed(stores.objects)
-    found = []
-    for anchor, linked_at in unmatched(stores.warm, sorted(stored_at.keys() - accepted)).items():
-        if mark := _mark_of(stores.objects, anchor):
+    accepted_anchors = {anchor for acceptance in read_acceptances(stores.warm) for anchor in acceptance.anchors}
+    stored_at = list_anchors(stores.objects)
+    abandoned_anchors = []
+    for anchor, linked_at in find_unmatched(stores.warm, sorted(stored_at.keys() - accepted_anchors)).items():
+        if mark := _read_mark(stores.objects, anchor):
             is_explained = mark.token not in mark_ledger.known_tokens(stores.warm, [mark])
         else:
             is_explained = went_back and (linked_at is None or linked_at >= stored_at[anchor])
         if is_explained:
-            found.append(anchor)
-    return found
+            abandoned_anchors.append(anchor)
+    return abandoned_anchors
 
 
-def _mark_of(objects: S3Objects, anchor: ChainAnchor) -> Mark | None:
+def _read_mark(objects: S3Objects, anchor: ChainAnchor) -> Mark | None:
     try:
-        stored = parse_json(fetch_bytes(objects, anchor.key, _BYTES_MAX), "read", anchor.key)
-        return Mark(int(stored["mark"]), str(stored["token"]))
+        document = parse_json(fetch_bytes(objects, anchor.key, _BYTES_MAX), "read", anchor.key)
+        return Mark(int(document["mark"]), str(document["token"]))
     except (errors.NotFound, errors.CorruptCopy, KeyError, TypeError, ValueError):
         return None
 
 
-def accept(connection: Connection, actor: str, divergences: Sequence[str], anchors: Sequence[ChainAnchor]) -> None:
+def accept_abandoned(
+    connection: Connection, actor: str, divergences: Sequence[str], anchors: Sequence[ChainAnchor]
+) -> None:
     """Append the audit row that ends a reconciliation and names the anchors of the abandoned history."""
     details = {"divergences": list(divergences), "abandoned_anchors": [anchor.key for anchor in anchors]}
-    audit(connection, actor, SETTLE, "", None, details)
+    append_audit(connection, actor, SETTLE_ACTION, "", None, details)
 
 
-def acceptances(database: Postgres) -> list[AnchorAcceptance]:
+def read_acceptances(database: Postgres) -> list[AnchorAcceptance]:
     """Read the audit rows that accepted abandoned anchors."""
     with database.transaction("read", "the audit trail's reconciliations", read_only=True) as connection:
         rows = fetch(
             connection,
             """SELECT audit_id, actor, at, details->'abandoned_anchors' FROM tiering.audit
                WHERE action = %s AND jsonb_typeof(details->'abandoned_anchors') = 'array' ORDER BY audit_id""",
-            (SETTLE,),
+            (SETTLE_ACTION,),
         )
     return [
-        AnchorAcceptance(row, actor, at, anchors) for row, actor, at, keys in rows if (anchors := _anchors_in(keys))
+        AnchorAcceptance(row, actor, at, anchors) for row, actor, at, keys in rows if (anchors := _parse_anchors(keys))
     ]
 
 
-def _anchors_in(keys: Sequence[Any]) -> tuple[ChainAnchor, ...]:
-    return tuple(sorted(anchor for key in keys if (anchor := anchor_in(str(key)))))
+def _parse_anchors(keys: Sequence[Any]) -> tuple[ChainAnchor, ...]:
+    return tuple(sorted(anchor for key in keys if (anchor := parse_anchor_key(str(key)))))

@@ -12,50 +12,58 @@ from tiering.stores.opening import Stores
 from tiering.stores.ports import ObjectStat
 
 
-def compare_listing(live: LiveObject, stat: ObjectStat | None) -> FsckFinding | None:
+def compare_listing(lake_object: LiveObject, stat: ObjectStat | None) -> FsckFinding | None:
     """Report an object that is absent or has another size."""
     if stat is None:
-        return FsckFinding(FindingCode.MISSING_OBJECT, live.subject, f"{live.location} is not in the bucket")
-    if stat.size != live.size_bytes:
         return FsckFinding(
-            FindingCode.WRONG_SIZE, live.subject, f"{live.location} has {stat.size} bytes, not {live.size_bytes}"
+            FindingCode.MISSING_OBJECT, lake_object.subject, f"{lake_object.location} is not in the bucket"
+        )
+    if stat.size != lake_object.size_bytes:
+        return FsckFinding(
+            FindingCode.WRONG_SIZE,
+            lake_object.subject,
+            f"{lake_object.location} has {stat.size} bytes, not {lake_object.size_bytes}",
         )
     return None
 
 
-def check_object(stores: Stores, live: LiveObject, *, is_recorded: bool) -> FsckFinding | None:
+def check_object(stores: Stores, lake_object: LiveObject, *, is_recorded: bool) -> FsckFinding | None:
     """Read an object whole, and report how it differs. Of one in deep archive, only the size is compared.
 
     With `is_recorded`, the result goes into the ledger, where queries and the alert find it.
     """
-    finding = _read_and_compare(stores, live)
+    finding = _read_and_compare(stores, lake_object)
     if is_recorded:
-        record_check(stores, live, finding)
+        record_check(stores, lake_object, finding)
     return finding
 
 
-def record_check(stores: Stores, live: LiveObject, finding: FsckFinding | None) -> None:
+def record_check(stores: Stores, lake_object: LiveObject, finding: FsckFinding | None) -> None:
     """Record the result of `check_object`."""
-    with stores.warm.transaction("record the check of", live.location) as connection:
-        put_check(connection, live.location, finding.code if finding else "")
+    with stores.warm.transaction("record the check of", lake_object.location) as connection:
+        put_check(connection, lake_object.location, finding.code if finding else "")
 
 
-def describe_damage(operation: str, live: LiveObject) -> errors.CorruptCopy:
+def describe_damage(operation: str, lake_object: LiveObject) -> errors.CorruptCopy:
     """Build the error of an operation that has met a damaged object."""
-    cause = f"{live.location} is damaged: its sha256 is not the one recorded"
-    return errors.CorruptCopy(operation, live.subject, cause, f"Run `tiering scrub --object {live.location}`.")
+    cause = f"{lake_object.location} is damaged: its sha256 is not the one recorded"
+    return errors.CorruptCopy(
+        operation, lake_object.subject, cause, f"Run `tiering scrub --object {lake_object.location}`."
+    )
 
 
-def _read_and_compare(stores: Stores, live: LiveObject) -> FsckFinding | None:
-    key = stores.key(live.location)
-    wrong_hash = FsckFinding(FindingCode.WRONG_HASH, live.subject, f"{live.location} differs from what was written")
+def _read_and_compare(stores: Stores, lake_object: LiveObject) -> FsckFinding | None:
+    key = stores.key(lake_object.location)
+    wrong_hash = FsckFinding(
+        FindingCode.WRONG_HASH, lake_object.subject, f"{lake_object.location} differs from what was written"
+    )
     try:
-        if finding := compare_listing(live, stores.objects.stat(key)):
+        if finding := compare_listing(lake_object, stores.objects.stat(key)):
             return finding
-        if live.sha256 and stores.objects.digest(key) != live.sha256:
+        if lake_object.sha256 and stores.objects.digest(key) != lake_object.sha256:
             return wrong_hash
     except errors.NotFound:
-        return compare_listing(live, None)
+        return compare_listing(lake_object, None)
     except errors.InDeepArchive:
-        return wrong_hash if live.problem == FindingCode.WRONG_HASH else None
+        return wrong_hash if lake_object.problem == FindingCode.WRONG_HASH else None
     return None

@@ -22,7 +22,7 @@ from tiering.lifecycle.plan import marks
 from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, LEDGER, WARM_MONGO, DivergenceKind, Mark
 from tiering.lifecycle.plan.marks import Divergence as Divergence
 from tiering.lifecycle.stores import mark_ledger
-from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, holders
+from tiering.lifecycle.stores.mark_holders import HeldMarks, LakeHolder, MarkHolder, open_mark_holders
 from tiering.model import Dataset, Form
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -41,14 +41,14 @@ _retry_at: dict[tuple[str, str], float] = {}
 """(The ledger's URL, store) → the time of the next attempt, by the monotonic clock."""
 
 
-def divergences(stores: Stores) -> tuple[Divergence, ...]:
+def find_divergences(stores: Stores) -> tuple[Divergence, ...]:
     """Return how the stores differ from the ledger; empty if they agree. Read-only. Unreachable stores are skipped."""
     return _MarkCheck(stores, is_thorough=True).found
 
 
-def notice(stores: Stores) -> tuple[Divergence, ...]:
-    """Like `divergences`, but also record them in the ledger, so that they last until `settle`."""
-    return _MarkCheck(stores, is_thorough=True).record()
+def record_divergences(stores: Stores) -> tuple[Divergence, ...]:
+    """Like `find_divergences`, but also record them in the ledger, so that they last until `settle_divergences`."""
+    return _MarkCheck(stores, is_thorough=True).record_divergences()
 
 
 def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = ()) -> None:
@@ -60,37 +60,37 @@ def require_reconciled(stores: Stores, operation: str, needs: Collection[str] = 
         TieringError: one of the stores named in `needs` cannot be read.
     """
     if not stores.is_reconciling:
-        _MarkCheck(stores, needs, is_thorough=True).require_owner(operation).require(operation)
+        _MarkCheck(stores, needs, is_thorough=True).require_owner(operation).require_no_divergence(operation)
 
 
 def warn_if_diverged(stores: Stores) -> None:
     """Log a warning while the stores diverge. For dry runs and plans, which go on working."""
-    if not stores.is_reconciling and (found := divergences(stores)):
-        log.warning("%s. This result may be wrong. %s", *explain(stores, found))
+    if not stores.is_reconciling and (divergences := find_divergences(stores)):
+        log.warning("%s. This result may be wrong. %s", *explain_divergences(stores, divergences))
 
 
-def explain(stores: Stores, found: Sequence[Divergence]) -> tuple[str, str]:
+def explain_divergences(stores: Stores, divergences: Sequence[Divergence]) -> tuple[str, str]:
     """Return the cause and the remedy of divergences. A copy or a stranger has them too, and must not reconcile."""
-    if refusal := stores.ownership.survey([divergence.store for divergence in found]).refusal:
+    if refusal := stores.ownership.survey([divergence.store for divergence in divergences]).refusal:
         return refusal.cause, refusal.hint
-    return marks.describe(found), marks.REMEDY
+    return marks.describe_divergences(divergences), marks.REMEDY
 
 
-def advance(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
+def advance_marks(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
     """Write a new mark to every reachable store and return it. Does nothing while the stores diverge.
 
     Raises:
         TieringError: one of the stores named in `needs` cannot be read or written.
     """
     check = _MarkCheck(stores, needs).require_owner("write a high-water mark")
-    return None if check.record() else check.advance()
+    return None if check.record_divergences() else check.advance()
 
 
 def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advances: bool) -> None:
-    """Run `require_reconciled` and, if `advances`, `advance` for a step of a move, with one cheap check for both."""
+    """Run `require_reconciled` and, if `advances`, `advance_marks` for a step of a move, with one cheap check for both."""
     check = _MarkCheck(stores, needs, is_hasty=True).require_owner(operation)
     if not stores.is_reconciling:
-        check.require(operation)
+        check.require_no_divergence(operation)
     if advances and not check.found:
         check.advance()
 
@@ -109,15 +109,15 @@ def require_readable(stores: Stores, dataset: Dataset, begin: datetime) -> None:
     if not needs:
         marks.require_lake_known(dataset.name, mark_ledger.read_state(stores.warm))
         return
-    own = mark_ledger.read_horizons(stores.warm, [dataset.name])
-    if own.get(dataset.name, begin) <= begin:
+    horizons = mark_ledger.read_horizons(stores.warm, [dataset.name])
+    if horizons.get(dataset.name, begin) <= begin:
         needs -= {WARM_MONGO}
     check = _MarkCheck(stores, needs, only=needs)
-    if found := marks.affecting(check.found, needs):
+    if divergences := marks.divergences_affecting(check.found, needs):
         try:
-            marks.require_unaffected(dataset.name, begin, found, check.marks, own)
+            marks.require_unaffected(dataset.name, begin, divergences, check.marks, horizons)
         except errors.NotReconciled as exc:
-            raise errors.NotReconciled(exc.operation, exc.subject, *explain(stores, found)) from None
+            raise errors.NotReconciled(exc.operation, exc.subject, *explain_divergences(stores, divergences)) from None
 
 
 def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
@@ -127,19 +127,21 @@ def stores_of(stores: Stores, dataset: Dataset) -> frozenset[str]:
     return frozenset({HOT_POSTGRES} if dataset.form is Form.TABLE and not stores.is_one_database else ())
 
 
-def notice_used_lake(stores: Stores) -> None:
+def detect_used_lake(stores: Stores) -> None:
     """Stop reads until the stores are reconciled, if a ledger that has never had a dataset meets a lake with rows."""
-    if mark_ledger.is_unused(stores.warm):
+    if mark_ledger.is_ledger_unused(stores.warm):
         check = _MarkCheck(stores, only={LAKE})
         if any(divergence.kind is DivergenceKind.AHEAD for divergence in check.found):
-            mark_ledger.record(stores.warm, [marks.NEW_LEDGER], check.state.settled)
+            mark_ledger.record_divergences(stores.warm, [marks.NEW_LEDGER], check.state.settled)
 
 
-def declare(stores: Stores, reason: str) -> None:
+def declare_divergence(stores: Stores, reason: str) -> None:
     """Declare that the stores diverge, in the ledger and in the lake. Either is enough if the other fails."""
     token = secrets.token_hex(16)
     try:
-        mark_ledger.record(stores.warm, [_declared(token, reason)], mark_ledger.read_state(stores.warm).settled)
+        mark_ledger.record_divergences(
+            stores.warm, [_declared_divergence(token, reason)], mark_ledger.read_state(stores.warm).settled
+        )
     except errors.TieringError:
         LakeHolder(stores.objects).declare(token, reason)
         return
@@ -147,7 +149,7 @@ def declare(stores: Stores, reason: str) -> None:
         LakeHolder(stores.objects).declare(token, reason)
 
 
-def declare_in(objects: S3Objects, reason: str) -> None:
+def declare_in_bucket(objects: S3Objects, reason: str) -> None:
     """Declare that the stores diverge, in the lake's bucket alone: during a recovery there may be no database."""
     LakeHolder(objects).declare(secrets.token_hex(16), reason)
 
@@ -158,7 +160,7 @@ def abandoned_mark(stores: Stores, store: str) -> Mark | None:
     return max((mark for mark in check.marks if mark.token not in check.known), default=None)
 
 
-def newest_number(stores: Stores, store: str) -> int:
+def newest_mark_number(stores: Stores, store: str) -> int:
     """Return the number of a store's newest mark; 0 if it has none."""
     return max((mark.number for mark in _MarkCheck(stores, {store}, only={store}).marks), default=0)
 
@@ -168,7 +170,7 @@ def skip_used_ids(stores: Stores) -> None:
     _MarkCheck(stores, EVERY_STORE, is_thorough=True).skip_used_ids()
 
 
-def settle(stores: Stores, actor: str) -> None:
+def settle_divergences(stores: Stores, actor: str) -> None:
     """Accept the stores' present state, and let moves and the sweep run again. Can be killed and repeated.
 
     Raises:
@@ -176,17 +178,17 @@ def settle(stores: Stores, actor: str) -> None:
     """
     check = _MarkCheck(stores, EVERY_STORE, is_thorough=True)
     # Record first: once the new mark is written, the stores no longer show the divergence.
-    mark_ledger.record(stores.warm, check.found, check.state.settled)
+    mark_ledger.record_divergences(stores.warm, check.found, check.state.settled)
     check.skip_used_ids()
-    abandoned = anchors.abandoned(stores, went_back=marks.went_back(check.found))
+    abandoned = anchors.find_abandoned(stores, went_back=marks.ledger_may_be_restored(check.found))
     mark = check.new_mark()
     for holder in check.holders.values():
         holder.write(mark, None)
     with stores.warm.transaction("settle", "the high-water marks") as connection:
-        mark_ledger.confirm(connection, check.holders, mark.number)
+        mark_ledger.confirm_mark(connection, check.holders, mark.number)
         mark_ledger.mark_settled(connection, mark.number)
         if check.found or abandoned:
-            anchors.accept(connection, actor, [one.text for one in check.found], abandoned)
+            anchors.accept_abandoned(connection, actor, [divergence.text for divergence in check.found], abandoned)
 
 
 def outdated_keys(stores: Stores) -> list[str]:
@@ -195,7 +197,7 @@ def outdated_keys(stores: Stores) -> list[str]:
     return [lake.key(mark) for mark in lake.read(0).marks if mark.number < confirmed]
 
 
-def _declared(token: str, reason: str) -> Divergence:
+def _declared_divergence(token: str, reason: str) -> Divergence:
     return Divergence(LEDGER, DivergenceKind.DECLARED, reason, None, token)
 
 
@@ -220,30 +222,34 @@ class _MarkCheck:
         self.state = mark_ledger.read_state(self.stores.warm)
         self.holders: dict[str, MarkHolder] = {}
         self.held: dict[str, HeldMarks] = {}
-        for name, holder in holders(self.stores, frozenset(self.needs)).items():
-            is_away = self.is_hasty and time.monotonic() < _retry_at.get(self._key(name), 0)
-            if name in self.only and (name in self.needs or not is_away):
-                with self._reaching(name):
-                    self.held[name], self.holders[name] = self._read(name, holder), holder
-        self.marks = [mark for held in self.held.values() for mark in held.marks]
+        for name, holder in open_mark_holders(self.stores, frozenset(self.needs)).items():
+            is_unreachable = self.is_hasty and time.monotonic() < _retry_at.get(self._retry_key(name), 0)
+            if name in self.only and (name in self.needs or not is_unreachable):
+                with self._tolerate_unreachable(name):
+                    self.held[name], self.holders[name] = self._read_marks(name, holder), holder
+        self.marks = [mark for held_marks in self.held.values() for mark in held_marks.marks]
         self.known = mark_ledger.known_tokens(self.stores.warm, self.marks)
-        recorded = {(one.store, one.kind, one.token) for one in self.state.recorded}
-        self.new = [one for one in self._compare() if (one.store, one.kind, one.token) not in recorded]
+        recorded_keys = {(divergence.store, divergence.kind, divergence.token) for divergence in self.state.recorded}
+        self.new = [
+            divergence
+            for divergence in self._compare_stores()
+            if (divergence.store, divergence.kind, divergence.token) not in recorded_keys
+        ]
         if self.state.is_standby and self.is_thorough:  # a standby region's lag is no restore
             self.new = []
         self.found = (*self.state.recorded, *self.new)
 
-    def _read(self, name: str, holder: MarkHolder) -> HeldMarks:
-        held = holder.read(0 if self.is_thorough else self.state.confirmed.get(name, 0))
-        if name == LAKE and not held.marks and (location := mark_ledger.lake_location(self.stores.warm)):
+    def _read_marks(self, name: str, holder: MarkHolder) -> HeldMarks:
+        held_marks = holder.read(0 if self.is_thorough else self.state.confirmed.get(name, 0))
+        if name == LAKE and not held_marks.marks and (location := mark_ledger.lake_location(self.stores.warm)):
             self.stores.key(location)  # raises if the setting names another bucket, which is no restore
-        return held
+        return held_marks
 
-    def _key(self, name: str) -> tuple[str, str]:
+    def _retry_key(self, name: str) -> tuple[str, str]:
         return self.stores.warm.url.get_secret_value(), name
 
     @contextmanager
-    def _reaching(self, name: str) -> Iterator[None]:
+    def _tolerate_unreachable(self, name: str) -> Iterator[None]:
         """Raise the errors of a needed store; note those of any other."""
         try:
             yield
@@ -251,35 +257,41 @@ class _MarkCheck:
             if name in self.needs:
                 raise
             log.info("high-water mark skipped store=%s cause=%s", name, exc.cause)
-            _retry_at[self._key(name)] = time.monotonic() + RETRY_SECONDS
+            _retry_at[self._retry_key(name)] = time.monotonic() + RETRY_SECONDS
         else:
-            _retry_at.pop(self._key(name), None)
+            _retry_at.pop(self._retry_key(name), None)
 
-    def _compare(self) -> Iterator[Divergence]:
-        for name, held in self.held.items():
-            found = marks.compare(name, held.marks, self.known, self.state)
+    def _compare_stores(self) -> Iterator[Divergence]:
+        for name, held_marks in self.held.items():
+            divergence = marks.compare_marks(name, held_marks.marks, self.known, self.state)
             if isinstance(lake := self.holders[name], LakeHolder):
-                yield from self._in_lake(lake, held, found)
-            elif found:
-                yield found
+                yield from self._lake_divergences(lake, held_marks, divergence)
+            elif divergence:
+                yield divergence
 
-    def _in_lake(self, lake: LakeHolder, held: HeldMarks, found: Divergence | None) -> Iterator[Divergence]:
+    def _lake_divergences(
+        self, lake: LakeHolder, held_marks: HeldMarks, divergence: Divergence | None
+    ) -> Iterator[Divergence]:
         """Complete the lake's divergence, and add what only the lake shows: declarations and audit anchors."""
-        if found:
-            yield replace(found, horizons=lake.complete(max(held.marks)).horizons) if held.marks else found
-        elif not held.marks:  # an installation from before marks existed may have been restored already
-            for anchor in anchors.unmatched(self.stores.warm, sorted(anchors.listed(lake.objects))[-1:]):
+        if divergence:
+            yield (
+                replace(divergence, horizons=lake.read_full_mark(max(held_marks.marks)).horizons)
+                if held_marks.marks
+                else divergence
+            )
+        elif not held_marks.marks:  # an installation from before marks existed may have been restored already
+            for anchor in anchors.find_unmatched(self.stores.warm, sorted(anchors.list_anchors(lake.objects))[-1:]):
                 text = f"the lake has an anchor of audit link {anchor.position}, which the ledger does not know"
                 yield Divergence(LAKE, DivergenceKind.AHEAD, text)
-        for token in held.declarations:
+        for token in held_marks.declarations:
             if token not in self.state.accepted:
-                yield _declared(token, lake.reason(token))
+                yield _declared_divergence(token, lake.read_reason(token))
 
-    def record(self) -> tuple[Divergence, ...]:
+    def record_divergences(self) -> tuple[Divergence, ...]:
         """Record the new divergences and return all. A ledger that is read-only or not installed cannot keep them."""
         if self.new:
             with suppress(errors.StoreUnavailable, errors.NotFound, errors.AccessDenied):
-                mark_ledger.record(self.stores.warm, self.new, self.state.settled)
+                mark_ledger.record_divergences(self.stores.warm, self.new, self.state.settled)
         return self.found
 
     def require_owner(self, operation: str) -> _MarkCheck:
@@ -290,10 +302,10 @@ class _MarkCheck:
             raise refusal.error(operation)
         return self
 
-    def require(self, operation: str) -> None:
+    def require_no_divergence(self, operation: str) -> None:
         """Raise NotReconciled if the stores diverge."""
-        if self.record():
-            raise marks.refusal(operation, "refused", self.found)
+        if self.record_divergences():
+            raise marks.divergence_error(operation, "refused", self.found)
 
     def new_mark(self) -> Mark:
         """Commit a mark in the ledger."""
@@ -303,22 +315,22 @@ class _MarkCheck:
 
     def advance(self) -> Mark:
         """Commit a mark, write it to the stores that were read, and confirm it for those that took it."""
-        mark, written = self.new_mark(), []
+        mark, written_stores = self.new_mark(), []
         for name, holder in self.holders.items():
-            with self._reaching(name):
+            with self._tolerate_unreachable(name):
                 holder.write(mark, self.state.confirmed.get(name, 0))
-                written.append(name)
+                written_stores.append(name)
         with self.stores.warm.transaction("confirm", "a high-water mark") as connection:
-            mark_ledger.confirm(connection, written, mark.number)
+            mark_ledger.confirm_mark(connection, written_stores, mark.number)
         return mark
 
     def skip_used_ids(self) -> None:
         """Move the sequences past the marks that the ledger does not know."""
-        unknown: list[Mark] = []
-        for name, held in self.held.items():
-            if mark := max((mark for mark in held.marks if mark.token not in self.known), default=None):
+        unknown_marks: list[Mark] = []
+        for name, held_marks in self.held.items():
+            if mark := max((mark for mark in held_marks.marks if mark.token not in self.known), default=None):
                 holder = self.holders[name]
-                unknown.append(holder.complete(mark) if isinstance(holder, LakeHolder) else mark)
-        if unknown:
-            ids = {name: max(mark.ids.get(name, 0) for mark in unknown) + IDS_SKIPPED for name in marks.SEQUENCES}
-            mark_ledger.skip_numbers(self.stores.warm, max(unknown).number, ids)
+                unknown_marks.append(holder.read_full_mark(mark) if isinstance(holder, LakeHolder) else mark)
+        if unknown_marks:
+            ids = {name: max(mark.ids.get(name, 0) for mark in unknown_marks) + IDS_SKIPPED for name in marks.SEQUENCES}
+            mark_ledger.skip_numbers(self.stores.warm, max(unknown_marks).number, ids)

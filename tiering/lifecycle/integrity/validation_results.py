@@ -31,7 +31,7 @@ RESULTS_MAX = 1000
 PATH = "/data-docs/"
 NO_LINK = "To get links to Data Docs, run `tiering monitor` and set TIERING_MONITOR_EXTERNAL_URL to its address."
 
-_COUNTS = frozenset((
+_COUNT_FIELDS = frozenset((
     *("element_count", "missing_count", "missing_percent", "unexpected_index_column_names"),
     *("unexpected_count", "unexpected_percent", "unexpected_percent_total", "unexpected_percent_nonmissing"),
 ))  # fmt: skip
@@ -66,76 +66,82 @@ class StoredResult:
     of_unit: tuple[ResultRecord, ...]
 
 
-def store(connection: Connection, move: MoveRecord, validation: Mapping[str, Any] | None, passed: bool) -> None:
+def store_result(connection: Connection, move: MoveRecord, validation: Mapping[str, Any] | None, passed: bool) -> None:
     """Store a checkpoint's result in the transaction that records its verdict, in place of an earlier attempt's."""
     if validation is None:
         return
     results = validation["results"]
-    suite, (result, samples) = str(validation.get("suite_name", "")), split(validation)
+    suite, (result, samples) = str(validation.get("suite_name", "")), split_samples(validation)
     if connection.get_parameter_status("server_encoding") != "UTF8":  # it may lack the suite's or a sample's characters
-        suite, result, samples = _in_ascii(suite), _in_ascii(result), samples and _in_ascii(samples)
-    summary = suite, len(results), sum(not one["success"] for one in results), passed
+        suite, result, samples = (
+            _escape_non_ascii(suite),
+            _escape_non_ascii(result),
+            samples and _escape_non_ascii(samples),
+        )
+    summary = suite, len(results), sum(not result["success"] for result in results), passed
     validations.put_result(connection, move, summary, result, samples)
 
 
-def _in_ascii(text: str) -> str:
+def _escape_non_ascii(text: str) -> str:
     """Write the other characters as the escapes of JSON."""
-    return "".join(one if one.isascii() else json.dumps(one)[1:-1] for one in text)
+    return "".join(char if char.isascii() else json.dumps(char)[1:-1] for char in text)
 
 
-def read(database: Postgres, unit: str, transition: str | None = None, *, with_samples: bool = True) -> StoredResult:
+def read_result(
+    database: Postgres, unit: str, transition: str | None = None, *, with_samples: bool = True
+) -> StoredResult:
     """Read a unit's result for a transition, or its newest one.
 
     Raises:
         NotFound: there is no such result.
     """
     with database.transaction("read the result of", unit, read_only=True) as connection:
-        listed = validations.list_results(connection, unit.partition("/")[0], unit)
-        listed.sort(key=lambda one: one.checked_at, reverse=True)
-        record = next((one for one in listed if transition in (None, one.transition)), None)
+        records = validations.list_results(connection, unit.partition("/")[0], unit)
+        records.sort(key=lambda record: record.checked_at, reverse=True)
+        record = next((record for record in records if transition in (None, record.transition)), None)
         validation = record and validations.read_result(connection, record)
         if not record or not validation:
             cause = f"no {transition + ' ' if transition else ''}validation result is stored"
             hint = "Its checkpoint has not run, the unit has expired, or newer results have taken its place."
             raise errors.NotFound("read the result of", unit, cause, hint)
-        may_see = with_samples and validations.is_readable(connection, validations.SAMPLES)
-        samples = validations.read_samples(connection, record) if may_see else None
-    state = "shown" if samples else "removed" if may_see else "withheld"
+        may_see_samples = with_samples and validations.can_read_table(connection, validations.SAMPLES)
+        samples = validations.read_samples(connection, record) if may_see_samples else None
+    state = "shown" if samples else "removed" if may_see_samples else "withheld"
     state = state if validation["meta"].pop("has_samples") else "none"
     run = {"run_name": f"{record.transition} {unit}", "run_time": record.checked_at.isoformat()}
     validation["meta"] = {"run_id": run, "batch_spec": {"data_asset_name": unit}} | validation["meta"]
-    return StoredResult(record, join(validation, samples or {}), state, tuple(listed))
+    return StoredResult(record, join_samples(validation, samples or {}), state, tuple(records))
 
 
 def newest_by_unit(database: Postgres, dataset: str) -> dict[str, ResultRecord]:
     """Map the names of a dataset's units to their newest results. Empty if this role cannot read results."""
     with database.transaction("list results of", dataset, read_only=True) as connection:
-        listed = validations.list_results(connection, dataset) if validations.is_readable(connection) else []
-    return {record.unit: record for record in sorted(listed, key=lambda one: one.checked_at)}
+        records = validations.list_results(connection, dataset) if validations.can_read_table(connection) else []
+    return {record.unit: record for record in sorted(records, key=lambda record: record.checked_at)}
 
 
-def describe(settings: Settings, record: ResultRecord) -> Json:
+def describe_result(settings: Settings, record: ResultRecord) -> Json:
     """Return a result's summary with its link, as commands print it."""
-    return asdict(record) | {"data_docs": link(settings, page_of(record.unit, record.transition))}
+    return asdict(record) | {"data_docs": data_docs_url(settings, result_page(record.unit, record.transition))}
 
 
 def to_text(validation: Json) -> str:
     """Write a result as indented JSON, with JSON's escapes for the characters that a terminal would act on."""
     text = json.dumps(validation, indent=2, ensure_ascii=False)
-    return "".join(one if one.isprintable() or one == "\n" else json.dumps(one)[1:-1] for one in text)
+    return "".join(char if char.isprintable() or char == "\n" else json.dumps(char)[1:-1] for char in text)
 
 
-def page_of(unit: str, transition: str = "") -> str:
+def result_page(unit: str, transition: str = "") -> str:
     """Return the path of a result's page, relative to the index. Without a transition it shows the newest result."""
     return quote(f"validations/{unit}/{transition}".rstrip("/"))
 
 
-def index_of(dataset: str) -> str:
+def index_page(dataset: str) -> str:
     """Return the path of the list of a dataset's results, relative to the index."""
     return f"?dataset={quote(dataset)}"
 
 
-def link(settings: Settings, page: str = "") -> str | None:
+def data_docs_url(settings: Settings, page: str = "") -> str | None:
     """Return the URL of a page of Data Docs, without credentials. None if the monitor's address is unknown."""
     try:
         url = urlsplit(settings.monitor_external_url or settings.monitor_url or "")
@@ -147,34 +153,40 @@ def link(settings: Settings, page: str = "") -> str | None:
     return f"{quote(root, safe=':/[]%')}{PATH}{page}"
 
 
-def split(validation: Mapping[str, Any]) -> tuple[str, str | None]:
+def split_samples(validation: Mapping[str, Any]) -> tuple[str, str | None]:
     """Return a result without its samples, and the samples by position, as JSON of bounded size.
 
     Long lists and texts are shortened first. If that is not enough, expectations are left out, passed ones first; the
     statistics still count them.
     """
-    parts = [_split_one(result) for result in validation["results"]]
+    parts = [_split_result(result) for result in validation["results"]]
     head = {key: value for key, value in validation.items() if key != "results"}
-    head = _shorten(head, *_ARGUMENT_LIMITS[1]) if len(_dump(head)) > SAMPLES_BYTES_MAX else head
+    head = _shorten_value(head, *_ARGUMENT_LIMITS[1]) if len(_dump_json(head)) > SAMPLES_BYTES_MAX else head
     head["meta"] = {**(head.get("meta") or {}), "has_samples": any(sample for _, sample in parts)}
-    if len(text := _dump(head | {"results": [plain for plain, _ in parts]})) <= RESULT_BYTES_MAX:
-        kept = dict(enumerate(plain for plain, _ in parts))
+    if len(text := _dump_json(head | {"results": [bare_result for bare_result, _ in parts]})) <= RESULT_BYTES_MAX:
+        kept_items = dict(enumerate(bare_result for bare_result, _ in parts))
     else:
-        space = RESULT_BYTES_MAX - len(_dump(head)) - 100
-        kept = _fit({at: plain for at, (plain, _) in _failed_first(parts)}, _ARGUMENT_LIMITS, space)
-        head["meta"]["results_omitted"] = len(parts) - len(kept)
-        text = _dump(head | {"results": [kept[at] for at in sorted(kept)]})
-    places = {at: place for place, at in enumerate(sorted(kept))}
-    samples = {places[at]: sample for at, (_, sample) in _failed_first(parts) if sample and at in kept}
-    return text.decode(), _dump(_fit(samples, _SAMPLE_LIMITS, SAMPLES_BYTES_MAX)).decode() if samples else None
+        space = RESULT_BYTES_MAX - len(_dump_json(head)) - 100
+        kept_items = _shorten_to_fit(
+            {index: bare_result for index, (bare_result, _) in _sort_failed_first(parts)}, _ARGUMENT_LIMITS, space
+        )
+        head["meta"]["results_omitted"] = len(parts) - len(kept_items)
+        text = _dump_json(head | {"results": [kept_items[index] for index in sorted(kept_items)]})
+    places = {index: place for place, index in enumerate(sorted(kept_items))}
+    samples = {
+        places[index]: sample for index, (_, sample) in _sort_failed_first(parts) if sample and index in kept_items
+    }
+    return text.decode(), _dump_json(
+        _shorten_to_fit(samples, _SAMPLE_LIMITS, SAMPLES_BYTES_MAX)
+    ).decode() if samples else None
 
 
-def join(validation: Json, samples: Mapping[str, Json]) -> Json:
-    """Put the samples back into a result: the inverse of `split`."""
+def join_samples(validation: Json, samples: Mapping[str, Json]) -> Json:
+    """Put the samples back into a result: the inverse of `split_samples`."""
     results = list(validation["results"])
-    for at, sample in samples.items():
-        plain = results[int(at)]
-        results[int(at)] = plain | sample | {"result": plain["result"] | sample.get("result", {})}
+    for index, sample in samples.items():
+        bare_result = results[int(index)]
+        results[int(index)] = bare_result | sample | {"result": bare_result["result"] | sample.get("result", {})}
     return validation | {"results": results}
 
 
@@ -183,65 +195,67 @@ def observes_no_value(result: Mapping[str, Any]) -> bool:
     return bool(result["expectation_config"]["type"].startswith(_OBSERVES_NO_VALUE))
 
 
-def _split_one(result: Mapping[str, Any]) -> tuple[Json, Json]:
+def _split_result(result: Mapping[str, Any]) -> tuple[Json, Json]:
     """Divide one expectation's result. Whatever is not known to be free of row values is a sample."""
-    safe = _COUNTS | {"observed_value"} if observes_no_value(result) else _COUNTS
-    found = result.get("result") or {}
-    values = {key: value for key, value in found.items() if key not in safe and value not in (None, [], {})}
-    raised = _raised(result.get("exception_info") or {})
-    plain = {
+    safe_fields = _COUNT_FIELDS | {"observed_value"} if observes_no_value(result) else _COUNT_FIELDS
+    outcome = result.get("result") or {}
+    values = {key: value for key, value in outcome.items() if key not in safe_fields and value not in (None, [], {})}
+    exception = _first_exception(result.get("exception_info") or {})
+    bare_result = {
         "success": result["success"],
         "expectation_config": result["expectation_config"],
-        "result": {key: value for key, value in found.items() if key not in values},
+        "result": {key: value for key, value in outcome.items() if key not in values},
         "meta": result.get("meta") or {},
-        "exception_info": _HIDDEN_EXCEPTION if raised else _NO_EXCEPTION,
+        "exception_info": _HIDDEN_EXCEPTION if exception else _NO_EXCEPTION,
     }
-    return plain, {key: value for key, value in (("result", values), ("exception_info", raised)) if value}
+    return bare_result, {key: value for key, value in (("result", values), ("exception_info", exception)) if value}
 
 
-def _raised(info: Mapping[str, Any]) -> Json:
+def _first_exception(info: Mapping[str, Any]) -> Json:
     """Return the first exception. Great Expectations reports either a single one or one per metric."""
-    infos = [info] if "raised_exception" in info else [one for one in info.values() if isinstance(one, Mapping)]
-    first = next((one for one in infos if one.get("raised_exception")), None)
+    infos = [info] if "raised_exception" in info else [entry for entry in info.values() if isinstance(entry, Mapping)]
+    exception = next((entry for entry in infos if entry.get("raised_exception")), None)
     texts = ("exception_message", "exception_traceback")
-    return {"raised_exception": True} | {key: str(first.get(key) or "") for key in texts} if first else {}
+    return {"raised_exception": True} | {key: str(exception.get(key) or "") for key in texts} if exception else {}
 
 
-def _failed_first(parts: list[tuple[Json, Json]]) -> list[tuple[int, tuple[Json, Json]]]:
+def _sort_failed_first(parts: list[tuple[Json, Json]]) -> list[tuple[int, tuple[Json, Json]]]:
     return sorted(enumerate(parts), key=lambda pair: bool(pair[1][0]["success"]))
 
 
-def _fit(items: Mapping[int, Json], limits: tuple[tuple[int, int], ...], size_bytes_max: int) -> dict[int, Json]:
+def _shorten_to_fit(
+    items: Mapping[int, Json], limits: tuple[tuple[int, int], ...], size_bytes_max: int
+) -> dict[int, Json]:
     """Shorten the items until they fit. If the shortest form is too large, keep the first ones that fit."""
-    kept: dict[int, Json] = {}
+    kept_items: dict[int, Json] = {}
     for items_max, text_max in limits:
-        kept, space = {}, size_bytes_max
-        for at, item in items.items():
-            short = _shorten(item, items_max, text_max)
-            if (size := len(_dump(short)) + 12) <= space:  # with its key and separators
-                kept[at], space = short, space - size
-        if len(kept) == len(items):
+        kept_items, space = {}, size_bytes_max
+        for index, item in items.items():
+            short_item = _shorten_value(item, items_max, text_max)
+            if (size := len(_dump_json(short_item)) + 12) <= space:  # with its key and separators
+                kept_items[index], space = short_item, space - size
+        if len(kept_items) == len(items):
             break
-    return kept
+    return kept_items
 
 
-def _shorten(value: Any, items_max: int, text_max: int, depth: int = _DEPTH_MAX) -> Any:
+def _shorten_value(value: Any, items_max: int, text_max: int, depth: int = _DEPTH_MAX) -> Any:
     """Return a value that JSON can hold, with its lists and texts cut to these lengths."""
     if value is None or isinstance(value, int) or (isinstance(value, float) and math.isfinite(value)):
         return value
     if depth and isinstance(value, Mapping):
         pairs = islice(value.items(), _KEYS_MAX)
-        return {str(key): _shorten(one, items_max, text_max, depth - 1) for key, one in pairs}
+        return {str(key): _shorten_value(item, items_max, text_max, depth - 1) for key, item in pairs}
     if depth and isinstance(value, list | tuple):
-        return [_shorten(one, items_max, text_max, depth - 1) for one in value[:items_max]]
+        return [_shorten_value(item, items_max, text_max, depth - 1) for item in value[:items_max]]
     text = str(value)
     return text if len(text) <= text_max else f"{text[:text_max]}…"
 
 
-def _dump(value: Any) -> bytes:
+def _dump_json(value: Any) -> bytes:
     """Write JSON in which names stay searchable for the proof of an erasure: only lone surrogates are escaped."""
     try:
         text = json.dumps(value, ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=str)
     except ValueError:  # NaN or infinity
-        return _dump(_shorten(value, RESULT_BYTES_MAX, RESULT_BYTES_MAX))
+        return _dump_json(_shorten_value(value, RESULT_BYTES_MAX, RESULT_BYTES_MAX))
     return text.encode("utf-8", "backslashreplace")

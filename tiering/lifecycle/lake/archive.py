@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from tiering import errors
 from tiering.lifecycle.effects import TransitionEffects
-from tiering.lifecycle.lake.readable import UNREADABLE, is_out_of_lake, object_of
+from tiering.lifecycle.lake.readable import UNREADABLE_CLASS, build_object_record, is_deep_archived
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.plan.storage_class import RANKS, next_class
+from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
 from tiering.model import State, Tier
 from tiering.stores.lake.commit import change_files
 from tiering.stores.ledger.move_details import MoveDetails
@@ -23,59 +23,64 @@ from tiering.stores.ledger.records import MoveRecord
 class LakeObjectArchival(TransitionEffects):
     """Changes the storage class of a cold unit's object."""
 
-    def seal(self, work: MoveContext) -> MoveRecord:
+    def seal(self, context: MoveContext) -> MoveRecord:
         """Record the object and its target storage class."""
-        unit = work.home(Tier.COLD)
-        step = next_class(work.dataset.storage, unit.storage_class, unit.unit.end, work.now)
-        wanted = step[0] if step and step[1] <= work.now else unit.storage_class
-        return work.advance_and_commit(
+        unit = context.unit_record(Tier.COLD)
+        step = next_class(context.dataset.storage, unit.storage_class, unit.unit.end, context.now)
+        target_class = step[0] if step and step[1] <= context.now else unit.storage_class
+        return context.advance_and_commit(
             State.SEALED,
             source=unit.location,
             target=unit.location,
             row_count=unit.row_count,
             bytes_before=unit.size_bytes,
-            details=MoveDetails(storage_class=wanted, class_before=unit.storage_class),
+            details=MoveDetails(storage_class=target_class, class_before=unit.storage_class),
         )
 
-    def copy(self, work: MoveContext) -> MoveRecord:
+    def copy(self, context: MoveContext) -> MoveRecord:
         """Change the object's storage class, unless an earlier attempt already did."""
-        objects, key = work.stores.objects, work.stores.key(work.record.source)
+        objects, key = context.stores.objects, context.stores.key(context.record.source)
         stat = objects.stat(key)
-        wanted = work.record.details.storage_class
-        if stat.storage_class != wanted and RANKS[wanted] > RANKS[work.record.details.class_before]:
-            stat = objects.change_class(key, wanted, stat.etag, keep_source=True)
-        created = MoveDetails(etag=stat.etag, object_key=key)
-        return work.advance_and_commit(State.COPIED, bytes_after=stat.size, details=created)
+        target_class = context.record.details.storage_class
+        if (
+            stat.storage_class != target_class
+            and CLASS_RANKS[target_class] > CLASS_RANKS[context.record.details.class_before]
+        ):
+            stat = objects.change_class(key, target_class, stat.etag, keep_source=True)
+        details = MoveDetails(etag=stat.etag, object_key=key)
+        return context.advance_and_commit(State.COPIED, bytes_after=stat.size, details=details)
 
-    def verify(self, work: MoveContext) -> MoveRecord:
+    def verify(self, context: MoveContext) -> MoveRecord:
         """Compare the object's metadata with the unit's ledger record.
 
         Raises:
             CorruptCopy: the size, hash or storage class is not the expected one.
         """
-        unit, wanted = work.home(Tier.COLD), work.record.details.storage_class
-        stat = work.stores.objects.finish_change(work.record.details.object_key)
+        unit, target_class = context.unit_record(Tier.COLD), context.record.details.storage_class
+        stat = context.stores.objects.finish_change(context.record.details.object_key)
         actual = (stat.storage_class, stat.size, stat.sha256 or unit.sha256)
-        if actual != (wanted, unit.size_bytes, unit.sha256):
+        if actual != (target_class, unit.size_bytes, unit.sha256):
             raise errors.CorruptCopy(
                 "verify",
-                str(work.unit),
-                f"{unit.location} is {stat.storage_class}, {stat.size} bytes, sha256 {stat.sha256}; expected {wanted}, "
+                str(context.unit),
+                f"{unit.location} is {stat.storage_class}, {stat.size} bytes, sha256 {stat.sha256}; expected {target_class}, "
                 f"{unit.size_bytes} bytes, sha256 {unit.sha256}",
                 "Check that the store supports this class, compare the object with a backup, "
                 "then run `tiering release`.",
             )
-        return work.verified()
+        return context.mark_verified()
 
-    def commit(self, work: MoveContext) -> MoveRecord:
+    def commit(self, context: MoveContext) -> MoveRecord:
         """Record the storage class. A deep-archived object leaves the Iceberg table in the same transaction."""
-        stores, name, details = work.stores, work.dataset.name, work.record.details
-        unit = work.home(Tier.COLD)
-        wanted = details.storage_class
-        with work.commit() as connection:
-            if wanted is UNREADABLE and not is_out_of_lake(unit):
+        stores, name, details = context.stores, context.dataset.name, context.record.details
+        unit = context.unit_record(Tier.COLD)
+        target_class = details.storage_class
+        with context.commit() as connection:
+            if target_class is UNREADABLE_CLASS and not is_deep_archived(unit):
                 change_files(connection, stores.lake, name, remove=[unit.location])
-            stores.ledger.put_unit(connection, replace(unit, storage_class=wanted))
-            put_objects(connection, [object_of(stores, unit, details.etag, wanted)])
-            work.audit(connection, "archive", object=unit.location, storage_class=wanted, before=details.class_before)
-            return work.advance(connection, State.COMMITTED)
+            stores.ledger.put_unit(connection, replace(unit, storage_class=target_class))
+            put_objects(connection, [build_object_record(stores, unit, details.etag, target_class)])
+            context.audit(
+                connection, "archive", object=unit.location, storage_class=target_class, before=details.class_before
+            )
+            return context.advance(connection, State.COMMITTED)

@@ -12,11 +12,11 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.plan.storage_class import RESTORE_HOURS, known_class, ready_about
+from tiering.lifecycle.plan.storage_class import RESTORE_HOURS, nearest_class, restore_ready_at
 from tiering.model import Dataset, StorageClass
 from tiering.model.text import plural
-from tiering.stores.ledger.objects import ObjectRecord, list_objects, note_restore, put_objects
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.objects import ObjectRecord, list_objects, put_objects, record_restore_state
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.ports import RestoreState, RestoreStatus
@@ -30,7 +30,7 @@ class RestoreChange:
     before: RestoreState
 
 
-def find(
+def find_objects(
     stores: Stores,
     *,
     dataset: Dataset | None = None,
@@ -54,7 +54,7 @@ def find(
     ]
 
 
-def request(
+def request_restores(
     stores: Stores, records: Iterable[ObjectRecord], now: datetime, actor: str, *, days: int, speed: str
 ) -> list[ObjectRecord]:
     """Request a restore of the objects that are in deep archive, and return their updated records.
@@ -68,20 +68,20 @@ def request(
     if days < 1 or speed not in RESTORE_HOURS:
         hint = f"Specify at least one day, and {' or '.join(RESTORE_HOURS)}."
         raise errors.PermanentError("request restore", f"{plural(days, 'day')}, {speed}", "not a valid request", hint)
-    requested = []
+    new_records = []
     for record in records:
-        if known_class(record.storage_class) is not StorageClass.DEEP_ARCHIVE:
+        if nearest_class(record.storage_class) is not StorageClass.DEEP_ARCHIVE:
             continue
-        after = request_one(stores, record, now, days, speed, is_renewed=True)
-        if after.restore_state is not record.restore_state:
+        new_record = request_restore(stores, record, now, days, speed, is_renewed=True)
+        if new_record.restore_state is not record.restore_state:
             with stores.warm.transaction("record restore of", record.location) as connection:
-                details = {"object": record.location, "days": days, "speed": speed, "state": after.restore_state}
-                audit(connection, actor, "restore-object", record.dataset, record.begin, details)
-        requested.append(after)
-    return requested
+                details = {"object": record.location, "days": days, "speed": speed, "state": new_record.restore_state}
+                append_audit(connection, actor, "restore-object", record.dataset, record.begin, details)
+        new_records.append(new_record)
+    return new_records
 
 
-def request_one(
+def request_restore(
     stores: Stores, record: ObjectRecord, now: datetime, days: int, speed: str, *, is_renewed: bool = False
 ) -> ObjectRecord:
     """Request one object's restore, unless it is in progress or finished, and record its state.
@@ -98,54 +98,59 @@ def request_one(
         status = bucket.request_restore(record.key, days, speed)
     with stores.warm.transaction("record restore of", record.location) as connection:
         rows = list_objects(connection, bucket=record.bucket, prefix=record.key)
-        known = next((row for row in rows if row.key == record.key), None)
-        if known is None:
+        old_record = next((row for row in rows if row.key == record.key), None)
+        if old_record is None:
             put_objects(connection, [record])
-            known = record
-        after = _after(known, status, now, speed)
-        note_restore(
-            connection, known, after.restore_state, asked_at=after.asked_at, ready_at=after.ready_at, until=after.until
+            old_record = record
+        new_record = _with_restore_status(old_record, status, now, speed)
+        record_restore_state(
+            connection,
+            old_record,
+            new_record.restore_state,
+            asked_at=new_record.asked_at,
+            ready_at=new_record.ready_at,
+            until=new_record.until,
         )
-    return after
+    return new_record
 
 
-def _after(known: ObjectRecord, status: RestoreStatus, now: datetime, speed: str) -> ObjectRecord:
+def _with_restore_status(old_record: ObjectRecord, status: RestoreStatus, now: datetime, speed: str) -> ObjectRecord:
     if status.state is RestoreState.REQUESTED:
-        is_known = known.restore_state is RestoreState.REQUESTED
-        asked_at = known.asked_at if is_known and known.asked_at else now
-        ready_at = known.ready_at if is_known and known.ready_at else ready_about(asked_at, speed)
-        return replace(known, restore_state=status.state, asked_at=asked_at, ready_at=ready_at, until=None)
-    return replace(known, restore_state=status.state, ready_at=None, until=status.until)
+        is_known = old_record.restore_state is RestoreState.REQUESTED
+        asked_at = old_record.asked_at if is_known and old_record.asked_at else now
+        ready_at = old_record.ready_at if is_known and old_record.ready_at else restore_ready_at(asked_at, speed)
+        return replace(old_record, restore_state=status.state, asked_at=asked_at, ready_at=ready_at, until=None)
+    return replace(old_record, restore_state=status.state, ready_at=None, until=status.until)
 
 
-def poll(stores: Stores, now: datetime, actor: str, *, dataset: str | None = None) -> list[RestoreChange]:
+def poll_restores(stores: Stores, now: datetime, actor: str, *, dataset: str | None = None) -> list[RestoreChange]:
     """Poll every pending or finished restore once, and return those whose state has changed.
 
     Safe to run concurrently and after a crash; each change is returned to exactly one caller.
     """
     with stores.warm.transaction("list", "restores", read_only=True) as connection:
-        waiting = list_objects(connection, dataset=dataset, state=RestoreState.REQUESTED)
-        done = list_objects(connection, dataset=dataset, state=RestoreState.AVAILABLE)
+        pending_restores = list_objects(connection, dataset=dataset, state=RestoreState.REQUESTED)
+        finished_restores = list_objects(connection, dataset=dataset, state=RestoreState.AVAILABLE)
     # Finished restores are polled only after they expire. If the store reports no expiry, they stay readable.
-    over = [record for record in done if record.until is not None and record.until <= now]
-    changes = (_poll_one(stores, record, now, actor) for record in [*waiting, *over])
+    expired_restores = [record for record in finished_restores if record.until is not None and record.until <= now]
+    changes = (_poll_restore(stores, record, now, actor) for record in [*pending_restores, *expired_restores])
     return [change for change in changes if change]
 
 
-def _poll_one(stores: Stores, record: ObjectRecord, now: datetime, actor: str) -> RestoreChange | None:
+def _poll_restore(stores: Stores, record: ObjectRecord, now: datetime, actor: str) -> RestoreChange | None:
     try:
         status = bucket_of(stores, record).restore_status(record.key)
     except errors.NotFound:
         status = RestoreStatus(RestoreState.NONE, None)  # the object was deleted meanwhile
     if status.state is record.restore_state:
         return None
-    after = replace(record, restore_state=status.state, ready_at=None, until=status.until)
+    new_record = replace(record, restore_state=status.state, ready_at=None, until=status.until)
     with stores.warm.transaction("record restore of", record.location) as connection:
-        if not note_restore(connection, record, after.restore_state, until=after.until):
+        if not record_restore_state(connection, record, new_record.restore_state, until=new_record.until):
             return None
-        details = {"object": record.location, "state": after.restore_state, "until": after.until}
-        audit(connection, actor, "restore-object", record.dataset, record.begin, details)
-    return RestoreChange(after, record.restore_state)
+        details = {"object": record.location, "state": new_record.restore_state, "until": new_record.until}
+        append_audit(connection, actor, "restore-object", record.dataset, record.begin, details)
+    return RestoreChange(new_record, record.restore_state)
 
 
 def bucket_of(stores: Stores, record: ObjectRecord) -> S3Objects:

@@ -22,10 +22,17 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.checkpoints.plan import unsigned_columns
-from tiering.lifecycle.move_context import MoveContext, both, compared_columns, fingerprint_of, made_at, verify_copy
+from tiering.lifecycle.move_context import (
+    MoveContext,
+    compared_columns,
+    copy_step_details,
+    fingerprint_relation,
+    run_concurrently,
+    verify_copy,
+)
 from tiering.model import Column, Dataset, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.model.table_time import is_epoch
-from tiering.policy.spans import due, unit_of
+from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.lake.commit import change_files
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.move_details import MoveDetails
@@ -86,30 +93,30 @@ def write_lake_file(
         yield LocalLakeFile(stores, file, receipt)
 
 
-def warm_relation(work: MoveContext, columns: tuple[Column, ...]) -> sql.Composable:
+def warm_relation(context: MoveContext, columns: tuple[Column, ...]) -> sql.Composable:
     """Return the SQL relation that yields the unit's warm rows, whether or not they are compressed."""
-    unit = work.home(Tier.WARM)
-    with work.stores.warm.transaction("find", str(work.unit)) as connection:
-        return work.stores.warm_tables.relation(connection, work.dataset, unit, columns)
+    unit = context.unit_record(Tier.WARM)
+    with context.stores.warm.transaction("find", str(context.unit)) as connection:
+        return context.stores.warm_tables.relation(connection, context.dataset, unit, columns)
 
 
-Passing = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
+BatchFilter = Callable[[Iterable[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 
 
 def write_object(
-    work: MoveContext,
+    context: MoveContext,
     relation: sql.Composable,
     columns: tuple[Column, ...],
-    passing: Passing = iter,
+    batch_filter: BatchFilter = iter,
     state: State = State.COPIED,
 ) -> MoveRecord:
-    """Export a relation with `write_batches`. The rows go through `passing`; if it raises, nothing is uploaded."""
-    with closing(read_rows(work, relation, columns)) as batches:
-        return write_batches(work, passing(batches), columns, lambda: made_at(state), state)
+    """Export a relation with `write_batches`. The rows go through `batch_filter`; if it raises, nothing is uploaded."""
+    with closing(read_rows(context, relation, columns)) as batches:
+        return write_batches(context, batch_filter(batches), columns, lambda: copy_step_details(state), state)
 
 
 def write_batches(
-    work: MoveContext,
+    context: MoveContext,
     batches: Iterable[pa.RecordBatch],
     columns: tuple[Column, ...],
     details: Callable[[], MoveDetails] = MoveDetails,
@@ -120,19 +127,21 @@ def write_batches(
     `state` is SEALED when the check step makes the copy. `details` is called after the last batch and returns more
     details to record.
     """
-    stores, dataset, unit = work.stores, work.dataset, work.unit
-    described = tuple((column.field_id, column.name, column.pg_type) for column in columns)
-    about = LakeFileDescription(unit, work.record.move_id, described, work.stores.ownership.installation_id())
-    with ThreadPoolExecutor(1) as beside:
-        table = beside.submit(ensure_table, stores, dataset, columns, [unit])
-        with write_lake_file(stores, dataset, batches, columns, about.footer) as file:
+    stores, dataset, unit = context.stores, context.dataset, context.unit
+    column_types = tuple((column.field_id, column.name, column.pg_type) for column in columns)
+    description = LakeFileDescription(
+        unit, context.record.move_id, column_types, context.stores.ownership.installation_id()
+    )
+    with ThreadPoolExecutor(1) as pool:
+        table = pool.submit(ensure_table, stores, dataset, columns, [unit])
+        with write_lake_file(stores, dataset, batches, columns, description.footer) as file:
             table.result()
             key = lake_key(unit, dataset.unit, file.receipt.sha256)
-            work = work.at(work.advance_and_commit(State.SEALED, target=stores.location(key)))
-            written = file.upload(unit, key, _object_lock_end(work))
-    of_object = MoveDetails(object_key=key, sha256=written.sha256, field_id_max=max(c.field_id for c in columns))
-    return work.advance_and_commit(
-        state, row_count=written.row_count, bytes_after=written.size_bytes, details=of_object | details()
+            context = context.with_record(context.advance_and_commit(State.SEALED, target=stores.location(key)))
+            receipt = file.upload(unit, key, _object_lock_end(context))
+    object_details = MoveDetails(object_key=key, sha256=receipt.sha256, field_id_max=max(c.field_id for c in columns))
+    return context.advance_and_commit(
+        state, row_count=receipt.row_count, bytes_after=receipt.size_bytes, details=object_details | details()
     )
 
 
@@ -142,125 +151,140 @@ def ensure_table(stores: Stores, dataset: Dataset, columns: tuple[Column, ...], 
     It is unpartitioned if a file could span two months, as an owner's partitions may, or the time is a number. Readers
     then skip files by their statistics.
     """
-    is_aligned = all(unit.end <= unit_of(unit.begin, dataset.unit)[1] for unit in units)
+    is_aligned = all(unit.end <= unit_bounds(unit.begin, dataset.unit)[1] for unit in units)
     length = dataset.unit if is_aligned and not dataset.table and not is_epoch(dataset) else Span()
     stores.lake.ensure_table(dataset.name, columns, length, dataset.time_column)
 
 
-def _object_lock_end(work: MoveContext) -> datetime | None:
+def _object_lock_end(context: MoveContext) -> datetime | None:
     """Return until when the unit's object is locked: for a dataset with `lock`, until its retention ends."""
-    objects, retention = work.stores.objects, work.dataset.policy.retention
-    until = due(work.unit.end, retention) if work.dataset.lock and retention else None
-    if until is None or until <= work.now:
+    objects, retention = context.stores.objects, context.dataset.policy.retention
+    until = due_time(context.unit.end, retention) if context.dataset.lock and retention else None
+    if until is None or until <= context.now:
         return None
     if not objects.is_lockable():
         raise errors.PermanentError(
             "copy",
-            str(work.unit),
-            f"dataset {work.dataset.name} requires object lock, but bucket {work.stores.lake_bucket} does not have it",
+            str(context.unit),
+            f"dataset {context.dataset.name} requires object lock, but bucket {context.stores.lake_bucket} does not have it",
             "Run `tiering install --enable-object-lock`, which cannot be undone; or remove `lock` from the policy.",
         )
     return until
 
 
 def read_rows(
-    work: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]
+    context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]
 ) -> Generator[pa.RecordBatch, None, None]:
     """Read a relation's rows. A table is read over several connections, and segments as arrays."""
 
     def connect() -> Connection:
-        return work.stores.warm.connect(f"export {work.unit}")
+        return context.stores.warm.connect(f"export {context.unit}")
 
     if isinstance(relation, sql.Identifier):
         yield from pgcopy.read_parallel(connect, relation.strings, columns)
-    elif isinstance(relation, Segments) and (arrays := array_columns(work.dataset, columns)) is not None:
-        table, stored = identifier(relation.table).strings, relation.as_stored(columns)
+    elif isinstance(relation, Segments) and (arrays := array_columns(context.dataset, columns)) is not None:
+        table, stored = identifier(relation.table).strings, relation.stored_relation(columns)
         yield from pgcopy.read_parallel(connect, table, columns, through=stored, arrays=arrays, readers=2)
     else:
         with closing(connect()) as connection:
             yield from pgcopy.read_batches(connection, relation, columns)
 
 
-def verify_object(work: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
+def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple[Column, ...]) -> Fingerprint:
     """Verify the object's hash, and compare its rows with the fingerprint that PostgreSQL computes of the source."""
-    subject, newest = str(work.unit), work.record.details.field_id_max
+    subject, field_id_max = str(context.unit), context.record.details.field_id_max
     # A column that was added after the export has its initial default in all of these rows.
-    columns = tuple(column for column in columns if newest is None or column.field_id <= newest)
-    compared = compared_columns(work.dataset, columns)
+    columns = tuple(column for column in columns if field_id_max is None or column.field_id <= field_id_max)
+    hashed_columns = compared_columns(context.dataset, columns)
 
     def read_back() -> Fingerprint:
-        with fetched(work.stores, written_unit(work)) as file:
-            return pghash.fingerprint_batches(parquet.read_parquet_batches(file, compared), compared, work.dataset.key)
+        with open_lake_file(context.stores, written_record(context)) as file:
+            return pghash.fingerprint_batches(
+                parquet.read_parquet_batches(file, hashed_columns), hashed_columns, context.dataset.key
+            )
 
     def hash_source() -> Fingerprint:
-        with work.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
-            if isinstance(relation, Segments) and (known := _known_fingerprint(work, relation.stamp(connection))):
-                return pghash.without_counts(known)
-            return pghash.hash_sums(connection, relation, compared, work.dataset.key, _unsigned(work, compared))
+        with context.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:
+            if isinstance(relation, Segments) and (
+                fingerprint := _known_fingerprint(context, relation.change_stamp(connection))
+            ):
+                return pghash.without_counts(fingerprint)
+            return pghash.hash_sums(
+                connection,
+                relation,
+                hashed_columns,
+                context.dataset.key,
+                _find_unsigned_columns(context, hashed_columns),
+            )
 
-    source, whole = both(hash_source, read_back)
-    copied = pghash.without_counts(whole)
-    if source != copied:  # a real difference, changed columns or negative values; the full fingerprint decides
-        source, copied = fingerprint_of(work.stores.warm, relation, work.dataset, columns, subject), whole
-    verify_copy(subject, source, copied, work.record.bytes_after)
-    return whole
+    source, full_fingerprint = run_concurrently(hash_source, read_back)
+    copy = pghash.without_counts(full_fingerprint)
+    if source != copy:  # a real difference, changed columns or negative values; the full fingerprint decides
+        source, copy = (
+            fingerprint_relation(context.stores.warm, relation, context.dataset, columns, subject),
+            full_fingerprint,
+        )
+    verify_copy(subject, source, copy, context.record.bytes_after)
+    return full_fingerprint
 
 
-def _known_fingerprint(work: MoveContext, stamp: str) -> Fingerprint | None:
+def _known_fingerprint(context: MoveContext, stamp: str) -> Fingerprint | None:
     """Return the fingerprint that PostgreSQL computed when the unit was compressed, if no segment has changed since."""
-    moves = work.stores.ledger.moves(work.dataset.name, [State.COMMITTED, State.RECLAIMED], work.unit.begin)
-    known = (move.details.compressed_fingerprint for move in moves if stamp and move.details.segments_stamp == stamp)
-    return fingerprint_from_json(next(known, None))
+    moves = context.stores.ledger.moves(context.dataset.name, [State.COMMITTED, State.RECLAIMED], context.unit.begin)
+    fingerprints = (
+        move.details.compressed_fingerprint for move in moves if stamp and move.details.segments_stamp == stamp
+    )
+    return fingerprint_from_json(next(fingerprints, None))
 
 
-def _unsigned(work: MoveContext, columns: Iterable[Column]) -> frozenset[str]:
+def _find_unsigned_columns(context: MoveContext, columns: Iterable[Column]) -> frozenset[str]:
     """Return the columns in which the checkpoint has ruled out negative values. They are cheaper to hash."""
     with suppress(errors.PolicyError):  # the suite was broken after the check; this only costs time
-        if not work.record.forced_because:
-            return unsigned_columns(load_suite(work.dataset), columns)
+        if not context.record.forced_because:
+            return unsigned_columns(load_suite(context.dataset), columns)
     return frozenset()
 
 
-def written_unit(work: MoveContext) -> UnitRecord:
+def written_record(context: MoveContext) -> UnitRecord:
     """Build the ledger record of the object that this move has written."""
-    move = work.record
+    move = context.record
     sha256 = move.details.sha256
-    return UnitRecord(work.unit, Tier.COLD, move.target, False, move.row_count, move.bytes_after, sha256=sha256)
+    return UnitRecord(context.unit, Tier.COLD, move.target, False, move.row_count, move.bytes_after, sha256=sha256)
 
 
-def publish(work: MoveContext, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:
+def publish_object(context: MoveContext, connection: Connection, replaces: UnitRecord | None) -> MoveRecord:
     """Point the Iceberg table and the ledger at the new object, in the commit's transaction.
 
     Raises:
         CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
     """
-    written = replace(written_unit(work), fingerprint=fingerprint_from_json(work.record.details.fingerprint))
-    swap_cold(work.stores, connection, work.dataset, [replaces] if replaces else [], [written])
+    receipt = replace(written_record(context), fingerprint=fingerprint_from_json(context.record.details.fingerprint))
+    swap_cold(context.stores, connection, context.dataset, [replaces] if replaces else [], [receipt])
     if replaces is not None:
-        work.trash(connection, "lake", replaces.location, replaces.size_bytes)
-    return work.advance(connection, State.COMMITTED)
+        context.record_trash(connection, "lake", replaces.location, replaces.size_bytes)
+    return context.advance(connection, State.COMMITTED)
 
 
 def swap_cold(
-    stores: Stores, connection: Connection, dataset: Dataset, old: Sequence[UnitRecord], new: Sequence[UnitRecord]
+    stores: Stores, connection: Connection, dataset: Dataset, old_copy: Sequence[UnitRecord], new: Sequence[UnitRecord]
 ) -> None:
     """Replace objects in the Iceberg table, which lacks those in deep archive, and record the new ones as units."""
     added = [LakeFile(record.location, record.size_bytes, record.row_count) for record in new]
-    removed = [record.location for record in old if record.storage_class is not StorageClass.DEEP_ARCHIVE]
+    removed = [record.location for record in old_copy if record.storage_class is not StorageClass.DEEP_ARCHIVE]
     change_files(connection, stores.lake, dataset.name, add=added, remove=removed)
     for record in new:
         stores.ledger.put_unit(connection, record)
 
 
-def withdraw(work: MoveContext, connection: Connection, old: UnitRecord) -> None:
+def withdraw_object(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
     """Take a unit's object out of the Iceberg table and trash it, in the commit's transaction."""
-    if old.storage_class is not StorageClass.DEEP_ARCHIVE:
-        change_files(connection, work.stores.lake, work.dataset.name, remove=[old.location])
-    work.trash(connection, "lake", old.location, old.size_bytes)
+    if old_copy.storage_class is not StorageClass.DEEP_ARCHIVE:
+        change_files(connection, context.stores.lake, context.dataset.name, remove=[old_copy.location])
+    context.record_trash(connection, "lake", old_copy.location, old_copy.size_bytes)
 
 
 @contextmanager
-def fetched(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
+def open_lake_file(stores: Stores, record: UnitRecord) -> Iterator[IO[bytes]]:
     """Download a lake object into an unlinked temporary file and verify its hash.
 
     Raises:

@@ -7,7 +7,7 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.lake import deep_archive
-from tiering.lifecycle.plan.storage_class import RESTORE_DAYS, known_class
+from tiering.lifecycle.plan.storage_class import RESTORE_DAYS, nearest_class
 from tiering.model import StorageClass, Tier
 from tiering.model.text import plural
 from tiering.stores.ledger.objects import ObjectRecord
@@ -15,12 +15,12 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import LAKE
 
-UNREADABLE = StorageClass.DEEP_ARCHIVE
+UNREADABLE_CLASS = StorageClass.DEEP_ARCHIVE
 
 
-def is_out_of_lake(unit: UnitRecord) -> bool:
+def is_deep_archived(unit: UnitRecord) -> bool:
     """Return whether a cold unit's object is in deep archive, and so listed in the ledger but not in Iceberg."""
-    return unit.tier is Tier.COLD and unit.storage_class is UNREADABLE
+    return unit.tier is Tier.COLD and unit.storage_class is UNREADABLE_CLASS
 
 
 def require_readable(
@@ -31,41 +31,45 @@ def require_readable(
     Raises:
         InDeepArchive: the object is being restored; the error has the expected completion time.
     """
-    if not is_out_of_lake(record):
+    if not is_deep_archived(record):
         return
-    row = object_of(stores, record, "", record.storage_class)
-    status = deep_archive.request_one(stores, row, now, days, speed)
+    row = build_object_record(stores, record, "", record.storage_class)
+    status = deep_archive.request_restore(stores, row, now, days, speed)
     if status.ready_at is not None:
-        raise _not_yet(str(record.unit), record.unit.dataset, row.key, status.ready_at)
+        raise _restore_pending_error(str(record.unit), record.unit.dataset, row.key, status.ready_at)
 
 
 def require_all_readable(stores: Stores, records: Iterable[UnitRecord], now: datetime) -> None:
     """Like `require_readable` for several units: request every restore, then raise for the one that finishes last."""
-    waiting: list[errors.InDeepArchive] = []
+    pending_restores: list[errors.InDeepArchive] = []
     for record in records:
         try:
             require_readable(stores, record, now)
         except errors.InDeepArchive as exc:
-            waiting.append(exc)
-    if waiting:
-        raise max(waiting, key=lambda exc: exc.ready_about or now)
+            pending_restores.append(exc)
+    if pending_restores:
+        raise max(pending_restores, key=lambda exc: exc.ready_about or now)
 
 
-def require_present(stores: Stores, records: Sequence[UnitRecord]) -> None:
+def require_objects_exist(stores: Stores, records: Sequence[UnitRecord]) -> None:
     """Require that the bucket has the objects of those units of one dataset that are cold.
 
     Raises:
         NotReconciled: an object is missing.
     """
-    cold = [record for record in records if record.tier is Tier.COLD]
-    listed = {stores.location(o.key) for o in stores.objects.list(f"lake/{cold[0].unit.dataset}/")} if cold else ()
-    if missing := [record for record in cold if record.location not in listed]:
-        more = f", as are those of {plural(len(missing) - 1, 'later unit')}" if len(missing) > 1 else ""
+    cold_records = [record for record in records if record.tier is Tier.COLD]
+    locations = (
+        {stores.location(o.key) for o in stores.objects.list(f"lake/{cold_records[0].unit.dataset}/")}
+        if cold_records
+        else ()
+    )
+    if missing := [record for record in cold_records if record.location not in locations]:
+        suffix = f", as are those of {plural(len(missing) - 1, 'later unit')}" if len(missing) > 1 else ""
         hint = "Run `tiering reconcile`: it returns a unit to its superseded copy, or reports what is lost."
         if refusal := stores.ownership.survey([LAKE]).refusal:
-            more, hint = f"{more}: {refusal.cause}", refusal.hint
+            suffix, hint = f"{suffix}: {refusal.cause}", refusal.hint
         raise errors.NotReconciled(
-            "read", missing[0].unit.name, f"its object {missing[0].location} is missing{more}", hint
+            "read", missing[0].unit.name, f"its object {missing[0].location} is missing{suffix}", hint
         )
 
 
@@ -74,24 +78,32 @@ def require_datasets_readable(stores: Stores, datasets: Iterable[str], now: date
 
     This includes superseded objects, which no unit refers to and whose content is known only by reading them.
     """
-    waiting = [(r.ready_at, r) for name in datasets for r in _request_all(stores, name, now) if r.ready_at is not None]
-    if waiting:
-        ready_at, last = max(waiting, key=lambda pair: pair[0])
-        names = ", ".join(sorted({row.dataset for _, row in waiting}))
-        raise _not_yet(f"{plural(len(waiting), 'object')} of {names}", last.dataset, last.key, ready_at)
+    pending_restores = [
+        (r.ready_at, r) for name in datasets for r in _request_restores(stores, name, now) if r.ready_at is not None
+    ]
+    if pending_restores:
+        ready_at, last = max(pending_restores, key=lambda pair: pair[0])
+        names = ", ".join(sorted({row.dataset for _, row in pending_restores}))
+        raise _restore_pending_error(
+            f"{plural(len(pending_restores), 'object')} of {names}", last.dataset, last.key, ready_at
+        )
 
 
-def _request_all(stores: Stores, dataset: str, now: datetime) -> Iterator[ObjectRecord]:
-    units = {stores.key(home.location): home.unit for home in stores.ledger.units(dataset) if home.tier is Tier.COLD}
+def _request_restores(stores: Stores, dataset: str, now: datetime) -> Iterator[ObjectRecord]:
+    units = {
+        stores.key(record.location): record.unit for record in stores.ledger.units(dataset) if record.tier is Tier.COLD
+    }
     for stat in stores.objects.list(f"lake/{dataset}/"):
-        if known_class(stat.storage_class) is UNREADABLE:
+        if nearest_class(stat.storage_class) is UNREADABLE_CLASS:
             unit = units.get(stat.key)
-            begin, made = (unit.begin, unit.end) if unit else (stat.modified_at, stat.modified_at)
-            row = ObjectRecord(stores.objects.bucket, stat.key, dataset, begin, stat.etag, stat.size, made, UNREADABLE)
-            yield deep_archive.request_one(stores, row, now, RESTORE_DAYS, "Standard")
+            begin, created_at = (unit.begin, unit.end) if unit else (stat.modified_at, stat.modified_at)
+            row = ObjectRecord(
+                stores.objects.bucket, stat.key, dataset, begin, stat.etag, stat.size, created_at, UNREADABLE_CLASS
+            )
+            yield deep_archive.request_restore(stores, row, now, RESTORE_DAYS, "Standard")
 
 
-def _not_yet(subject: str, dataset: str, key: str, ready_at: datetime) -> errors.InDeepArchive:
+def _restore_pending_error(subject: str, dataset: str, key: str, ready_at: datetime) -> errors.InDeepArchive:
     return errors.InDeepArchive(
         "read",
         subject,
@@ -103,7 +115,16 @@ def _not_yet(subject: str, dataset: str, key: str, ready_at: datetime) -> errors
     )
 
 
-def object_of(stores: Stores, unit: UnitRecord, etag: str, storage_class: StorageClass) -> ObjectRecord:
+def build_object_record(stores: Stores, unit: UnitRecord, etag: str, storage_class: StorageClass) -> ObjectRecord:
     """Build the `tiering.object` record of a unit's object. Its creation time is the unit's end, where ages start."""
-    key, of = stores.key(unit.location), unit.unit
-    return ObjectRecord(stores.objects.bucket, key, of.dataset, of.begin, etag, unit.size_bytes, of.end, storage_class)
+    key, cold_unit = stores.key(unit.location), unit.unit
+    return ObjectRecord(
+        stores.objects.bucket,
+        key,
+        cold_unit.dataset,
+        cold_unit.begin,
+        etag,
+        unit.size_bytes,
+        cold_unit.end,
+        storage_class,
+    )

@@ -21,16 +21,16 @@ from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle import install
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.plan.backfill import plan_backfill, require_due_for_lake
 from tiering.lifecycle.plan.grid import UnitGrid
 from tiering.lifecycle.planning.survey import read_grid
-from tiering.lifecycle.tables.stored_rows import find_stored, same_key
+from tiering.lifecycle.tables.stored_rows import find_stored_rows, same_key
 from tiering.model import Dataset, State, Unit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, mapped, names
-from tiering.stores.postgres.late_guard import pass_guard
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier, map_errors
+from tiering.stores.postgres.late_guard import bypass_guard
 
 ATTEMPTS = 60
 """Retries while another run has leased a unit; about a minute in total."""
@@ -38,7 +38,7 @@ ATTEMPTS = 60
 ROUNDS = 12
 """Planning rounds. A unit needs at most three moves, but other writers may add late rows meanwhile."""
 
-_GIVEN, _THERE = "pg_temp.backfill_given", "pg_temp.backfill_there"
+_INPUT_TABLE, _STORED_TABLE = "pg_temp.backfill_given", "pg_temp.backfill_there"
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,33 +67,33 @@ def backfill(
         InDeepArchive: a unit must be restored first; the restore has been requested. Nothing was written.
         VerificationError: the rows failed a checkpoint. They are written and visible, and their unit is quarantined.
     """
-    with closing(stores.hot.connect(f"backfill {dataset.name}")) as connection, mapped("backfill", dataset.name):
-        units = _stage(connection, dataset, read_grid(stores, dataset), columns, lines)
+    with closing(stores.hot.connect(f"backfill {dataset.name}")) as connection, map_errors("backfill", dataset.name):
+        units = _stage_rows(connection, dataset, read_grid(stores, dataset), columns, lines)
         require_due_for_lake(dataset, units, now)
         marks.guard_move(stores, f"archival write to {dataset.name}", (), advances=False)
         install.install_dataset(stores, dataset)  # as before any run of moves: the hot table may have been altered
         _run_moves(stores, dataset, units, now, owner, is_first=True)
         install.create_units(stores, dataset, [(unit.begin, unit.end) for unit in units])
-        find_stored(stores, connection, dataset, _GIVEN, _THERE, now)
-        changed = _insert(connection, dataset, columns)
+        find_stored_rows(stores, connection, dataset, _INPUT_TABLE, _STORED_TABLE, now)
+        changed_count = _upsert_rows(connection, dataset, columns)
         connection.commit()
     _run_moves(stores, dataset, units, now, owner, is_first=False)
-    return BackfillResult(units, changed)
+    return BackfillResult(units, changed_count)
 
 
-def _stage(
+def _stage_rows(
     connection: Connection, dataset: Dataset, grid: UnitGrid, columns: tuple[str, ...], lines: Iterable[bytes]
 ) -> tuple[Unit, ...]:
     """Load the rows into a temporary table with the hot table's types, and return their units."""
     hot = identifier(partitions.hot_parent(dataset))
-    execute_format(connection, "CREATE TEMP TABLE {} AS SELECT * FROM {} WITH NO DATA", _GIVEN, hot)
-    statement = sql.SQL("COPY {} ({}) FROM STDIN").format(identifier(_GIVEN), names(columns))
+    execute_format(connection, "CREATE TEMP TABLE {} AS SELECT * FROM {} WITH NO DATA", _INPUT_TABLE, hot)
+    statement = sql.SQL("COPY {} ({}) FROM STDIN").format(identifier(_INPUT_TABLE), column_list(columns))
     for part in lines:
         with connection.cursor() as cursor:
             cursor.copy_expert(statement, BytesIO(part))
-    execute_format(connection, "ANALYZE {}", _GIVEN)
-    period = partitions.period_of(sql.Identifier(dataset.time_column), dataset, grid.odd_edges)
-    rows = fetch(connection, sql.SQL("SELECT DISTINCT {} FROM {}").format(period, identifier(_GIVEN)))
+    execute_format(connection, "ANALYZE {}", _INPUT_TABLE)
+    period = partitions.period_start(sql.Identifier(dataset.time_column), dataset, grid.odd_edges)
+    rows = fetch(connection, sql.SQL("SELECT DISTINCT {} FROM {}").format(period, identifier(_INPUT_TABLE)))
     connection.commit()  # hold no locks while units move
     if any(instant is None for (instant,) in rows):
         hint = "The time column is part of the key."
@@ -101,7 +101,7 @@ def _stage(
     return tuple(Unit(dataset.name, *bounds) for bounds in sorted({grid.unit_at(at) for (at,) in rows}))
 
 
-def _insert(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) -> int:
+def _upsert_rows(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) -> int:
     """Upsert the new and changed rows into the hot table. For a unit that has left it, they become late rows.
 
     Columns that were not given keep their stored values.
@@ -110,49 +110,53 @@ def _insert(connection: Connection, dataset: Dataset, columns: tuple[str, ...]) 
     key = dataset.table_key or dataset.key
     if not partitions.unique_key_covers(connection, hot, key):  # the table's own index may have the time too
         key = dataset.key
-    others = [name for name in columns if name not in key] or list(key[:1])
-    kept = [
-        name for name, how in partitions.generated_kinds(connection, hot).items() if not how and name not in columns
+    updated_columns = [name for name in columns if name not in key] or list(key[:1])
+    kept_columns = [
+        name
+        for name, generated_kind in partitions.generated_kinds(connection, hot).items()
+        if not generated_kind and name not in columns
     ]
-    last = sql.SQL("(SELECT DISTINCT ON ({0}) * FROM {1} ORDER BY {0}, ctid DESC) g")
+    last_per_key = sql.SQL("(SELECT DISTINCT ON ({0}) * FROM {1} ORDER BY {0}, ctid DESC) g")
     parts = {
         "hot": identifier(hot),
-        "given": last.format(names(key), identifier(_GIVEN)),
-        "there": identifier(_THERE),
-        "columns": names(columns),
-        "all": names([*columns, *kept]),
+        "given": last_per_key.format(column_list(key), identifier(_INPUT_TABLE)),
+        "there": identifier(_STORED_TABLE),
+        "columns": column_list(columns),
+        "all": column_list([*columns, *kept_columns]),
         "merged": sql.SQL(", ").join(
-            [*(sql.Identifier("g", n) for n in columns), *(sql.Identifier("t", n) for n in kept)]
+            [*(sql.Identifier("g", n) for n in columns), *(sql.Identifier("t", n) for n in kept_columns)]
         ),
-        "key": names(key),
+        "key": column_list(key),
         "same_there": same_key(dataset, "t", "g"),
         "same_hot": same_key(dataset, "n", "g"),
-        **{alias: names(columns, alias) for alias in ("t", "g", "h", "excluded")},
-        "sets": sql.SQL(", ").join(sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in others),
+        **{alias: column_list(columns, alias) for alias in ("t", "g", "h", "excluded")},
+        "sets": sql.SQL(", ").join(
+            sql.SQL("{0} = excluded.{0}").format(sql.Identifier(name)) for name in updated_columns
+        ),
     }
     upsert = " ON CONFLICT ({key}) DO UPDATE SET {sets} WHERE ROW({h})::text <> ROW({excluded})::text"
-    new = """INSERT INTO {hot} AS h ({columns}) SELECT {g} FROM {given}
+    insert_new = """INSERT INTO {hot} AS h ({columns}) SELECT {g} FROM {given}
              WHERE NOT EXISTS (SELECT FROM {there} t WHERE {same_there})"""
-    changed = """INSERT INTO {hot} AS h ({all}) OVERRIDING SYSTEM VALUE
+    insert_changed = """INSERT INTO {hot} AS h ({all}) OVERRIDING SYSTEM VALUE
                  SELECT {merged} FROM {given} JOIN {there} t ON {same_there}
                  WHERE ROW({t})::text <> ROW({g})::text OR EXISTS (SELECT FROM {hot} n WHERE {same_hot})"""
-    pass_guard(connection)
-    return sum(execute(connection, sql.SQL(insert + upsert).format(**parts)) for insert in (new, changed))
+    bypass_guard(connection)
+    return sum(execute(connection, sql.SQL(insert + upsert).format(**parts)) for insert in (insert_new, insert_changed))
 
 
 def _run_moves(
     stores: Stores, dataset: Dataset, units: Collection[Unit], now: datetime, owner: str, *, is_first: bool
 ) -> None:
     """Run moves until each unit is in the lake with all its rows; see `plan_backfill`."""
-    attempts = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=ATTEMPTS, pause=0.1)
-    lifecycle.finish_open(stores, dataset, now, owner)
+    retry = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=ATTEMPTS, pause=0.1)
+    lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
     for _ in range(ROUNDS):
-        residences, _newest = lifecycle.survey(stores, dataset)
+        residences, _newest = lifecycle.survey_dataset(stores, dataset)
         plan = plan_backfill(dataset, residences, units, now, is_first=is_first)
         if not plan.moves:
             return
         for move_id in lifecycle.begin_moves(stores, plan):
-            receipt = attempts(lifecycle.run_move, stores, move_id, now, owner)
+            receipt = retry(lifecycle.run_move, stores, move_id, now, owner)
             if receipt.state is State.QUARANTINED:
                 hint = f"The rows are stored and visible. Fix the cause, then `tiering release {receipt.unit.name}`."
                 raise errors.VerificationError("write", str(receipt.unit), receipt.problem, hint)

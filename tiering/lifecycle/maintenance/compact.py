@@ -18,10 +18,10 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents.collections import fingerprint_file, raw_of, sum_of
+from tiering.lifecycle.documents.collections import as_raw_batch, fingerprint_file, sum_fingerprints
 from tiering.lifecycle.integrity import marks
-from tiering.lifecycle.lake.lake_file import ensure_table, fetched, write_lake_file
-from tiering.lifecycle.move_context import compared_columns, require_equal
+from tiering.lifecycle.lake.lake_file import ensure_table, open_lake_file, write_lake_file
+from tiering.lifecycle.move_context import compared_columns, require_equal_fingerprints
 from tiering.lifecycle.plan.compact import (
     SMALL_BYTES,
     TARGET_BYTES,
@@ -33,15 +33,15 @@ from tiering.lifecycle.plan.compact import (
 from tiering.lifecycle.schema.columns import read_layout, record_layout
 from tiering.lifecycle.schema.defaults import default_row, with_defaults
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
-from tiering.stores.arrow.types import columns_in
+from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
-from tiering.stores.bson.typed import typed
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.lake.commit import change_files, lock_publisher
 from tiering.stores.lake.compact import CompactedFile, list_compacted, put_compacted
 from tiering.stores.lake.file import LakeFile
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.survey import homes
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.survey import list_unit_records
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
@@ -68,7 +68,7 @@ class CompactionResult:
     location: str = ""
 
 
-def compact(
+def compact_dataset(
     stores: Stores,
     dataset: Dataset,
     actor: str,
@@ -91,29 +91,35 @@ def compact(
     require_definition(stores, dataset)
     groups = find_groups(stores, dataset, target_bytes, small_bytes)
     if dry_run or not groups:
-        return [_describe(dataset, group) for group in groups]
+        return [_describe_group(dataset, group) for group in groups]
     is_table = dataset.form is Form.TABLE
     columns = record_layout(stores, dataset, actor).stored if is_table else document_columns(dataset)
-    known = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
+    by_location = {record.location: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
     try:
-        return [_compact_group(stores, dataset, group, known, columns, actor) for group in groups]
+        return [_compact_group(stores, dataset, group, by_location, columns, actor) for group in groups]
     finally:
-        marks.advance(stores)
+        marks.advance_marks(stores)
 
 
 def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes: int) -> tuple[CompactionGroup, ...]:
     """Choose the groups of files to compact. Read-only."""
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
-        joined = list_compacted(connection, dataset.name)
-    in_lake = {file.location for file in stores.lake.files(dataset.name)} | {p for file in joined for p in file.parts}
+        compacted_files = list_compacted(connection, dataset.name)
+    in_lake = {file.location for file in stores.lake.files(dataset.name)} | {
+        p for file in compacted_files for p in file.parts
+    }
     records = stores.ledger.units(dataset.name, fingerprints=False)
     cold = [r for r in records if r.tier is Tier.COLD and r.location in in_lake]
     parts = [CompactionPart(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
-    partition = stores.lake.partition(dataset.name)
-    lacking = files_without_defaults(stores, dataset)
-    stale = {part for file in joined if file.location in lacking for part in file.parts} | lacking
-    done = [file.parts for file in joined]
-    return plan_groups(parts, partition, done, stale, target_bytes=target_bytes, small_bytes=small_bytes)
+    partition = stores.lake.partition_transform(dataset.name)
+    outdated_files = files_without_defaults(stores, dataset)
+    stale_locations = {
+        part for file in compacted_files if file.location in outdated_files for part in file.parts
+    } | outdated_files
+    compacted_parts = [file.parts for file in compacted_files]
+    return plan_groups(
+        parts, partition, compacted_parts, stale_locations, target_bytes=target_bytes, small_bytes=small_bytes
+    )
 
 
 def files_without_defaults(stores: Stores, dataset: Dataset) -> set[str]:
@@ -121,10 +127,10 @@ def files_without_defaults(stores: Stores, dataset: Dataset) -> set[str]:
     if dataset.form is not Form.TABLE:
         return set()
     ids = {c.field_id for c in read_layout(stores, dataset).live if c.initial_default is not None}
-    return stores.lake.files_without(dataset.name, ids) if ids and stores.lake.exists(dataset.name) else set()
+    return stores.lake.files_without_columns(dataset.name, ids) if ids and stores.lake.exists(dataset.name) else set()
 
 
-def _describe(dataset: Dataset, group: CompactionGroup) -> CompactionResult:
+def _describe_group(dataset: Dataset, group: CompactionGroup) -> CompactionResult:
     rows = sum(part.row_count for part in group.parts)
     return CompactionResult(dataset.name, group.begin, group.end, len(group.parts), rows, group.size_bytes)
 
@@ -133,69 +139,90 @@ def _compact_group(
     stores: Stores,
     dataset: Dataset,
     group: CompactionGroup,
-    known: Mapping[str, UnitRecord],
+    by_location: Mapping[str, UnitRecord],
     columns: tuple[Column, ...],
     actor: str,
 ) -> CompactionResult:
     ensure_table(stores, dataset, columns)
-    records = [known[part.location] for part in group.parts if part.location in known]
-    prints: list[Fingerprint] = []
-    with write_lake_file(stores, dataset, _rows(stores, dataset, records, columns, prints), columns) as file:
-        written = file.upload(Unit(dataset.name, group.begin, group.end), compacted_key(group, file.receipt.sha256))
-    made = CompactedFile(
+    records = [by_location[part.location] for part in group.parts if part.location in by_location]
+    fingerprints: list[Fingerprint] = []
+    with write_lake_file(
+        stores, dataset, _read_parts(stores, dataset, records, columns, fingerprints), columns
+    ) as file:
+        receipt = file.upload(Unit(dataset.name, group.begin, group.end), compacted_key(group, file.receipt.sha256))
+    new_file = CompactedFile(
         dataset.name,
-        written.location,
+        receipt.location,
         group.begin,
         group.end,
-        written.row_count,
-        written.size_bytes,
-        written.sha256,
+        receipt.row_count,
+        receipt.size_bytes,
+        receipt.sha256,
         tuple(part.location for part in group.parts),
     )
-    with fetched(stores, written) as uploaded:
-        batches, compared = parquet.read_parquet_batches(uploaded, columns), compared_columns(dataset, columns)
-        require_equal(str(group), sum_of(prints), fingerprint_file(dataset, batches, compared))
-    _publish(stores, dataset, group, made, actor)
-    log.info("compacted files=%d rows=%d bytes=%d to=%s", len(records), made.row_count, made.size_bytes, made.location)
-    return replace(_describe(dataset, group), bytes_after=made.size_bytes, location=made.location)
+    with open_lake_file(stores, receipt) as uploaded:
+        batches, hashed_columns = parquet.read_parquet_batches(uploaded, columns), compared_columns(dataset, columns)
+        require_equal_fingerprints(
+            str(group), sum_fingerprints(fingerprints), fingerprint_file(dataset, batches, hashed_columns)
+        )
+    _publish_compacted(stores, dataset, group, new_file, actor)
+    log.info(
+        "compacted files=%d rows=%d bytes=%d to=%s",
+        len(records),
+        new_file.row_count,
+        new_file.size_bytes,
+        new_file.location,
+    )
+    return replace(_describe_group(dataset, group), bytes_after=new_file.size_bytes, location=new_file.location)
 
 
-def _rows(
+def _read_parts(
     stores: Stores,
     dataset: Dataset,
     records: Sequence[UnitRecord],
     columns: tuple[Column, ...],
-    prints: list[Fingerprint],
+    fingerprints: list[Fingerprint],
 ) -> Iterator[pa.RecordBatch]:
-    """Read the parts in turn, verifying each one's hash and appending its fingerprint to `prints`."""
-    compared, defaults = compared_columns(dataset, columns), default_row(stores, columns)
+    """Read the parts in turn, verifying each one's hash and appending its fingerprint to `fingerprints`."""
+    hashed_columns, defaults = compared_columns(dataset, columns), default_row(stores, columns)
     for record in records:
-        with fetched(stores, record) as file:
-            known = columns_in(file, columns)
-            prints.append(
-                fingerprint_file(dataset, with_defaults(parquet.read_parquet_batches(file, known), defaults), compared)
+        with open_lake_file(stores, record) as file:
+            file_columns = columns_in_file(file, columns)
+            fingerprints.append(
+                fingerprint_file(
+                    dataset, with_defaults(parquet.read_parquet_batches(file, file_columns), defaults), hashed_columns
+                )
             )
-            if prints[-1].row_count != record.row_count:
-                text = f"the row count is {prints[-1].row_count}, but the ledger has {record.row_count}"
+            if fingerprints[-1].row_count != record.row_count:
+                text = f"the row count is {fingerprints[-1].row_count}, but the ledger has {record.row_count}"
                 raise errors.CorruptCopy("compact", str(record.unit), text, "Run `tiering fsck --deep`.")
             file.seek(0)
-            batches = parquet.read_parquet_batches(file, known)
-            if dataset.form is Form.DOCUMENTS and len(known) < len(columns):  # a field was declared later
-                yield from (typed(raw_of(batch.column(RAW_COLUMN)), dataset)[0] for batch in batches)
+            batches = parquet.read_parquet_batches(file, file_columns)
+            if dataset.form is Form.DOCUMENTS and len(file_columns) < len(columns):  # a field was declared later
+                yield from (to_lake_batch(as_raw_batch(batch.column(RAW_COLUMN)), dataset)[0] for batch in batches)
             else:
                 yield from with_defaults(batches, defaults)
 
 
-def _publish(stores: Stores, dataset: Dataset, group: CompactionGroup, made: CompactedFile, actor: str) -> None:
+def _publish_compacted(
+    stores: Stores, dataset: Dataset, group: CompactionGroup, new_file: CompactedFile, actor: str
+) -> None:
     """Replace the parts, and earlier compacted files of them, with the new file in one transaction."""
     with stores.warm.transaction("compact", str(group), lock_timeout_ms=10 * LOCK_TIMEOUT_MS) as connection:
         lock_publisher(connection, dataset.name)
-        current = homes(connection, dataset.name, (group.begin, group.end))
-        now = {home.location: home for home in current if home.tier is Tier.COLD}
-        if any(part.location not in now or now[part.location].unit != part.unit for part in group.parts):
+        records = list_unit_records(connection, dataset.name, (group.begin, group.end))
+        cold_records = {record.location: record for record in records if record.tier is Tier.COLD}
+        if any(
+            part.location not in cold_records or cold_records[part.location].unit != part.unit for part in group.parts
+        ):
             raise errors.CommitConflict("compact", str(group), "a unit changed meanwhile", "Run it again.")
-        file = LakeFile(made.location, made.size_bytes, made.row_count)
-        change_files(connection, stores.lake, dataset.name, add=[file], remove=made.parts)
-        put_compacted(connection, made)
-        details = {"files": len(made.parts), "rows": made.row_count, "into": made.location, "sha256": made.sha256}
-        audit(connection, actor, "join-files", dataset.name, None, details)
+        file = LakeFile(new_file.location, new_file.size_bytes, new_file.row_count)
+        change_files(connection, stores.lake, dataset.name, add=[file], remove=new_file.parts)
+        put_compacted(connection, new_file)
+        details = {
+            "files": len(new_file.parts),
+            "rows": new_file.row_count,
+            "into": new_file.location,
+            "sha256": new_file.sha256,
+        }
+        append_audit(connection, actor, "join-files", dataset.name, None, details)

@@ -2,7 +2,7 @@
 
 The cold object stays authoritative and published. One transaction loads the hash-checked object, verifies the rows
 against the ledger's fingerprint, attaches the copy and records it, so a crash leaves nothing behind and a rerun does
-only what is missing. A move that changes the unit drops the copy in its own commit (`forget_copy`), so readers of the
+only what is missing. A move that changes the unit drops the copy in its own commit (`drop_read_copy`), so readers of the
 warm table never see a superseded row.
 """
 
@@ -14,14 +14,14 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.plan.rehydrate import RehydrationAction, RequestedUnit, plan_rehydration
-from tiering.lifecycle.planning.survey import survey
+from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.lifecycle.read_copies import READ_COPIES, forget_read_copy
 from tiering.model import Dataset, Span, Tier, Unit
-from tiering.policy.spans import add
+from tiering.policy.spans import add_span
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.warm.rehydrate import (
@@ -57,7 +57,7 @@ class RehydrationResult:
     ready_about: datetime | None = None
 
 
-def preview(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
+def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
     """Return what rehydrating the range would do. Read-only.
 
     Raises:
@@ -66,7 +66,7 @@ def preview(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) ->
     if dataset.form not in READ_COPIES:
         hint = "Its objects are read in place. Restore archived ones with `tiering objects restore`."
         raise errors.PermanentError("rehydrate", dataset.name, f"a dataset of {dataset.form}", hint)
-    residences, _ = survey(stores, dataset)
+    residences, _ = survey_dataset(stores, dataset)
     with stores.warm.transaction("list copies of", dataset.name, read_only=True) as connection:
         copies = {copy.unit.begin: copy.unit.generation for copy in list_copies(connection, dataset.name)}
     return plan_rehydration(residences, copies, begin, end)
@@ -79,8 +79,8 @@ def rehydrate(
 
     A repeated call extends the existing copies and creates the missing ones.
     """
-    requested = preview(stores, dataset, begin, end)
-    return [rehydrate_unit(stores, dataset, request, now, add(now, keep_for), actor) for request in requested]
+    requests = preview_rehydration(stores, dataset, begin, end)
+    return [rehydrate_unit(stores, dataset, request, now, add_span(now, keep_for), actor) for request in requests]
 
 
 def rehydrate_unit(
@@ -93,10 +93,10 @@ def rehydrate_unit(
     """
     if request.verb is RehydrationAction.NOTHING:
         return RehydrationResult(request.unit, "as it is", request.text)
-    attempts = retrying(errors.CommitConflict, attempts=LOCK_ATTEMPTS, pause=0.1)
-    done: RehydrationResult = attempts(_rehydrate_unit, stores, dataset, request.unit.begin, now, until, actor)
-    log.info("rehydrated unit=%s state=%s rows=%d", done.unit, done.state, done.row_count)
-    return done
+    retry = retry_policy(errors.CommitConflict, attempts=LOCK_ATTEMPTS, pause=0.1)
+    result: RehydrationResult = retry(_rehydrate_unit, stores, dataset, request.unit.begin, now, until, actor)
+    log.info("rehydrated unit=%s state=%s rows=%d", result.unit, result.state, result.row_count)
+    return result
 
 
 def _rehydrate_unit(
@@ -107,22 +107,22 @@ def _rehydrate_unit(
         raise errors.CommitConflict("rehydrate", f"{dataset.name} {begin}", "the unit moved meanwhile", "Run it again.")
     with stores.warm.transaction("rehydrate", str(record.unit)) as connection:
         lock_copy(connection, dataset.name, begin)
-        is_there = READ_COPIES[dataset.form].has_copy(stores, record.unit)
-        kept = extend_copy(connection, record.unit, until) if is_there else None
-        if kept is not None:
-            return RehydrationResult(record.unit, "extended", row_count=record.row_count, until=kept)
+        may_exist = READ_COPIES[dataset.form].has_copy(stores, record.unit)
+        kept_until = extend_copy(connection, record.unit, until) if may_exist else None
+        if kept_until is not None:
+            return RehydrationResult(record.unit, "extended", row_count=record.row_count, until=kept_until)
     try:
         # Requests the restore only once, and raises instead of waiting for it.
         readable.require_readable(stores, record, now, speed=RESTORE_SPEED, days=max(1, (until - now).days))
-        copy = _copy(stores, dataset, record, now, until, actor)
+        copy = _create_read_copy(stores, dataset, record, now, until, actor)
     except errors.InDeepArchive as exc:
-        about = f"{exc.ready_about:%Y-%m-%d %H:%M}Z" if exc.ready_about else "an unknown time"
-        text = f"cold, restore requested, ready about {about}"
+        ready_text = f"{exc.ready_about:%Y-%m-%d %H:%M}Z" if exc.ready_about else "an unknown time"
+        text = f"cold, restore requested, ready about {ready_text}"
         return RehydrationResult(record.unit, "waiting", text, ready_about=exc.ready_about)
     return RehydrationResult(copy.unit, "copied", "", copy.row_count, copy.size_bytes, copy.until)
 
 
-def _copy(
+def _create_read_copy(
     stores: Stores, dataset: Dataset, record: UnitRecord, now: datetime, until: datetime, actor: str
 ) -> CopyRecord:
     """Create and record one unit's read copy in one transaction."""
@@ -130,39 +130,41 @@ def _copy(
     with READ_COPIES[dataset.form].create(stores, dataset, record, actor) as (connection, location, size):
         copy = CopyRecord(unit, location, record.row_count, size, now, until)
         put_copy(connection, copy)
-        audit(connection, actor, "rehydrate", unit.dataset, unit.begin, {"generation": unit.generation, "until": until})
+        append_audit(
+            connection, actor, "rehydrate", unit.dataset, unit.begin, {"generation": unit.generation, "until": until}
+        )
     return copy
 
 
-def expire(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[CopyRecord]:
+def expire_read_copies(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[CopyRecord]:
     """Drop the expired read copies and return them. Called by the sweep.
 
     Raises:
         TransientError: readers have locked some of the copies; the others were dropped.
     """
-    gone: list[CopyRecord] = []
+    dropped_copies: list[CopyRecord] = []
     problem: errors.TransientError | None = None
     for dataset in stores.policies.datasets:
         with stores.warm.transaction("list copies of", dataset.name, read_only=True) as connection:
-            over = [copy for copy in list_copies(connection, dataset.name) if copy.until <= now]
-        for copy in over:
+            expired_copies = [copy for copy in list_copies(connection, dataset.name) if copy.until <= now]
+        for copy in expired_copies:
             try:
-                if dry_run or _expire(stores, dataset, copy, now, actor):
-                    gone.append(copy)
+                if dry_run or _drop_if_expired(stores, dataset, copy, now, actor):
+                    dropped_copies.append(copy)
             except errors.TransientError as exc:
                 problem = problem or exc
         if dataset.form in READ_COPIES:
             READ_COPIES[dataset.form].sweep_leftovers(stores, dataset, dry_run=dry_run)
     if problem:
         raise problem
-    return gone
+    return dropped_copies
 
 
-def _expire(stores: Stores, dataset: Dataset, copy: CopyRecord, now: datetime, actor: str) -> bool:
+def _drop_if_expired(stores: Stores, dataset: Dataset, copy: CopyRecord, now: datetime, actor: str) -> bool:
     with stores.warm.transaction("drop copy of", str(copy.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         lock_copy(connection, dataset.name, copy.unit.begin)
         if not any(current.until <= now for current in list_copies(connection, dataset.name, copy.unit.begin)):
             return False  # extended or dropped since it was listed
         forget_read_copy(stores, connection, dataset, copy.unit.begin)
-        audit(connection, actor, "drop-copy", dataset.name, copy.unit.begin, {"location": copy.location})
+        append_audit(connection, actor, "drop-copy", dataset.name, copy.unit.begin, {"location": copy.location})
         return True

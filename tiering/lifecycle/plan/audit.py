@@ -56,10 +56,12 @@ class AnchorAcceptance:
 
     def describe(self, others: Iterable[ChainAnchor]) -> str:
         """Say who accepted which links. They begin after the last earlier anchor of `others`, which still applies."""
-        first = max((other.position for other in others if other.position < self.anchors[0].position), default=0) + 1
+        first_position = (
+            max((other.position for other in others if other.position < self.anchors[0].position), default=0) + 1
+        )
         return (
             f"{self.actor} accepted a restore at {self.at:%Y-%m-%d %H:%M}Z: "
-            f"links {first} to {self.anchors[-1].position} may differ from those of the abandoned history"
+            f"links {first_position} to {self.anchors[-1].position} may differ from those of the abandoned history"
         )
 
 
@@ -71,44 +73,44 @@ class ChainBreak:
     text: str
 
 
-def anchor_in(key: str) -> ChainAnchor | None:
+def parse_anchor_key(key: str) -> ChainAnchor | None:
     """Parse an anchor's object key. Return None for any other key."""
     match = _ANCHOR.fullmatch(key)
     return ChainAnchor(int(match[1]), match[2]) if match else None
 
 
-def follow(previous: bytes, content: str) -> bytes:
-    """Compute the hash of the link that follows `previous`."""
-    return hashlib.sha256(previous + content.encode()).digest()
+def next_link_hash(previous_hash: bytes, content: str) -> bytes:
+    """Compute the hash of the link that follows `previous_hash`."""
+    return hashlib.sha256(previous_hash + content.encode()).digest()
 
 
-def breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> Iterator[ChainBreak]:
+def find_breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> Iterator[ChainBreak]:
     """Yield every break in chain order; an intact chain yields nothing.
 
     Rows without a link must come last in `links`.
     """
-    anchored: dict[int, set[str]] = {}
+    anchor_digests: dict[int, set[str]] = {}
     for anchor in anchors:
-        anchored.setdefault(anchor.position, set()).add(anchor.digest)
-    previous, last = b"", 0
+        anchor_digests.setdefault(anchor.position, set()).add(anchor.digest)
+    previous_hash, last_position = b"", 0
     for link in links:
         row = f"audit row {link.audit_id}"
         if link.position is None:
             yield ChainBreak(row, "has no link in the chain: the trigger was bypassed, or the link was deleted")
             continue
-        if link.position != last + 1:
+        if link.position != last_position + 1:
             yield ChainBreak(
-                f"audit link {last + 1}", f"the chain continues at link {link.position}: links were deleted"
+                f"audit link {last_position + 1}", f"the chain continues at link {link.position}: links were deleted"
             )
         elif link.content is None:
             yield ChainBreak(row, f"link {link.position} covers it, but the row is gone")
-        elif follow(previous, link.content) != link.digest:
+        elif next_link_hash(previous_hash, link.content) != link.digest:
             yield ChainBreak(row, f"its content or its position does not match the hash of link {link.position}")
-        if anchored.pop(link.position, {link.digest.hex()}) - {link.digest.hex()}:
+        if anchor_digests.pop(link.position, {link.digest.hex()}) - {link.digest.hex()}:
             yield ChainBreak(
                 row, f"link {link.position} differs from its anchor in the bucket: the chain was rewritten"
             )
-        previous, last = link.digest, link.position
-    if anchored:
-        text = f"the chain ends at link {last}, but the bucket has an anchor at link {max(anchored)}: it was truncated"
-        yield ChainBreak(f"audit link {last + 1}", text)
+        previous_hash, last_position = link.digest, link.position
+    if anchor_digests:
+        text = f"the chain ends at link {last_position}, but the bucket has an anchor at link {max(anchor_digests)}: it was truncated"
+        yield ChainBreak(f"audit link {last_position + 1}", text)

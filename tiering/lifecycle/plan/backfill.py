@@ -10,9 +10,9 @@ from dataclasses import replace
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.plan.moves import OPEN
+from tiering.lifecycle.plan.moves import RESUMABLE_STATES
 from tiering.model import Dataset, Form, Move, Plan, Residence, Tier, Transition, Unit
-from tiering.policy.spans import due
+from tiering.policy.spans import due_time
 
 
 def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetime) -> None:
@@ -27,9 +27,11 @@ def require_due_for_lake(dataset: Dataset, units: Collection[Unit], now: datetim
     if dataset.wait_for_backup:
         cause = "its units wait for a backup before they leave their store"
         raise errors.PermanentError("write", dataset.name, cause, f"{hint} The schedules take them to the lake.")
-    young = [unit for unit in sorted(units) if due(unit.end, span) > now]
-    if young:
-        cause = f"{young[0].name} is not due for the lake until {due(young[0].end, span):%Y-%m-%d %H:%M}Z"
+    young_units = [unit for unit in sorted(units) if due_time(unit.end, span) > now]
+    if young_units:
+        cause = (
+            f"{young_units[0].name} is not due for the lake until {due_time(young_units[0].end, span):%Y-%m-%d %H:%M}Z"
+        )
         raise errors.PermanentError("write", dataset.name, cause, hint)
 
 
@@ -45,27 +47,35 @@ def plan_backfill(
         VerificationError: a unit is in quarantine.
     """
     begins = {unit.begin for unit in units}
-    wanted = [home for home in residences if home.unit.begin in begins]
+    candidates = [residence for residence in residences if residence.unit.begin in begins]
     if is_first:
-        wanted = [home for home in wanted if home.quarantine or home.move_state in OPEN or home.late_count]
-    moves = [move for home in wanted if (move := _next_move(home))]
+        candidates = [
+            residence
+            for residence in candidates
+            if residence.quarantine or residence.move_state in RESUMABLE_STATES or residence.late_count
+        ]
+    moves = [move for residence in candidates if (move := _next_move(residence))]
     return Plan(dataset.name, now, now, tuple(moves), ())
 
 
-def _next_move(home: Residence) -> Move | None:
-    if home.quarantine:
-        hint = f"Its rows are stored and visible. Fix the cause, then `tiering release {home.unit.name}`."
-        raise errors.VerificationError("write", str(home.unit), f"in quarantine: {home.quarantine}", hint)
-    if home.tier is Tier.EXPIRED or home.move_transition is Transition.EXPIRE:
-        raise errors.PermanentError("write", str(home.unit), "its retention is over", "It no longer accepts rows.")
-    if home.overlaps:
+def _next_move(residence: Residence) -> Move | None:
+    if residence.quarantine:
+        hint = f"Its rows are stored and visible. Fix the cause, then `tiering release {residence.unit.name}`."
+        raise errors.VerificationError("write", str(residence.unit), f"in quarantine: {residence.quarantine}", hint)
+    if residence.tier is Tier.EXPIRED or residence.move_transition is Transition.EXPIRE:
+        raise errors.PermanentError("write", str(residence.unit), "its retention is over", "It no longer accepts rows.")
+    if residence.overlaps:
         hint = "See docs/runbooks/stuck-unit.md."
-        raise errors.PermanentError("write", str(home.unit), f"its range overlaps {home.overlaps}", hint)
-    if home.move_state in OPEN and home.move_transition is not None:
-        return Move(home.unit, home.move_transition, home.row_count, home.size_bytes)
-    if home.tier is Tier.HOT:
-        return Move(home.unit, Transition.HOT_TO_WARM, home.row_count, home.size_bytes)
-    if home.late_count:
-        unit = replace(home.unit, generation=home.unit.generation + 1)
-        return Move(unit, Transition.MERGE, home.row_count + home.late_count, home.size_bytes)
-    return Move(home.unit, Transition.WARM_TO_COLD, home.row_count, home.size_bytes) if home.tier is Tier.WARM else None
+        raise errors.PermanentError("write", str(residence.unit), f"its range overlaps {residence.overlaps}", hint)
+    if residence.move_state in RESUMABLE_STATES and residence.move_transition is not None:
+        return Move(residence.unit, residence.move_transition, residence.row_count, residence.size_bytes)
+    if residence.tier is Tier.HOT:
+        return Move(residence.unit, Transition.HOT_TO_WARM, residence.row_count, residence.size_bytes)
+    if residence.late_count:
+        unit = replace(residence.unit, generation=residence.unit.generation + 1)
+        return Move(unit, Transition.MERGE, residence.row_count + residence.late_count, residence.size_bytes)
+    return (
+        Move(residence.unit, Transition.WARM_TO_COLD, residence.row_count, residence.size_bytes)
+        if residence.tier is Tier.WARM
+        else None
+    )

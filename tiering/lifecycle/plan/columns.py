@@ -13,7 +13,7 @@ from tiering.model import EXACT_COLUMN, Column, Kind, LakeColumn
 DECIMAL_DIGITS_MAX = 38
 """The widest decimal that both Parquet readers and Iceberg support."""
 
-_PLAIN = {
+_PLAIN_KINDS = {
     "boolean": Kind.BOOL,
     "smallint": Kind.INT2,
     "integer": Kind.INT4,
@@ -32,7 +32,7 @@ _TIMESTAMP = re.compile(r"timestamp(?:\(\d\))? (with|without) time zone")
 
 
 def plan_columns(
-    described: Sequence[tuple[str, str, bool]], field_ids: Mapping[str, int] | None = None
+    table_columns: Sequence[tuple[str, str, bool]], field_ids: Mapping[str, int] | None = None
 ) -> tuple[Column, ...]:
     """Choose a kind for each (name, `format_type()` text, is NOT NULL), in table order.
 
@@ -42,7 +42,7 @@ def plan_columns(
     Raises:
         SchemaMismatch: there are no columns, or a name is duplicated or reserved by the lake.
     """
-    names = [name for name, _, _ in described]
+    names = [name for name, _, _ in table_columns]
     if not names:
         raise SchemaMismatch("plan columns", "table", "it has no columns")
     for name in names:
@@ -52,7 +52,7 @@ def plan_columns(
             )
     return tuple(
         _plan_column(name, pg_type, field_ids[name] if field_ids else number, is_not_null)
-        for number, (name, pg_type, is_not_null) in enumerate(described, start=1)
+        for number, (name, pg_type, is_not_null) in enumerate(table_columns, start=1)
     )
 
 
@@ -62,8 +62,8 @@ def _plan_column(name: str, pg_type: str, field_id: int, is_not_null: bool) -> C
 
 
 def _choose_kind(pg_type: str) -> tuple[Kind, int, int]:
-    if pg_type in _PLAIN:
-        return _PLAIN[pg_type], 0, 0
+    if pg_type in _PLAIN_KINDS:
+        return _PLAIN_KINDS[pg_type], 0, 0
     if _VARCHAR.fullmatch(pg_type):
         return Kind.TEXT, 0, 0
     if match := _TIMESTAMP.fullmatch(pg_type):
@@ -91,12 +91,12 @@ class ColumnLineage:
 
 def trace_columns(
     dataset: str,
-    described: Sequence[tuple[int, str, str]],
-    known: Sequence[LakeColumn],
+    table_columns: Sequence[tuple[int, str, str]],
+    known_columns: Sequence[LakeColumn],
     *,
     is_same_table: bool,
     highest_id: int = 0,
-    unproven: Collection[int] = (),
+    unproven_ids: Collection[int] = (),
 ) -> ColumnLineage:
     """Match the hot table's columns with the known ones, and assign field ids to new columns.
 
@@ -107,44 +107,48 @@ def trace_columns(
 
     Args:
         dataset: the dataset's name, for errors.
-        described: (attnum, name, type) of each column of the hot table, in order.
-        known: the columns in the ledger.
+        table_columns: (attnum, name, type) of each column of the hot table, in order.
+        known_columns: the columns in the ledger.
         is_same_table: whether the known attnums belong to this table.
         highest_id: the highest field id ever assigned, if the ledger does not have it.
-        unproven: the field ids whose attnums the same table may have given to other columns since a recovery.
+        unproven_ids: the field ids whose attnums the same table may have given to other columns since a recovery.
 
     Raises:
         SchemaMismatch: the table was recreated and lacks columns.
     """
-    live = [c for c in known if c.is_live]
-    by_attnum = {c.attnum: c for c in live if is_same_table and c.field_id not in unproven}
-    by_name = {c.name: c for c in live if not is_same_table or c.field_id in unproven}
-    _require_all(dataset, {name for attnum, name, _ in described if attnum not in by_attnum}, list(by_name))
-    taken = max([highest_id, *(c.field_id for c in known)], default=0)
+    live_columns = [c for c in known_columns if c.is_live]
+    by_attnum = {c.attnum: c for c in live_columns if is_same_table and c.field_id not in unproven_ids}
+    by_name = {c.name: c for c in live_columns if not is_same_table or c.field_id in unproven_ids}
+    _require_columns_present(
+        dataset, {name for attnum, name, _ in table_columns if attnum not in by_attnum}, list(by_name)
+    )
+    last_id = max([highest_id, *(c.field_id for c in known_columns)], default=0)
     columns: list[LakeColumn] = []
     problems: list[str] = []
-    for attnum, name, pg_type in described:
+    for attnum, name, pg_type in table_columns:
         old = by_attnum.pop(attnum, None) or by_name.pop(name, None)
         if old is None:
-            taken += 1
-            columns.append(LakeColumn(taken, name, pg_type, attnum))
+            last_id += 1
+            columns.append(LakeColumn(last_id, name, pg_type, attnum))
             continue
-        if not follows(old.pg_type, pg_type):
+        if not is_compatible_type(old.pg_type, pg_type):
             problems.append(f"column {name} was {old.pg_type} and is {pg_type}")
             pg_type = old.pg_type
-        default = _widened(old.initial_default, old.pg_type, pg_type)
+        default = _widen_value(old.initial_default, old.pg_type, pg_type)
         columns.append(replace(old, name=name, pg_type=pg_type, attnum=attnum, initial_default=default))
-    return ColumnLineage((*columns, *_retired(columns, known, by_attnum.values())), tuple(problems))
+    return ColumnLineage(
+        (*columns, *_list_retired_columns(columns, known_columns, by_attnum.values())), tuple(problems)
+    )
 
 
-def _widened(text: str | None, old: str, new: str) -> str | None:
+def _widen_value(text: str | None, old_type: str, new_type: str) -> str | None:
     """Return a value's text after its column was widened. The `real` 0.1 is not the `double precision` 0.1."""
-    if text is None or (old, new) != ("real", "double precision") or text in ("NaN", "Infinity", "-Infinity"):
+    if text is None or (old_type, new_type) != ("real", "double precision") or text in ("NaN", "Infinity", "-Infinity"):
         return text
     return repr(struct.unpack("f", struct.pack("f", float(text)))[0])
 
 
-def _require_all(dataset: str, present: set[str], names: Sequence[str]) -> None:
+def _require_columns_present(dataset: str, present: set[str], names: Sequence[str]) -> None:
     missing = [name for name in names if name not in present]
     if missing:
         cause = f"the hot table was recreated and lacks {', '.join(missing)}"
@@ -152,33 +156,35 @@ def _require_all(dataset: str, present: set[str], names: Sequence[str]) -> None:
         raise SchemaMismatch("match columns of", dataset, cause, hint)
 
 
-def _retired(live: Sequence[LakeColumn], known: Sequence[LakeColumn], lost: Iterable[LakeColumn]) -> list[LakeColumn]:
+def _list_retired_columns(
+    live_columns: Sequence[LakeColumn], known_columns: Sequence[LakeColumn], dropped_columns: Iterable[LakeColumn]
+) -> list[LakeColumn]:
     """List the columns that were dropped from the hot table. One whose name has been reused gets a suffix."""
-    names = {c.name for c in live}
-    gone = [c for c in known if not c.is_live] + [replace(c, is_live=False) for c in lost]
+    names = {c.name for c in live_columns}
+    retired_columns = [c for c in known_columns if not c.is_live] + [replace(c, is_live=False) for c in dropped_columns]
     return [
         replace(c, name=f"{c.name[:50]}_f{c.field_id}") if c.name in names else c
-        for c in sorted(gone, key=lambda c: c.field_id)
+        for c in sorted(retired_columns, key=lambda c: c.field_id)
     ]
 
 
-def follows(old: str, new: str) -> bool:
+def is_compatible_type(old_type: str, new_type: str) -> bool:
     """Return whether data stored as one PostgreSQL type can be read as another without loss, in every tier.
 
     Allowed are Iceberg's type promotions (int to bigint, a wider decimal, real to double) and longer text limits.
     Source: https://iceberg.apache.org/spec/#schema-evolution
     """
-    if old == new:
+    if old_type == new_type:
         return True
-    (kind, precision, scale), (new_kind, new_precision, new_scale) = _choose_kind(old), _choose_kind(new)
+    (kind, precision, scale), (new_kind, new_precision, new_scale) = _choose_kind(old_type), _choose_kind(new_type)
     if kind is Kind.DECIMAL and new_kind is Kind.DECIMAL:
         return scale == new_scale and precision <= new_precision
     if kind is Kind.TEXT and new_kind is Kind.TEXT:
-        return _length(old) <= _length(new)
-    wider = {(Kind.INT2, Kind.INT4), (Kind.INT2, Kind.INT8), (Kind.INT4, Kind.INT8), (Kind.FLOAT4, Kind.FLOAT8)}
-    return (kind, new_kind) in wider
+        return _max_length(old_type) <= _max_length(new_type)
+    widenings = {(Kind.INT2, Kind.INT4), (Kind.INT2, Kind.INT8), (Kind.INT4, Kind.INT8), (Kind.FLOAT4, Kind.FLOAT8)}
+    return (kind, new_kind) in widenings
 
 
-def _length(pg_type: str) -> float:
+def _max_length(pg_type: str) -> float:
     match = re.search(r"\((\d+)\)", pg_type)
     return int(match[1]) if match else float("inf")

@@ -55,8 +55,8 @@ class CompactionGroup:
 def plan_groups(
     parts: Sequence[CompactionPart],
     partition: str,
-    joined: Sequence[Collection[str]],
-    stale: Collection[str] = (),
+    compacted_parts: Sequence[Collection[str]],
+    stale_locations: Collection[str] = (),
     *,
     target_bytes: int = TARGET_BYTES,
     small_bytes: int = SMALL_BYTES,
@@ -66,8 +66,8 @@ def plan_groups(
     Args:
         parts: the dataset's cold units that are visible to Iceberg readers.
         partition: the table's partitioning: "day", "month", "year", or "" for none.
-        joined: the parts of each existing compacted file. A group that equals one of these is skipped.
-        stale: the parts that readers see without a column's default. They are rewritten whatever their size.
+        compacted_parts: the parts of each existing compacted file. A group that equals one of these is skipped.
+        stale_locations: the parts that readers see without a column's default. They are rewritten whatever their size.
         target_bytes: the maximum size of a group.
         small_bytes: files of this size or larger are left alone.
     """
@@ -78,22 +78,25 @@ def plan_groups(
         if part.size_bytes >= small_bytes:
             continue
         is_full = size_bytes + part.size_bytes > target_bytes
-        if open_group and (is_full or _place(open_group[-1].unit, partition) != _place(part.unit, partition)):
+        if open_group and (
+            is_full or _partition_key(open_group[-1].unit, partition) != _partition_key(part.unit, partition)
+        ):
             groups.append(open_group)
             open_group, size_bytes = [], 0
         open_group.append(part)
         size_bytes += part.size_bytes
     groups.append(open_group)
-    done = {frozenset(locations) for locations in joined}
+    existing_groups = {frozenset(locations) for locations in compacted_parts}
     groups += [[part] for part in parts if part.size_bytes >= small_bytes]
     return tuple(
         CompactionGroup(tuple(group))
         for group, locations in ((g, frozenset(part.location for part in g)) for g in groups)
-        if any(location in stale for location in locations) or (len(group) >= INPUTS_MIN and locations not in done)
+        if any(location in stale_locations for location in locations)
+        or (len(group) >= INPUTS_MIN and locations not in existing_groups)
     )
 
 
-def _place(unit: Unit, partition: str) -> tuple[int, ...]:
+def _partition_key(unit: Unit, partition: str) -> tuple[int, ...]:
     """Return the partition of a unit. In an unpartitioned table, a file still covers at most one year."""
     begin = unit.begin
     parts = {"day": (begin.year, begin.month, begin.day), "month": (begin.year, begin.month)}

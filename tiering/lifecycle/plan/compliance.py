@@ -91,27 +91,27 @@ class ErasedObjects:
 
 def holds_in_force(changes: Sequence[HoldChange]) -> dict[Subject, list[HoldChange]]:
     """Return the placements that no record ends. A subject has several if they were placed unaware of each other."""
-    ended = {(change.dataset, change.begin, at) for change in changes for at in change.ends}
+    ended_holds = {(change.dataset, change.begin, at) for change in changes for at in change.ends}
     in_force = defaultdict[Subject, list[HoldChange]](list)
     for change in changes:
-        if change.placed_at and (change.dataset, change.begin, change.placed_at) not in ended:
+        if change.placed_at and (change.dataset, change.begin, change.placed_at) not in ended_holds:
             in_force[change.dataset, change.begin].append(change)
     return dict(in_force)
 
 
 def successors_of(records: Iterable[ErasedObjects]) -> dict[str, str | None]:
     """Map each erased object to its successor after the last erasure, in the notation of `ErasedObjects`."""
-    direct: dict[str, str | None] = {}
+    successors: dict[str, str | None] = {}
     for record in records:
-        direct |= {key: new for key, new in record.successors.items() if direct.get(key) is None}
-    final = {}
-    for key, new in direct.items():
-        seen, last = {key}, new
-        while last and last in direct and last not in seen:
-            seen.add(last)
-            last = direct[last]
-        final[key] = last
-    return final
+        successors |= {key: successor for key, successor in record.successors.items() if successors.get(key) is None}
+    final_successors = {}
+    for key, successor in successors.items():
+        seen_keys, last_key = {key}, successor
+        while last_key and last_key in successors and last_key not in seen_keys:
+            seen_keys.add(last_key)
+            last_key = successors[last_key]
+        final_successors[key] = last_key
+    return final_successors
 
 
 def subject_path(dataset: Dataset) -> str:
@@ -165,16 +165,16 @@ class ErasureRegistry:
         self.find = lru_cache(1 << 16)(self._find)
 
     def _find(self, name: str) -> ErasedSubject | None:
-        requests = [one for salt in self._salts for one in self._by_hash.get(keyed_hash(salt, name), ())]
+        requests = [request for salt in self._salts for request in self._by_hash.get(keyed_hash(salt, name), ())]
         return ErasedSubject.of(requests) if requests else None
 
     def covers(self, name: str, at: datetime | None) -> bool:
         """Return whether a row with this subject and time is erased."""
-        erased = self.find(name)
-        return erased is not None and erased.covers(at)
+        subject = self.find(name)
+        return subject is not None and subject.covers(at)
 
     @property
     def digest(self) -> str:
         """A hash of what the erasures cover. Applying one of them again does not change it."""
-        covered = {(r.subject_hash, at.timestamp()) for r in self.requests for at in (r.until, *r.later)}
-        return hashlib.sha256(repr(sorted(covered)).encode()).hexdigest()
+        covered_times = {(r.subject_hash, at.timestamp()) for r in self.requests for at in (r.until, *r.later)}
+        return hashlib.sha256(repr(sorted(covered_times)).encode()).hexdigest()

@@ -26,16 +26,16 @@ class PolicyEdit:
 def follow_renames(recorded: Definition, present: Definition, names: Mapping[str, str]) -> Definition:
     """Give a recorded definition the names that its table and columns have now. `names` maps identities to them."""
 
-    def renamed(column: PinnedColumn) -> PinnedColumn:
+    def rename_column(column: PinnedColumn) -> PinnedColumn:
         return replace(column, name=names.get(column.identity, column.name))
 
     is_same_source = bool(recorded.source_identity) and recorded.source_identity == present.source_identity
     return replace(
         recorded,
         source=present.source if is_same_source else recorded.source,
-        time_column=renamed(recorded.time_column),
-        key=tuple(map(renamed, recorded.key)),
-        subject=renamed(recorded.subject),
+        time_column=rename_column(recorded.time_column),
+        key=tuple(map(rename_column, recorded.key)),
+        subject=rename_column(recorded.subject),
     )
 
 
@@ -43,33 +43,33 @@ def find_edits(recorded: Definition, present: Definition) -> list[PolicyEdit]:
     """List the differences that would change the meaning of moved rows. Names are compared, not identities."""
     if recorded.hot != present.hot:
         return [PolicyEdit("hot", recorded.hot, present.hot)]
-    return [edit for edit in _compare(recorded, present) if edit.recorded != edit.present]
+    return [edit for edit in _pair_settings(recorded, present) if edit.recorded != edit.present]
 
 
-def _compare(recorded: Definition, present: Definition) -> Iterator[PolicyEdit]:
+def _pair_settings(recorded: Definition, present: Definition) -> Iterator[PolicyEdit]:
     yield PolicyEdit(_source_key(recorded), recorded.source, present.source)
     yield PolicyEdit("parent", recorded.parent, present.parent)
     yield PolicyEdit("time_column", recorded.time_column.name, present.time_column.name)
     if recorded.row_identity != present.row_identity:
-        yield PolicyEdit("key", _listed(recorded.key), _listed(present.key))
+        yield PolicyEdit("key", _format_columns(recorded.key), _format_columns(present.key))
     yield PolicyEdit("time_format", recorded.time_format, present.time_format)
     yield PolicyEdit("time_zone", recorded.time_zone, present.time_zone)
     if recorded.subject.name and present.subject.name:
         yield PolicyEdit("subject", recorded.subject.name, present.subject.name)
     # Lake files number the fields by position. A field may get another name, and the list may grow or shrink.
     if any(old[1:] != new[1:] for old, new in zip(recorded.fields, present.fields, strict=False)):
-        yield PolicyEdit("fields", _declared(recorded.fields), _declared(present.fields))
+        yield PolicyEdit("fields", _format_fields(recorded.fields), _format_fields(present.fields))
 
 
 def _source_key(definition: Definition) -> str:
     return "collection" if definition.hot == "mongodb" else "table"
 
 
-def _listed(columns: Sequence[PinnedColumn]) -> str:
+def _format_columns(columns: Sequence[PinnedColumn]) -> str:
     return f"[{', '.join(column.name for column in columns)}]"
 
 
-def _declared(fields: Sequence[tuple[str, str, str]]) -> str:
+def _format_fields(fields: Sequence[tuple[str, str, str]]) -> str:
     entries = []
     for name, path, kind in fields:
         type_name = _FIELD_TYPES[kind]
@@ -79,22 +79,22 @@ def _declared(fields: Sequence[tuple[str, str, str]]) -> str:
 
 def find_namesakes(name: str, present: Definition, recorded: Mapping[str, Definition], policies: Policies) -> list[str]:
     """List the other datasets that the ledger records for a dataset's table or collection."""
-    found = []
-    for other, definition in recorded.items():
-        if other == name or definition.hot != present.hot or not present.source:
+    namesakes = []
+    for other_name, definition in recorded.items():
+        if other_name == name or definition.hot != present.hot or not present.source:
             continue
-        dataset = policies.dataset(other)
+        dataset = policies.dataset(other_name)
         has_followed_rename = dataset is not None and Definition.of(dataset).source != present.source
         has_same_name = definition.source == present.source and not has_followed_rename
         if has_same_name or (present.source_identity and definition.source_identity == present.source_identity):
-            found.append(other)
-    return found
+            namesakes.append(other_name)
+    return namesakes
 
 
 def refuse_edits(name: str, root: str, edits: Sequence[PolicyEdit], units: int) -> errors.PolicyError:
     """Return the error for edits of a dataset of which `units` have left the hot tier."""
-    present = " and ".join(_setting(edit.key, edit.present) for edit in edits)
-    recorded = " and ".join(_setting(edit.key, edit.recorded) for edit in edits)
+    present = " and ".join(_format_setting(edit.key, edit.present) for edit in edits)
+    recorded = " and ".join(_format_setting(edit.key, edit.recorded) for edit in edits)
     hint = f"Give it {recorded} again. To make the change, then run `tiering untier {root}` first"
     if any(edit.key in ("table", "collection") for edit in edits):
         hint += ". A copy that replaces the original must have the original's name for one `tiering install`"
@@ -102,14 +102,16 @@ def refuse_edits(name: str, root: str, edits: Sequence[PolicyEdit], units: int) 
     return errors.PolicyError("use the definition of", name, cause, f"{hint}. See docs/runbooks/upgrade-policy.md.")
 
 
-def _setting(key: str, value: str) -> str:
+def _format_setting(key: str, value: str) -> str:
     return f"`{key}: {value}`" if value else f"no `{key}`"
 
 
-def refuse_rename(name: str, other: str, source: str, units: int) -> errors.PolicyError:
-    """Return the error for a dataset whose table or collection has `units` that moved under the `other` name."""
-    cause = f"{plural(units, 'unit')} of {source} moved as the dataset {other}, and {name} would not have their rows"
-    hint = f"Call the dataset {other} again. To rename it, then run `tiering untier {other}` and let the sweep finish."
+def refuse_rename(name: str, other_name: str, source: str, units: int) -> errors.PolicyError:
+    """Return the error for a dataset whose table or collection has `units` that moved under the `other_name` name."""
+    cause = (
+        f"{plural(units, 'unit')} of {source} moved as the dataset {other_name}, and {name} would not have their rows"
+    )
+    hint = f"Call the dataset {other_name} again. To rename it, then run `tiering untier {other_name}` and let the sweep finish."
     return errors.PolicyError("use the definition of", name, cause, hint)
 
 

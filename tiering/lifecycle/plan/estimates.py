@@ -24,13 +24,13 @@ DEFAULT_SECONDS = 0.1
 """The assumed duration of a metadata-only move, and the minimum for any move, when there is no history."""
 
 DEFAULT_LOCK_SECONDS = 0.01
-SHRINKS = {Transition.COMPRESS: 0.25, Transition.WARM_TO_COLD: 0.3, Transition.EXPIRE: 0.0}
+DEFAULT_SIZE_RATIOS = {Transition.COMPRESS: 0.25, Transition.WARM_TO_COLD: 0.3, Transition.EXPIRE: 0.0}
 """The assumed ratio of the size after to the size before, when there is no history. It is 1 for other transitions."""
 
 PUBLISHED_OBJECTS = 4
 """The requests of a lake commit besides the data file: table metadata, manifest list, manifest and its check."""
 
-COPYING = (Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD)
+COPYING_TRANSITIONS = (Transition.MERGE, Transition.COMPRESS, Transition.WARM_TO_COLD)
 """The transitions that read every row. HOT_TO_WARM also does if hot and warm are separate databases."""
 
 
@@ -121,32 +121,32 @@ class PlanTotals:
     places: tuple[PlaceTotal, ...] = field(default=())
 
 
-def learn(samples: Iterable[MoveSample]) -> dict[tuple[str, Transition], MoveStatistics]:
+def compute_statistics(samples: Iterable[MoveSample]) -> dict[tuple[str, Transition], MoveStatistics]:
     """Compute statistics per dataset and transition, and per transition across datasets (under the name "")."""
     groups: dict[tuple[str, Transition], list[MoveSample]] = {}
     for sample in samples:
         for dataset in (sample.dataset, ""):
             groups.setdefault((dataset, sample.transition), []).append(sample)
-    return {key: _history(key[0], group) for key, group in groups.items()}
+    return {key: _summarize_samples(key[0], group) for key, group in groups.items()}
 
 
-def _history(dataset: str, samples: Sequence[MoveSample]) -> MoveStatistics:
+def _summarize_samples(dataset: str, samples: Sequence[MoveSample]) -> MoveStatistics:
     # Small moves are dominated by fixed costs, so their rate does not predict that of large ones.
-    large = sorted(samples, key=lambda sample: sample.size_before)[len(samples) // 2 :]
-    rates = [s.size_before / _seconds(s) for s in large if s.size_before and _seconds(s)]
-    shrinks = [s.size_after / s.size_before for s in large if s.size_before and s.size_after]
+    large_samples = sorted(samples, key=lambda sample: sample.size_before)[len(samples) // 2 :]
+    rates = [s.size_before / _total_seconds(s) for s in large_samples if s.size_before and _total_seconds(s)]
+    size_ratios = [s.size_after / s.size_before for s in large_samples if s.size_before and s.size_after]
     locks = [s.stage_seconds.get("seal", 0.0) + s.stage_seconds.get("commit", 0.0) for s in samples]
     step, count = samples[0].transition, len(samples)
     return MoveStatistics(
         basis=f"{plural(count, 'past move')} of {dataset or 'other datasets'}",
         bytes_per_second=median(rates) if rates else None,
-        seconds_min=min(_seconds(s) for s in samples),
+        seconds_min=min(_total_seconds(s) for s in samples),
         lock_seconds=median(locks),
-        shrink=median(shrinks) if shrinks else SHRINKS.get(step, 1.0),
+        shrink=median(size_ratios) if size_ratios else DEFAULT_SIZE_RATIOS.get(step, 1.0),
     )
 
 
-def _seconds(sample: MoveSample) -> float:
+def _total_seconds(sample: MoveSample) -> float:
     return sum(sample.stage_seconds.values())
 
 
@@ -155,7 +155,7 @@ class MoveEstimator:
     """Estimates the moves of one run.
 
     Attributes:
-        past: the result of `learn`.
+        past: the result of `compute_statistics`.
         is_one_database: if true, HOT_TO_WARM of a table copies no rows.
     """
 
@@ -163,55 +163,65 @@ class MoveEstimator:
     past: Mapping[tuple[str, Transition], MoveStatistics] = field(default_factory=dict)
     is_one_database: bool = True
 
-    def estimate(self, dataset: Dataset, home: Residence, move: Move, reference: datetime | None) -> MoveEstimate:
+    def estimate(self, dataset: Dataset, residence: Residence, move: Move, reference: datetime | None) -> MoveEstimate:
         """Estimate one move. `reference` is the plan's reference clock."""
         if move.transition is Transition.HOT_TO_WARM and dataset.policy.skips_warm:
-            onward = replace(move, transition=Transition.WARM_TO_COLD)
-            return replace(self.estimate(dataset, home, onward, reference), move=move)
-        known = self._history(dataset, move.transition)
-        after = self._size_after(dataset, home, move, known)
-        is_flat = known.bytes_per_second is None or not self._copies(dataset, move)
-        basis = known.basis
-        if known.is_default:
-            rate = known.bytes_per_second or DEFAULT_BYTES_PER_SECOND
-            basis += f"{known.seconds_min:g} s" if is_flat else f"{rate / 1e6:.0f} MB/s"
-        took = 0.0 if is_flat else home.size_bytes / (known.bytes_per_second or DEFAULT_BYTES_PER_SECOND)
-        place = place_of(dataset, home)
-        target = _place_after(dataset, home, move, reference)
+            export_move = replace(move, transition=Transition.WARM_TO_COLD)
+            return replace(self.estimate(dataset, residence, export_move, reference), move=move)
+        statistics = self._statistics_for(dataset, move.transition)
+        size_after = self._size_after(dataset, residence, move, statistics)
+        is_flat = statistics.bytes_per_second is None or not self._copies_rows(dataset, move)
+        basis = statistics.basis
+        if statistics.is_default:
+            rate = statistics.bytes_per_second or DEFAULT_BYTES_PER_SECOND
+            basis += f"{statistics.seconds_min:g} s" if is_flat else f"{rate / 1e6:.0f} MB/s"
+        seconds = 0.0 if is_flat else residence.size_bytes / (statistics.bytes_per_second or DEFAULT_BYTES_PER_SECOND)
+        place = billed_place(dataset, residence)
+        target = _place_after(dataset, residence, move, reference)
         return MoveEstimate(
             move=move,
-            size_before=home.size_bytes,
-            size_after=after,
-            seconds=round(max(took, known.seconds_min), 3),
-            lock_seconds=round(known.lock_seconds, 4),
+            size_before=residence.size_bytes,
+            size_after=size_after,
+            seconds=round(max(seconds, statistics.seconds_min), 3),
+            lock_seconds=round(statistics.lock_seconds, 4),
             place_before=place,
             place_after=target,
-            month_before=self.month(place, home.size_bytes),
-            month_after=self.month(target, after),
-            once=self._requests(dataset, home, move),
+            month_before=self.monthly_cost(place, residence.size_bytes),
+            month_after=self.monthly_cost(target, size_after),
+            once=self._request_cost(dataset, residence, move),
             basis=basis,
         )
 
-    def month(self, place: str, size_bytes: int) -> float:
+    def monthly_cost(self, place: str, size_bytes: int) -> float:
         """Return the monthly storage cost of some bytes. A tier or class without a price costs nothing."""
         return dict(self.prices.gib_month).get(place, 0.0) * size_bytes / GIB if place else 0.0
 
     def total(self, units: Iterable[tuple[Dataset, Residence]], estimates: Sequence[MoveEstimate]) -> PlanTotals:
         """Sum a plan's moves, and all units (including those that stay) by tier or class before and after it."""
-        changed = {(e.move.unit.dataset, e.move.unit.begin): e for e in estimates}
+        by_unit = {(e.move.unit.dataset, e.move.unit.begin): e for e in estimates}
         sums: dict[str, list[int]] = {}
-        for dataset, home in units:
-            estimate = changed.get((dataset.name, home.unit.begin))
-            before = place_of(dataset, home)
-            after, size = (estimate.place_after, estimate.size_after) if estimate else (before, home.size_bytes)
-            for place, at, bytes_here in ((before, 0, home.size_bytes), (after, 1, size)):
+        for dataset, residence in units:
+            estimate = by_unit.get((dataset.name, residence.unit.begin))
+            place_before = billed_place(dataset, residence)
+            place_after, size = (
+                (estimate.place_after, estimate.size_after) if estimate else (place_before, residence.size_bytes)
+            )
+            for place, index, bytes_here in ((place_before, 0, residence.size_bytes), (place_after, 1, size)):
                 if place:
                     row = sums.setdefault(place, [0, 0, 0, 0])
-                    row[at] += 1
-                    row[2 + at] += bytes_here
+                    row[index] += 1
+                    row[2 + index] += bytes_here
         places = tuple(
-            PlaceTotal(place, row[0], row[1], row[2], row[3], self.month(place, row[2]), self.month(place, row[3]))
-            for place, row in sorted(sums.items(), key=lambda item: _rank(item[0]))
+            PlaceTotal(
+                place,
+                row[0],
+                row[1],
+                row[2],
+                row[3],
+                self.monthly_cost(place, row[2]),
+                self.monthly_cost(place, row[3]),
+            )
+            for place, row in sorted(sums.items(), key=lambda item: _place_order(item[0]))
         )
         return PlanTotals(
             moves=len(estimates),
@@ -227,58 +237,62 @@ class MoveEstimator:
             places=places,
         )
 
-    def _history(self, dataset: Dataset, step: Transition) -> MoveStatistics:
+    def _statistics_for(self, dataset: Dataset, step: Transition) -> MoveStatistics:
         for name in (dataset.name, ""):
-            if experience := self.past.get((name, step)):
-                return experience
+            if statistics := self.past.get((name, step)):
+                return statistics
         return MoveStatistics(
             "no past move: ",
             DEFAULT_BYTES_PER_SECOND,
             DEFAULT_SECONDS,
             DEFAULT_LOCK_SECONDS,
-            SHRINKS.get(step, 1.0),
+            DEFAULT_SIZE_RATIOS.get(step, 1.0),
             is_default=True,
         )
 
-    def _copies(self, dataset: Dataset, move: Move) -> bool:
+    def _copies_rows(self, dataset: Dataset, move: Move) -> bool:
         if move.transition is Transition.HOT_TO_WARM:
             return dataset.form is not Form.TABLE or not self.is_one_database
-        return move.transition in COPYING
+        return move.transition in COPYING_TRANSITIONS
 
-    def _size_after(self, dataset: Dataset, home: Residence, move: Move, known: MoveStatistics) -> int:
-        if move.transition is Transition.MERGE and home.row_count:
-            return home.size_bytes * move.row_count // home.row_count
+    def _size_after(self, dataset: Dataset, residence: Residence, move: Move, statistics: MoveStatistics) -> int:
+        if move.transition is Transition.MERGE and residence.row_count:
+            return residence.size_bytes * move.row_count // residence.row_count
         if move.transition in (Transition.ARCHIVE, Transition.EXPIRE, Transition.MERGE):
-            return 0 if move.transition is Transition.EXPIRE else home.size_bytes
+            return 0 if move.transition is Transition.EXPIRE else residence.size_bytes
         if move.transition is Transition.HOT_TO_WARM and dataset.form is Form.TABLE:
-            return home.size_bytes
-        return int(home.size_bytes * known.shrink)
+            return residence.size_bytes
+        return int(residence.size_bytes * statistics.shrink)
 
-    def _requests(self, dataset: Dataset, home: Residence, move: Move) -> float:
-        objects = home.row_count if dataset.form is Form.FILES else 1
+    def _request_cost(self, dataset: Dataset, residence: Residence, move: Move) -> float:
+        objects = residence.row_count if dataset.form is Form.FILES else 1
         puts, gets = {
             Transition.WARM_TO_COLD: (1 + PUBLISHED_OBJECTS, 1 + PUBLISHED_OBJECTS),
             Transition.ARCHIVE: (objects, objects),
-            Transition.EXPIRE: (PUBLISHED_OBJECTS, PUBLISHED_OBJECTS) if home.tier is Tier.COLD else (0, 0),
-            Transition.MERGE: (1 + PUBLISHED_OBJECTS, 2 + PUBLISHED_OBJECTS) if home.tier is Tier.COLD else (0, 0),
+            Transition.EXPIRE: (PUBLISHED_OBJECTS, PUBLISHED_OBJECTS) if residence.tier is Tier.COLD else (0, 0),
+            Transition.MERGE: (1 + PUBLISHED_OBJECTS, 2 + PUBLISHED_OBJECTS) if residence.tier is Tier.COLD else (0, 0),
         }.get(move.transition, (0, 0))
         return (puts * self.prices.put_thousand + gets * self.prices.get_thousand) / 1000
 
 
-def place_of(dataset: Dataset, home: Residence) -> str:
+def billed_place(dataset: Dataset, residence: Residence) -> str:
     """Return the tier or storage class that a unit is billed in, or an empty string if it has expired."""
-    if home.tier is Tier.EXPIRED:
+    if residence.tier is Tier.EXPIRED:
         return ""
-    return str(home.storage_class) if home.tier is Tier.COLD or dataset.form is Form.FILES else str(home.tier)
+    return (
+        str(residence.storage_class)
+        if residence.tier is Tier.COLD or dataset.form is Form.FILES
+        else str(residence.tier)
+    )
 
 
-def _place_after(dataset: Dataset, home: Residence, move: Move, reference: datetime | None) -> str:
-    if move.transition is Transition.ARCHIVE and (step := next_storage(dataset, home, reference)):
+def _place_after(dataset: Dataset, residence: Residence, move: Move, reference: datetime | None) -> str:
+    if move.transition is Transition.ARCHIVE and (step := next_storage(dataset, residence, reference)):
         return str(step[0])
     places = {Transition.HOT_TO_WARM: "warm", Transition.WARM_TO_COLD: "STANDARD", Transition.EXPIRE: ""}
-    return places.get(move.transition, place_of(dataset, home))
+    return places.get(move.transition, billed_place(dataset, residence))
 
 
-def _rank(place: str) -> tuple[int, str]:
+def _place_order(place: str) -> tuple[int, str]:
     order = ("hot", "warm", "STANDARD", "STANDARD_IA", "GLACIER_IR", "DEEP_ARCHIVE")
     return (order.index(place) if place in order else len(order)), place

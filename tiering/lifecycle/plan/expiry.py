@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering.model import Policy, Span, Unit
-from tiering.policy.spans import never_longer, subtract
+from tiering.policy.spans import is_never_longer, subtract_span
 
 SHARE_MAX = 0.1
 """An expiry of more units than came due is unusual if it takes more than this share of the units or rows."""
@@ -43,13 +43,15 @@ class ExpiryRun:
     row_count: int
 
 
-def follow(known: RecordedRetention | None, current: Span | None, accepted_before: datetime) -> RecordedRetention:
+def update_retention(
+    record: RecordedRetention | None, current: Span | None, accepted_before: datetime
+) -> RecordedRetention:
     """Update the record with the policy's retention. A longer one counts at once, a shorter one after it was in use."""
-    if known and known.shortened_at and known.shortened_at <= accepted_before:
-        known = RecordedRetention(known.shorter)
-    if known is None or current is None or (known.usual is not None and never_longer(known.usual, current)):
+    if record and record.shortened_at and record.shortened_at <= accepted_before:
+        record = RecordedRetention(record.shorter)
+    if record is None or current is None or (record.usual is not None and is_never_longer(record.usual, current)):
         return RecordedRetention(current)
-    return known
+    return record
 
 
 def arrived_overdue(policy: Policy, unit: Unit, left_hot_at: datetime) -> bool:
@@ -60,11 +62,11 @@ def arrived_overdue(policy: Policy, unit: Unit, left_hot_at: datetime) -> bool:
     """
     if policy.retention is None or policy.hot_age is None:
         return False
-    is_on_time = unit.end > subtract(left_hot_at - 2 * USUAL_PAUSE, policy.hot_age)
-    return not is_on_time and unit.end <= subtract(left_hot_at, policy.retention)
+    is_on_time = unit.end > subtract_span(left_hot_at - 2 * USUAL_PAUSE, policy.hot_age)
+    return not is_on_time and unit.end <= subtract_span(left_hot_at, policy.retention)
 
 
-def excesses(expiries: Sequence[ExpiryRun], unit: Span, window: timedelta) -> Iterator[ExpiryRun]:
+def find_excess_expiries(expiries: Sequence[ExpiryRun], unit: Span, window: timedelta) -> Iterator[ExpiryRun]:
     """Yield the sums of the latest expiries that took more units than came due meanwhile, the longest period first.
 
     Args:
@@ -73,15 +75,15 @@ def excesses(expiries: Sequence[ExpiryRun], unit: Span, window: timedelta) -> It
         window: how far back a sum may start.
     """
     length, now = timedelta(days=28 * unit.months + unit.days, hours=unit.hours), expiries[-1].at
-    units, rows = sum(one.units for one in expiries), sum(one.row_count for one in expiries)
+    units, rows = sum(run.units for run in expiries), sum(run.row_count for run in expiries)
     for before, first in zip((expiries[0], *expiries), expiries, strict=False):
-        came_due = 1 + (now - min(before.at, first.at - USUAL_PAUSE)) // length
-        if units > came_due and now - first.at < window:
+        due_count = 1 + (now - min(before.at, first.at - USUAL_PAUSE)) // length
+        if units > due_count and now - first.at < window:
             yield ExpiryRun(first.at, units, rows)
         units, rows = units - first.units, rows - first.row_count
 
 
-def share_of(taken: ExpiryRun, left: ExpiryRun) -> float:
+def expired_share(expired_part: ExpiryRun, remainder: ExpiryRun) -> float:
     """Return the share of a dataset that is taken, in rows or in units, whichever is larger."""
-    rows = taken.row_count / max(taken.row_count + left.row_count, 1)
-    return max(rows, taken.units / (taken.units + left.units))
+    rows = expired_part.row_count / max(expired_part.row_count + remainder.row_count, 1)
+    return max(rows, expired_part.units / (expired_part.units + remainder.units))

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 from tiering.lifecycle.plan.moves import has_passed
-from tiering.lifecycle.plan.placement import SHIFTED, ActivePins, shifted
+from tiering.lifecycle.plan.placement import SHIFTABLE_TRANSITIONS, ActivePins, shift_policy
 from tiering.model import Dataset, Pin, Residence, Span, Transition
-from tiering.policy.spans import due, subtract
+from tiering.policy.spans import due_time, subtract_span
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,46 +35,46 @@ class EvaluatedRule:
     verdict: str
 
 
-def rules_of(
-    dataset: Dataset, home: Residence, pins: ActivePins, reference: datetime | None, coming: Transition | None
+def evaluate_rules(
+    dataset: Dataset, residence: Residence, pins: ActivePins, reference: datetime | None, next_step: Transition | None
 ) -> tuple[EvaluatedRule, ...]:
     """List a unit's rules in lifecycle order.
 
-    `reference` is the clock that ages are measured against, or None if the dataset has no rows. `coming` is the
+    `reference` is the clock that ages are measured against, or None if the dataset has no rows. `next_step` is the
     transition that is planned for the unit.
     """
-    plain, policy = dataset.policy, shifted(dataset.policy, pins, home.unit)
-    if plain.skips_warm and coming is Transition.HOT_TO_WARM:
-        coming = Transition.WARM_TO_COLD
+    base_policy, policy = dataset.policy, shift_policy(dataset.policy, pins, residence.unit)
+    if base_policy.skips_warm and next_step is Transition.HOT_TO_WARM:
+        next_step = Transition.WARM_TO_COLD
     stages = [
-        (Transition.HOT_TO_WARM, "", policy.hot_to_warm, plain.hot_to_warm),
-        (Transition.COMPRESS, "", policy.compression, plain.compression),
-        (Transition.WARM_TO_COLD, "", policy.warm_to_cold, plain.warm_to_cold),
+        (Transition.HOT_TO_WARM, "", policy.hot_to_warm, base_policy.hot_to_warm),
+        (Transition.COMPRESS, "", policy.compression, base_policy.compression),
+        (Transition.WARM_TO_COLD, "", policy.warm_to_cold, base_policy.warm_to_cold),
         *((Transition.ARCHIVE, str(name), age, age) for name, age in dataset.storage),
-        (Transition.EXPIRE, "", policy.retention, plain.retention),
+        (Transition.EXPIRE, "", policy.retention, base_policy.retention),
     ]
     return tuple(
         EvaluatedRule(
             transition=step,
             target=target,
-            value=_age(home.unit.end, reference),
+            value=_format_age(residence.unit.end, reference),
             threshold=str(age),
-            policy=str(written),
-            due_at=due(home.unit.end, age),
-            verdict=_verdict(dataset, home, step, target, age, reference, coming),
+            policy=str(base_age),
+            due_at=due_time(residence.unit.end, age),
+            verdict=_rule_verdict(dataset, residence, step, target, age, reference, next_step),
         )
-        for step, target, age, written in stages
+        for step, target, age, base_age in stages
         if age is not None
     )
 
 
-def pins_on(home: Residence, pins: ActivePins) -> tuple[Pin, ...]:
+def governing_pins(residence: Residence, pins: ActivePins) -> tuple[Pin, ...]:
     """List the pins that govern a unit. Its own pins take precedence over the dataset's."""
-    governing = (pins.find(home.unit, step) for step in SHIFTED)
-    return tuple(pin for pin in governing if pin)
+    candidates = (pins.find(residence.unit, step) for step in SHIFTABLE_TRANSITIONS)
+    return tuple(pin for pin in candidates if pin)
 
 
-def _age(end: datetime, reference: datetime | None) -> str:
+def _format_age(end: datetime, reference: datetime | None) -> str:
     if reference is None:
         return "unknown: the dataset has no rows"
     if reference < end:
@@ -84,19 +84,19 @@ def _age(end: datetime, reference: datetime | None) -> str:
     return f"{days}d{hours}h" if hours else f"{days}d"
 
 
-def _verdict(
+def _rule_verdict(
     dataset: Dataset,
-    home: Residence,
+    residence: Residence,
     step: Transition,
     target: str,
     age: Span,
     reference: datetime | None,
-    coming: Transition | None,
+    next_step: Transition | None,
 ) -> str:
-    if has_passed(dataset, home, step, target):
+    if has_passed(dataset, residence, step, target):
         return "done"
-    if reference is None or home.unit.end > subtract(reference, age):
+    if reference is None or residence.unit.end > subtract_span(reference, age):
         return "waits"
-    if step is Transition.EXPIRE and home.hold:
+    if step is Transition.EXPIRE and residence.hold:
         return "held"
-    return "due" if step is coming else "later"
+    return "due" if step is next_step else "later"

@@ -41,12 +41,14 @@ class FindingCode(StrEnum):
     UNREADABLE = "unreadable"
 
 
-NOTES = frozenset(
+NOTE_CODES = frozenset(
     {FindingCode.ORPHAN_OBJECT, FindingCode.LEFT_IN_STAGE, FindingCode.RESTORED_CHAIN, FindingCode.UNKNOWN_TRASH}
 )
 """Findings that are not inconsistencies: a crash or a reconciled restore leaves these behind."""
 
-_SCRUB = "Run `tiering scrub --object` with its location, which restores it from a version, a mirror or the vault."
+_SCRUB_REMEDY = (
+    "Run `tiering scrub --object` with its location, which restores it from a version, a mirror or the vault."
+)
 
 REMEDIES: dict[FindingCode, str] = {
     FindingCode.MISSING_TABLE: "Restore the table from a backup under this name, then run `tiering fsck` again.",
@@ -57,8 +59,8 @@ REMEDIES: dict[FindingCode, str] = {
         "Run `tiering reconcile`: it restores the object from a version, a mirror or the vault, "
         "or returns the unit to its superseded copy."
     ),
-    FindingCode.WRONG_SIZE: _SCRUB,
-    FindingCode.WRONG_HASH: _SCRUB,
+    FindingCode.WRONG_SIZE: _SCRUB_REMEDY,
+    FindingCode.WRONG_HASH: _SCRUB_REMEDY,
     FindingCode.WRONG_ROWS: (
         "After a restore, run `tiering reconcile`. Otherwise find out who changed the copy; "
         "within the undo window, `tiering undo` brings back its source."
@@ -112,7 +114,7 @@ class FsckFinding:
     @property
     def is_note(self) -> bool:
         """Whether the finding is informational only."""
-        return self.code in NOTES
+        return self.code in NOTE_CODES
 
     @property
     def remedy(self) -> str:
@@ -120,7 +122,7 @@ class FsckFinding:
         return REMEDIES[self.code]
 
 
-def confirmed_findings(first: Iterable[FsckFinding], second: Iterable[FsckFinding]) -> list[FsckFinding]:
+def confirmed_findings(first_pass: Iterable[FsckFinding], second_pass: Iterable[FsckFinding]) -> list[FsckFinding]:
     """Keep the findings that both passes report. One caused by a move in progress is gone in the second pass."""
-    again = {(finding.code, finding.subject) for finding in second}
-    return sorted(finding for finding in first if (finding.code, finding.subject) in again)
+    repeated_keys = {(finding.code, finding.subject) for finding in second_pass}
+    return sorted(finding for finding in first_pass if (finding.code, finding.subject) in repeated_keys)

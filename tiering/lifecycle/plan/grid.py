@@ -12,7 +12,7 @@ from datetime import datetime
 from operator import itemgetter
 
 from tiering.model import Span
-from tiering.policy.spans import joined, overlaps, unit_of
+from tiering.policy.spans import merge_ranges, overlaps_any, unit_bounds
 
 Bounds = tuple[datetime, datetime]
 
@@ -29,22 +29,22 @@ class UnitGrid:
     """Whether a new unit ends early, where a known one begins. It can if it needs no partition in the hot table."""
 
     @classmethod
-    def of(cls, length: Span, moved: Iterable[Bounds], partitions: Iterable[Bounds] = ()) -> UnitGrid:
+    def of(cls, length: Span, moved_ranges: Iterable[Bounds], partitions: Iterable[Bounds] = ()) -> UnitGrid:
         """Combine the ledger's units with the partitions of the hot database. The ledger takes precedence."""
-        units, others = list(moved), list(partitions)
-        covered = joined(units)
-        known = units + [bounds for bounds in others if not overlaps(*bounds, covered)]
-        return cls(length, tuple(sorted(known)), tuple(joined(covered + others)))
+        units, partition_ranges = list(moved_ranges), list(partitions)
+        covered_ranges = merge_ranges(units)
+        known_ranges = units + [bounds for bounds in partition_ranges if not overlaps_any(*bounds, covered_ranges)]
+        return cls(length, tuple(sorted(known_ranges)), tuple(merge_ranges(covered_ranges + partition_ranges)))
 
     def unit_at(self, instant: datetime) -> Bounds:
         """Return the bounds of the unit that contains an instant. A new unit does not begin inside a known one."""
-        begin, end = unit_of(instant, self.length)
-        at = bisect_right(self.known, instant, key=itemgetter(0))
-        if self.fills_gaps and at < len(self.known):
-            end = min(end, self.known[at][0])
-        if at:
-            before = self.known[at - 1]
-            return before if instant < before[1] else (max(begin, before[1]), end)
+        begin, end = unit_bounds(instant, self.length)
+        position = bisect_right(self.known, instant, key=itemgetter(0))
+        if self.fills_gaps and position < len(self.known):
+            end = min(end, self.known[position][0])
+        if position:
+            previous_range = self.known[position - 1]
+            return previous_range if instant < previous_range[1] else (max(begin, previous_range[1]), end)
         return begin, end
 
     @property
@@ -54,7 +54,7 @@ class UnitGrid:
         return sorted(e for e in edges if e.minute or e.second or e.microsecond or (e.hour and not self.length.hours))
 
 
-def overlapping(ranges: Iterable[Bounds]) -> Iterator[tuple[Bounds, Bounds]]:
+def find_overlaps(ranges: Iterable[Bounds]) -> Iterator[tuple[Bounds, Bounds]]:
     """Yield each range that overlaps an earlier one with other bounds, after that earlier one."""
     longest: Bounds | None = None
     for bounds in sorted(set(ranges)):

@@ -52,12 +52,14 @@ class Mark:
         return {"number": self.number, "token": self.token, "horizons": horizons, **counts}
 
     @classmethod
-    def from_json(cls, stored: Any) -> Mark | None:
+    def from_json(cls, document: Any) -> Mark | None:
         """Parse a stored mark. Return None if there is none or it is malformed."""
         try:
-            ids = {name: int(stored["ids"][name]) for name in SEQUENCES if name in stored["ids"]}
-            rows = {dataset: int(count) for dataset, count in stored["rows"].items()}
-            return cls(int(stored["number"]), str(stored["token"]), horizons_from_json(stored["horizons"]), ids, rows)
+            ids = {name: int(document["ids"][name]) for name in SEQUENCES if name in document["ids"]}
+            rows = {dataset: int(count) for dataset, count in document["rows"].items()}
+            return cls(
+                int(document["number"]), str(document["token"]), horizons_from_json(document["horizons"]), ids, rows
+            )
         except (TypeError, KeyError, ValueError, AttributeError, OverflowError):
             return None
 
@@ -103,12 +105,12 @@ class MarkState:
     is_standby: bool = False
 
     @classmethod
-    def from_json(cls, stored: Mapping[str, Any]) -> MarkState:
+    def from_json(cls, document: Mapping[str, Any]) -> MarkState:
         """Parse the state as the ledger returns it."""
-        return cls(**{**stored, "recorded": tuple(map(_seen, stored["recorded"]))})
+        return cls(**{**document, "recorded": tuple(map(_parse_divergence, document["recorded"]))})
 
 
-def _seen(row: Mapping[str, Any]) -> Divergence:
+def _parse_divergence(row: Mapping[str, Any]) -> Divergence:
     horizons = None if row["horizons"] is None else horizons_from_json(row["horizons"])
     return Divergence(row["store"], DivergenceKind(row["kind"]), row["text"], horizons, row["token"])
 
@@ -118,73 +120,86 @@ def horizons_to_json(horizons: Horizons) -> dict[str, str]:
     return {dataset: end.isoformat() for dataset, end in horizons.items()}
 
 
-def horizons_from_json(stored: Mapping[str, str]) -> Horizons:
+def horizons_from_json(document: Mapping[str, str]) -> Horizons:
     """Parse the result of `horizons_to_json`."""
-    return {dataset: datetime.fromisoformat(end) for dataset, end in stored.items()}
+    return {dataset: datetime.fromisoformat(end) for dataset, end in document.items()}
 
 
-def compare(store: str, held: Sequence[Mark], known: Collection[str], state: MarkState) -> Divergence | None:
-    """Compare the marks that a store holds with the ledger. `known` has the tokens among them that the ledger has.
+def compare_marks(
+    store: str, held_marks: Sequence[Mark], known_tokens: Collection[str], state: MarkState
+) -> Divergence | None:
+    """Compare the marks that a store holds with the ledger. `known_tokens` has the tokens among them that the ledger has.
 
     A mark is committed in the ledger, then written to a store, then confirmed. So that a concurrent writer causes no
-    false alarm, the caller reads in the opposite order: `state`, then `held`, then `known`.
+    false alarm, the caller reads in the opposite order: `state`, then `held_marks`, then `known_tokens`.
     """
-    newest, confirmed = max(held, default=None), state.confirmed.get(store, 0)
+    newest, confirmed = max(held_marks, default=None), state.confirmed.get(store, 0)
     # A reconciliation numbers its mark above all that it has seen, and so accepts them, in the stores that took part.
     accepted_below = min(state.settled, confirmed)
-    if unknown := [mark for mark in held if mark.token not in known and mark.number >= accepted_below]:
-        text = f"the {store} is ahead of the ledger (unknown mark {max(unknown).number})"
-        return Divergence(store, DivergenceKind.AHEAD, text, max(unknown).horizons)
+    if unknown_marks := [
+        mark for mark in held_marks if mark.token not in known_tokens and mark.number >= accepted_below
+    ]:
+        text = f"the {store} is ahead of the ledger (unknown mark {max(unknown_marks).number})"
+        return Divergence(store, DivergenceKind.AHEAD, text, max(unknown_marks).horizons)
     if (newest.number if newest else 0) < confirmed:
-        has = f"mark {newest.number}" if newest else "no mark"
-        text = f"the {store} is behind the ledger ({has}, expected {confirmed})"
+        mark_text = f"mark {newest.number}" if newest else "no mark"
+        text = f"the {store} is behind the ledger ({mark_text}, expected {confirmed})"
         return Divergence(store, DivergenceKind.BEHIND, text, newest.horizons if newest else None)
     return None
 
 
-def went_back(found: Iterable[Divergence]) -> bool:
+def ledger_may_be_restored(divergences: Iterable[Divergence]) -> bool:
     """Return whether the ledger itself may have been restored."""
-    return any(one.kind is not DivergenceKind.BEHIND for one in found)
+    return any(divergence.kind is not DivergenceKind.BEHIND for divergence in divergences)
 
 
-def affecting(found: Iterable[Divergence], stores: Collection[str]) -> list[Divergence]:
+def divergences_affecting(divergences: Iterable[Divergence], stores: Collection[str]) -> list[Divergence]:
     """Keep the divergences that concern a read of these stores: their own, and those that no mark attributes to one."""
     return [
-        one for one in found if one.store in stores or (one.horizons is None and one.kind is not DivergenceKind.BEHIND)
+        divergence
+        for divergence in divergences
+        if divergence.store in stores or (divergence.horizons is None and divergence.kind is not DivergenceKind.BEHIND)
     ]
 
 
 def require_unaffected(
-    dataset: str, begin: datetime, found: Sequence[Divergence], held: Sequence[Mark], own: Horizons
+    dataset: str, begin: datetime, divergences: Sequence[Divergence], held_marks: Sequence[Mark], own_horizons: Horizons
 ) -> None:
     """Raise NotReconciled unless no history has moved a row of the dataset from `begin` or later.
 
     Args:
         dataset: its name.
         begin: the start of the range to read.
-        found: the divergences that concern the read; at least one.
-        held: the marks of the stores that it reads.
-        own: the horizons of the ledger.
+        divergences: the divergences that concern the read; at least one.
+        held_marks: the marks of the stores that it reads.
+        own_horizons: the horizons of the ledger.
     """
-    others = [*(mark.horizons for mark in held), *(one.horizons for one in found if one.horizons is not None)]
-    if not others and went_back(found):  # nothing says how far the abandoned history had come
-        raise refusal("read", dataset, found)
-    horizon = max((horizons[dataset] for horizons in (own, *others) if dataset in horizons), default=None)
+    other_horizons = [
+        *(mark.horizons for mark in held_marks),
+        *(divergence.horizons for divergence in divergences if divergence.horizons is not None),
+    ]
+    if not other_horizons and ledger_may_be_restored(
+        divergences
+    ):  # nothing says how far the abandoned history had come
+        raise divergence_error("read", dataset, divergences)
+    horizon = max(
+        (horizons[dataset] for horizons in (own_horizons, *other_horizons) if dataset in horizons), default=None
+    )
     if horizon and begin < horizon:
-        raise refusal("read", f"{dataset} before {horizon:%Y-%m-%d %H:%M}Z", found)
+        raise divergence_error("read", f"{dataset} before {horizon:%Y-%m-%d %H:%M}Z", divergences)
 
 
 def require_lake_known(dataset: str, state: MarkState) -> None:
     """Raise NotReconciled if the ledger is newer than the lake, and has yet to take back its rows."""
-    if found := [divergence for divergence in state.recorded if divergence.token == NEW_LEDGER.token]:
-        raise refusal("read", dataset, found)
+    if divergences := [divergence for divergence in state.recorded if divergence.token == NEW_LEDGER.token]:
+        raise divergence_error("read", dataset, divergences)
 
 
-def refusal(operation: str, subject: str, found: Sequence[Divergence]) -> errors.NotReconciled:
+def divergence_error(operation: str, subject: str, divergences: Sequence[Divergence]) -> errors.NotReconciled:
     """Build the error for an operation that must wait until the stores are reconciled."""
-    return errors.NotReconciled(operation, subject, describe(found), REMEDY)
+    return errors.NotReconciled(operation, subject, describe_divergences(divergences), REMEDY)
 
 
-def describe(found: Sequence[Divergence]) -> str:
+def describe_divergences(divergences: Sequence[Divergence]) -> str:
     """Describe all divergences in one clause."""
-    return f"the stores have diverged after a restore or failover: {'; '.join(one.text for one in found)}"
+    return f"the stores have diverged after a restore or failover: {'; '.join(divergence.text for divergence in divergences)}"

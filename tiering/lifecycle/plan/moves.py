@@ -11,8 +11,8 @@ from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from tiering.errors import VerificationError
-from tiering.lifecycle.plan.placement import NO_PINS, SHIFTED, ActivePins, pin_reason, shifted
-from tiering.lifecycle.plan.storage_class import RANKS, next_class
+from tiering.lifecycle.plan.placement import NO_PINS, SHIFTABLE_TRANSITIONS, ActivePins, pin_reason, shift_policy
+from tiering.lifecycle.plan.storage_class import CLASS_RANKS, next_class
 from tiering.model import (
     Dataset,
     Form,
@@ -32,12 +32,12 @@ from tiering.model import (
 from tiering.model.backup import StoreName
 from tiering.model.table_time import off_clock, on_clock
 from tiering.model.text import plural
-from tiering.policy.spans import due, in_utc, subtract
+from tiering.policy.spans import due_time, in_utc, subtract_span
 
-OPEN = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED)
+RESUMABLE_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED)
 """A move in one of these states is resumed. A COMMITTED move only waits for the sweep and blocks nothing."""
 
-LEAVES = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.EXPIRE)
+LEAVING_TRANSITIONS = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.EXPIRE)
 """The transitions after which the unit's previous store no longer has a copy of it."""
 
 
@@ -54,7 +54,7 @@ class _PlanClock:
         if span is None or self.reference is None:
             return False
         if span not in self.cutoffs:
-            self.cutoffs[span] = subtract(self.reference, span)
+            self.cutoffs[span] = subtract_span(self.reference, span)
         return end <= self.cutoffs[span]
 
 
@@ -88,7 +88,7 @@ def plan_moves(
         newest_row_at: the time of the dataset's newest row in any tier, or None if it has no rows.
         now: the time to plan for.
         transitions: plan only these. A unit that is due for another stays with the reason `other_transition`.
-        pins: the placement pins in force at `now`, from `placement.collect`.
+        pins: the placement pins in force at `now`, from `placement.index_active_pins`.
 
     Raises:
         ValueError: a timestamp has no time zone, or a residence belongs to another dataset.
@@ -99,21 +99,21 @@ def plan_moves(
     clock = _PlanClock(now, reference)
     moves: list[Move] = []
     stays: list[Stay] = []
-    for home in sorted(residences, key=lambda item: (item.unit.begin, item.unit.end)):
-        if home.unit.dataset != dataset.name:
-            raise ValueError(f"{home.unit} is not a unit of {dataset.name}")
-        case = _UnitCase(dataset, home, _policy(dataset, home, pins), pins, clock)
-        verdict = _decide(case, transitions)
+    for residence in sorted(residences, key=lambda item: (item.unit.begin, item.unit.end)):
+        if residence.unit.dataset != dataset.name:
+            raise ValueError(f"{residence.unit} is not a unit of {dataset.name}")
+        case = _UnitCase(dataset, residence, _effective_policy(dataset, residence, pins), pins, clock)
+        verdict = _decide_unit(case, transitions)
         if isinstance(verdict, Move):
             moves.append(verdict)
         else:
-            stays.append(Stay(home.unit, home.tier, verdict))
+            stays.append(Stay(residence.unit, residence.tier, verdict))
     plan = Plan(dataset.name, now, reference, tuple(moves), tuple(stays))
     check_plan(plan, dataset, residences, pins)
     return plan
 
 
-def rounds_of(dataset: Dataset, transitions: Sequence[Transition]) -> list[tuple[Transition, ...]]:
+def plan_rounds(dataset: Dataset, transitions: Sequence[Transition]) -> list[tuple[Transition, ...]]:
     """List what a run of these transitions plans and moves, one round after the other.
 
     With `warm_to_cold` alone, a unit leaves the hot tier only in the run that also takes it to the lake.
@@ -125,56 +125,68 @@ def rounds_of(dataset: Dataset, transitions: Sequence[Transition]) -> list[tuple
     return [(Transition.MERGE,) if Transition.HOT_TO_WARM in transitions else tuple(transitions)]
 
 
-def _policy(dataset: Dataset, home: Residence, pins: ActivePins) -> Policy:
+def _effective_policy(dataset: Dataset, residence: Residence, pins: ActivePins) -> Policy:
     """Return the ages in force for a unit. Pins do not affect cold units or files."""
-    is_shifted = home.tier in (Tier.HOT, Tier.WARM) and dataset.form is not Form.FILES
-    return shifted(dataset.policy, pins, home.unit) if is_shifted else dataset.policy
+    is_shifted = residence.tier in (Tier.HOT, Tier.WARM) and dataset.form is not Form.FILES
+    return shift_policy(dataset.policy, pins, residence.unit) if is_shifted else dataset.policy
 
 
-def _decide(case: _UnitCase, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
-    dataset, home = case.dataset, case.home
+def _decide_unit(case: _UnitCase, transitions: Collection[Transition]) -> Move | tuple[Reason, ...]:
+    dataset, residence = case.dataset, case.home
     if not dataset.is_tiered:
         return (unmoved_reason(dataset),)
-    if home.is_kept and (home.tier is not Tier.EXPIRED or home.late_count):
-        return (_kept(dataset, home),)
-    if home.lease_owner and home.move_transition is not None:
-        text = f"{home.lease_owner} is moving it: {home.move_transition} at {home.move_state}"
+    if residence.is_kept and (residence.tier is not Tier.EXPIRED or residence.late_count):
+        return (_kept_hot_reason(dataset, residence),)
+    if residence.lease_owner and residence.move_transition is not None:
+        text = f"{residence.lease_owner} is moving it: {residence.move_transition} at {residence.move_state}"
         return (Reason("leased", f"{text}; if that run dies, the next one resumes the move"),)
-    if home.move_state is State.QUARANTINED or home.quarantine:
+    if residence.move_state is State.QUARANTINED or residence.quarantine:
         hint = "fix the cause, then run: tiering release"
-        return (Reason("quarantined", f"{home.quarantine or 'a checkpoint failed'}; {hint} {home.unit.name}"),)
-    if home.move_state in OPEN and home.move_transition is not None:
-        return _resume(case, home.move_transition, only)
-    if home.overlaps and not home.location.endswith("_late"):
-        text = f"its partition overlaps {home.overlaps}, which has left the hot tier, so rows may be in both"
+        return (
+            Reason("quarantined", f"{residence.quarantine or 'a checkpoint failed'}; {hint} {residence.unit.name}"),
+        )
+    if residence.move_state in RESUMABLE_STATES and residence.move_transition is not None:
+        return _resume_open_move(case, residence.move_transition, transitions)
+    if residence.overlaps and not residence.location.endswith("_late"):
+        text = f"its partition overlaps {residence.overlaps}, which has left the hot tier, so rows may be in both"
         return (Reason("overlap", f"{text}; run: tiering reconcile"),)
-    if home.overlaps:
-        text = f"its rows are in the late partition, and its range overlaps {home.overlaps}, which has another length"
+    if residence.overlaps:
+        text = (
+            f"its rows are in the late partition, and its range overlaps {residence.overlaps}, which has another length"
+        )
         return (Reason("overlap", f"{text}; see docs/runbooks/stuck-unit.md"),)
     step = _next_transition(case)
     if step is None:
-        return _reasons(case)
-    is_passing = case.policy.skips_warm and home.tier is Tier.WARM and case.is_due(case.policy.warm_to_cold)
-    if is_passing and step not in only and Transition.WARM_TO_COLD in only:
+        return _stay_reasons(case)
+    is_passing = case.policy.skips_warm and residence.tier is Tier.WARM and case.is_due(case.policy.warm_to_cold)
+    if is_passing and step not in transitions and Transition.WARM_TO_COLD in transitions:
         step = Transition.WARM_TO_COLD  # or a steady flow of late rows would keep it out of the lake
-    if step in LEAVES and (reason := _awaits_backup(case, step)):
+    if step in LEAVING_TRANSITIONS and (reason := _backup_wait_reason(case, step)):
         return (reason,)
-    if step not in only:
-        return (Reason("other_transition", f"{step} comes first; this plan is for {_listed(only)}", case.clock.now),)
-    return _move(case, step)
+    if step not in transitions:
+        return (
+            Reason(
+                "other_transition",
+                f"{step} comes first; this plan is for {_format_transitions(transitions)}",
+                case.clock.now,
+            ),
+        )
+    return _build_move(case, step)
 
 
-def _awaits_backup(case: _UnitCase, step: Transition) -> Reason | None:
+def _backup_wait_reason(case: _UnitCase, step: Transition) -> Reason | None:
     """Return why a due unit must wait, if its dataset has `wait_for_backup` and no backup contains it yet."""
-    home = case.home
-    if not case.dataset.wait_for_backup or home.tier is Tier.EXPIRED:
+    residence = case.home
+    if not case.dataset.wait_for_backup or residence.tier is Tier.EXPIRED:
         return None
-    written = home.written_at or max(home.unit.end, off_clock(case.dataset, home.unit.end))
-    if home.backed_up_at and home.backed_up_at >= written:
+    written_at = residence.written_at or max(residence.unit.end, off_clock(case.dataset, residence.unit.end))
+    if residence.backed_up_at and residence.backed_up_at >= written_at:
         return None
-    newest = f"the newest began {home.backed_up_at:%Y-%m-%d %H:%M}Z" if home.backed_up_at else "there is none"
-    store = store_to_back_up(case.dataset, home.tier)
-    text = f"{step} is due; it waits for a backup of {store} that began after {written:%Y-%m-%d %H:%M}Z, and {newest}"
+    newest = f"the newest began {residence.backed_up_at:%Y-%m-%d %H:%M}Z" if residence.backed_up_at else "there is none"
+    store = store_to_back_up(case.dataset, residence.tier)
+    text = (
+        f"{step} is due; it waits for a backup of {store} that began after {written_at:%Y-%m-%d %H:%M}Z, and {newest}"
+    )
     return Reason("waiting_for_backup", f"{text}: tiering backup {store}")
 
 
@@ -191,66 +203,74 @@ def unmoved_reason(dataset: Dataset) -> Reason:
     return Reason("not_in_policy", f"{dataset.name} is {dataset.state} in the policy file: nothing moves it")
 
 
-def _listed(only: Collection[Transition]) -> str:
-    return only if isinstance(only, str) else ", ".join(only)
+def _format_transitions(transitions: Collection[Transition]) -> str:
+    return transitions if isinstance(transitions, str) else ", ".join(transitions)
 
 
-def _resume(case: _UnitCase, step: Transition, only: Collection[Transition]) -> Move | tuple[Reason, ...]:
+def _resume_open_move(
+    case: _UnitCase, step: Transition, transitions: Collection[Transition]
+) -> Move | tuple[Reason, ...]:
     state = case.home.move_state
     if step is Transition.DELETE:
         return (Reason("moving", "a delete was interrupted; the next run cancels its move", case.clock.now),)
     if step is Transition.EXPIRE and case.home.hold:
-        return (_held(case.home), Reason("moving", f"{step} stopped at {state} by the hold"))
+        return (_hold_reason(case.home), Reason("moving", f"{step} stopped at {state} by the hold"))
     if step is Transition.EXPIRE and not case.is_due(case.policy.retention):
         # It may have started under another policy or a wrong date, so an expiry is re-evaluated before it resumes.
         return (Reason("moving", f"{step} is open at {state}, but the policy in force does not allow it"),)
-    if step not in only:
+    if step not in transitions:
         fence = "" if state is State.PLANNED else ", its copy fenced against writes"
-        text = f"{step} is open at {state}{fence}; this plan is for {_listed(only)}"
+        text = f"{step} is open at {state}{fence}; this plan is for {_format_transitions(transitions)}"
         return (Reason("moving", text, case.clock.now),)
-    return _move(case, step)
+    return _build_move(case, step)
 
 
 def _next_transition(case: _UnitCase) -> Transition | None:
     """Choose the one transition that is due, if any."""
-    home, policy = case.home, case.policy
-    is_over = case.is_due(policy.retention) and not home.hold
+    residence, policy = case.home, case.policy
+    may_expire = case.is_due(policy.retention) and not residence.hold
     if case.dataset.form is Form.FILES:
-        if home.tier is Tier.EXPIRED:
+        if residence.tier is Tier.EXPIRED:
             return None
-        return Transition.EXPIRE if is_over else Transition.ARCHIVE if case.is_due(_class_age(case)) else None
-    if home.tier is Tier.HOT:
+        return Transition.EXPIRE if may_expire else Transition.ARCHIVE if case.is_due(_class_age(case)) else None
+    if residence.tier is Tier.HOT:
         # Even past its retention: only a sealed, counted copy may expire, so a hot unit moves to warm first.
         return Transition.HOT_TO_WARM if case.is_due(policy.hot_age) else None
-    if home.tier is Tier.EXPIRED:
+    if residence.tier is Tier.EXPIRED:
         # Rows that arrive after their unit expired are expired too, unless its retention has been extended since. Then
         # they start the unit again, but not while an undo could still bring back its other rows from the trash.
-        is_revived = not case.is_due(policy.retention) and not home.location
-        step = Transition.EXPIRE if is_over else Transition.MERGE if is_revived else None
-        return step if home.late_count else None
-    if home.late_count and not _needs_restore(home):
+        is_revived = not case.is_due(policy.retention) and not residence.location
+        step = Transition.EXPIRE if may_expire else Transition.MERGE if is_revived else None
+        return step if residence.late_count else None
+    if residence.late_count and not _needs_restore(residence):
         # Merge even before an expiry, or the late rows would outlive their unit.
         return Transition.MERGE
-    if is_over:
+    if may_expire:
         return Transition.EXPIRE
-    if home.tier is Tier.COLD:
+    if residence.tier is Tier.COLD:
         return Transition.ARCHIVE if case.is_due(_class_age(case)) else None
     if case.is_due(policy.warm_to_cold):
         return Transition.WARM_TO_COLD
-    return Transition.COMPRESS if not home.is_compressed and case.is_due(policy.compression) else None
+    return Transition.COMPRESS if not residence.is_compressed and case.is_due(policy.compression) else None
 
 
-def _needs_restore(home: Residence) -> bool:
+def _needs_restore(residence: Residence) -> bool:
     """Return whether the unit's object must be restored before it can be read."""
-    return home.storage_class is StorageClass.DEEP_ARCHIVE and home.tier is Tier.COLD and not home.rehydrated_until
+    return (
+        residence.storage_class is StorageClass.DEEP_ARCHIVE
+        and residence.tier is Tier.COLD
+        and not residence.rehydrated_until
+    )
 
 
-def next_storage(dataset: Dataset, home: Residence, reference: datetime | None) -> tuple[StorageClass, Span] | None:
+def next_storage(
+    dataset: Dataset, residence: Residence, reference: datetime | None
+) -> tuple[StorageClass, Span] | None:
     """Return the unit's next storage class and its age, or None if there is none."""
     if not dataset.storage:
         return None
-    upcoming = next_class(dataset.storage, home.storage_class, home.unit.end, reference)
-    return (upcoming[0], dict(dataset.storage)[upcoming[0]]) if upcoming else None
+    class_step = next_class(dataset.storage, residence.storage_class, residence.unit.end, reference)
+    return (class_step[0], dict(dataset.storage)[class_step[0]]) if class_step else None
 
 
 def _class_age(case: _UnitCase) -> Span | None:
@@ -258,19 +278,19 @@ def _class_age(case: _UnitCase) -> Span | None:
     return step[1] if step else None
 
 
-def _move(case: _UnitCase, step: Transition) -> Move:
-    home, span = case.home, _ages(case)[step]
-    is_late = step is Transition.MERGE or home.tier is Tier.EXPIRED
+def _build_move(case: _UnitCase, step: Transition) -> Move:
+    residence, span = case.home, _transition_ages(case)[step]
+    is_late = step is Transition.MERGE or residence.tier is Tier.EXPIRED
     return Move(
-        unit=replace(home.unit, generation=home.unit.generation + 1) if is_late else home.unit,
+        unit=replace(residence.unit, generation=residence.unit.generation + 1) if is_late else residence.unit,
         transition=step,
-        row_count=home.row_count + (home.late_count if is_late else 0),
-        size_bytes=home.size_bytes,
-        due_at=None if span is None else due(home.unit.end, span),
+        row_count=residence.row_count + (residence.late_count if is_late else 0),
+        size_bytes=residence.size_bytes,
+        due_at=None if span is None else due_time(residence.unit.end, span),
     )
 
 
-def _ages(case: _UnitCase) -> dict[Transition, Span | None]:
+def _transition_ages(case: _UnitCase) -> dict[Transition, Span | None]:
     policy = case.policy
     return {
         Transition.HOT_TO_WARM: policy.hot_age,
@@ -282,26 +302,28 @@ def _ages(case: _UnitCase) -> dict[Transition, Span | None]:
     }
 
 
-def _reasons(case: _UnitCase) -> tuple[Reason, ...]:
+def _stay_reasons(case: _UnitCase) -> tuple[Reason, ...]:
     """Explain why nothing is due: the next transition, its date, and whatever blocks or shifts it."""
-    home = case.home
-    reasons = [_held(home)] if home.hold else []
-    if home.tier is Tier.EXPIRED:
-        late = f"; {plural(home.late_count, 'late row')} waiting in the hot tier" if home.late_count else ""
+    residence = case.home
+    reasons = [_hold_reason(residence)] if residence.hold else []
+    if residence.tier is Tier.EXPIRED:
+        late = f"; {plural(residence.late_count, 'late row')} waiting in the hot tier" if residence.late_count else ""
         text = "its retention is over" if case.is_due(case.policy.retention) else "it expired under a shorter retention"
-        if late and home.location and not case.is_due(case.policy.retention):
-            late += f" until its trash is swept, or brought back: tiering undo {home.unit.name}"
+        if late and residence.location and not case.is_due(case.policy.retention):
+            late += f" until its trash is swept, or brought back: tiering undo {residence.unit.name}"
         return (*reasons, Reason("expired", f"{text}{late}"))
-    if home.late_count and _needs_restore(home):
-        text = f"{plural(home.late_count, 'late row')} waiting: the merge needs its object restored from deep archive"
+    if residence.late_count and _needs_restore(residence):
+        text = (
+            f"{plural(residence.late_count, 'late row')} waiting: the merge needs its object restored from deep archive"
+        )
         reasons.append(Reason("deep_archive", f"{text}: tiering rehydrate"))
-    if coming := _next_step(case):
-        reasons.append(_waiting(*coming, case))
+    if next_step := _next_step(case):
+        reasons.append(_waiting_reason(*next_step, case))
     elif not reasons:
-        code = "not_in_policy" if home.tier is Tier.HOT else "no_later_stage"
-        text = f"the policy of {case.dataset.policy.name} has no later stage for a {home.tier} unit"
+        code = "not_in_policy" if residence.tier is Tier.HOT else "no_later_stage"
+        text = f"the policy of {case.dataset.policy.name} has no later stage for a {residence.tier} unit"
         reasons.append(Reason(code, text))
-    return (*reasons, *_circumstances(case))
+    return (*reasons, *_additional_reasons(case))
 
 
 def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:
@@ -309,55 +331,57 @@ def _next_step(case: _UnitCase) -> tuple[datetime, Transition] | None:
     start: datetime | None = None
     while True:
         end, steps = case.home.unit.end, _later_stages(case)
-        coming = min(((due(end, span), step) for step, span in steps), default=None)
-        lapses = [pin.until for pin in _pins(case) if start is None or pin.until > start]
-        if coming is None:
+        next_step = min(((due_time(end, span), step) for step, span in steps), default=None)
+        pin_expiries = [pin.until for pin in _unit_pins(case) if start is None or pin.until > start]
+        if next_step is None:
             return None
-        at = coming[0] if start is None else max(coming[0], start)
-        if not lapses or at < min(lapses):
-            return at, coming[1]
-        start = min(lapses)
-        left = {begin: tuple(p for p in pins if p.until > start) for begin, pins in case.pins.by_begin.items()
+        at = next_step[0] if start is None else max(next_step[0], start)
+        if not pin_expiries or at < min(pin_expiries):
+            return at, next_step[1]
+        start = min(pin_expiries)
+        remaining_pins = {begin: tuple(p for p in pins if p.until > start) for begin, pins in case.pins.by_begin.items()
                 if begin in (None, case.home.unit.begin)}  # fmt: skip
-        pins = replace(case.pins, by_begin=left)
-        case = replace(case, pins=pins, policy=_policy(case.dataset, case.home, pins))
+        pins = replace(case.pins, by_begin=remaining_pins)
+        case = replace(case, pins=pins, policy=_effective_policy(case.dataset, case.home, pins))
 
 
-def _pins(case: _UnitCase) -> list[Pin]:
+def _unit_pins(case: _UnitCase) -> list[Pin]:
     if not case.pins.by_begin:
         return []
     return [pin for begin in (None, case.home.unit.begin) for pin in case.pins.by_begin.get(begin, ())]
 
 
-def has_passed(dataset: Dataset, home: Residence, step: Transition, target: str) -> bool:
+def has_passed(dataset: Dataset, residence: Residence, step: Transition, target: str) -> bool:
     """Return whether a unit has a transition behind it. `target` is the storage class of an ARCHIVE."""
     if step is Transition.ARCHIVE:
-        return home.tier is Tier.EXPIRED or RANKS[StorageClass(target)] <= RANKS[home.storage_class]
+        return (
+            residence.tier is Tier.EXPIRED or CLASS_RANKS[StorageClass(target)] <= CLASS_RANKS[residence.storage_class]
+        )
     if step is Transition.EXPIRE:
-        return home.tier is Tier.EXPIRED
+        return residence.tier is Tier.EXPIRED
     if dataset.form is Form.FILES:
         return False
     if step is Transition.HOT_TO_WARM:
-        return home.tier is not Tier.HOT
-    return home.tier in (Tier.COLD, Tier.EXPIRED) or (step is Transition.COMPRESS and home.is_compressed)
+        return residence.tier is not Tier.HOT
+    return residence.tier in (Tier.COLD, Tier.EXPIRED) or (step is Transition.COMPRESS and residence.is_compressed)
 
 
 def _later_stages(case: _UnitCase) -> list[tuple[Transition, Span]]:
     """List the transitions still ahead of a unit, with their ages. A unit under legal hold does not expire."""
-    ages, home = _ages(case), case.home
-    if case.dataset.form is Form.FILES or home.tier is Tier.COLD:
+    ages, residence = _transition_ages(case), case.home
+    if case.dataset.form is Form.FILES or residence.tier is Tier.COLD:
         steps = [Transition.ARCHIVE, Transition.EXPIRE]
-    elif home.tier is Tier.HOT:
+    elif residence.tier is Tier.HOT:
         steps = [Transition.WARM_TO_COLD if case.policy.skips_warm else Transition.HOT_TO_WARM]
-    elif home.is_compressed:
+    elif residence.is_compressed:
         steps = [Transition.WARM_TO_COLD, Transition.EXPIRE]
     else:
         steps = [Transition.COMPRESS, Transition.WARM_TO_COLD, Transition.EXPIRE]
-    stages = [(step, ages[step]) for step in steps if not (home.hold and step is Transition.EXPIRE)]
+    stages = [(step, ages[step]) for step in steps if not (residence.hold and step is Transition.EXPIRE)]
     return [(step, span) for step, span in stages if span is not None]
 
 
-def _waiting(at: datetime, step: Transition, case: _UnitCase) -> Reason:
+def _waiting_reason(at: datetime, step: Transition, case: _UnitCase) -> Reason:
     clock, at = case.clock, off_clock(case.dataset, at)
     if clock.reference is None:
         return Reason("no_rows", f"the dataset has no rows to measure age against; {step} at {at:%Y-%m-%d %H:%M}Z", at)
@@ -369,32 +393,32 @@ def _waiting(at: datetime, step: Transition, case: _UnitCase) -> Reason:
     return Reason("young", f"{step} at {at:%Y-%m-%d %H:%M}Z", at)
 
 
-def _circumstances(case: _UnitCase) -> list[Reason]:
+def _additional_reasons(case: _UnitCase) -> list[Reason]:
     """List the other facts about a waiting unit: pins, a read copy, deep archive."""
-    home, reasons = case.home, []
+    residence, reasons = case.home, []
     for step, _ in _later_stages(case):
-        pin = case.pins.find(home.unit, step) if step in SHIFTED else None
-        reason = pin_reason(case.dataset.policy, case.pins, home.unit, step) if pin else None
+        pin = case.pins.find(residence.unit, step) if step in SHIFTABLE_TRANSITIONS else None
+        reason = pin_reason(case.dataset.policy, case.pins, residence.unit, step) if pin else None
         if pin and reason and reason.until:
             # The reason ends when the transition is due or the pin expires, whichever is earlier.
             reasons.append(replace(reason, until=min(reason.until, pin.until)))
-    if home.rehydrated_until and home.rehydrated_until > case.clock.now:
-        text = f"a read copy is in the warm tier until {home.rehydrated_until:%Y-%m-%d %H:%M}Z"
-        reasons.append(Reason("rehydrated", text, home.rehydrated_until))
-    if home.storage_class is StorageClass.DEEP_ARCHIVE and not home.late_count:
+    if residence.rehydrated_until and residence.rehydrated_until > case.clock.now:
+        text = f"a read copy is in the warm tier until {residence.rehydrated_until:%Y-%m-%d %H:%M}Z"
+        reasons.append(Reason("rehydrated", text, residence.rehydrated_until))
+    if residence.storage_class is StorageClass.DEEP_ARCHIVE and not residence.late_count:
         reasons.append(Reason("deep_archive", "reading it needs a restore, which takes hours: tiering rehydrate"))
     return reasons
 
 
-def _kept(dataset: Dataset, home: Residence) -> Reason:
+def _kept_hot_reason(dataset: Dataset, residence: Residence) -> Reason:
     command = f"tiering untier {dataset.root.name}"
-    if home.tier in (Tier.WARM, Tier.COLD) or home.move_state:
+    if residence.tier in (Tier.WARM, Tier.COLD) or residence.move_state:
         return Reason("untiering", f"it is to return to the hot tier; unless that is running, repeat: {command}")
     return Reason("kept_hot", f"it stays hot, and does not expire, until: {command} --resume-tiering")
 
 
-def _held(home: Residence) -> Reason:
-    return Reason("held", f"legal hold: {home.hold}; it does not expire until that is lifted")
+def _hold_reason(residence: Residence) -> Reason:
+    return Reason("held", f"legal hold: {residence.hold}; it does not expire until that is lifted")
 
 
 def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pins: ActivePins = NO_PINS) -> None:
@@ -404,28 +428,40 @@ def check_plan(plan: Plan, dataset: Dataset, residences: Sequence[Residence], pi
         VerificationError: names the unit and the violated invariant.
     """
     by_begin = {residence.unit.begin: residence for residence in residences}
-    named = [move.unit.begin for move in plan.moves] + [stay.unit.begin for stay in plan.stays]
-    if len(named) != len(residences) or set(named) != by_begin.keys() or len(set(named)) != len(named):
-        raise _broken(plan.dataset, "a unit is planned twice or not at all")
+    planned_begins = [move.unit.begin for move in plan.moves] + [stay.unit.begin for stay in plan.stays]
+    if (
+        len(planned_begins) != len(residences)
+        or set(planned_begins) != by_begin.keys()
+        or len(set(planned_begins)) != len(planned_begins)
+    ):
+        raise _invalid_plan_error(plan.dataset, "a unit is planned twice or not at all")
     for stay in plan.stays:
         if not stay.reasons:
-            raise _broken(str(stay.unit), "it stays without a reason")
+            raise _invalid_plan_error(str(stay.unit), "it stays without a reason")
     clock = _PlanClock(plan.now, plan.reference)
     for move in plan.moves:
-        home = by_begin[move.unit.begin]
-        is_hot = home.tier is Tier.HOT and dataset.form is not Form.FILES
-        if move.transition is Transition.EXPIRE and (home.hold or is_hot):
-            raise _broken(str(move.unit), "it would expire though it is held or hot")
-        is_saved = home.backed_up_at is not None and home.backed_up_at >= (home.written_at or home.unit.end)
-        if dataset.wait_for_backup and not (is_saved or home.move_state in OPEN) and move.transition in LEAVES[1:]:
-            raise _broken(str(move.unit), f"{move.transition} though no backup holds it")
-        is_open = home.move_state in OPEN and move.transition is not Transition.EXPIRE
+        residence = by_begin[move.unit.begin]
+        is_hot = residence.tier is Tier.HOT and dataset.form is not Form.FILES
+        if move.transition is Transition.EXPIRE and (residence.hold or is_hot):
+            raise _invalid_plan_error(str(move.unit), "it would expire though it is held or hot")
+        is_backed_up = residence.backed_up_at is not None and residence.backed_up_at >= (
+            residence.written_at or residence.unit.end
+        )
+        if (
+            dataset.wait_for_backup
+            and not (is_backed_up or residence.move_state in RESUMABLE_STATES)
+            and move.transition in LEAVING_TRANSITIONS[1:]
+        ):
+            raise _invalid_plan_error(str(move.unit), f"{move.transition} though no backup holds it")
+        is_open = residence.move_state in RESUMABLE_STATES and move.transition is not Transition.EXPIRE
         if is_open or move.transition is Transition.MERGE:
             continue
-        span = _ages(_UnitCase(dataset, home, _policy(dataset, home, pins), pins, clock))[move.transition]
-        if span is None or plan.reference is None or subtract(plan.reference, span) < home.unit.end:
-            raise _broken(str(move.unit), f"{move.transition} though it is too young")
+        span = _transition_ages(
+            _UnitCase(dataset, residence, _effective_policy(dataset, residence, pins), pins, clock)
+        )[move.transition]
+        if span is None or plan.reference is None or subtract_span(plan.reference, span) < residence.unit.end:
+            raise _invalid_plan_error(str(move.unit), f"{move.transition} though it is too young")
 
 
-def _broken(subject: str, cause: str) -> VerificationError:
+def _invalid_plan_error(subject: str, cause: str) -> VerificationError:
     return VerificationError("check plan", subject, cause, "Report this as a bug; nothing was changed.")

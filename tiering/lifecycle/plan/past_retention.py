@@ -10,7 +10,7 @@ from tiering.lifecycle.plan.expiry import arrived_overdue
 from tiering.model import Dataset, Form, Residence, Tier, Unit
 from tiering.model.table_time import on_clock
 from tiering.model.text import plural
-from tiering.policy.spans import subtract, unit_of
+from tiering.policy.spans import subtract_span, unit_bounds
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,29 +48,29 @@ def units_past_retention(
     residences: Sequence[Residence],
     newest_row_at: datetime | None,
     now: datetime,
-    arriving: Mapping[datetime, int],
+    arriving_rows: Mapping[datetime, int],
 ) -> list[Residence]:
     """List the units that are old enough to expire, and that neither a hold nor `tiering untier` keeps.
 
-    Rows in `arriving`, counted by time, are listed as further hot units without a location.
+    Rows in `arriving_rows`, counted by time, are listed as further hot units without a location.
     """
-    times = [*arriving, newest_row_at] if newest_row_at else [*arriving]
+    times = [*arriving_rows, newest_row_at] if newest_row_at else [*arriving_rows]
     if not dataset.is_tiered or dataset.policy.retention is None or not times:
         return []
     if dataset.policy.hot_age is None and dataset.form is not Form.FILES:  # rows expire only outside the hot tier
         return []
-    cutoff = subtract(min(on_clock(dataset, now), max(times)), dataset.policy.retention)
-    kept = {home.unit.begin for home in residences if home.hold or home.is_kept}
-    coming = [
-        Residence(Unit(dataset.name, *unit_of(time, dataset.unit)), Tier.HOT, "", row_count=count)
-        for time, count in arriving.items()
+    cutoff = subtract_span(min(on_clock(dataset, now), max(times)), dataset.policy.retention)
+    kept_begins = {residence.unit.begin for residence in residences if residence.hold or residence.is_kept}
+    new_residences = [
+        Residence(Unit(dataset.name, *unit_bounds(time, dataset.unit)), Tier.HOT, "", row_count=count)
+        for time, count in arriving_rows.items()
     ]
     return [
-        home
-        for home in (*residences, *coming)
-        if home.unit.end <= cutoff
-        and home.unit.begin not in kept
-        and (home.tier is not Tier.EXPIRED or home.late_count)
+        residence
+        for residence in (*residences, *new_residences)
+        if residence.unit.end <= cutoff
+        and residence.unit.begin not in kept_begins
+        and (residence.tier is not Tier.EXPIRED or residence.late_count)
     ]
 
 
@@ -78,15 +78,18 @@ def count_past_retention(
     dataset: Dataset, units: Sequence[Residence], arrivals: Mapping[datetime, datetime], now: datetime
 ) -> PastRetention | None:
     """Sum up `units_past_retention`. `arrivals` has the times at which overdue rows left the hot tier, by unit."""
-    row_count = sum(home.row_count + home.late_count for home in units)
+    row_count = sum(residence.row_count + residence.late_count for residence in units)
     if not row_count:
         return None
     left_hot = [
-        (home.unit, now if home.tier is Tier.HOT or home.late_count else arrivals.get(home.unit.begin))
-        for home in units
+        (
+            residence.unit,
+            now if residence.tier is Tier.HOT or residence.late_count else arrivals.get(residence.unit.begin),
+        )
+        for residence in units
     ]
     has_long_trash = count_overdue_arrivals(dataset, left_hot) > 0
-    before = max(home.unit.end for home in units)
+    before = max(residence.unit.end for residence in units)
     return PastRetention(dataset.name, row_count, before, str(dataset.policy.retention), has_long_trash)
 
 

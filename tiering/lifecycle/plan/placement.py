@@ -1,7 +1,7 @@
 """Score units by heat, age and importance, and shift their transitions earlier or later than the policy's date.
 
 Each of the three terms contributes +1, 0 or -1 times its weight; the weights total 100 (docs/guides/placement.md). A
-total of at least `PROMOTE` delays a transition, and one of at most `DEMOTE` advances it, by `shift_max * total / 100`
+total of at least `PROMOTE_SCORE` delays a transition, and one of at most `DEMOTE_SCORE` advances it, by `shift_max * total / 100`
 of its age. A shifted age stays within [age * (1 - shift_max), age * (1 + shift_max)], retention is never shifted, and
 stages stay in order. These limits are evaluated on each unit's own dates.
 
@@ -39,7 +39,7 @@ from tiering.model.text import plural
 from tiering.model.trading import (
     SYMBOL_COLUMN,
 )
-from tiering.policy.spans import LATEST, add, due, subtract, unit_of
+from tiering.policy.spans import LATEST, add_span, due_time, subtract_span, unit_bounds
 
 HOT_ABOVE, COLD_BELOW = 100.0, 10.0
 """Accesses per day. Exactly 100 and exactly 10 are warm."""
@@ -48,11 +48,11 @@ HYSTERESIS = 2.0
 """A heat band is left at its threshold divided (hot) or multiplied (cold) by this factor. It is wide because the
 decayed rate of a dataset that is read only in trading hours swings by a third each day."""
 
-YOUNG, OLD = Span(days=7), Span(months=24)
+HOT_AGE_MAX, COLD_AGE_MIN = Span(days=7), Span(months=24)
 """Ages below 7 days are hot; ages of 2 years or more are cold."""
 
 WEIGHTS = {"heat": 60, "age": 20, "importance": 20}
-PROMOTE, DEMOTE = 40, -40
+PROMOTE_SCORE, DEMOTE_SCORE = 40, -40
 OBSERVED_MIN = timedelta(days=7)
 """The minimum observation period before anything is cold, because new counters start at zero."""
 
@@ -63,9 +63,9 @@ PIN_LIFETIME = Span(days=1)
 """A pin expires this long after its residency ends, unless a placement run renews it, which it does at half time."""
 
 SYMBOLS_MAX = 1000
-SHIFTED = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
-_NEXT = {Tier.HOT: Transition.HOT_TO_WARM, Tier.WARM: Transition.WARM_TO_COLD}
-_MOVING = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUARANTINED)
+SHIFTABLE_TRANSITIONS = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
+_NEXT_TRANSITION = {Tier.HOT: Transition.HOT_TO_WARM, Tier.WARM: Transition.WARM_TO_COLD}
+_MOVING_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED, State.QUARANTINED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class PlacementScore:
         """The recommended tier, or None if the heat is unknown."""
         if not self.is_known:
             return None
-        return Tier.HOT if self.total >= PROMOTE else Tier.COLD if self.total <= DEMOTE else Tier.WARM
+        return Tier.HOT if self.total >= PROMOTE_SCORE else Tier.COLD if self.total <= DEMOTE_SCORE else Tier.WARM
 
     def __str__(self) -> str:
         return f"{'; '.join(map(str, self.terms))}; total {self.total:+d}: {self.tier or 'undecided'}"
@@ -141,7 +141,7 @@ class PlacementOutcome:
 
 @dataclass(frozen=True, slots=True)
 class ActivePins:
-    """A dataset's pins in force at one instant, indexed by unit. Built by `collect`."""
+    """A dataset's pins in force at one instant, indexed by unit. Built by `index_active_pins`."""
 
     shift_max: float = 0.0
     by_begin: Mapping[datetime | None, tuple[Pin, ...]] = field(default_factory=dict)
@@ -158,7 +158,7 @@ class ActivePins:
 NO_PINS = ActivePins()
 
 
-def collect(pins: Iterable[Pin], placement: Placement, now: datetime) -> ActivePins:
+def index_active_pins(pins: Iterable[Pin], placement: Placement, now: datetime) -> ActivePins:
     """Index the pins in force at `now`. Pins of symbols do not apply to units and are skipped."""
     by_begin: dict[datetime | None, tuple[Pin, ...]] = {}
     for pin in pins:
@@ -167,32 +167,37 @@ def collect(pins: Iterable[Pin], placement: Placement, now: datetime) -> ActiveP
     return ActivePins(placement.shift_max, by_begin)
 
 
-def shifted(policy: Policy, pins: ActivePins, unit: Unit) -> Policy:
+def shift_policy(policy: Policy, pins: ActivePins, unit: Unit) -> Policy:
     """Return the ages in force for one unit: the policy's, shifted by its pins within their bounds.
 
     Retention is never shifted. Compression moves only as far as is needed to keep the stages in order. If the order and
     the bounds cannot both be satisfied on the unit's dates, the policy applies unchanged.
     """
-    moved = {step: pins.find(unit, step) for step in SHIFTED} if pins.by_begin else {}
-    if not any(pin and pin.shift_seconds for pin in moved.values()):
+    unit_pins = {step: pins.find(unit, step) for step in SHIFTABLE_TRANSITIONS} if pins.by_begin else {}
+    if not any(pin and pin.shift_seconds for pin in unit_pins.values()):
         return policy
     end, limit = unit.end, pins.shift_max
-    hot = _within(policy.hot_to_warm, moved[Transition.HOT_TO_WARM], limit, end)
-    cold = _within(policy.warm_to_cold, moved[Transition.WARM_TO_COLD], limit, end)
-    cold = _sooner(cold, policy.retention, end)
-    hot = _sooner(hot, policy.retention, end)
-    if hot and cold and due(end, hot) > due(end, cold):
-        cold = hot
-        if due(end, cold) > due(end, scaled(policy.warm_to_cold or cold, limit)):
+    hot_age = _shift_age(policy.hot_to_warm, unit_pins[Transition.HOT_TO_WARM], limit, end)
+    cold_age = _shift_age(policy.warm_to_cold, unit_pins[Transition.WARM_TO_COLD], limit, end)
+    cold_age = _earlier_age(cold_age, policy.retention, end)
+    hot_age = _earlier_age(hot_age, policy.retention, end)
+    if hot_age and cold_age and due_time(end, hot_age) > due_time(end, cold_age):
+        cold_age = hot_age
+        if due_time(end, cold_age) > due_time(end, scale_age(policy.warm_to_cold or cold_age, limit)):
             return policy
     compress = policy.compression
-    if compress and hot and due(end, compress) < due(end, hot):
-        compress = hot
-    return replace(policy, hot_to_warm=hot, warm_to_cold=cold, compression=compress and _sooner(compress, cold, end))
+    if compress and hot_age and due_time(end, compress) < due_time(end, hot_age):
+        compress = hot_age
+    return replace(
+        policy,
+        hot_to_warm=hot_age,
+        warm_to_cold=cold_age,
+        compression=compress and _earlier_age(compress, cold_age, end),
+    )
 
 
 @lru_cache(maxsize=4096)
-def scaled(age: Span, share: float | Fraction) -> Span:
+def scale_age(age: Span, share: float | Fraction) -> Span:
     """Lengthen an age by a fraction of itself (shorten it if negative), rounded to whole hours towards the original.
 
     Whole months stay calendar months, so half of 2y is 1y. A fraction of a month is based on the mean year.
@@ -206,20 +211,20 @@ def scaled(age: Span, share: float | Fraction) -> Span:
     return Span(floor(months), *divmod(hours, 24))
 
 
-def bounds(age: Span, placement: Placement) -> tuple[Span, Span]:
+def age_bounds(age: Span, placement: Placement) -> tuple[Span, Span]:
     """Return the earliest and the latest age that placement may give a transition."""
-    return scaled(age, -placement.shift_max), scaled(age, placement.shift_max)
+    return scale_age(age, -placement.shift_max), scale_age(age, placement.shift_max)
 
 
 def hot_until(dataset: Dataset, placement: Placement, at: datetime) -> datetime:
     """Return the earliest time at which the unit that contains `at` may leave the hot tier."""
     if dataset.policy.hot_age is None:
         return LATEST
-    end = at if dataset.table else unit_of(at, dataset.unit)[1]  # an owner's partition can end anywhere
-    return off_clock(dataset, due(end, bounds(dataset.policy.hot_age, placement)[0]))
+    end = at if dataset.table else unit_bounds(at, dataset.unit)[1]  # an owner's partition can end anywhere
+    return off_clock(dataset, due_time(end, age_bounds(dataset.policy.hot_age, placement)[0]))
 
 
-def _within(age: Span | None, pin: Pin | None, shift_max: float, end: datetime) -> Span | None:
+def _shift_age(age: Span | None, pin: Pin | None, shift_max: float, end: datetime) -> Span | None:
     """Shift an age by a pin, clamped to the bounds on this unit's dates.
 
     It is also clamped to the original age, because 0.94 of a mean month is longer than February.
@@ -228,17 +233,17 @@ def _within(age: Span | None, pin: Pin | None, shift_max: float, end: datetime) 
         return age
     limit = Fraction(shift_max)
     share = min(max(Fraction(pin.shift_seconds, nominal_seconds(age) or 1), -limit), limit)
-    bound, wanted = scaled(age, limit if share > 0 else -limit), scaled(age, share)
+    bound, shifted_age = scale_age(age, limit if share > 0 else -limit), scale_age(age, share)
     sooner, later = (age, bound) if share > 0 else (bound, age)
-    if due(end, sooner) >= due(end, later):
+    if due_time(end, sooner) >= due_time(end, later):
         return age
-    if due(end, wanted) > due(end, later):
+    if due_time(end, shifted_age) > due_time(end, later):
         return later
-    return sooner if due(end, wanted) < due(end, sooner) else wanted
+    return sooner if due_time(end, shifted_age) < due_time(end, sooner) else shifted_age
 
 
-def _sooner(one: Span | None, other: Span | None, end: datetime) -> Span | None:
-    return one if one is None or other is None or due(end, one) <= due(end, other) else other
+def _earlier_age(age: Span | None, other: Span | None, end: datetime) -> Span | None:
+    return age if age is None or other is None or due_time(end, age) <= due_time(end, other) else other
 
 
 def nominal_seconds(age: Span) -> int:
@@ -249,38 +254,41 @@ def nominal_seconds(age: Span) -> int:
 def pin_reason(policy: Policy, pins: ActivePins, unit: Unit, transition: Transition) -> Reason | None:
     """Explain why a unit's transition is not on the policy's date. Return None if it is."""
     pin = pins.find(unit, transition)
-    plain, moved = age_of(policy, transition), age_of(shifted(policy, pins, unit), transition)
-    if pin is None or plain is None or moved is None or plain == moved:
+    base_age, shifted_age = (
+        transition_age(policy, transition),
+        transition_age(shift_policy(policy, pins, unit), transition),
+    )
+    if pin is None or base_age is None or shifted_age is None or base_age == shifted_age:
         return None
-    was, comes = due(unit.end, plain), due(unit.end, moved)
-    way = "later" if comes > was else "earlier"
+    base_due, shifted_due = due_time(unit.end, base_age), due_time(unit.end, shifted_age)
+    direction = "later" if shifted_due > base_due else "earlier"
     text = (
-        f"{transition} at {comes:%Y-%m-%d %H:%M}Z, {way} than the policy's {was:%Y-%m-%d %H:%M}Z: "
+        f"{transition} at {shifted_due:%Y-%m-%d %H:%M}Z, {direction} than the policy's {base_due:%Y-%m-%d %H:%M}Z: "
         f"{'; '.join(map(str, pin.terms))}; decided {pin.decided_at:%Y-%m-%d %H:%M}Z, "
         f"expires {pin.until:%Y-%m-%d %H:%M}Z unless renewed"
     )
-    return Reason("pinned", text, comes)
+    return Reason("pinned", text, shifted_due)
 
 
-def age_of(policy: Policy, transition: Transition) -> Span | None:
+def transition_age(policy: Policy, transition: Transition) -> Span | None:
     """Return the age of a transition that placement may shift."""
     return policy.hot_to_warm if transition is Transition.HOT_TO_WARM else policy.warm_to_cold
 
 
-def heat_term(per_day: float, since: datetime | None, now: datetime, held: str = "") -> Term:
-    """Score accesses per day. `held` is the band of the decision in force, to which hysteresis applies."""
+def heat_term(per_day: float, since: datetime | None, now: datetime, current_band: str = "") -> Term:
+    """Score accesses per day. `current_band` is the band of the decision in force, to which hysteresis applies."""
     weight, value = WEIGHTS["heat"], f"{per_day:.1f}/day"
     if since is None:
         return Term("heat", "unknown", "no counters", "", weight, 0)
-    hot_above = HOT_ABOVE / HYSTERESIS if held == Tier.HOT else HOT_ABOVE
-    cold_below = COLD_BELOW * HYSTERESIS if held == Tier.COLD else COLD_BELOW
+    hot_above = HOT_ABOVE / HYSTERESIS if current_band == Tier.HOT else HOT_ABOVE
+    cold_below = COLD_BELOW * HYSTERESIS if current_band == Tier.COLD else COLD_BELOW
     if per_day > hot_above:
         return Term("heat", value, f"> {hot_above:g}/day", Tier.HOT, weight, 1)
     if per_day >= cold_below:
         return Term("heat", value, f"{cold_below:g} to {hot_above:g}/day", Tier.WARM, weight, 0)
     if now - since < OBSERVED_MIN:
-        watched = f"watched since {since:%Y-%m-%d %H:%M}Z, shorter than {OBSERVED_MIN.days} d"
-        return Term("heat", f"unknown ({value} so far)", watched, "", weight, 0)
+        threshold = f"watched since {since:%Y-%m-%d %H:%M}Z, shorter than {OBSERVED_MIN.days} d"
+        return Term("heat", f"unknown ({value} so far)", threshold, "", weight, 0)
     return Term("heat", value, f"< {cold_below:g}/day", Tier.COLD, weight, -1)
 
 
@@ -288,11 +296,11 @@ def age_term(end: datetime, reference: datetime) -> Term:
     """Score the age of data that ended at `end`. Exactly 7 days is warm, exactly 2 years is cold."""
     weight, days = WEIGHTS["age"], (reference - end) / timedelta(days=1)
     value = f"{days:.1f} d"
-    if end > subtract(reference, YOUNG):
-        return Term("age", value, f"< {YOUNG}", Tier.HOT, weight, 1)
-    if end > subtract(reference, OLD):
-        return Term("age", value, f"{YOUNG} to {OLD}", Tier.WARM, weight, 0)
-    return Term("age", value, f">= {OLD}", Tier.COLD, weight, -1)
+    if end > subtract_span(reference, HOT_AGE_MAX):
+        return Term("age", value, f"< {HOT_AGE_MAX}", Tier.HOT, weight, 1)
+    if end > subtract_span(reference, COLD_AGE_MIN):
+        return Term("age", value, f"{HOT_AGE_MAX} to {COLD_AGE_MIN}", Tier.WARM, weight, 0)
+    return Term("age", value, f">= {COLD_AGE_MIN}", Tier.COLD, weight, -1)
 
 
 def importance_term(importance: Importance) -> Term:
@@ -322,16 +330,26 @@ def plan_placement(
     if newest_row_at is None:
         return PlacementOutcome(dataset.name, now, "no rows: nothing to place", ())
     scorer = _Scorer(dataset, placement, heat, min(now, newest_row_at), now, {(p.begin, p.transition): p for p in pins})
-    decisions = [scorer.decide_dataset(step, newest_row_at) for step in SHIFTED if age_of(dataset.policy, step)]
-    decisions += [scorer.decide_unit(home) for home in sorted(residences, key=lambda r: r.unit) if home.tier in _NEXT]
-    return PlacementOutcome(dataset.name, now, _known(heat), tuple(decisions), scorer.hot_symbols(newest_row_at))
+    decisions = [
+        scorer.decide_dataset(step, newest_row_at)
+        for step in SHIFTABLE_TRANSITIONS
+        if transition_age(dataset.policy, step)
+    ]
+    decisions += [
+        scorer.decide_unit(residence)
+        for residence in sorted(residences, key=lambda r: r.unit)
+        if residence.tier in _NEXT_TRANSITION
+    ]
+    return PlacementOutcome(
+        dataset.name, now, _describe_heat(heat), tuple(decisions), scorer.hot_symbols(newest_row_at)
+    )
 
 
-def _known(heat: Heat) -> str:
+def _describe_heat(heat: Heat) -> str:
     if heat.since is None:
         return "no heat known: nothing is changed"
-    counted = f"{heat.dataset:.1f} accesses a day, counted since {heat.since:%Y-%m-%d %H:%M}Z"
-    return f"{counted}, with counters for {plural(len(heat.units), 'unit')} and {plural(len(heat.symbols), 'symbol')}"
+    summary = f"{heat.dataset:.1f} accesses a day, counted since {heat.since:%Y-%m-%d %H:%M}Z"
+    return f"{summary}, with counters for {plural(len(heat.units), 'unit')} and {plural(len(heat.symbols), 'symbol')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,10 +364,10 @@ class _Scorer:
     last: Mapping[tuple[datetime | None, Transition], Pin]
 
     def score(
-        self, per_day: float, end: datetime, held: Pin | None, begin: datetime | None, symbol: str = ""
+        self, per_day: float, end: datetime, last_pin: Pin | None, begin: datetime | None, symbol: str = ""
     ) -> PlacementScore:
-        stands = held.terms if held and self.now < held.until else ()
-        band = next((term.tier for term in stands if term.name == "heat"), "")
+        active_terms = last_pin.terms if last_pin and self.now < last_pin.until else ()
+        band = next((term.tier for term in active_terms if term.name == "heat"), "")
         terms = (
             heat_term(per_day, self.heat.since, self.now, band),
             age_term(end, self.reference),
@@ -358,34 +376,34 @@ class _Scorer:
         return PlacementScore(self.dataset.name, begin, symbol, terms)
 
     def decide_dataset(self, step: Transition, newest: datetime) -> PlacementDecision:
-        last = self.last.get((None, step))
-        score = self.score(self.heat.dataset, min(newest, self.now), last, None)
+        last_pin = self.last.get((None, step))
+        score = self.score(self.heat.dataset, min(newest, self.now), last_pin, None)
         if self.heat.units:
-            return self._decide(score, step, last, 0, "its units are scored individually")
-        return self._decide(score, step, last, self._wanted(score, step))
+            return self._decide_pin(score, step, last_pin, 0, "its units are scored individually")
+        return self._decide_pin(score, step, last_pin, self._wanted_shift(score, step))
 
-    def decide_unit(self, home: Residence) -> PlacementDecision:
-        step, begin = _NEXT[home.tier], home.unit.begin
-        last, age = self.last.get((begin, step)), age_of(self.dataset.policy, step)
+    def decide_unit(self, residence: Residence) -> PlacementDecision:
+        step, begin = _NEXT_TRANSITION[residence.tier], residence.unit.begin
+        last_pin, age = self.last.get((begin, step)), transition_age(self.dataset.policy, step)
         # Without per-unit counters, each unit gets the dataset's rate.
         per_day = self.heat.units.get(begin, 0.0) if self.heat.units else self.heat.dataset
-        score = self.score(per_day, home.unit.end, last, begin)
+        score = self.score(per_day, residence.unit.end, last_pin, begin)
         if age is None:
             return PlacementDecision(score, None, "none", f"the policy has no {step}")
-        if home.move_state in _MOVING:
-            return PlacementDecision(score, step, "none", f"its move is {home.move_state}")
-        earliest, latest = bounds(age, self.placement)
-        if subtract(self.reference, earliest) < home.unit.end:
+        if residence.move_state in _MOVING_STATES:
+            return PlacementDecision(score, step, "none", f"its move is {residence.move_state}")
+        earliest, latest = age_bounds(age, self.placement)
+        if subtract_span(self.reference, earliest) < residence.unit.end:
             return PlacementDecision(
-                score, step, "none", f"nothing to decide before {due(home.unit.end, earliest):%Y-%m-%d}"
+                score, step, "none", f"nothing to decide before {due_time(residence.unit.end, earliest):%Y-%m-%d}"
             )
-        if subtract(self.reference, latest) >= home.unit.end:
+        if subtract_span(self.reference, latest) >= residence.unit.end:
             return PlacementDecision(
-                score, step, "none", f"{step} was due by {due(home.unit.end, latest):%Y-%m-%d} at the latest"
+                score, step, "none", f"{step} was due by {due_time(residence.unit.end, latest):%Y-%m-%d} at the latest"
             )
         if not self.heat.units:
-            return self._decide(score, step, last, 0, "the dataset is scored as a whole")
-        return self._decide(score, step, last, self._wanted(score, step))
+            return self._decide_pin(score, step, last_pin, 0, "the dataset is scored as a whole")
+        return self._decide_pin(score, step, last_pin, self._wanted_shift(score, step))
 
     def hot_symbols(self, newest: datetime) -> tuple[PlacementScore, ...]:
         if SYMBOL_COLUMN not in self.dataset.key:
@@ -394,46 +412,61 @@ class _Scorer:
         scores = [self.score(per_day, min(newest, self.now), None, None, symbol) for symbol, per_day in hottest]
         return tuple(score for score in scores if score.tier is Tier.HOT)
 
-    def _wanted(self, score: PlacementScore, step: Transition) -> int:
-        age = age_of(self.dataset.policy, step)
+    def _wanted_shift(self, score: PlacementScore, step: Transition) -> int:
+        age = transition_age(self.dataset.policy, step)
         if age is None or score.tier in (None, Tier.WARM):
             return 0
         return int(Fraction(self.placement.shift_max) * score.total * nominal_seconds(age) / 100)
 
-    def _decide(
-        self, score: PlacementScore, step: Transition, last: Pin | None, wanted: int, why: str = ""
+    def _decide_pin(
+        self, score: PlacementScore, step: Transition, last_pin: Pin | None, shift: int, reason: str = ""
     ) -> PlacementDecision:
         if not score.is_known:
             return PlacementDecision(score, step, "unknown", "heat is unknown: nothing is changed")
-        current = last.shift_seconds if last and self.now < last.until else 0
-        until = add(add(self.now, self.placement.residency), PIN_LIFETIME)
-        if wanted == current:
-            if not (last and wanted):
-                return PlacementDecision(score, step, "none", why or "as the policy says")
-            if until - last.until < timedelta(hours=12):
-                return PlacementDecision(score, step, "keep", f"{describe(wanted)}, pinned until {_date(last.until)}")
-            renewed = replace(last, until=until, terms=score.terms)
+        current_shift = last_pin.shift_seconds if last_pin and self.now < last_pin.until else 0
+        until = add_span(add_span(self.now, self.placement.residency), PIN_LIFETIME)
+        if shift == current_shift:
+            if not (last_pin and shift):
+                return PlacementDecision(score, step, "none", reason or "as the policy says")
+            if until - last_pin.until < timedelta(hours=12):
+                return PlacementDecision(
+                    score, step, "keep", f"{describe_shift(shift)}, pinned until {_format_time(last_pin.until)}"
+                )
+            renewed_pin = replace(last_pin, until=until, terms=score.terms)
             return PlacementDecision(
-                score, step, "renew", f"{describe(wanted)}, pinned until {_date(until)}", renewed, last
+                score,
+                step,
+                "renew",
+                f"{describe_shift(shift)}, pinned until {_format_time(until)}",
+                renewed_pin,
+                last_pin,
             )
-        free_at = add(_changed_at(last, self.now), self.placement.residency) if last else self.now
+        free_at = add_span(_changed_at(last_pin, self.now), self.placement.residency) if last_pin else self.now
         if self.now < free_at:
             return PlacementDecision(
-                score, step, "wait", f"{describe(wanted)} from {_date(free_at)} on; {describe(current)} now"
+                score,
+                step,
+                "wait",
+                f"{describe_shift(shift)} from {_format_time(free_at)} on; {describe_shift(current_shift)} now",
             )
-        pin = Pin(self.dataset.name, score.begin, step, wanted, score.terms, self.now, until)
-        verb = "pin" if not current else "change" if wanted else "lift"
+        pin = Pin(self.dataset.name, score.begin, step, shift, score.terms, self.now, until)
+        verb = "pin" if not current_shift else "change" if shift else "lift"
         return PlacementDecision(
-            score, step, verb, why or f"{describe(wanted)}, until {_date(until)} unless renewed", pin, last
+            score,
+            step,
+            verb,
+            reason or f"{describe_shift(shift)}, until {_format_time(until)} unless renewed",
+            pin,
+            last_pin,
         )
 
 
-def _changed_at(last: Pin, now: datetime) -> datetime:
+def _changed_at(last_pin: Pin, now: datetime) -> datetime:
     """Return when the effective shift last changed: when the pin was decided, or when it expired."""
-    return last.until if last.shift_seconds and last.until <= now else last.decided_at
+    return last_pin.until if last_pin.shift_seconds and last_pin.until <= now else last_pin.decided_at
 
 
-def describe(shift_seconds: int) -> str:
+def describe_shift(shift_seconds: int) -> str:
     """Format a shift, for example `2d 19h later`."""
     if not shift_seconds:
         return "as the policy says"
@@ -442,5 +475,5 @@ def describe(shift_seconds: int) -> str:
     return f"{length} {'later' if shift_seconds > 0 else 'earlier'}"
 
 
-def _date(at: datetime) -> str:
+def _format_time(at: datetime) -> str:
     return f"{at:%Y-%m-%d %H:%M}Z"

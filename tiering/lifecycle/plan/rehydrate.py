@@ -41,12 +41,12 @@ def plan_rehydration(
     if begin >= end:
         raise PermanentError("rehydrate", f"{begin} … {end}", "an empty range", "The end must be after the start.")
     actions = []
-    for home in residences:
-        unit = home.unit
+    for residence in residences:
+        unit = residence.unit
         if unit.end <= begin or unit.begin >= end:
             continue
-        if home.tier is not Tier.COLD:
-            actions.append(RequestedUnit(unit, RehydrationAction.NOTHING, f"is {home.tier}"))
+        if residence.tier is not Tier.COLD:
+            actions.append(RequestedUnit(unit, RehydrationAction.NOTHING, f"is {residence.tier}"))
         elif copies.get(unit.begin) == unit.generation:
             actions.append(RequestedUnit(unit, RehydrationAction.EXTEND, "has a copy of this generation"))
         else:

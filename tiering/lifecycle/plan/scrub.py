@@ -15,9 +15,9 @@ def count_within_budget(sizes: Sequence[int], budget_bytes: float) -> int:
 
     The first is always read: an object larger than the budget would otherwise block all those behind it.
     """
-    spent = 0
+    total_bytes = 0
     for count, size in enumerate(sizes):
-        spent += size
-        if count and spent > budget_bytes:
+        total_bytes += size
+        if count and total_bytes > budget_bytes:
             return count
     return len(sizes)

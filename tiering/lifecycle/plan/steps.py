@@ -25,7 +25,7 @@ ROWS_MAX = 400_000
 BYTES_MAX = 128 << 20
 """A group within these limits finishes each step in seconds, so progress is visible and a crash loses little work."""
 
-SHARED_FROM = 8
+UNITS_MIN = 8
 """Groups are not made smaller than this just to fill the lanes: the extra task runs would cost more than they save."""
 
 
@@ -34,7 +34,7 @@ def group_moves(moves: Sequence[Move], lanes: int) -> list[tuple[Move, ...]]:
 
     `lanes` is the number of groups that run in parallel. Each lane gets a group if there are enough units.
     """
-    units_max = min(UNITS_MAX, max(SHARED_FROM, -(-len(moves) // lanes)))
+    units_max = min(UNITS_MAX, max(UNITS_MIN, -(-len(moves) // lanes)))
     groups: list[tuple[Move, ...]] = []
     rows = size = 0
     for move in moves:
@@ -77,15 +77,15 @@ class MoveGroup:
         self.failed: Mapping[str, str] = {}
         self.leased: Mapping[str, str] = {}
 
-    def after(
+    def after_step(
         self, remaining: Iterable[int], failed: Mapping[int, Exception], leased: Mapping[int, Exception]
     ) -> MoveGroup:
         """Return the group after a step: only the `remaining` moves go on."""
         group = copy(self)
         group.units = {move_id: self.units[move_id] for move_id in remaining}
         group.name = name_units(group.units.values()) if group.units else self.name
-        group.failed = {**self.failed, **{str(self.units[move_id]): str(why) for move_id, why in failed.items()}}
-        group.leased = {**self.leased, **{str(self.units[move_id]): str(why) for move_id, why in leased.items()}}
+        group.failed = {**self.failed, **{str(self.units[move_id]): str(error) for move_id, error in failed.items()}}
+        group.leased = {**self.leased, **{str(self.units[move_id]): str(error) for move_id, error in leased.items()}}
         return group
 
 

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from tiering.model import Span, StorageClass, Tier
-from tiering.policy.spans import due, subtract
+from tiering.policy.spans import due_time, subtract_span
 
 Ladder = Sequence[tuple[StorageClass, Span]]
 
-RANKS = {name: rank for rank, name in enumerate(StorageClass)}
+CLASS_RANKS = {name: rank for rank, name in enumerate(StorageClass)}
 """The classes from warmest (STANDARD, 0) to coldest."""
 
 RESTORE_HOURS = {"Standard": 12, "Bulk": 48}
@@ -33,12 +33,18 @@ def next_class(
         end: the end of their unit, where ages start.
         reference: the dataset's reference clock. If None, nothing is due.
     """
-    colder = [(name, span) for name, span in ladder if RANKS[name] > RANKS[current]]
-    if not colder:
+    colder_steps = [(name, span) for name, span in ladder if CLASS_RANKS[name] > CLASS_RANKS[current]]
+    if not colder_steps:
         return None
-    past = [(name, span) for name, span in colder if reference is not None and end <= subtract(reference, span)]
-    name, span = max(past, key=lambda step: RANKS[step[0]]) if past else min(colder, key=lambda s: RANKS[s[0]])
-    return name, due(end, span)
+    due_steps = [
+        (name, span) for name, span in colder_steps if reference is not None and end <= subtract_span(reference, span)
+    ]
+    name, span = (
+        max(due_steps, key=lambda step: CLASS_RANKS[step[0]])
+        if due_steps
+        else min(colder_steps, key=lambda s: CLASS_RANKS[s[0]])
+    )
+    return name, due_time(end, span)
 
 
 def tier_of(storage_class: StorageClass) -> Tier:
@@ -46,15 +52,15 @@ def tier_of(storage_class: StorageClass) -> Tier:
     return {StorageClass.STANDARD: Tier.HOT, StorageClass.STANDARD_IA: Tier.WARM}.get(storage_class, Tier.COLD)
 
 
-def known_class(name: str) -> StorageClass:
+def nearest_class(name: str) -> StorageClass:
     """Map an S3 storage class name to the nearest supported class.
 
     Other tools may have stored objects as INTELLIGENT_TIERING, ONEZONE_IA or GLACIER.
     """
-    nearest = {"GLACIER": StorageClass.DEEP_ARCHIVE, "ONEZONE_IA": StorageClass.STANDARD_IA}
-    return StorageClass(name) if name in RANKS else nearest.get(name, StorageClass.STANDARD)
+    aliases = {"GLACIER": StorageClass.DEEP_ARCHIVE, "ONEZONE_IA": StorageClass.STANDARD_IA}
+    return StorageClass(name) if name in CLASS_RANKS else aliases.get(name, StorageClass.STANDARD)
 
 
-def ready_about(asked_at: datetime, speed: str) -> datetime:
+def restore_ready_at(asked_at: datetime, speed: str) -> datetime:
     """Return the time by which the store promises to finish a restore."""
     return asked_at + timedelta(hours=RESTORE_HOURS[speed])

@@ -64,7 +64,7 @@ class UndoPlan:
         """List the deletes whose rows the returning copy may have. Those of a file of documents are hidden."""
         if form is Form.DOCUMENTS and self.tier is Tier.COLD:
             return []
-        moves = self.moves[:-1] if self.copy and role_of(self.copy, self.move) is TrashRole.RESULT else self.moves
+        moves = self.moves[:-1] if self.copy and trash_role(self.copy, self.move) is TrashRole.RESULT else self.moves
         deletes = (move.details for move in moves if move.transition is Transition.DELETE)
         return sorted({details.delete_number for details in deletes if not details.is_given_back})
 
@@ -74,7 +74,7 @@ def has_deleted_rows(location: str) -> bool:
     return bool(re.search(rf"_(m?\d+|{SHORT_TAG})_deleted$", location.partition("@")[0]))
 
 
-def role_of(item: TrashRecord, move: MoveRecord) -> TrashRole:
+def trash_role(item: TrashRecord, move: MoveRecord) -> TrashRole:
     """Classify one of a move's trash items, by the names that its transition gives them."""
     name, _, span = item.location.partition("@")
     if item.store in ("lake", "files"):
@@ -93,7 +93,7 @@ def role_of(item: TrashRecord, move: MoveRecord) -> TrashRole:
 
 
 def plan_undo(
-    form: Form, present: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
+    form: Form, record: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
 ) -> UndoPlan | None:
     """Undo the unit's last move, or every expiry of an expired unit. None if that would lose rows or change nothing.
 
@@ -102,91 +102,93 @@ def plan_undo(
 
     Args:
         form: of the dataset.
-        present: the unit's record.
+        record: the unit's record.
         moves: all its moves.
         trash: those of its trash items that can be used.
     """
-    way = UndoPlan(present)
-    for move in _history(present, moves):
-        own = _by_role(move, trash)
-        if present.tier is Tier.EXPIRED and move.transition is not Transition.EXPIRE:
+    plan = UndoPlan(record)
+    for move in _move_history(record, moves):
+        by_role = _trash_by_role(move, trash)
+        if record.tier is Tier.EXPIRED and move.transition is not Transition.EXPIRE:
             break
-        way = replace(way, moves=(*way.moves, move), late=(*way.late, *own[TrashRole.LATE]))
+        plan = replace(plan, moves=(*plan.moves, move), late=(*plan.late, *by_role[TrashRole.LATE]))
         if move.transition is Transition.DELETE:
             if not move.details.is_given_back:
                 return None
             continue
-        if own[TrashRole.COPY] and (move.transition is not Transition.MERGE or _has_all_late(form, move, own)):
-            return _to_copy(way, own[TrashRole.COPY][0])
+        if by_role[TrashRole.COPY] and (
+            move.transition is not Transition.MERGE or _has_all_late_rows(form, move, by_role)
+        ):
+            return _with_returning_copy(plan, by_role[TrashRole.COPY][0])
         if move.transition is Transition.HOT_TO_WARM:
-            return replace(way, tier=Tier.HOT) if way.late else None
+            return replace(plan, tier=Tier.HOT) if plan.late else None
         if move.transition is Transition.MERGE:
-            return _without_merge(form, way, own)
+            return _plan_merge_undo(form, plan, by_role)
         if move.transition is Transition.WARM_TO_COLD:
             return None
-    return way if way.late else None
+    return plan if plan.late else None
 
 
-def _without_merge(form: Form, way: UndoPlan, own: dict[TrashRole, list[TrashRecord]]) -> UndoPlan | None:
+def _plan_merge_undo(form: Form, plan: UndoPlan, by_role: dict[TrashRole, list[TrashRecord]]) -> UndoPlan | None:
     """Undo a merge that superseded no whole copy: one into an expired unit, or into warm documents."""
-    move = way.move
-    if not _has_all_late(form, move, own):
+    move = plan.move
+    if not _has_all_late_rows(form, move, by_role):
         return None
     if _superseded_tier(move) is Tier.EXPIRED:
-        return way
-    is_complete = bool(own[TrashRole.REPLACED]) or not move.details.has_replaced_documents
-    if form is Form.DOCUMENTS and way.present.tier is Tier.WARM and is_complete:
-        return replace(way, tier=Tier.WARM, replaced=next(iter(own[TrashRole.REPLACED]), None))
+        return plan
+    is_complete = bool(by_role[TrashRole.REPLACED]) or not move.details.has_replaced_documents
+    if form is Form.DOCUMENTS and plan.present.tier is Tier.WARM and is_complete:
+        return replace(plan, tier=Tier.WARM, replaced=next(iter(by_role[TrashRole.REPLACED]), None))
     return None
 
 
 def plan_rescue(
-    form: Form, present: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
+    form: Form, record: UnitRecord, moves: Sequence[MoveRecord], trash: Sequence[TrashRecord]
 ) -> UndoPlan | None:
     """Like `plan_undo` for a unit whose present copy is missing: go back to the newest whole copy that is left.
 
     The late rows of the moves since then are used as far as they are left. None if there is no whole copy.
     """
-    way = UndoPlan(present, is_missing=True)
-    for move in _history(present, moves):
+    plan = UndoPlan(record, is_missing=True)
+    for move in _move_history(record, moves):
         if move.transition is Transition.EXPIRE:
             break
-        own = _by_role(move, trash)
-        way = replace(way, moves=(*way.moves, move))
-        if own[TrashRole.RESULT]:
-            return _to_copy(way, own[TrashRole.RESULT][0])
-        way = replace(way, late=(*way.late, *own[TrashRole.LATE]))
-        if move.transition is Transition.MERGE and not own[TrashRole.LATE]:
-            way = replace(way, lacks_late=True)
-        if own[TrashRole.COPY]:
-            return _to_copy(way, own[TrashRole.COPY][0])
+        by_role = _trash_by_role(move, trash)
+        plan = replace(plan, moves=(*plan.moves, move))
+        if by_role[TrashRole.RESULT]:
+            return _with_returning_copy(plan, by_role[TrashRole.RESULT][0])
+        plan = replace(plan, late=(*plan.late, *by_role[TrashRole.LATE]))
+        if move.transition is Transition.MERGE and not by_role[TrashRole.LATE]:
+            plan = replace(plan, lacks_late=True)
+        if by_role[TrashRole.COPY]:
+            return _with_returning_copy(plan, by_role[TrashRole.COPY][0])
         is_revival = _superseded_tier(move) is Tier.EXPIRED
-        if own[TrashRole.LATE] and (move.transition is Transition.HOT_TO_WARM or is_revival):
-            return replace(way, tier=Tier.EXPIRED if is_revival else Tier.HOT)
+        if by_role[TrashRole.LATE] and (move.transition is Transition.HOT_TO_WARM or is_revival):
+            return replace(plan, tier=Tier.EXPIRED if is_revival else Tier.HOT)
     # A warm collection that went back in time still has the unit as it was before its merges.
-    return replace(way, tier=Tier.WARM) if way.late and form is Form.DOCUMENTS and present.tier is Tier.WARM else None
+    return replace(plan, tier=Tier.WARM) if plan.late and form is Form.DOCUMENTS and record.tier is Tier.WARM else None
 
 
 def _superseded_tier(move: MoveRecord) -> Tier | None:
     return move.details.superseded.tier if move.details.superseded else None
 
 
-def _history(present: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
+def _move_history(record: UnitRecord, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
     """List the committed moves that led to the present copy, newest first; none if something else has replaced it."""
     history: list[MoveRecord] = []
     generations = set()
     for move in sorted(moves, key=lambda move: -move.move_id):
-        if undone := move.details.undone_generation:
-            generations.add(undone)
+        if generation := move.details.undone_generation:
+            generations.add(generation)
         elif move.transition is Transition.DELETE and move.details.superseded is None:
             continue  # it changed only the hot tier
         elif move.state not in OPEN_STATES:
             history.append(move)
             if move.transition is Transition.HOT_TO_WARM:
                 break
-    if not history or present.unit.generation not in {history[0].unit.generation, *generations}:
+    if not history or record.unit.generation not in {history[0].unit.generation, *generations}:
         return []
-    return history if _tier_after(history[0]) is present.tier else []
+    return history if _tier_after(history[0]) is record.tier else []
 
 
 def _tier_after(move: MoveRecord) -> Tier:
@@ -195,18 +197,18 @@ def _tier_after(move: MoveRecord) -> Tier:
     return Tier.COLD if move.target.startswith("s3://") else Tier.WARM
 
 
-def _by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[TrashRole, list[TrashRecord]]:
-    own = [item for item in trash if item.move_id == move.move_id]
-    return {role: [item for item in own if role_of(item, move) is role] for role in TrashRole}
+def _trash_by_role(move: MoveRecord, trash: Sequence[TrashRecord]) -> dict[TrashRole, list[TrashRecord]]:
+    items = [item for item in trash if item.move_id == move.move_id]
+    return {role: [item for item in items if trash_role(item, move) is role] for role in TrashRole}
 
 
-def _has_all_late(form: Form, move: MoveRecord, own: dict[TrashRole, list[TrashRecord]]) -> bool:
+def _has_all_late_rows(form: Form, move: MoveRecord, by_role: dict[TrashRole, list[TrashRecord]]) -> bool:
     """Return whether the trash still has every late row of a merge."""
     if form is Form.TABLE:
-        return bool(own[TrashRole.LATE])
+        return bool(by_role[TrashRole.LATE])
     collections = move.details.trash_collections
-    return collections is not None and len(own[TrashRole.LATE]) == len(collections)
+    return collections is not None and len(by_role[TrashRole.LATE]) == len(collections)
 
 
-def _to_copy(way: UndoPlan, copy: TrashRecord) -> UndoPlan:
-    return replace(way, copy=copy, tier=Tier.COLD if copy.store == "lake" else Tier.WARM)
+def _with_returning_copy(plan: UndoPlan, copy: TrashRecord) -> UndoPlan:
+    return replace(plan, copy=copy, tier=Tier.COLD if copy.store == "lake" else Tier.WARM)

@@ -27,7 +27,7 @@ class TimeRange:
         """Return whether the unit has any time in common with the range."""
         return max(unit.begin, self.begin or unit.begin) < min(unit.end, self.end or unit.end)
 
-    def limit(self, plan: Plan) -> Plan:
+    def limit_plan(self, plan: Plan) -> Plan:
         """Return the part of a plan that concerns the units of this range."""
         moves = tuple(move for move in plan.moves if self.touches(move.unit))
         return replace(plan, moves=moves, stays=tuple(stay for stay in plan.stays if self.touches(stay.unit)))
@@ -55,18 +55,18 @@ class Verdict:
     pending: Mapping[str, str]
 
 
-def verdict_of(plan: Plan, residences: Sequence[Residence], checked: Collection[datetime]) -> Verdict:
-    """Classify the units of a plan. `checked` has the start of each unit whose open move is past its checkpoint."""
+def verdict_of(plan: Plan, residences: Sequence[Residence], checked_begins: Collection[datetime]) -> Verdict:
+    """Classify the units of a plan. `checked_begins` has the start of each unit whose open move is past its checkpoint."""
     reasons = {move.unit.begin: f"{move.transition} is due" for move in plan.moves}
     reasons |= {stay.unit.begin: "; ".join(reason.text for reason in stay.reasons) for stay in plan.stays}
     passed, quarantined, pending = [], {}, {}
-    for home in residences:
-        if home.unit.begin not in reasons:
+    for residence in residences:
+        if residence.unit.begin not in reasons:
             continue
-        if home.quarantine:
-            quarantined[home.unit.name] = home.quarantine
-        elif home.unit.begin in checked or (home.tier is not Tier.HOT and not home.late_count):
-            passed.append(home.unit.name)
+        if residence.quarantine:
+            quarantined[residence.unit.name] = residence.quarantine
+        elif residence.unit.begin in checked_begins or (residence.tier is not Tier.HOT and not residence.late_count):
+            passed.append(residence.unit.name)
         else:
-            pending[home.unit.name] = reasons[home.unit.begin]
+            pending[residence.unit.name] = reasons[residence.unit.begin]
     return Verdict(tuple(passed), quarantined, pending)

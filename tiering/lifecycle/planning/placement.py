@@ -12,11 +12,11 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering import errors
-from tiering.lifecycle.plan.placement import PlacementDecision, PlacementOutcome, describe, plan_placement
-from tiering.lifecycle.planning.survey import survey
+from tiering.lifecycle.plan.placement import PlacementDecision, PlacementOutcome, describe_shift, plan_placement
+from tiering.lifecycle.planning.survey import survey_dataset
 from tiering.model import Dataset, Heat, Residence
 from tiering.stores.ledger import placement
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.redis.heat import HeatCounters
 
@@ -56,42 +56,46 @@ def read_heat(heat: HeatCounters, dataset: str, now: datetime) -> Heat:
         return Heat()
 
 
-def place(
+def score_dataset(
     stores: Stores, heat: HeatCounters, dataset: Dataset, now: datetime, surveyed: Survey | None = None
 ) -> PlacementOutcome:
     """Score a dataset, its units and its symbols. Read-only. Pass `surveyed` to reuse a survey."""
-    residences, newest = surveyed or survey(stores, dataset)
-    known = read_heat(heat, dataset.name, now)
-    recorded = placement.list_pins(stores.warm, dataset.name)
-    return plan_placement(dataset, stores.policies.placement, residences, newest, known, recorded, now)
+    residences, newest = surveyed or survey_dataset(stores, dataset)
+    dataset_heat = read_heat(heat, dataset.name, now)
+    pins = placement.list_pins(stores.warm, dataset.name)
+    return plan_placement(dataset, stores.policies.placement, residences, newest, dataset_heat, pins, now)
 
 
-def apply(stores: Stores, outcome: PlacementOutcome, actor: str) -> AppliedPlacement:
+def apply_placement(stores: Stores, outcome: PlacementOutcome, actor: str) -> AppliedPlacement:
     """Record the decisions, and an audit entry for each changed date, in one transaction.
 
     Idempotent: a decision replaces only the pin that it was based on.
     """
     if not outcome.changes:
         return AppliedPlacement(outcome)
-    written: list[PlacementDecision] = []
-    left: list[PlacementDecision] = []
+    saved_decisions: list[PlacementDecision] = []
+    lost_decisions: list[PlacementDecision] = []
     with stores.warm.transaction("record pins of", outcome.dataset) as connection:
         for decision in outcome.changes:
             assert decision.pin is not None
-            (written if placement.put_pin(connection, decision.pin, decision.last) else left).append(decision)
+            (saved_decisions if placement.put_pin(connection, decision.pin, decision.last) else lost_decisions).append(
+                decision
+            )
         # Last, because appending to the audit chain blocks all other appends until this transaction commits.
-        for decision in written:
+        for decision in saved_decisions:
             if decision.verb != "renew":
-                audit(connection, actor, decision.verb, outcome.dataset, decision.score.begin, _details(decision))
-    return AppliedPlacement(outcome, tuple(written), tuple(left))
+                append_audit(
+                    connection, actor, decision.verb, outcome.dataset, decision.score.begin, _audit_details(decision)
+                )
+    return AppliedPlacement(outcome, tuple(saved_decisions), tuple(lost_decisions))
 
 
-def _details(decision: PlacementDecision) -> dict[str, object]:
+def _audit_details(decision: PlacementDecision) -> dict[str, object]:
     pin = decision.pin
     assert pin is not None
     return {
         "transition": pin.transition,
-        "shift": describe(pin.shift_seconds),
+        "shift": describe_shift(pin.shift_seconds),
         "shift_seconds": pin.shift_seconds,
         "shift_seconds_before": decision.last.shift_seconds if decision.last else 0,
         "score": str(decision.score),
@@ -99,7 +103,7 @@ def _details(decision: PlacementDecision) -> dict[str, object]:
     }
 
 
-def lines_of(outcome: PlacementOutcome) -> dict[datetime | None, tuple[str, ...]]:
+def format_decisions(outcome: PlacementOutcome) -> dict[datetime | None, tuple[str, ...]]:
     """Format an outcome's decisions as lines per unit: each term, the total and the consequence."""
     by_unit: dict[datetime | None, tuple[str, ...]] = {None: (f"heat: {outcome.heat}",)}
     for decision in outcome.decisions:

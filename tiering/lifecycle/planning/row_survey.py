@@ -22,35 +22,37 @@ COUNTED_MAX = 20_000
 """A unit with more rows gets the planner's estimate."""
 
 
-def may_leave(dataset: Dataset, unit: Unit) -> sql.Composed:
+def movable_rows_condition(dataset: Dataset, unit: Unit) -> sql.Composed:
     """Return the condition for the rows that a move of the unit takes."""
-    return sql.SQL("{} AND {}").format(times.within(unit, dataset), _has_parent_left(dataset, unit))
+    return sql.SQL("{} AND {}").format(times.unit_condition(unit, dataset), _parent_left_condition(dataset, unit))
 
 
-def _has_parent_left(dataset: Dataset, unit: Unit) -> sql.Composable:
+def _parent_left_condition(dataset: Dataset, unit: Unit) -> sql.Composable:
     """Children wait while their parent rows are sealed, because those may yet return."""
     if not dataset.parent:
         return sql.SQL("true")
     sealed = identifier(partitions.sealed_parent(dataset.root.name))
-    return sql.SQL("NOT EXISTS (SELECT FROM {} WHERE {})").format(sealed, times.within(unit, dataset.root))
+    return sql.SQL("NOT EXISTS (SELECT FROM {} WHERE {})").format(sealed, times.unit_condition(unit, dataset.root))
 
 
 def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dict[Unit, int]:
     """Count the rows that could leave, by unit."""
     table = partitions.late_partition(connection, dataset)
-    if dataset.parent and not partitions.exists(connection, partitions.sealed_parent(dataset.root.name)):
+    if dataset.parent and not partitions.relation_exists(connection, partitions.sealed_parent(dataset.root.name)):
         return {}
     if catalog.has_index(connection, table, [dataset.time_column]):
-        return {unit: count for unit, count in _probe(connection, dataset, table, grid) if count}
+        return {unit: count for unit, count in _count_by_index(connection, dataset, table, grid) if count}
     counts = Counter[Unit]()
     for at, count in (
-        partitions.late_counts(connection, dataset, grid.odd_edges) if partitions.exists(connection, table) else ()
+        partitions.late_counts(connection, dataset, grid.odd_edges)
+        if partitions.relation_exists(connection, table)
+        else ()
     ):
         counts[Unit(dataset.name, *grid.unit_at(at))] += count
     return counts
 
 
-def unsealed_too(
+def add_unsealed_rows(
     stores: Stores, dataset: Dataset, sealed: Sequence[Residence], counts: Sequence[tuple[Unit, int]]
 ) -> list[Residence]:
     """Add the rows of the owner's table to the sealed units, and the units whose open move has lost all its rows."""
@@ -59,25 +61,25 @@ def unsealed_too(
         if size is None:
             size = partitions.size_bytes(connection, table) / max(1, sum(count for _, count in counts))
     moves = stores.ledger.moves(dataset.name, OPEN_STATES)
-    homes = {home.unit.begin: home for home in sealed}
+    residences = {residence.unit.begin: residence for residence in sealed}
     for unit, count in (*((move.unit, 0) for move in moves if move.transition is Transition.HOT_TO_WARM), *counts):
-        home = homes.get(unit.begin, Residence(unit, Tier.HOT, table))
-        grown = home.size_bytes + round(count * size)
-        homes[unit.begin] = replace(home, row_count=home.row_count + count, size_bytes=grown)
-    return [home for _, home in sorted(homes.items())]
+        residence = residences.get(unit.begin, Residence(unit, Tier.HOT, table))
+        total_bytes = residence.size_bytes + round(count * size)
+        residences[unit.begin] = replace(residence, row_count=residence.row_count + count, size_bytes=total_bytes)
+    return [residence for _, residence in sorted(residences.items())]
 
 
-def _probe(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[tuple[Unit, int]]:
+def _count_by_index(connection: Connection, dataset: Dataset, table: str, grid: UnitGrid) -> Iterator[tuple[Unit, int]]:
     """Skip through the index from one unit's end to the next row."""
     execute(connection, "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
-    first = sql.SQL("SELECT min({}) FROM {} WHERE ").format(sql.Identifier(dataset.time_column), identifier(table))
-    rest = Unit(dataset.name, *times.DATED)
-    while at := time_of(dataset, fetch_value(connection, first + times.within(rest, dataset))):
+    min_query = sql.SQL("SELECT min({}) FROM {} WHERE ").format(sql.Identifier(dataset.time_column), identifier(table))
+    remaining_range = Unit(dataset.name, *times.DATED_RANGE)
+    while at := time_of(dataset, fetch_value(connection, min_query + times.unit_condition(remaining_range, dataset))):
         unit = Unit(dataset.name, *grid.unit_at(at))
-        rows = sql.SQL("SELECT FROM {} WHERE {}").format(identifier(table), may_leave(dataset, unit))
-        counted = sql.SQL("SELECT count(*) FROM ({} LIMIT {}) some_rows").format(rows, sql.Literal(COUNTED_MAX))
-        if (count := fetch_value(connection, counted)) == COUNTED_MAX:
-            [explained] = fetch_value(connection, sql.SQL("EXPLAIN (FORMAT JSON) ") + rows)
-            count = max(count, int(explained["Plan"]["Plan Rows"]))
+        rows = sql.SQL("SELECT FROM {} WHERE {}").format(identifier(table), movable_rows_condition(dataset, unit))
+        count_query = sql.SQL("SELECT count(*) FROM ({} LIMIT {}) some_rows").format(rows, sql.Literal(COUNTED_MAX))
+        if (count := fetch_value(connection, count_query)) == COUNTED_MAX:
+            [query_plan] = fetch_value(connection, sql.SQL("EXPLAIN (FORMAT JSON) ") + rows)
+            count = max(count, int(query_plan["Plan"]["Plan Rows"]))
         yield unit, count
-        rest = Unit(dataset.name, unit.end, rest.end)
+        remaining_range = Unit(dataset.name, unit.end, remaining_range.end)

@@ -18,19 +18,27 @@ from tiering.lifecycle import files
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.times import suggest_format
-from tiering.lifecycle.plan.grid import UnitGrid, overlapping
+from tiering.lifecycle.plan.grid import UnitGrid, find_overlaps
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.plan.placement import ActivePins, collect
-from tiering.lifecycle.planning.row_survey import count_units, unsealed_too
+from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
+from tiering.lifecycle.planning.row_survey import add_unsealed_rows, count_units
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
 from tiering.model.text import plural
-from tiering.policy.spans import overlaps
+from tiering.policy.spans import overlaps_any
 from tiering.stores.ledger import catalogue as backup_rows
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.ledger.placement import list_pins
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, UnitRecord
-from tiering.stores.ledger.survey import filled, homes, lease_owners, newest_in, read_copies, sampled_rows, undated_rows
+from tiering.stores.ledger.survey import (
+    count_undated_rows,
+    estimate_row_counts,
+    lease_owners,
+    list_unit_records,
+    newest_row_time,
+    read_copy_expiries,
+    tables_with_rows,
+)
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions as tables
 from tiering.stores.postgres.rows.catalog import moves_by_rows
@@ -44,16 +52,16 @@ PARTITIONS_AT_ONCE = 1000
 """Hot partitions probed per transaction. Each stays locked until the end, and the lock table holds a few thousand."""
 
 
-def dataset_named(stores: Stores, name: str) -> Dataset:
+def require_dataset(stores: Stores, name: str) -> Dataset:
     """Return a dataset of the policy file, or raise BadArgument listing the known ones."""
     dataset = stores.policies.dataset(name)
     if dataset is None:
-        known = ", ".join(d.name for d in stores.policies.datasets)
-        raise errors.BadArgument("find dataset", name, "not in the policy file", f"Known datasets: {known}.")
+        known_names = ", ".join(d.name for d in stores.policies.datasets)
+        raise errors.BadArgument("find dataset", name, "not in the policy file", f"Known datasets: {known_names}.")
     return dataset
 
 
-def survey(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
+def survey_dataset(stores: Stores, dataset: Dataset) -> tuple[list[Residence], datetime | None]:
     """Return the current location of every unit of a dataset, and the time of its newest row.
 
     The hot tier is read before the ledger, so a unit that moves in between is found at its new location, never missed.
@@ -76,7 +84,7 @@ class DatasetSurveyor:
 
     def locate_units(self) -> tuple[list[Residence], datetime | None]:
         """Return the location of every unit, and the time of the newest row."""
-        return files.survey(self.stores, self.dataset)
+        return files.survey_files(self.stores, self.dataset)
 
     def recount_hot_units(self, residences: Sequence[Residence]) -> list[Residence]:
         """Count the rows again where a survey takes them from statistics, which lag behind a load."""
@@ -99,17 +107,24 @@ class _TableSurveyor(DatasetSurveyor):
     def recount_hot_units(self, residences: Sequence[Residence]) -> list[Residence]:
         with self.stores.hot.transaction("survey", self.dataset.name, read_only=True) as connection:
             partitions = {
-                partition.name for partition in tables.hot_and_sealed(connection, self.dataset) if partition.is_bounded
+                partition.name
+                for partition in tables.list_hot_and_sealed(connection, self.dataset)
+                if partition.is_bounded
             }
-        names = [home.location for home in residences if home.location in partitions]
+        names = [residence.location for residence in residences if residence.location in partitions]
         rows: dict[str, int] = {}
         for start in range(0, len(names), PARTITIONS_AT_ONCE):
-            rows |= _unless_gone(self.stores, names[start : start + PARTITIONS_AT_ONCE], sampled_rows) or {}
-        return [replace(home, row_count=rows.get(home.location, home.row_count)) for home in residences]
+            rows |= (
+                _query_existing_tables(self.stores, names[start : start + PARTITIONS_AT_ONCE], estimate_row_counts)
+                or {}
+            )
+        return [
+            replace(residence, row_count=rows.get(residence.location, residence.row_count)) for residence in residences
+        ]
 
     def explain_undated(self) -> tuple[Reason, ...]:
         with self.stores.hot.transaction("count", self.dataset.name, read_only=True) as connection:
-            count = undated_rows(connection, tables.late_partition(connection, self.dataset), self.dataset)
+            count = count_undated_rows(connection, tables.late_partition(connection, self.dataset), self.dataset)
         text = f"{plural(count, 'row')} with a time outside the calendar (infinity, BC, year 9999 or later)"
         text += " or without a time" if self.dataset.table else ""
         return (Reason("undated", text + _STAYS_HOT),) if count else ()
@@ -125,8 +140,8 @@ class _DocumentSurveyor(DatasetSurveyor):
         return _join_ledger(self.stores, self.dataset, locations.survey_hot(self.stores, self.dataset))
 
     def explain_undated(self) -> tuple[Reason, ...]:
-        hot = locations.hot(self.stores, self.dataset)
-        if not (count := hot.documents.undated(hot.collection, hot.time_field)):
+        hot = locations.hot_collection(self.stores, self.dataset)
+        if not (count := hot.documents.count_undated(hot.collection, hot.time_field)):
             return ()
         text = f"{plural(count, 'document')} without a date from year 1 to 9999 in {self.dataset.time_column}"
         text += _STAYS_HOT
@@ -139,57 +154,59 @@ def _join_ledger(
     stores: Stores, dataset: Dataset, hot_survey: HotSurvey, *, finds_doubled: bool = False
 ) -> tuple[list[Residence], datetime | None]:
     """Add the ledger's units, moves and holds. With `finds_doubled`, mark the hot units that overlap another."""
-    hot, waiting, newest = hot_survey
-    late = {unit.begin: count for unit, count in waiting}
+    hot, waiting_counts, newest = hot_survey
+    late = {unit.begin: count for unit, count in waiting_counts}
     open_moves = {move.unit.begin: move for move in stores.ledger.moves(dataset.name, OPEN_STATES)}
     holds = {hold.begin: hold.reason for hold in stores.ledger.holds(dataset.name)}
     with stores.warm.transaction("survey", dataset.name, read_only=True) as connection:
-        records = homes(connection, dataset.name)
+        records = list_unit_records(connection, dataset.name)
         leases = lease_owners(connection, dataset.name) if open_moves else {}
-        copies, kept = read_copies(connection, dataset.name), kept_ranges(connection, dataset.name)
-        saved = backup_rows.newest(connection) if dataset.wait_for_backup else {}
+        copies, kept = read_copy_expiries(connection, dataset.name), kept_ranges(connection, dataset.name)
+        backup_times = backup_rows.newest_backup_times(connection) if dataset.wait_for_backup else {}
     if any(record.tier is Tier.EXPIRED and record.unit.begin in late for record in records):
         # The location of an expired unit is that of its trash, as long as there is any.
-        trashed = {item.begin: item.location for item in stores.ledger.trash(dataset.name) if item.move_id}
-        records = [r if r.location else replace(r, location=trashed.get(r.unit.begin, "")) for r in records]
+        trash_locations = {item.begin: item.location for item in stores.ledger.trash(dataset.name) if item.move_id}
+        records = [r if r.location else replace(r, location=trash_locations.get(r.unit.begin, "")) for r in records]
     # Rows that arrive before their unit's partition exists are in the late partition, but are still hot.
     location = f"hot.{dataset.name}_late"
-    by_begin = {unit.begin: Residence(unit, Tier.HOT, location, row_count=count) for unit, count in waiting}
-    by_begin |= {r.unit.begin: r for r in hot} | {record.unit.begin: _at_home(record) for record in records}
-    is_homeless = any(home.location == location for home in by_begin.values())
-    placed = [home.unit for home in by_begin.values() if home.location != location]
-    taken = _with_empty_partitions(stores, dataset, placed) if is_homeless else []
-    doubled = _doubled(dataset, placed) if finds_doubled else {}
+    by_begin = {unit.begin: Residence(unit, Tier.HOT, location, row_count=count) for unit, count in waiting_counts}
+    by_begin |= {r.unit.begin: r for r in hot} | {
+        record.unit.begin: _residence_from_record(record) for record in records
+    }
+    lacks_partition = any(residence.location == location for residence in by_begin.values())
+    placed_units = [residence.unit for residence in by_begin.values() if residence.location != location]
+    taken_units = _with_empty_partitions(stores, dataset, placed_units) if lacks_partition else []
+    overlap_names = _find_overlapping_units(dataset, placed_units) if finds_doubled else {}
     residences = []
-    for begin, home in sorted(by_begin.items()):
+    for begin, residence in sorted(by_begin.items()):
         move = open_moves.get(begin)
         facts: dict[str, Any] = {
-            "late_count": 0 if home.tier is Tier.HOT else late.get(begin, 0),
+            "late_count": 0 if residence.tier is Tier.HOT else late.get(begin, 0),
             "move_state": move.state if move else None,
             "move_transition": move.transition if move else None,
             "quarantine": move.problem if move and move.state is State.QUARANTINED else "",
             "hold": holds.get(begin) or holds.get(None) or "",
             "lease_owner": leases.get(move.move_id, "") if move else "",
-            "is_kept": overlaps(begin, home.unit.end, kept),
+            "is_kept": overlaps_any(begin, residence.unit.end, kept),
             "rehydrated_until": copies.get(begin),
-            "overlaps": _first_overlap(home.unit, taken) if home.location == location else "",
-            "backed_up_at": files.backed_up_at(dataset, home.tier, saved),
+            "overlaps": _first_overlap(residence.unit, taken_units) if residence.location == location else "",
+            "backed_up_at": files.backed_up_at(dataset, residence.tier, backup_times),
         }
-        if home.tier is Tier.HOT and begin in doubled:
-            facts["overlaps"] = doubled[begin]
-        residences.append(replace(home, **facts) if any(facts.values()) else home)
+        if residence.tier is Tier.HOT and begin in overlap_names:
+            facts["overlaps"] = overlap_names[begin]
+        residences.append(replace(residence, **facts) if any(facts.values()) else residence)
     if newest is None and records:
         newest = max(record.unit.end for record in records)
     return [_with_open_merge(r, open_moves.get(r.unit.begin)) for r in residences], newest
 
 
-def _doubled(dataset: Dataset, units: Sequence[Unit]) -> dict[datetime, str]:
+def _find_overlapping_units(dataset: Dataset, units: Sequence[Unit]) -> dict[datetime, str]:
     """Map the start of each unit that overlaps another to the other's name."""
-    pairs = list(overlapping((unit.begin, unit.end) for unit in units))
-    return {one[0]: Unit(dataset.name, *other).name for one, other in pairs + [pair[::-1] for pair in pairs]}
+    pairs = list(find_overlaps((unit.begin, unit.end) for unit in units))
+    return {bounds[0]: Unit(dataset.name, *other).name for bounds, other in pairs + [pair[::-1] for pair in pairs]}
 
 
-def _at_home(record: UnitRecord) -> Residence:
+def _residence_from_record(record: UnitRecord) -> Residence:
     return Residence(
         unit=record.unit,
         tier=record.tier,
@@ -205,54 +222,66 @@ def _at_home(record: UnitRecord) -> Residence:
 def _with_empty_partitions(stores: Stores, dataset: Dataset, units: Sequence[Unit]) -> list[Unit]:
     """Add the ranges of empty hot partitions, which are no units yet but are taken all the same; sort the result."""
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
-        parts = tables.hot_and_sealed(connection, dataset)
+        parts = tables.list_hot_and_sealed(connection, dataset)
     by_begin = {part.begin: Unit(dataset.name, part.begin, part.end) for part in parts if part.begin and part.end}
     return sorted((by_begin | {unit.begin: unit for unit in units}).values())
 
 
-def _first_overlap(unit: Unit, taken: Sequence[Unit]) -> str:
-    """Return the name of the first unit in `taken` (sorted and disjoint) that `unit` overlaps, or an empty string."""
-    at = bisect_right(taken, unit.begin, key=lambda other: other.end)
+def _first_overlap(unit: Unit, taken_units: Sequence[Unit]) -> str:
+    """Return the name of the first unit in `taken_units` (sorted and disjoint) that `unit` overlaps, or an empty string."""
+    index = bisect_right(taken_units, unit.begin, key=lambda other: other.end)
     # An equal range is the unit's own partition, which another run has just created.
-    return taken[at].name if at < len(taken) and taken[at].begin < unit.end and taken[at] != unit else ""
+    return (
+        taken_units[index].name
+        if index < len(taken_units) and taken_units[index].begin < unit.end and taken_units[index] != unit
+        else ""
+    )
 
 
 def survey_hot_table(stores: Stores, dataset: Dataset) -> HotSurvey:
     """Return the hot units, the late row count per unit, and the time of the newest row."""
     with stores.hot.transaction("survey", dataset.name, read_only=True) as connection:
-        parts = tables.hot_and_sealed(connection, dataset, with_sizes=True)
+        parts = tables.list_hot_and_sealed(connection, dataset, with_sizes=True)
         late = tables.late_partition(connection, dataset.root)
         if is_by_rows := moves_by_rows(connection, dataset):
-            waiting = list(count_units(connection, dataset, read_grid(stores, dataset, parts)).items())
+            waiting_counts = list(count_units(connection, dataset, read_grid(stores, dataset, parts)).items())
         else:
             has_late = tables.has_rows(connection, late)
-            waiting = late_units(connection, dataset, read_grid(stores, dataset, parts)) if has_late else []
-        newest = newest_in(connection, late, dataset.root)
-        owners = set(tables.children(connection, dataset.table)) if dataset.table and not is_by_rows else set()
-    hot = _hot_units(stores, dataset, parts)
+            waiting_counts = count_late_rows(connection, dataset, read_grid(stores, dataset, parts)) if has_late else []
+        newest = newest_row_time(connection, late, dataset.root)
+        owner_tables = (
+            set(tables.child_tables(connection, dataset.table)) if dataset.table and not is_by_rows else set()
+        )
+    hot = _list_hot_units(stores, dataset, parts)
     # If the owner has created a moved unit's partition again, its rows are late rows.
-    moved = set(stores.ledger.bounds(dataset.name)) if owners else set()
-    waiting += [(h.unit, h.row_count or 1) for h in hot if h.location in owners and (h.unit.begin, h.unit.end) in moved]
-    for home in reversed(hot):
-        last = _unless_gone(stores, [home.location], lambda c, names: newest_in(c, names[0], dataset))
-        if last:
-            newest = max(newest or last, last)
+    moved_ranges = set(stores.ledger.unit_bounds(dataset.name)) if owner_tables else set()
+    waiting_counts += [
+        (h.unit, h.row_count or 1)
+        for h in hot
+        if h.location in owner_tables and (h.unit.begin, h.unit.end) in moved_ranges
+    ]
+    for residence in reversed(hot):
+        last_time = _query_existing_tables(
+            stores, [residence.location], lambda c, names: newest_row_time(c, names[0], dataset)
+        )
+        if last_time:
+            newest = max(newest or last_time, last_time)
             break
-    return unsealed_too(stores, dataset, hot, waiting) if is_by_rows else hot, waiting, newest
+    return add_unsealed_rows(stores, dataset, hot, waiting_counts) if is_by_rows else hot, waiting_counts, newest
 
 
 def read_grid(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition] | None = None) -> UnitGrid:
     """Read the bounds of a dataset's units. `parts` are its hot and sealed partitions, if already listed."""
     if parts is None and dataset.form is Form.TABLE:
         with stores.hot.transaction("survey", dataset.name) as connection:
-            parts = tables.hot_and_sealed(connection, dataset)
+            parts = tables.list_hot_and_sealed(connection, dataset)
     # Hot first, ledger second: a unit that leaves the hot tier in between is found in the ledger.
-    moved = stores.ledger.bounds(dataset.name)
-    grid = UnitGrid.of(dataset.unit, moved, [(p.begin, p.end) for p in parts or () if p.begin and p.end])
+    moved_ranges = stores.ledger.unit_bounds(dataset.name)
+    grid = UnitGrid.of(dataset.unit, moved_ranges, [(p.begin, p.end) for p in parts or () if p.begin and p.end])
     return replace(grid, fills_gaps=bool(dataset.table))
 
 
-def late_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> list[tuple[Unit, int]]:
+def count_late_rows(connection: Connection, dataset: Dataset, grid: UnitGrid) -> list[tuple[Unit, int]]:
     """Count the rows of the late partition by the unit they belong to, oldest first."""
     counts: dict[tuple[datetime, datetime], int] = {}
     for instant, count in tables.late_counts(connection, dataset, grid.odd_edges):
@@ -261,24 +290,31 @@ def late_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> list
     return [(Unit(dataset.name, begin, end), count) for (begin, end), count in sorted(counts.items())]
 
 
-def _hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
+def _list_hot_units(stores: Stores, dataset: Dataset, parts: Sequence[tables.Partition]) -> list[Residence]:
     """List the hot partitions that have rows, oldest first. An empty partition is not a unit yet."""
-    names, kept = [part.name for part in parts if part.is_bounded and part.size_bytes], set[str]()
+    names, filled_names = [part.name for part in parts if part.is_bounded and part.size_bytes], set[str]()
     for start in range(0, len(names), PARTITIONS_AT_ONCE):
-        kept |= _unless_gone(stores, names[start : start + PARTITIONS_AT_ONCE], filled) or set()
+        filled_names |= (
+            _query_existing_tables(stores, names[start : start + PARTITIONS_AT_ONCE], tables_with_rows) or set()
+        )
     rows = {part.name: part.row_estimate for part in parts}
-    fresh = [name for name in names if name in kept and not rows[name]]  # autovacuum has not analysed them yet
-    for start in range(0, len(fresh), PARTITIONS_AT_ONCE):
-        rows |= _unless_gone(stores, fresh[start : start + PARTITIONS_AT_ONCE], sampled_rows) or {}
+    unanalyzed_names = [
+        name for name in names if name in filled_names and not rows[name]
+    ]  # autovacuum has not analysed them yet
+    for start in range(0, len(unanalyzed_names), PARTITIONS_AT_ONCE):
+        rows |= (
+            _query_existing_tables(stores, unanalyzed_names[start : start + PARTITIONS_AT_ONCE], estimate_row_counts)
+            or {}
+        )
     residences = [
         Residence(Unit(dataset.name, p.begin, p.end), Tier.HOT, p.name, False, rows[p.name], p.size_bytes)
         for p in parts
-        if p.begin and p.end and p.name in kept
+        if p.begin and p.end and p.name in filled_names
     ]
-    return sorted(residences, key=lambda home: home.unit.begin)
+    return sorted(residences, key=lambda residence: residence.unit.begin)
 
 
-def _unless_gone(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
+def _query_existing_tables(stores: Stores, names: list[str], query: Callable[[Connection, list[str]], T]) -> T | None:
     """Query hot tables, retrying without those that another run has moved since they were listed.
 
     Their units are found in the ledger, which is read later. One snapshot would not help, because PostgreSQL resolves
@@ -290,10 +326,10 @@ def _unless_gone(stores: Stores, names: list[str], query: Callable[[Connection, 
                 return query(connection, names)
         except errors.NotFound:
             with stores.hot.transaction("survey", names[0], read_only=True) as connection:
-                there = tables.existing(connection, names)
-            if len(there) == len(names):
+                existing_names = tables.existing_relations(connection, names)
+            if len(existing_names) == len(names):
                 raise
-            names = there
+            names = existing_names
     return None
 
 
@@ -308,10 +344,12 @@ def plan_dataset(
     stores: Stores, dataset: Dataset, now: datetime, transitions: Collection[Transition] | None = None
 ) -> Plan:
     """Plan a dataset's moves at `now`, limited to `transitions` if any are given."""
-    residences, newest = survey(stores, dataset)
-    return plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins_of(stores, dataset, now))
+    residences, newest = survey_dataset(stores, dataset)
+    return plan_moves(
+        dataset, residences, newest, now, transitions or tuple(Transition), read_active_pins(stores, dataset, now)
+    )
 
 
-def pins_of(stores: Stores, dataset: Dataset, now: datetime) -> ActivePins:
+def read_active_pins(stores: Stores, dataset: Dataset, now: datetime) -> ActivePins:
     """Read the dataset's placement pins that are in force at `now`."""
-    return collect(list_pins(stores.warm, dataset.name), stores.policies.placement, now)
+    return index_active_pins(list_pins(stores.warm, dataset.name), stores.policies.placement, now)

@@ -1,7 +1,7 @@
 """Keep the trash of an unusual expiry for two weeks, so that a person can notice a mistake and undo it.
 
 plan/expiry.py decides what is unusual. The two weeks count by the database server's clock, so that no `--at` shortens
-them; only `accept` does.
+them; only `accept_expiries` does.
 """
 
 from __future__ import annotations
@@ -16,109 +16,122 @@ from tiering.lifecycle.plan.expiry import (
     ExpiryRun,
     RecordedRetention,
     arrived_overdue,
-    excesses,
-    follow,
-    share_of,
+    expired_share,
+    find_excess_expiries,
+    update_retention,
 )
 from tiering.lifecycle.plan.past_retention import count_overdue_arrivals
-from tiering.lifecycle.planning.survey import dataset_named, survey
+from tiering.lifecycle.planning.survey import require_dataset, survey_dataset
 from tiering.lifecycle.stores import retentions
 from tiering.model import Dataset, Move, Plan, Tier, Transition
 from tiering.model.text import plural
-from tiering.policy.spans import subtract
+from tiering.policy.spans import subtract_span
 from tiering.stores.ledger import expiries
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import UNUSUAL_KEEP
 from tiering.stores.ledger.trash import server_time
-from tiering.stores.ledger.units import audit, units
+from tiering.stores.ledger.units import append_audit, read_units
 from tiering.stores.opening import Stores
 
 
-def note_retention(stores: Stores, dataset: Dataset) -> None:
+def record_retention(stores: Stores, dataset: Dataset) -> None:
     """Record the dataset's retention, so that a later expiry can tell that it was shortened."""
     with stores.warm.transaction("record the retention of", dataset.name) as connection:
-        _followed(connection, dataset, server_time(connection))
+        _refresh_retention(connection, dataset, server_time(connection))
 
 
-def _followed(connection: Connection, dataset: Dataset, server_now: datetime) -> RecordedRetention:
-    before = retentions.read_retention(connection, dataset.name)
-    known = follow(before, dataset.policy.retention, server_now - UNUSUAL_KEEP)
-    if known != before:
-        retentions.put_retention(connection, dataset.name, known)
-    return known
+def _refresh_retention(connection: Connection, dataset: Dataset, server_now: datetime) -> RecordedRetention:
+    old_retention = retentions.read_retention(connection, dataset.name)
+    retention = update_retention(old_retention, dataset.policy.retention, server_now - UNUSUAL_KEEP)
+    if retention != old_retention:
+        retentions.put_retention(connection, dataset.name, retention)
+    return retention
 
 
-def review(stores: Stores, plan: Plan) -> None:
+def review_plan(stores: Stores, plan: Plan) -> None:
     """If a plan's expiries are unusual, note that in their open moves, and keep the trash of those before them too."""
     _note_overdue_arrivals(stores, plan)
     moves = [move for move in plan.moves if move.transition is Transition.EXPIRE]
     if not moves:
         return
-    dataset = dataset_named(stores, plan.dataset)
+    dataset = require_dataset(stores, plan.dataset)
     with stores.warm.transaction("review the expiry of", dataset.name) as connection:
         server_now = server_time(connection)
         at = min(plan.now, server_now)
-        gone = {r.unit.begin for r in units(connection, dataset.name, fingerprints=False) if r.tier is Tier.EXPIRED}
-        since, why = _large_share(stores, connection, dataset, [m for m in moves if m.unit.begin not in gone], at)
-        why = why or _overdue_on_arrival(connection, dataset, moves, gone, plan.now)
-        known, current = _followed(connection, dataset, server_now), dataset.policy.retention
-        due_until = subtract(plan.reference or plan.now, known.usual) if known.usual else None
-        if known.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
-            why = f"its retention was shortened from {known.usual or 'unlimited'} to {current}"
-            if known.shorter != current:
-                retentions.put_retention(connection, dataset.name, RecordedRetention(known.usual, current, server_now))
+        expired_begins = {
+            r.unit.begin for r in read_units(connection, dataset.name, fingerprints=False) if r.tier is Tier.EXPIRED
+        }
+        since, reason = _large_share_reason(
+            stores, connection, dataset, [m for m in moves if m.unit.begin not in expired_begins], at
+        )
+        reason = reason or _overdue_arrival_reason(connection, dataset, moves, expired_begins, plan.now)
+        retention, current = _refresh_retention(connection, dataset, server_now), dataset.policy.retention
+        due_until = subtract_span(plan.reference or plan.now, retention.usual) if retention.usual else None
+        if retention.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
+            reason = f"its retention was shortened from {retention.usual or 'unlimited'} to {current}"
+            if retention.shorter != current:
+                retentions.put_retention(
+                    connection, dataset.name, RecordedRetention(retention.usual, current, server_now)
+                )
         until = server_now + UNUSUAL_KEEP
-        expiries.note_open(connection, dataset.name, MoveDetails(expired_at=at))
-        if why:
-            expiries.note_open(connection, dataset.name, MoveDetails(unusual_reason=why, keep_until=until))
+        expiries.update_open_expiries(connection, dataset.name, MoveDetails(expired_at=at))
+        if reason:
+            expiries.update_open_expiries(
+                connection, dataset.name, MoveDetails(unusual_reason=reason, keep_until=until)
+            )
             expiries.keep_trash(connection, dataset.name, since, until)
-            audited = {"units": len(moves), "unusual": why, "keep_until": until}
-            audit(connection, "tiering", "unusual-expiry", dataset.name, None, audited)
+            details = {"units": len(moves), "unusual": reason, "keep_until": until}
+            append_audit(connection, "tiering", "unusual-expiry", dataset.name, None, details)
 
 
 def _note_overdue_arrivals(stores: Stores, plan: Plan) -> None:
     """Remember which moves take rows out of the hot tier that are past their retention, for the expiry to come."""
-    leaving = [move.unit for move in plan.moves if move.transition in (Transition.HOT_TO_WARM, Transition.MERGE)]
-    if not leaving:
+    leaving_units = [move.unit for move in plan.moves if move.transition in (Transition.HOT_TO_WARM, Transition.MERGE)]
+    if not leaving_units:
         return
-    policy = dataset_named(stores, plan.dataset).policy
-    if begins := [unit.begin for unit in leaving if arrived_overdue(policy, unit, plan.now)]:
+    policy = require_dataset(stores, plan.dataset).policy
+    if begins := [unit.begin for unit in leaving_units if arrived_overdue(policy, unit, plan.now)]:
         with stores.warm.transaction("record the moves of", plan.dataset) as connection:
             expiries.note_overdue_arrival(connection, plan.dataset, begins, plan.now)
 
 
-def _overdue_on_arrival(
-    connection: Connection, dataset: Dataset, moves: Sequence[Move], gone: Collection[datetime], now: datetime
+def _overdue_arrival_reason(
+    connection: Connection, dataset: Dataset, moves: Sequence[Move], expired_begins: Collection[datetime], now: datetime
 ) -> str:
-    """Say so if these expiries take rows that arrived past their retention, such as those of the units in `gone`."""
+    """Say so if these expiries take rows that arrived past their retention, such as those of the units in `expired_begins`."""
     arrivals = expiries.overdue_arrivals(connection, dataset.name, [move.unit.begin for move in moves])
-    arrivals |= dict.fromkeys(gone, now)
+    arrivals |= dict.fromkeys(expired_begins, now)
     count = count_overdue_arrivals(dataset, [(move.unit, arrivals.get(move.unit.begin)) for move in moves])
     return f"rows of {plural(count, 'unit')} were already past their retention when they arrived" if count else ""
 
 
-def _large_share(
+def _large_share_reason(
     stores: Stores, connection: Connection, dataset: Dataset, moves: Sequence[Move], at: datetime
 ) -> tuple[datetime, str]:
     """Return since when the expiries, including these, have taken an unusual share, and say so; or `at` and ""."""
-    whole = {move.unit.begin: move.row_count for move in moves}
-    runs = [ExpiryRun(*row) for row in expiries.recent(connection, dataset.name, at - 2 * UNUSUAL_KEEP)]
-    earlier = [run for run in runs if run.at <= at]
-    taken = next(excesses([*earlier, ExpiryRun(at, len(whole), sum(whole.values()))], dataset.unit, UNUSUAL_KEEP), None)
-    if taken is None:
+    row_counts = {move.unit.begin: move.row_count for move in moves}
+    runs = [ExpiryRun(*row) for row in expiries.list_recent_runs(connection, dataset.name, at - 2 * UNUSUAL_KEEP)]
+    earlier_runs = [run for run in runs if run.at <= at]
+    excess = next(
+        find_excess_expiries(
+            [*earlier_runs, ExpiryRun(at, len(row_counts), sum(row_counts.values()))], dataset.unit, UNUSUAL_KEEP
+        ),
+        None,
+    )
+    if excess is None:
         return at, ""
-    homes = [home for home in survey(stores, dataset)[0] if home.tier is not Tier.EXPIRED]
-    left = [home.row_count for home in homes if home.unit.begin not in whole]
-    share = share_of(taken, ExpiryRun(at, len(left), sum(left)))
+    residences = [residence for residence in survey_dataset(stores, dataset)[0] if residence.tier is not Tier.EXPIRED]
+    remaining_counts = [residence.row_count for residence in residences if residence.unit.begin not in row_counts]
+    share = expired_share(excess, ExpiryRun(at, len(remaining_counts), sum(remaining_counts)))
     if share <= SHARE_MAX:
         return at, ""
-    since = f" since {taken.at:%Y-%m-%d}" if taken.at < at else ""
-    return taken.at, f"it takes {share:.0%} of the dataset{since}, in {plural(taken.units, 'unit')}"
+    since = f" since {excess.at:%Y-%m-%d}" if excess.at < at else ""
+    return excess.at, f"it takes {share:.0%} of the dataset{since}, in {plural(excess.units, 'unit')}"
 
 
-def warning(stores: Stores, move_ids: Sequence[int]) -> str:
+def format_warning(stores: Stores, move_ids: Sequence[int]) -> str:
     """Tell the operator if these moves of one dataset are an unusual expiry; otherwise return ""."""
-    move = next((move for move in stores.ledger.moves_of(move_ids) if move.details.unusual_reason), None)
+    move = next((move for move in stores.ledger.read_moves(move_ids) if move.details.unusual_reason), None)
     if move is None:
         return ""
     name, reason, until = move.unit.dataset, move.details.unusual_reason, move.details.keep_until
@@ -129,11 +142,11 @@ def warning(stores: Stores, move_ids: Sequence[int]) -> str:
     )
 
 
-def accept(stores: Stores, dataset: Dataset, actor: str) -> int:
+def accept_expiries(stores: Stores, dataset: Dataset, actor: str) -> int:
     """Confirm the dataset's expiries and retention, so that the undo window alone applies. Return how many units."""
     with stores.warm.transaction("accept the expiry of", dataset.name) as connection:
         retentions.put_retention(connection, dataset.name, RecordedRetention(dataset.policy.retention))
-        count = expiries.accept(connection, dataset.name)
+        count = expiries.accept_expiries(connection, dataset.name)
         details = {"units": count, "retention": dataset.policy.retention}
-        audit(connection, actor, "accept-expiry", dataset.name, None, details)
+        append_audit(connection, actor, "accept-expiry", dataset.name, None, details)
     return count

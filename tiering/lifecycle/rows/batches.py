@@ -13,14 +13,14 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.install import follow_columns
-from tiering.lifecycle.schema.columns import record_layout, wanted
+from tiering.lifecycle.schema.columns import record_layout, wanted_columns
 from tiering.model import Dataset
-from tiering.stores.ledger.columns import has_followed
+from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, mapped
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, map_errors
 from tiering.stores.postgres.rows import catalog
-from tiering.stores.postgres.rows.transfer import TransferTable, read_members, travelling
+from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 
 log = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class BatchConnection:
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
         """Run an ordinary transaction. If it writes, its commit also makes the earlier batches durable."""
-        with mapped("move rows of", self.dataset.table), self.connection:
+        with map_errors("move rows of", self.dataset.table), self.connection:
             yield self.connection
 
     def run(self, move: Callable[[Connection], int]) -> int:
@@ -65,7 +65,7 @@ class BatchConnection:
             CommitConflict: a lock was not granted in time, or a definition has changed. Open the batches again.
         """
         self._wait_for_replicas()
-        locked, asked = [member.table for member in self.members], time.perf_counter()
+        tables, requested_at = [member.table for member in self.members], time.perf_counter()
         with self.transaction() as connection:
             # A batch that a server crash loses has moved nothing, so its locks need not wait for the WAL flush.
             execute_format(
@@ -75,21 +75,23 @@ class BatchConnection:
                    SET LOCAL synchronous_commit = off; SET LOCAL enable_seqscan = off;
                    SET LOCAL tiering.moving = 'on'; SET LOCAL tiering.late = 'replace'""",
                 partitions.sealed_parent(self.dataset.name),
-                sql.Literal(TABLE_LOCK_MS), sql.SQL(", ONLY ").join(map(identifier, locked)), sql.Literal(ROW_LOCK_MS),
+                sql.Literal(TABLE_LOCK_MS), sql.SQL(", ONLY ").join(map(identifier, tables)), sql.Literal(ROW_LOCK_MS),
             )  # fmt: skip
-            if _signature(connection, self.dataset) != self.signature:
+            if _schema_signature(connection, self.dataset) != self.signature:
                 raise errors.CommitConflict(
                     "move rows of", self.dataset.table, "it was altered meanwhile", "Run it again."
                 )
-            began = time.perf_counter()
+            started_at = time.perf_counter()
             count = move(connection)
-        self._latency = min(self._latency, began - asked)  # round trips, which a smaller batch would not shorten
+        self._latency = min(
+            self._latency, started_at - requested_at
+        )  # round trips, which a smaller batch would not shorten
         growth_max = 2.0 if count > self.size / 2 else 1.0  # a batch that found few rows says little about a full one
-        factor = min(growth_max, (BATCH_SECONDS + self._latency) / (time.perf_counter() - began))
+        factor = min(growth_max, (BATCH_SECONDS + self._latency) / (time.perf_counter() - started_at))
         self.size = max(ROWS_MIN, min(ROWS_MAX, int(self.size * factor)))
         return count
 
-    def positions(self, table: str, where: sql.Composable) -> Iterator[list[str]]:
+    def iter_positions(self, table: str, where: sql.Composable) -> Iterator[list[str]]:
         """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot."""
         with self.transaction() as connection:
             declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid FROM {} WHERE {}"
@@ -99,45 +101,49 @@ class BatchConnection:
                 rows = fetch(connection, "FETCH %s FROM listed", (self.size,))
             if not rows:
                 return
-            yield [at for (at,) in rows]
+            yield [ctid for (ctid,) in rows]
 
     def _wait_for_replicas(self) -> None:
-        limit, began = self.dataset.replica_lag_seconds, time.monotonic()
+        limit, started_at = self.dataset.replica_lag_seconds, time.monotonic()
         while limit and time.monotonic() >= self._polled_at + LAG_POLL_SECONDS:
-            is_first, self._polled_at = self._polled_at < began, time.monotonic()
+            is_first, self._polled_at = self._polled_at < started_at, time.monotonic()
             with self.transaction() as connection:
-                behind = ", ".join(catalog.lagging_replicas(connection, limit))
-            if not behind:
+                lagging_replicas = ", ".join(catalog.lagging_replicas(connection, limit))
+            if not lagging_replicas:
                 return
-            if time.monotonic() > began + LAG_WAIT_SECONDS:
+            if time.monotonic() > started_at + LAG_WAIT_SECONDS:
                 hint = "The next run continues. For a delayed replica, raise the dataset's `replica_lag_seconds`."
-                raise errors.StoreUnavailable("move rows of", self.dataset.table, f"replicas lag: {behind}", hint)
+                raise errors.StoreUnavailable(
+                    "move rows of", self.dataset.table, f"replicas lag: {lagging_replicas}", hint
+                )
             if is_first:
-                log.warning("waiting for replicas table=%s lag=%s", self.dataset.table, behind)
+                log.warning("waiting for replicas table=%s lag=%s", self.dataset.table, lagging_replicas)
             time.sleep(LAG_POLL_SECONDS)
 
 
-def _signature(connection: Connection, dataset: Dataset) -> str:
-    return catalog.signature(connection, [one.table for one in travelling(dataset)])
+def _schema_signature(connection: Connection, dataset: Dataset) -> str:
+    return catalog.schema_signature(connection, [member.table for member in datasets_in_batch(dataset)])
 
 
 @contextmanager
-def open_batches(stores: Stores, dataset: Dataset, ours: str) -> Iterator[BatchConnection]:
+def open_batches(stores: Stores, dataset: Dataset, sealed_table: str) -> Iterator[BatchConnection]:
     """Give our tables the owner's present columns, and connect.
 
     Raises:
         IncompatibleColumns: a type changed in a way that the rows which have left cannot follow.
     """
     with closing(stores.hot.connect(f"move rows of {dataset.table}")) as connection:
-        with mapped("move rows of", dataset.table), connection:
+        with map_errors("move rows of", dataset.table), connection:
             execute(connection, "SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
-            signature, unknown = _signature(connection, dataset), set()
-            for one in travelling(dataset):
-                layout = record_layout(stores, one)
-                unknown |= {
-                    (one.name, c.name) for c in layout.require_compatible() if c.unknown_until and not c.nullable
+            signature, unknown_columns = _schema_signature(connection, dataset), set()
+            for member in datasets_in_batch(dataset):
+                layout = record_layout(stores, member)
+                unknown_columns |= {
+                    (member.name, c.name) for c in layout.require_compatible() if c.unknown_until and not c.nullable
                 }
-                if not has_followed(connection, partitions.sealed_parent(one.name), wanted(layout.stored)):
-                    follow_columns(stores, one, layout)
-            members = tuple(read_members(connection, dataset, ours, unknown))
+                if not are_columns_synced(
+                    connection, partitions.sealed_parent(member.name), wanted_columns(layout.stored)
+                ):
+                    follow_columns(stores, member, layout)
+            members = tuple(read_members(connection, dataset, sealed_table, unknown_columns))
         yield BatchConnection(connection, dataset, members, signature)

@@ -10,7 +10,7 @@ from functools import partial
 from psycopg2 import sql
 
 from tiering import errors
-from tiering.lifecycle.move_context import MoveContext, retrying
+from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
 from tiering.model import Dataset, State, Transition
 from tiering.model.text import plural
@@ -26,9 +26,9 @@ log = logging.getLogger(__name__)
 REFUSALS_MAX = 100
 """After this many refused rows, a batch that is refused is no longer searched for rows that could return."""
 
-_STAYING = ". Not returned: "
-_briefly = retrying(errors.CommitConflict, attempts=4, pause=0.02)
-_patiently = retrying(errors.CommitConflict, attempts=20, pause=0.05)
+_NOT_RETURNED_PREFIX = ". Not returned: "
+_retry_briefly = retry_policy(errors.CommitConflict, attempts=4, pause=0.02)
+_retry_on_conflict = retry_policy(errors.CommitConflict, attempts=20, pause=0.05)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class _ReturnTally:
     refusals: list[errors.RowsRefused] = field(default_factory=list)
 
 
-def give_back(stores: Stores, dataset: Dataset, table: str) -> ReturnedRows:
+def return_sealed_rows(stores: Stores, dataset: Dataset, table: str) -> ReturnedRows:
     """Move a sealed table's rows back with their children, and drop it. Can be killed and repeated.
 
     A child's rows go to its late table, and follow when their parent rows do. Rows that the owner's table refuses stay
@@ -55,86 +55,92 @@ def give_back(stores: Stores, dataset: Dataset, table: str) -> ReturnedRows:
         CommitConflict: a table or a conflicting row stayed locked.
         IncompatibleColumns: a type has changed in a way that the rows cannot follow.
     """
-    _patiently(_unfence, stores, table)
-    return _patiently(_empty, stores, dataset, table, _ReturnTally())
+    _retry_on_conflict(_unfence_table, stores, table)
+    return _retry_on_conflict(_drain_sealed_table, stores, dataset, table, _ReturnTally())
 
 
-def _unfence(stores: Stores, table: str) -> None:
+def _unfence_table(stores: Stores, table: str) -> None:
     with stores.hot.transaction("return rows of", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        sealed.unfence(connection, table)
+        sealed.allow_writes(connection, table)
 
 
-def _empty(stores: Stores, dataset: Dataset, table: str, tally: _ReturnTally) -> ReturnedRows:
+def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _ReturnTally) -> ReturnedRows:
     with open_batches(stores, dataset, table) as batches:
         with batches.transaction() as connection:
             # If either side can have a key twice, a row with the same key is another row, not a newer version.
             is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
-            yields = is_unique and sealed.add_key(connection, table, dataset.key)
-        for positions in batches.positions(table, sql.SQL("true")):
-            _return_batch(batches, positions, yields, tally)
+            skips_existing = is_unique and sealed.add_primary_key(connection, table, dataset.key)
+        for positions in batches.iter_positions(table, sql.SQL("true")):
+            _return_batch(batches, positions, skips_existing, tally)
         with batches.transaction() as connection:
             if sealed.drop_if_empty(connection, dataset, table):
                 return ReturnedRows(tally.row_count)
-            left = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(table)))
+            remaining_count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(table)))
             if not tally.refusals:
                 raise errors.CommitConflict("return rows of", table, "it was changed meanwhile", "Run it again.")
-            partitions.fence(connection, table)
-    first = tally.refusals[0]
-    text = f"{first.subject} refuses {plural(left, 'row')} of {table}: {first.cause}. {first.hint}"
+            partitions.block_writes(connection, table)
+    refusal = tally.refusals[0]
+    text = f"{refusal.subject} refuses {plural(remaining_count, 'row')} of {table}: {refusal.cause}. {refusal.hint}"
     return ReturnedRows(tally.row_count, text.removesuffix("."))
 
 
-def _return_batch(batches: BatchConnection, positions: list[str], yields: bool, tally: _ReturnTally) -> None:
+def _return_batch(batches: BatchConnection, positions: list[str], skips_existing: bool, tally: _ReturnTally) -> None:
     """Return some rows. If one is refused, bisect them, so that the others return."""
-    rows = transfer.taken_from(batches.members[0].ours, positions)
+    rows = transfer.delete_returning(batches.members[0].ours, positions)
     try:
-        tally.row_count += _briefly(
-            batches.run, partial(transfer.put_back, members=batches.members, rows=rows, yields=yields)
+        tally.row_count += _retry_briefly(
+            batches.run, partial(transfer.move_rows_back, members=batches.members, rows=rows, yields=skips_existing)
         )
     except errors.RowsRefused as exc:
         half = len(positions) // 2
         if not half:
             tally.refusals.append(exc)
         elif len(tally.refusals) < REFUSALS_MAX:
-            _return_batch(batches, positions[:half], yields, tally)
-            _return_batch(batches, positions[half:], yields, tally)
+            _return_batch(batches, positions[:half], skips_existing, tally)
+            _return_batch(batches, positions[half:], skips_existing, tally)
 
 
-def takes_rows(work: MoveContext) -> bool:
+def seal_takes_rows(context: MoveContext) -> bool:
     """Return whether a move's seal takes rows that have to return if it is quarantined."""
-    if not work.dataset.table or work.record.transition not in (Transition.HOT_TO_WARM, Transition.MERGE):
+    if not context.dataset.table or context.record.transition not in (Transition.HOT_TO_WARM, Transition.MERGE):
         return False
-    with work.stores.hot.transaction("inspect", work.dataset.table) as connection:
-        return moves_by_rows(connection, work.dataset)
+    with context.stores.hot.transaction("inspect", context.dataset.table) as connection:
+        return moves_by_rows(connection, context.dataset)
 
 
-def return_quarantined(work: MoveContext) -> MoveRecord:
+def return_quarantined_rows(context: MoveContext) -> MoveRecord:
     """Give back what a leased, quarantined move has sealed. Rows that stay are named in the move's problem."""
-    stores, staying = work.stores, ""
-    if not (table := _sealed_table(work)):
-        return work.record
+    stores, return_problem = context.stores, ""
+    if not (table := _find_sealed_table(context)):
+        return context.record
     try:
         with stores.warm.transaction("return rows of", table) as ledger:
-            stores.ledger.require_lease(ledger, work.record)
-            _unfence(stores, table)
-        staying = _patiently(_empty, stores, work.dataset, table, _ReturnTally()).problem
+            stores.ledger.require_lease(ledger, context.record)
+            _unfence_table(stores, table)
+        return_problem = _retry_on_conflict(_drain_sealed_table, stores, context.dataset, table, _ReturnTally()).problem
     except (errors.CommitConflict, errors.IncompatibleColumns) as exc:
-        staying = f"the rows in {table}, because {exc.cause}"
-    if staying:
-        log.warning("rows not returned move=%s problem=%s", work.record, staying)
-    problem = work.record.problem.partition(_STAYING)[0] + (staying and _STAYING + staying)
-    return work.advance_and_commit(State.QUARANTINED, problem=problem)
+        return_problem = f"the rows in {table}, because {exc.cause}"
+    if return_problem:
+        log.warning("rows not returned move=%s problem=%s", context.record, return_problem)
+    problem = context.record.problem.partition(_NOT_RETURNED_PREFIX)[0] + (
+        return_problem and _NOT_RETURNED_PREFIX + return_problem
+    )
+    return context.advance_and_commit(State.QUARANTINED, problem=problem)
 
 
-def resume_return(work: MoveContext) -> None:
+def resume_return(context: MoveContext) -> None:
     """Continue with the rows that a quarantined move has not yet returned, unless another run is doing that."""
-    if work.record.state is State.QUARANTINED and takes_rows(work) and _sealed_table(work):
-        with suppress(errors.LeaseHeld), work.stores.ledger.lease(work.record.move_id, work.owner) as record:
+    if context.record.state is State.QUARANTINED and seal_takes_rows(context) and _find_sealed_table(context):
+        with suppress(errors.LeaseHeld), context.stores.ledger.lease(context.record.move_id, context.owner) as record:
             if record.state is State.QUARANTINED:
-                return_quarantined(work.at(record))
+                return_quarantined_rows(context.with_record(record))
 
 
-def _sealed_table(work: MoveContext) -> str:
-    table = work.record.source or partitions.hot_partition(work.unit)
-    with work.stores.hot.transaction("find", table, read_only=True) as connection:
-        return table if partitions.parent_of(connection, table) == partitions.sealed_parent(work.dataset.name) else ""
+def _find_sealed_table(context: MoveContext) -> str:
+    table = context.record.source or partitions.hot_partition(context.unit)
+    with context.stores.hot.transaction("find", table, read_only=True) as connection:
+        return (
+            table
+            if partitions.parent_table(connection, table) == partitions.sealed_parent(context.dataset.name)
+            else ""
+        )

@@ -14,7 +14,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.planning.row_survey import may_leave
+from tiering.lifecycle.planning.row_survey import movable_rows_condition
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
 from tiering.lifecycle.schema.table_layout import require_movable
 from tiering.model import State
@@ -29,7 +29,7 @@ PASSES = 3
 
 
 def seal_rows(
-    work: MoveContext, on_fenced: Callable[[MoveContext, Connection, str], None] = lambda *_: None
+    context: MoveContext, on_fenced: Callable[[MoveContext, Connection, str], None] = lambda *_: None
 ) -> MoveRecord:
     """Fill and fence the unit's sealed table. A move that finds no rows ends without a commit.
 
@@ -37,83 +37,93 @@ def seal_rows(
         SchemaMismatch: the table has gained a foreign key, trigger or other obstacle. No further row has moved.
         CommitConflict: the table, or all of the unit's rows, stayed locked.
     """
-    table = _open_table(work)
-    with open_batches(work.stores, work.dataset, table) as batches:
+    table = _open_sealed_table(context)
+    with open_batches(context.stores, context.dataset, table) as batches:
         with batches.transaction() as connection:
-            require_movable(connection, work.dataset)
-        is_complete = _fill(work, batches)
+            require_movable(connection, context.dataset)
+        is_complete = _fill_sealed_table(context, batches)
         with batches.transaction() as connection:
-            if not (is_empty := sealed.drop_if_empty(connection, work.dataset, table)):
-                sealed.add_key(connection, table, work.dataset.key)  # the checkpoint reports why, if it cannot
-                partitions.fence(connection, table)
-                on_fenced(work, connection, table)
+            if not (is_empty := sealed.drop_if_empty(connection, context.dataset, table)):
+                sealed.add_primary_key(
+                    connection, table, context.dataset.key
+                )  # the checkpoint reports why, if it cannot
+                partitions.block_writes(connection, table)
+                on_fenced(context, connection, table)
             size = partitions.size_bytes(connection, table)
     if not is_empty:
-        return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
+        return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
     if not is_complete:
-        cause = f"its rows in {work.dataset.table} are locked by a long transaction, or a trigger keeps them"
-        raise errors.CommitConflict("seal", str(work.unit), cause, "See pg_stat_activity; it will be retried.")
-    with work.commit() as connection:
-        work.advance(connection, State.PLANNED, row_count=0, bytes_before=0)
-        mark_undone(connection, [work.record.move_id], max(1, work.unit.generation - 1))
-        work.audit(connection, "cancel", transition=work.record.transition, reason="no rows were left")
-    return work.stores.ledger.move(work.record.move_id)
+        cause = f"its rows in {context.dataset.table} are locked by a long transaction, or a trigger keeps them"
+        raise errors.CommitConflict("seal", str(context.unit), cause, "See pg_stat_activity; it will be retried.")
+    with context.commit() as connection:
+        context.advance(connection, State.PLANNED, row_count=0, bytes_before=0)
+        mark_undone(connection, [context.record.move_id], max(1, context.unit.generation - 1))
+        context.audit(connection, "cancel", transition=context.record.transition, reason="no rows were left")
+    return context.stores.ledger.read_move(context.record.move_id)
 
 
-def _open_table(work: MoveContext) -> str:
+def _open_sealed_table(context: MoveContext) -> str:
     """Create the sealed table, or reopen that of an earlier attempt. A run that has lost its lease can do neither."""
-    stores, dataset, unit = work.stores, work.dataset, work.unit
+    stores, dataset, unit = context.stores, context.dataset, context.unit
     with (
         stores.warm.transaction("seal", str(unit)) as ledger,
         stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        stores.ledger.require_lease(ledger, work.record)
-        found = partitions.find(connection, dataset, partitions.sealed_parent(dataset.name), unit)
-        if found is None:
+        stores.ledger.require_lease(ledger, context.record)
+        partition = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
+        if partition is None:
             return sealed.create_sealed(connection, dataset, unit)
-        if unit.generation > 1 and found.name != partitions.hot_partition(unit):
-            raise errors.CommitConflict("seal", str(unit), f"{found.name} is not retired yet", "Run it again.")
-        sealed.unfence(connection, found.name)
-        return found.name
+        if unit.generation > 1 and partition.name != partitions.hot_partition(unit):
+            raise errors.CommitConflict("seal", str(unit), f"{partition.name} is not retired yet", "Run it again.")
+        sealed.allow_writes(connection, partition.name)
+        return partition.name
 
 
-def _fill(work: MoveContext, batches: BatchConnection) -> bool:
+def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> bool:
     """Move the unit's rows, and return whether none was left behind."""
-    dataset, first, due = work.dataset, batches.members[0], may_leave(work.dataset, work.unit)
+    dataset, root, movable_rows = (
+        context.dataset,
+        batches.members[0],
+        movable_rows_condition(context.dataset, context.unit),
+    )
     with batches.transaction() as connection:
-        is_heap = catalog.is_heap(connection, first.table)
-        is_by_time = not is_heap or catalog.has_index(connection, first.table, [dataset.time_column])
+        is_heap = catalog.is_heap(connection, root.table)
+        is_by_time = not is_heap or catalog.has_index(connection, root.table, [dataset.time_column])
         is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
     for _ in range(PASSES):
         with batches.transaction() as connection:
             # A row that has been taken may have been written again. The first pass runs faster without the index.
-            has_rows = partitions.has_rows(connection, first.ours)
-            replaces = is_unique and has_rows and sealed.add_key(connection, first.ours, dataset.key)
-        is_whole = is_by_time
-        for chosen in _by_time(work, batches, is_heap) if is_by_time else _by_position(batches, due):
-            is_whole &= _take(batches, sql.SQL("{} AND {}").format(chosen, due), is_heap, replaces)
+            has_rows = partitions.has_rows(connection, root.ours)
+            replaces = is_unique and has_rows and sealed.add_primary_key(connection, root.ours, dataset.key)
+        is_complete = is_by_time
+        for condition in (
+            _time_conditions(context, batches, is_heap) if is_by_time else _position_conditions(batches, movable_rows)
+        ):
+            is_complete &= _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces)
         with batches.transaction() as connection:
-            left = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(identifier(first.table), due)
-            if is_whole or not fetch(connection, left):
+            leftover_query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(identifier(root.table), movable_rows)
+            if is_complete or not fetch(connection, leftover_query):
                 return True
     return False
 
 
-def _by_position(batches: BatchConnection, where: sql.Composable) -> Iterator[sql.Composable]:
-    return map(transfer.at_positions, batches.positions(batches.members[0].table, where))
+def _position_conditions(batches: BatchConnection, where: sql.Composable) -> Iterator[sql.Composable]:
+    return map(transfer.ctid_condition, batches.iter_positions(batches.members[0].table, where))
 
 
-def _by_time(work: MoveContext, batches: BatchConnection, is_heap: bool) -> Iterator[sql.Composable]:
+def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bool) -> Iterator[sql.Composable]:
     """Yield consecutive time ranges of one batch each, so that no batch passes the dead index entries of another."""
-    table, time = batches.members[0].table, sql.Identifier(work.dataset.time_column)
-    begin, end = (times.bound(work.dataset, at) for at in (work.unit.begin, work.unit.end))
+    table, time = batches.members[0].table, sql.Identifier(context.dataset.time_column)
+    begin, end = (times.bound_literal(context.dataset, at) for at in (context.unit.begin, context.unit.end))
     rest, previous = sql.SQL("{} >= {}").format(time, begin), None
-    nth = sql.SQL(
+    nth_time_query = sql.SQL(
         "SELECT at::text FROM (SELECT {0} FROM {1} WHERE {2} AND {0} < {3} ORDER BY 1 OFFSET {4} LIMIT 1) n (at)"
     )
     while True:
         with batches.transaction() as connection:
-            at = fetch_value(connection, nth.format(time, identifier(table), rest, end, sql.Literal(batches.size)))
+            at = fetch_value(
+                connection, nth_time_query.format(time, identifier(table), rest, end, sql.Literal(batches.size))
+            )
         if at is None:
             yield rest
             return
@@ -121,23 +131,23 @@ def _by_time(work: MoveContext, batches: BatchConnection, is_heap: bool) -> Iter
             sql.SQL("{} {} {}").format(time, sql.SQL(sign), sql.Literal(at)) for sign in ("<", "=", ">=", ">")
         )
         if at == previous:  # more rows than a batch holds have this one time
-            yield from _by_position(batches, tied) if is_heap else [tied]
+            yield from _position_conditions(batches, tied) if is_heap else [tied]
         else:
             yield sql.SQL("{} AND {}").format(rest, before)
         rest, previous = after if at == previous else since, at
 
 
-def _take(batches: BatchConnection, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:
+def _move_batch(batches: BatchConnection, where: sql.Composable, is_heap: bool, replaces: bool) -> bool:
     """Move one batch. Return False if it may have left rows that a writer has locked."""
     members = batches.members
 
-    def take_free(connection: Connection) -> int:
-        free = transfer.lock_free_rows(connection, members, where) if is_heap else sql.SQL("false")
-        return transfer.take(connection, members, free, replaces=replaces)
+    def take_unlocked_rows(connection: Connection) -> int:
+        unlocked_rows = transfer.lock_free_rows(connection, members, where) if is_heap else sql.SQL("false")
+        return transfer.move_rows_out(connection, members, unlocked_rows, replaces=replaces)
 
     if len(members) == 1:  # old rows are rarely locked, so first try without a pass that locks them
         with suppress(errors.CommitConflict):
-            batches.run(lambda connection: transfer.take(connection, members, where, replaces=replaces))
+            batches.run(lambda connection: transfer.move_rows_out(connection, members, where, replaces=replaces))
             return True
-    batches.run(take_free)  # raises again if the cause was the table and not a row
+    batches.run(take_unlocked_rows)  # raises again if the cause was the table and not a row
     return False

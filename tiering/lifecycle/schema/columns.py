@@ -16,24 +16,24 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.plan.columns import ColumnLineage, plan_columns, trace_columns
-from tiering.lifecycle.schema.defaults import examine
+from tiering.lifecycle.schema.defaults import resolve_initial_defaults
 from tiering.model import Column, Dataset, Fingerprint, Kind, LakeColumn
-from tiering.stores.arrow.types import fields_in
+from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import (
     WantedColumn,
-    identity_of,
     known_columns,
     put_columns,
+    table_identity,
     tagged_columns,
     without_timeline,
 )
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import lock_name
+from tiering.stores.postgres.connection import take_advisory_lock
 from tiering.stores.postgres.rows.children import hot_columns
 
-HINT = (
+TYPE_CHANGE_HINT = (
     "Change the column back to its old type, or add the new type as a separate column. Then run `tiering release` "
     "for the quarantined units."
 )
@@ -62,7 +62,9 @@ class ColumnLayout:
     def require_compatible(self) -> tuple[Column, ...]:
         """Return the live columns, or raise IncompatibleColumns if the stored data cannot follow a type change."""
         if self.problems:
-            raise errors.IncompatibleColumns("follow columns of", self.dataset, "; ".join(self.problems), HINT)
+            raise errors.IncompatibleColumns(
+                "follow columns of", self.dataset, "; ".join(self.problems), TYPE_CHANGE_HINT
+            )
         return self.live
 
 
@@ -73,72 +75,92 @@ def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
         NotFound: the hot table does not exist.
         SchemaMismatch: the hot table was recreated and lacks columns that the ledger knows.
     """
-    described, source = _describe(stores, dataset)
+    table_columns, source = _describe_hot_table(stores, dataset)
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
-        known = (
+        ledger_entry = (
             known_columns(connection, dataset.name)
-            if partitions.exists(connection, "tiering.lake_column")
+            if partitions.relation_exists(connection, "tiering.lake_column")
             else ("", [])
         )
-    return _layout(dataset.name, described, _trace(stores, dataset, described, source, *known))
+    return _build_layout(
+        dataset.name, table_columns, _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
+    )
 
 
 def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> ColumnLayout:
     """Read a dataset's columns and record changes. Only this function assigns field ids. Raises as `read_layout`."""
-    described, source = _describe(stores, dataset)
+    table_columns, source = _describe_hot_table(stores, dataset)
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
-        known = known_columns(connection, dataset.name)
-    lineage = _trace(stores, dataset, described, source, *known)
-    if known[0] == source and _same(lineage, known[1]):
-        return _layout(dataset.name, described, lineage)
+        ledger_entry = known_columns(connection, dataset.name)
+    lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
+    if ledger_entry[0] == source and _has_same_columns(lineage, ledger_entry[1]):
+        return _build_layout(dataset.name, table_columns, lineage)
     with stores.warm.transaction("record columns of", dataset.name) as connection:
-        lock_name(connection, f"tiering.columns.{dataset.name}")
-        known = known_columns(connection, dataset.name)
-        lineage = _trace(stores, dataset, described, source, *known)
+        take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
+        ledger_entry = known_columns(connection, dataset.name)
+        lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
         put_columns(connection, dataset.name, source, lineage.columns)
-        now = {str(c.field_id): f"{c.name} {c.pg_type}{'' if c.is_live else ' (retired)'}" for c in lineage.columns}
-        audit(connection, actor, "columns", dataset.name, None, {"field_ids": now, "problems": list(lineage.problems)})
-    return _layout(dataset.name, described, lineage)
+        field_ids = {
+            str(c.field_id): f"{c.name} {c.pg_type}{'' if c.is_live else ' (retired)'}" for c in lineage.columns
+        }
+        append_audit(
+            connection,
+            actor,
+            "columns",
+            dataset.name,
+            None,
+            {"field_ids": field_ids, "problems": list(lineage.problems)},
+        )
+    return _build_layout(dataset.name, table_columns, lineage)
 
 
-def _describe(stores: Stores, dataset: Dataset) -> tuple[list[tuple[int, str, str, bool]], str]:
+def _describe_hot_table(stores: Stores, dataset: Dataset) -> tuple[list[tuple[int, str, str, bool]], str]:
     parent = partitions.hot_parent(dataset)
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        described = hot_columns(connection, dataset)
-        if not described:
+        table_columns = hot_columns(connection, dataset)
+        if not table_columns:
             raise errors.NotFound("describe", parent, "no such table", "Create it, then run `tiering install`.")
-        return described, identity_of(connection, parent)
+        return table_columns, table_identity(connection, parent)
 
 
-def _same(lineage: ColumnLineage, known: Sequence[LakeColumn]) -> bool:
-    return {c.field_id: c for c in lineage.columns} == {c.field_id: c for c in known}
+def _has_same_columns(lineage: ColumnLineage, lake_columns: Sequence[LakeColumn]) -> bool:
+    return {c.field_id: c for c in lineage.columns} == {c.field_id: c for c in lake_columns}
 
 
-def _trace(
+def _trace_lineage(
     stores: Stores,
     dataset: Dataset,
-    described: Sequence[tuple[int, str, str, bool]],
+    table_columns: Sequence[tuple[int, str, str, bool]],
     source: str,
     known_source: str,
-    known: Sequence[LakeColumn],
+    lake_columns: Sequence[LakeColumn],
 ) -> ColumnLineage:
-    plain = [(number, name, pg_type) for number, name, pg_type, _ in described]
+    column_types = [(number, name, pg_type) for number, name, pg_type, _ in table_columns]
     field_ids: Mapping[str, int] = {}
-    if not known and stores.lake.exists(dataset.name):
+    if not lake_columns and stores.lake.exists(dataset.name):
         # The dataset predates the ledger's column table, so take the field ids from the lake.
         field_ids = stores.lake.field_ids(dataset.name)
-        known = [LakeColumn(field_ids[name], name, kind, number) for number, name, kind in plain if name in field_ids]
+        lake_columns = [
+            LakeColumn(field_ids[name], name, kind, number) for number, name, kind in column_types if name in field_ids
+        ]
         known_source = source
-    highest = max(field_ids.values(), default=0)
+    highest_id = max(field_ids.values(), default=0)
     is_same_table = without_timeline(known_source) == without_timeline(source)
-    unproven = _unproven(stores, dataset, known) if is_same_table and known_source != source else set()
-    lineage = trace_columns(
-        dataset.name, plain, known, is_same_table=is_same_table, highest_id=highest, unproven=unproven
+    unproven_ids = (
+        _unproven_field_ids(stores, dataset, lake_columns) if is_same_table and known_source != source else set()
     )
-    return replace(lineage, columns=examine(stores, dataset, lineage.columns, known))
+    lineage = trace_columns(
+        dataset.name,
+        column_types,
+        lake_columns,
+        is_same_table=is_same_table,
+        highest_id=highest_id,
+        unproven_ids=unproven_ids,
+    )
+    return replace(lineage, columns=resolve_initial_defaults(stores, dataset, lineage.columns, lake_columns))
 
 
-def _unproven(stores: Stores, dataset: Dataset, known: Sequence[LakeColumn]) -> set[int]:
+def _unproven_field_ids(stores: Stores, dataset: Dataset, lake_columns: Sequence[LakeColumn]) -> set[int]:
     """Return the field ids of the columns that the hot database may never have had on its new timeline.
 
     A ledger in the same database went wherever the table went. Otherwise the sealed parent, which did, is the proof.
@@ -146,13 +168,17 @@ def _unproven(stores: Stores, dataset: Dataset, known: Sequence[LakeColumn]) -> 
     if stores.is_one_database:
         return set()
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        return {c.field_id for c in known} - tagged_columns(connection, partitions.sealed_parent(dataset.name)).keys()
+        return {c.field_id for c in lake_columns} - tagged_columns(
+            connection, partitions.sealed_parent(dataset.name)
+        ).keys()
 
 
-def _layout(dataset: str, described: Sequence[tuple[int, str, str, bool]], lineage: ColumnLineage) -> ColumnLayout:
+def _build_layout(
+    dataset: str, table_columns: Sequence[tuple[int, str, str, bool]], lineage: ColumnLineage
+) -> ColumnLayout:
     ids = {c.name: c.field_id for c in lineage.columns}
-    not_null = {name for _, name, _, is_not_null in described if is_not_null}
-    live = plan_columns([(name, pg_type, flag) for _, name, pg_type, flag in described], ids)
+    not_null = {name for _, name, _, is_not_null in table_columns if is_not_null}
+    live = plan_columns([(name, pg_type, flag) for _, name, pg_type, flag in table_columns], ids)
     stored = plan_columns([(c.name, c.pg_type, c.is_live and c.name in not_null) for c in lineage.columns], ids)
     return ColumnLayout(dataset, _with_history(live, lineage), _with_history(stored, lineage), lineage.problems)
 
@@ -160,30 +186,32 @@ def _layout(dataset: str, described: Sequence[tuple[int, str, str, bool]], linea
 def _with_history(columns: Sequence[Column], lineage: ColumnLineage) -> tuple[Column, ...]:
     live = {c.field_id: c for c in lineage.columns if c.is_live}
     return tuple(
-        replace(c, initial_default=known.initial_default, unknown_until=known.unknown_until)
-        if (known := live.get(c.field_id))
+        replace(c, initial_default=lake_column.initial_default, unknown_until=lake_column.unknown_until)
+        if (lake_column := live.get(c.field_id))
         else c
         for c in columns
     )
 
 
-def wanted(columns: Sequence[Column]) -> list[WantedColumn]:
+def wanted_columns(columns: Sequence[Column]) -> list[WantedColumn]:
     """Describe the stored columns as the target schema of a companion table."""
     return [WantedColumn(c.field_id, c.name, c.pg_type, c.nullable, c.initial_default) for c in columns]
 
 
-def wanted_compressed(columns: Sequence[Column], types: Mapping[str, str]) -> list[WantedColumn]:
-    """Like `wanted`, for a table of compressed units. Decompression supplies the defaults there."""
+def wanted_compressed_columns(columns: Sequence[Column], types: Mapping[str, str]) -> list[WantedColumn]:
+    """Like `wanted_columns`, for a table of compressed units. Decompression supplies the defaults there."""
     return [WantedColumn(c.field_id, c.name, types[c.name], is_nullable=False) for c in columns]
 
 
 def warm_columns(connection: Connection, dataset: str) -> tuple[Column, ...]:
     """Return the columns that the warm table has now, with the initial defaults that decompression needs."""
     parent = partitions.warm_parent(dataset)
-    tagged = tagged_columns(connection, parent)
-    defaults = {tagged.get(c.field_id): c.initial_default for c in known_columns(connection, dataset)[1] if c.is_live}
-    described = plan_columns(partitions.described_columns(connection, parent))
-    return tuple(replace(c, initial_default=defaults.get(c.name)) for c in described)
+    names_by_id = tagged_columns(connection, parent)
+    defaults = {
+        names_by_id.get(c.field_id): c.initial_default for c in known_columns(connection, dataset)[1] if c.is_live
+    }
+    table_columns = plan_columns(partitions.described_columns(connection, parent))
+    return tuple(replace(c, initial_default=defaults.get(c.name)) for c in table_columns)
 
 
 def initial_defaults(columns: Sequence[Column]) -> dict[str, str | None]:
@@ -191,20 +219,22 @@ def initial_defaults(columns: Sequence[Column]) -> dict[str, str | None]:
     return {c.name: c.initial_default for c in columns if not c.unknown_until}
 
 
-def aligner(
+def column_aligner(
     connection: Connection, parent: str, columns: Sequence[Column]
 ) -> Callable[[sql.Composable], sql.Composable]:
     """Return a function that projects a relation of a companion table onto the given columns.
 
     After the hot table changes, a companion keeps the old names and types until the next run, so match by field id.
     """
-    tagged = tagged_columns(connection, parent)
+    names_by_id = tagged_columns(connection, parent)
     types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, parent)}
-    if not tagged or all(types.get(c.name) == c.pg_type and tagged.get(c.field_id) == c.name for c in columns):
+    if not names_by_id or all(
+        types.get(c.name) == c.pg_type and names_by_id.get(c.field_id) == c.name for c in columns
+    ):
         return lambda relation: relation
-    listed = sql.SQL(", ").join(
+    select_list = sql.SQL(", ").join(
         sql.SQL("{}::{} AS {}").format(
-            sql.Identifier(tagged[c.field_id]) if c.field_id in tagged else sql.Literal(c.initial_default),
+            sql.Identifier(names_by_id[c.field_id]) if c.field_id in names_by_id else sql.Literal(c.initial_default),
             sql.SQL(c.pg_type),
             sql.Identifier(c.name),
         )
@@ -213,7 +243,7 @@ def aligner(
 
     def align(relation: sql.Composable) -> sql.Composable:
         source = sql.SQL("{} AS r").format(relation) if isinstance(relation, sql.Identifier) else relation
-        return sql.SQL("(SELECT {} FROM {}) AS aligned").format(listed, source)
+        return sql.SQL("(SELECT {} FROM {}) AS aligned").format(select_list, source)
 
     return align
 
@@ -226,12 +256,12 @@ def recorded_fingerprint(
     Omits columns that are no longer known, and `real` columns widened to `double precision`, whose hashes differ.
     Rewinds the file.
     """
-    fields = fields_in(file)
-    current = {
+    fields = read_file_fields(file)
+    by_file_name = {
         fields[c.field_id].name: c
         for c in columns
         if c.field_id in fields and not (c.kind is Kind.FLOAT8 and fields[c.field_id].type == pa.float32())
     }
-    kept = [(current[p.name], p) for p in recorded.columns if p.name in current]
-    prints = tuple(replace(p, name=c.name) for c, p in kept)
-    return replace(recorded, columns=prints), tuple(c for c, _ in kept)
+    pairs = [(by_file_name[p.name], p) for p in recorded.columns if p.name in by_file_name]
+    fingerprints = tuple(replace(p, name=c.name) for c, p in pairs)
+    return replace(recorded, columns=fingerprints), tuple(c for c, _ in pairs)

@@ -6,15 +6,15 @@ import logging
 from collections.abc import Sequence
 
 from tiering import errors
-from tiering.lifecycle.schema.hot_table import describe_missing
+from tiering.lifecycle.schema.hot_table import missing_tables_remedy
 from tiering.model import Dataset, Form, Policies, Tier
 from tiering.model.text import plural
 from tiering.schemas import read_schema
-from tiering.stores.mongo.errors import no_url
+from tiering.stores.mongo.errors import missing_url_error
 from tiering.stores.opening import Stores
 from tiering.stores.owner.plan import FILES
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, lock_name
+from tiering.stores.postgres.connection import execute, take_advisory_lock
 
 log = logging.getLogger(__name__)
 
@@ -27,14 +27,22 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
         SettingsError: there are datasets of documents, and no MongoDB server.
         NotFound: a hot table is missing; the hint has the statement to start from.
     """
-    scripted = {one.name for one in stores.policies.datasets if read_schema(stores.policies, one)}
-    if not stores.hot_documents.is_named and (names := [one.name for one in datasets if one.form is Form.DOCUMENTS]):
-        raise no_url(", ".join(names))
-    own = [one for one in datasets if one.form is Form.TABLE and one.name not in scripted]
+    scripted_names = {dataset.name for dataset in stores.policies.datasets if read_schema(stores.policies, dataset)}
+    if not stores.hot_documents.is_configured and (
+        names := [dataset.name for dataset in datasets if dataset.form is Form.DOCUMENTS]
+    ):
+        raise missing_url_error(", ".join(names))
+    unscripted_tables = [
+        dataset for dataset in datasets if dataset.form is Form.TABLE and dataset.name not in scripted_names
+    ]
     with stores.hot.transaction("inspect", "hot tables", read_only=True) as connection:
-        if missing := [one for one in own if not partitions.exists(connection, partitions.hot_parent(one))]:
-            subject = ", ".join(partitions.hot_parent(one) for one in missing)
-            raise errors.NotFound("install", subject, "no such table", describe_missing(connection, missing))
+        if missing := [
+            dataset
+            for dataset in unscripted_tables
+            if not partitions.relation_exists(connection, partitions.hot_parent(dataset))
+        ]:
+            subject = ", ".join(partitions.hot_parent(dataset) for dataset in missing)
+            raise errors.NotFound("install", subject, "no such table", missing_tables_remedy(connection, missing))
 
 
 def require_own_stores(stores: Stores) -> None:
@@ -53,23 +61,29 @@ def create_hot_tables(stores: Stores) -> None:
     Raises:
         SchemaMismatch: a script does not create its table.
     """
-    scripts = [(one, read_schema(stores.policies, one)) for one in stores.policies.datasets]
-    subject = ", ".join(dict.fromkeys(one.schema for one, _ in scripts if one.schema)) or "application tables"
+    scripts = [(dataset, read_schema(stores.policies, dataset)) for dataset in stores.policies.datasets]
+    subject = (
+        ", ".join(dict.fromkeys(dataset.schema for dataset, _ in scripts if dataset.schema)) or "application tables"
+    )
     with stores.hot.transaction("install", subject) as connection:
-        lock_name(connection, "tiering.install")
+        take_advisory_lock(connection, "tiering.install")
         for dataset, script in scripts:
             table = partitions.hot_parent(dataset)
-            if not script or partitions.exists(connection, table):
+            if not script or partitions.relation_exists(connection, table):
                 continue
             execute(connection, script)
-            if not partitions.exists(connection, table):
+            if not partitions.relation_exists(connection, table):
                 hint = f"Write the table's name with its schema: CREATE TABLE {table} …"
                 raise errors.SchemaMismatch("install", dataset.schema, f"it does not create {table}", hint)
 
 
 def locked_datasets(policies: Policies) -> list[str]:
     """List the datasets that need Object Lock on the lake's bucket."""
-    return [one.name for one in policies.datasets if one.lock and one.is_tiered and one.form is not Form.FILES]
+    return [
+        dataset.name
+        for dataset in policies.datasets
+        if dataset.lock and dataset.is_tiered and dataset.form is not Form.FILES
+    ]
 
 
 def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
@@ -80,7 +94,7 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
 
     A bucket that the ledger has units in is lost, not new. An empty one in its place would hide that.
     """
-    locked = locked_datasets(stores.policies)
+    locked_names = locked_datasets(stores.policies)
     for bucket, is_lake in ((stores.objects, True), (stores.files, False)):
         try:
             exists, is_versioned, _ = bucket.describe_bucket()
@@ -88,10 +102,10 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
                 text = plural(count, "unit")
                 log.warning("bucket %s is missing, but has %s in the ledger: restore it", bucket.bucket, text)
             elif not exists or not (is_lake or is_versioned):
-                bucket.ensure_bucket(versioned=True, lockable=is_lake and bool(locked))
-            elif is_lake and locked and not enables_lock and not bucket.is_lockable():
+                bucket.ensure_bucket(versioned=True, lockable=is_lake and bool(locked_names))
+            elif is_lake and locked_names and not enables_lock and not bucket.is_lockable():
                 text = "bucket %s has no Object Lock, which %s needs: run `tiering install --enable-object-lock`"
-                log.warning(text, bucket.bucket, ", ".join(locked))
+                log.warning(text, bucket.bucket, ", ".join(locked_names))
         except errors.TieringError as exc:  # the hot and warm tiers work without it
             log.warning("bucket %s was not checked or created: %s", bucket.bucket, exc)
             if isinstance(exc, errors.TransientError):
@@ -101,6 +115,6 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
 
 
 def _count_units(stores: Stores, in_lake: bool) -> int:
-    datasets = [one for one in stores.policies.datasets if (one.form is Form.FILES) != in_lake]
-    records = (record for one in datasets for record in stores.ledger.units(one.name, fingerprints=False))
+    datasets = [dataset for dataset in stores.policies.datasets if (dataset.form is Form.FILES) != in_lake]
+    records = (record for dataset in datasets for record in stores.ledger.units(dataset.name, fingerprints=False))
     return sum(record.tier is Tier.COLD or not in_lake for record in records)

@@ -15,10 +15,10 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Column, Dataset, LakeColumn
-from tiering.stores.arrow.buffers import texts
+from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.arrow.types import arrow_schema
-from tiering.stores.ledger.columns import moved_without
+from tiering.stores.ledger.columns import moved_without_column_until
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres.added_columns import initial_values
@@ -27,31 +27,35 @@ from tiering.stores.postgres.connection import typed_literal
 UNKNOWN_REMEDY = "To correct them, INSERT those rows into the hot table again, with a value for each column."
 
 
-def examine(
-    stores: Stores, dataset: Dataset, columns: Sequence[LakeColumn], known: Sequence[LakeColumn]
+def resolve_initial_defaults(
+    stores: Stores, dataset: Dataset, columns: Sequence[LakeColumn], known_columns: Sequence[LakeColumn]
 ) -> tuple[LakeColumn, ...]:
     """Complete the columns whose initial default is not yet recorded: new ones, and those of a ledger before version 3.
 
     The latter have been NULL in the warm tables since they were added, so even a known value heals only some rows.
     """
-    pending = [column for column in columns if column.is_live and not column.is_examined]
-    if not pending:
+    pending_columns = [column for column in columns if column.is_live and not column.is_examined]
+    if not pending_columns:
         return tuple(columns)
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-        values = initial_values(connection, dataset, [column.attnum for column in pending])
-    recorded, examined = {column.field_id for column in known}, {}
+        values = initial_values(connection, dataset, [column.attnum for column in pending_columns])
+    known_ids, resolved_columns = {column.field_id for column in known_columns}, {}
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
-        for column in pending:
-            value, is_new = values.get(column.attnum), column.field_id not in recorded
+        for column in pending_columns:
+            value, is_new = values.get(column.attnum), column.field_id not in known_ids
             is_lost = column.attnum not in values or (value is not None and not is_new)
             until = (
-                moved_without(connection, dataset.name, column.field_id, is_new=is_new) if is_lost and known else None
+                moved_without_column_until(connection, dataset.name, column.field_id, is_new=is_new)
+                if is_lost and known_columns
+                else None
             )
-            examined[column.field_id] = replace(column, initial_default=value, unknown_until=until, is_examined=True)
-    return tuple(examined.get(column.field_id, column) for column in columns)
+            resolved_columns[column.field_id] = replace(
+                column, initial_default=value, unknown_until=until, is_examined=True
+            )
+    return tuple(resolved_columns.get(column.field_id, column) for column in columns)
 
 
-def describe_unknown(dataset: str, column: Column) -> str:
+def describe_unknown_default(dataset: str, column: Column) -> str:
     """Describe a column that has an `unknown_until`, for a warning."""
     return (
         f"column {column.name} of {dataset} may be NULL in rows before {column.unknown_until:%Y-%m-%d %H:%M}Z, "
@@ -64,13 +68,16 @@ def default_row(stores: Stores, columns: Sequence[Column]) -> pa.Table:
     schema = arrow_schema(columns)
     if all(column.initial_default is None for column in columns):
         return pa.Table.from_arrays([pa.nulls(1, field.type) for field in schema], schema=schema)
-    given = [column for column in columns if column.initial_default is not None]
-    listed = sql.SQL(", ").join(
-        sql.SQL("{} AS {}").format(typed_literal(c.initial_default, c.pg_type), sql.Identifier(c.name)) for c in given
+    default_columns = [column for column in columns if column.initial_default is not None]
+    select_list = sql.SQL(", ").join(
+        sql.SQL("{} AS {}").format(typed_literal(c.initial_default, c.pg_type), sql.Identifier(c.name))
+        for c in default_columns
     )
     with closing(stores.warm.connect("read defaults")) as connection:
-        relation = sql.SQL("(SELECT {}) AS defaults").format(listed)
-        row = pa.Table.from_batches(pgcopy.read_batches(connection, relation, given, subject="column defaults"))
+        relation = sql.SQL("(SELECT {}) AS defaults").format(select_list)
+        row = pa.Table.from_batches(
+            pgcopy.read_batches(connection, relation, default_columns, subject="column defaults")
+        )
     arrays = [row[f.name].cast(f.type) if f.name in row.column_names else pa.nulls(1, f.type) for f in schema]
     return pa.Table.from_arrays(arrays, schema=schema)
 
@@ -84,9 +91,9 @@ def with_defaults(batches: Iterable[pa.RecordBatch], row: pa.Table) -> Iterator[
     """Give each batch the columns of a `default_row` that it lacks."""
     for batch in batches:
         arrays = {name: batch.column(name) for name in batch.schema.names}
-        if special := {name: text for name, text in exact_defaults(row).items() if name not in arrays}:
+        if exact_values := {name: text for name, text in exact_defaults(row).items() if name not in arrays}:
             cells = arrays[EXACT_COLUMN].to_pylist()
-            arrays[EXACT_COLUMN] = texts([exact_json(json.loads(cell or "{}") | special) for cell in cells])
-        first = pa.repeat(0, batch.num_rows)
-        filled = [arrays[n] if n in arrays else row[n].chunk(0).take(first) for n in row.column_names]
-        yield pa.RecordBatch.from_arrays(filled, names=row.column_names)
+            arrays[EXACT_COLUMN] = string_array([exact_json(json.loads(cell or "{}") | exact_values) for cell in cells])
+        zero_indices = pa.repeat(0, batch.num_rows)
+        filled_arrays = [arrays[n] if n in arrays else row[n].chunk(0).take(zero_indices) for n in row.column_names]
+        yield pa.RecordBatch.from_arrays(filled_arrays, names=row.column_names)

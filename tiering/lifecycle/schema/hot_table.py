@@ -19,7 +19,7 @@ from tiering.schemas import is_shipped_table
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import fetch_value, identifier
 
-_NUMBERS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
+_NUMBER_KINDS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
 
 
 def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
@@ -30,23 +30,23 @@ def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
 
-def describe_missing(connection: Connection, datasets: Sequence[Dataset]) -> str:
+def missing_tables_remedy(connection: Connection, datasets: Sequence[Dataset]) -> str:
     """Return the remedy for hot tables that do not exist, with statements that have the columns the policy names."""
     if all(dataset.schema or is_shipped_table(dataset) for dataset in datasets):
         return "Run `tiering install`, which creates it."
-    if named := [dataset.table for dataset in datasets if dataset.table and not dataset.schema]:
-        alike = """SELECT min(schemaname || '.' || tablename) FROM pg_tables
+    if tables := [dataset.table for dataset in datasets if dataset.table and not dataset.schema]:
+        similar_query = """SELECT min(schemaname || '.' || tablename) FROM pg_tables
                    WHERE lower(tablename) = lower(split_part(%s, '.', 2))"""
-        found = fetch_value(connection, alike, (named[0],))
-        return f"Correct `table` in the policy file; letter case counts.{f' Did you mean {found}?' if found else ''}"
-    statements = " ".join(_sketch(connection, dataset) for dataset in datasets)
+        suggestion = fetch_value(connection, similar_query, (tables[0],))
+        return f"Correct `table` in the policy file; letter case counts.{f' Did you mean {suggestion}?' if suggestion else ''}"
+    statements = " ".join(_sketch_create_table(connection, dataset) for dataset in datasets)
     return (
         f"Start from `CREATE SCHEMA IF NOT EXISTS hot; {statements}` with your own columns and types. Run that "
         "yourself, or save it in a file that the dataset names with `schema:`. Then run `tiering install`."
     )
 
 
-def _sketch(connection: Connection, dataset: Dataset) -> str:
+def _sketch_create_table(connection: Connection, dataset: Dataset) -> str:
     names = dict.fromkeys(filter(None, (*dataset.key, *dataset.sort, *dataset.fingerprint, dataset.subject)))
     quoted = {name: fetch_value(connection, "SELECT quote_ident(%s)", (name,)) for name in (*names, dataset.name)}
     columns = [f"{quoted[name]} {'timestamptz' if name == dataset.time_column else 'text'}" for name in names]
@@ -63,35 +63,41 @@ def find_problems(connection: Connection, dataset: Dataset, columns: Sequence[Co
         cause = f"the policy names columns that the table lacks: {', '.join(sorted(missing))}"
         yield cause, "Correct the dataset's entry in the policy file, or add the columns."
         return
-    if is_epoch(dataset) and not dataset.parent and kinds[dataset.time_column] in _NUMBERS:
-        yield from _wrong_epoch(connection, dataset)
+    if is_epoch(dataset) and not dataset.parent and kinds[dataset.time_column] in _NUMBER_KINDS:
+        yield from _epoch_problems(connection, dataset)
     time_column = next(column for column in columns if column.name == dataset.time_column)
     yield from table_layout_of(connection, dataset).find_problems(connection, _time_problems(dataset, time_column))
 
 
-def _wrong_epoch(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
+def _epoch_problems(connection: Connection, dataset: Dataset) -> Iterator[tuple[str, str]]:
     """Refuse a `time_format` by which typical values are in 1970 or the far future, while another format fits them."""
     median = sql.SQL("SELECT percentile_disc(0.5) WITHIN GROUP (ORDER BY {0}) FROM (SELECT {0} FROM {1} LIMIT 1000) t")
     value = fetch_value(connection, median.format(sql.Identifier(dataset.time_column), identifier(dataset.hot_table)))
-    for other, micros in MICROS_PER.items():
-        if value and other is not dataset.time_format and 3e14 <= value * micros < 9e15:  # the years 1979 to 2255
+    for time_format, micros in MICROS_PER.items():
+        if value and time_format is not dataset.time_format and 3e14 <= value * micros < 9e15:  # the years 1979 to 2255
             cause = f"values of {dataset.time_column} such as {value} are not {dataset.time_format}"
-            yield cause, f"Write time_format: {other}."
+            yield cause, f"Write time_format: {time_format}."
 
 
 def _time_problems(dataset: Dataset, column: Column) -> Iterator[tuple[str, str]]:
-    found = f"{column.name} has the type {column.pg_type}"
-    if column.kind in _NUMBERS:
+    type_text = f"{column.name} has the type {column.pg_type}"
+    if column.kind in _NUMBER_KINDS:
         if not is_epoch(dataset):
-            yield f"{found}, and its unit is unknown", "Write time_format: epoch_seconds, epoch_millis or epoch_micros."
+            yield (
+                f"{type_text}, and its unit is unknown",
+                "Write time_format: epoch_seconds, epoch_millis or epoch_micros.",
+            )
     elif column.kind not in (Kind.TIMESTAMPTZ, Kind.TIMESTAMP, Kind.DATE):
-        yield found, "Choose a time_column of type timestamptz, timestamp, date, integer, bigint or double precision."
+        yield (
+            type_text,
+            "Choose a time_column of type timestamptz, timestamp, date, integer, bigint or double precision.",
+        )
     elif is_epoch(dataset):
-        yield f"{found}, but the policy has time_format: {dataset.time_format}", "Remove time_format."
+        yield f"{type_text}, but the policy has time_format: {dataset.time_format}", "Remove time_format."
     elif column.kind is Kind.TIMESTAMPTZ and dataset.time_zone:
-        yield f"{found}, whose values need no time_zone", "Remove time_zone."
+        yield f"{type_text}, whose values need no time_zone", "Remove time_zone."
     elif column.kind is Kind.TIMESTAMP and not dataset.time_zone:
         cause = f"{column.name} is not a timestamp with time zone, so the age of its rows would be ambiguous"
         yield cause, "Declare the zone of its values in the policy, for example `time_zone: UTC`."
     elif column.kind is Kind.DATE and dataset.unit.hours:
-        yield f"{found}, which cannot be divided into units of {dataset.unit}", "Write unit: 1d or longer."
+        yield f"{type_text}, which cannot be divided into units of {dataset.unit}", "Write unit: 1d or longer."

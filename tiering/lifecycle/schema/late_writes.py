@@ -10,42 +10,44 @@ from collections.abc import Sequence
 
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.ledger.takeover import block_moves
-from tiering.stores.ledger.units import units
+from tiering.stores.ledger.units import read_units
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, lock_name
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
 
 
 def install_guard(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
     """Create or update a dataset's triggers. Call it once the sealed and warm tables have the hot table's columns."""
-    moved = _moved(stores, dataset)
+    moved_ranges = _read_moved_ranges(stores, dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        lock_name(connection, "tiering.install")
+        take_advisory_lock(connection, "tiering.install")
         late_guard.install(connection, dataset, columns, has_warm=stores.is_one_database)
-        late_guard.add_units(connection, dataset, moved)
+        late_guard.add_units(connection, dataset, moved_ranges)
 
 
-def follow_ledger(stores: Stores, dataset: Dataset, *, has_unseen_rows: bool) -> None:
+def guard_ledger_units(stores: Stores, dataset: Dataset, *, has_unseen_rows: bool) -> None:
     """Guard the units of a reconciled ledger. They may have rows that the restored hot database has never seen."""
-    moved = _moved(stores, dataset)
+    moved_ranges = _read_moved_ranges(stores, dataset)
     with stores.hot.transaction("reconcile", dataset.name) as connection:
-        if partitions.exists(connection, "tiering.late_unit"):
-            late_guard.add_units(connection, dataset, moved)
+        if partitions.relation_exists(connection, "tiering.late_unit"):
+            late_guard.add_units(connection, dataset, moved_ranges)
             if has_unseen_rows:
-                late_guard.forget_unused(connection, dataset)
+                late_guard.forget_unused_columns(connection, dataset)
 
 
-def unguard_emptied(stores: Stores, dataset: Dataset, unit: Unit) -> None:
+def unguard_emptied_unit(stores: Stores, dataset: Dataset, unit: Unit) -> None:
     """Tell the triggers that a unit which has left the ledger has no older rows, unless it is moving again."""
     with stores.warm.transaction("unguard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if block_moves(connection, unit, "unguard") or units(connection, unit.dataset, unit.begin, fingerprints=False):
+        if block_moves(connection, unit, "unguard") or read_units(
+            connection, unit.dataset, unit.begin, fingerprints=False
+        ):
             return
         with stores.hot.transaction("unguard", unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot:
-            if not partitions.find(hot, dataset, partitions.sealed_parent(unit.dataset), unit):
+            if not partitions.find_partition(hot, dataset, partitions.sealed_parent(unit.dataset), unit):
                 late_guard.remove_unit(hot, unit)
 
 
-def _moved(stores: Stores, dataset: Dataset) -> list[late_guard.Bounds]:
+def _read_moved_ranges(stores: Stores, dataset: Dataset) -> list[late_guard.Bounds]:
     with stores.hot.transaction("survey", dataset.name) as connection:
-        sealed = partitions.partitions(connection, dataset, partitions.sealed_parent(dataset.name))
-    return stores.ledger.bounds(dataset.name) + [(p.begin, p.end) for p in sealed if p.begin and p.end]
+        sealed = partitions.list_partitions(connection, dataset, partitions.sealed_parent(dataset.name))
+    return stores.ledger.unit_bounds(dataset.name) + [(p.begin, p.end) for p in sealed if p.begin and p.end]

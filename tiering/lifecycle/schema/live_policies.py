@@ -15,7 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Dataset
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, names
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
 from tiering.stores.postgres.row_security import RowSecurity, RowSecurityPolicy
 from tiering.stores.postgres.rows.children import hot_relation
 
@@ -41,7 +41,7 @@ class ViewFunctions:
             execute_format(self.connection, "CREATE OR REPLACE FUNCTION {} {}", name, definition)
             execute_format(self.connection, "GRANT EXECUTE ON FUNCTION {} TO PUBLIC", name)
 
-    def drop_others(self) -> None:
+    def drop_outdated(self) -> None:
         """Drop the functions of the view's earlier definitions."""
         listing = "SELECT 'live.' || proname FROM pg_proc WHERE pronamespace = 'live'::regnamespace AND proname ~ %s"
         for (name,) in fetch(self.connection, listing, (f"^{self.dataset.name}_rls_[0-9a-f]{{8}}$",)):
@@ -49,59 +49,63 @@ class ViewFunctions:
                 execute(self.connection, sql.SQL("DROP FUNCTION {}").format(identifier(name)))
 
 
-def listed_types(columns: Sequence[Column]) -> sql.Composed:
+def column_definitions(columns: Sequence[Column]) -> sql.Composed:
     """Return the column list of a function's RETURNS TABLE."""
     return sql.SQL(", ").join(sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns)
 
 
-def hot_rows(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+def hot_rows_query(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
     """Return the SELECT of the hot table. It may call a function, which the planner inlines.
 
     The function runs as the reader, which is necessary if policies limit the view's owner. And it has no dependencies,
     whereas a view of the owner's table would make their DROP COLUMN and ALTER COLUMN … TYPE fail.
     """
-    listed = names([column.name for column in columns])
-    select = sql.SQL("SELECT {} FROM {}").format(listed, hot_relation(helpers.connection, helpers.dataset))
+    select_list = column_list([column.name for column in columns])
+    select = sql.SQL("SELECT {} FROM {}").format(select_list, hot_relation(helpers.connection, helpers.dataset))
     if not security.binds_owner and not helpers.dataset.table:
         return select
     body = sql.Literal(select.as_string(helpers.connection))
     definition = sql.SQL("() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE AS {}")
-    return sql.SQL("SELECT * FROM {}()").format(helpers.add(definition.format(listed_types(columns), body)))
+    return sql.SQL("SELECT * FROM {}()").format(helpers.add(definition.format(column_definitions(columns), body)))
 
 
-def visible(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+def visibility_condition(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
     """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
     table = sql.SQL("{}::regclass").format(sql.Literal(partitions.regclass(partitions.hot_parent(helpers.dataset))))
     is_current = sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
     if not security.is_enabled:
         return is_current
-    permissive = [_passes(helpers, p, columns) for p in security.policies if p.is_permissive]
-    restrictive = [_passes(helpers, p, columns) for p in security.policies if not p.is_permissive]
-    allowed = sql.SQL("({})").format(sql.SQL(" OR ").join(permissive or [sql.SQL("false")]))
+    permissive = [_policy_condition(helpers, p, columns) for p in security.policies if p.is_permissive]
+    restrictive = [_policy_condition(helpers, p, columns) for p in security.policies if not p.is_permissive]
+    any_permissive = sql.SQL("({})").format(sql.SQL(" OR ").join(permissive or [sql.SQL("false")]))
     return sql.SQL("{} AND CASE WHEN (SELECT row_security_active({})) THEN {} ELSE true END").format(
-        is_current, table, sql.SQL(" AND ").join([allowed, *restrictive])
+        is_current, table, sql.SQL(" AND ").join([any_permissive, *restrictive])
     )
 
 
-def _passes(helpers: ViewFunctions, policy: RowSecurityPolicy, columns: Sequence[Column]) -> sql.Composable:
+def _policy_condition(helpers: ViewFunctions, policy: RowSecurityPolicy, columns: Sequence[Column]) -> sql.Composable:
     condition: sql.Composable = sql.SQL(f"({policy.condition})")  # written by the server itself
     if policy.reads_tables:
-        used = [c for c in columns if policy.columns is None or c.name in policy.columns]
-        types = sql.SQL(", ").join(sql.SQL(c.pg_type) for c in used)
-        row = sql.SQL(", ").join(sql.SQL(f"${n} AS {{}}").format(sql.Identifier(c.name)) for n, c in enumerate(used, 1))
+        used_columns = [c for c in columns if policy.columns is None or c.name in policy.columns]
+        types = sql.SQL(", ").join(sql.SQL(c.pg_type) for c in used_columns)
+        row = sql.SQL(", ").join(
+            sql.SQL(f"${n} AS {{}}").format(sql.Identifier(c.name)) for n, c in enumerate(used_columns, 1)
+        )
         definition = sql.SQL("({}) RETURNS boolean STABLE PARALLEL RESTRICTED RETURN (SELECT {} FROM (SELECT {}) {})")
         name = helpers.add(
             definition.format(types, condition, row, sql.Identifier(helpers.dataset.hot_table.partition(".")[2]))
         )
-        condition = sql.SQL("{}({})").format(name, sql.SQL(", ").join(sql.Identifier(c.name) for c in used))
+        condition = sql.SQL("{}({})").format(name, sql.SQL(", ").join(sql.Identifier(c.name) for c in used_columns))
     if not policy.roles:
         return condition
-    applies = sql.SQL(" OR ").join(sql.SQL("pg_has_role({}, 'USAGE')").format(sql.Literal(r)) for r in policy.roles)
+    role_condition = sql.SQL(" OR ").join(
+        sql.SQL("pg_has_role({}, 'USAGE')").format(sql.Literal(r)) for r in policy.roles
+    )
     otherwise = sql.Literal(not policy.is_permissive)
-    return sql.SQL("CASE WHEN (SELECT {}) THEN {} ELSE {} END").format(applies, condition, otherwise)
+    return sql.SQL("CASE WHEN (SELECT {}) THEN {} ELSE {} END").format(role_condition, condition, otherwise)
 
 
-def unlimited_only(dataset: str, security: RowSecurity) -> sql.Composable:
+def bypass_only_condition(dataset: str, security: RowSecurity) -> sql.Composable:
     """Return the condition for a separate warm database: an error for the roles that policies would limit."""
     if not security.is_enabled:
         return sql.SQL("true")

@@ -19,15 +19,21 @@ from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown
-from tiering.lifecycle.schema.live_policies import ViewFunctions, hot_rows, listed_types, unlimited_only, visible
+from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
+from tiering.lifecycle.schema.live_policies import (
+    ViewFunctions,
+    bypass_only_condition,
+    column_definitions,
+    hot_rows_query,
+    visibility_condition,
+)
 from tiering.model import ColdRows, Column, Dataset
 from tiering.model.table_time import between_parameters
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch_value, identifier
 from tiering.stores.postgres.row_security import RowSecurity, read_row_security
-from tiering.stores.postgres.times import bound
+from tiering.stores.postgres.times import bound_literal
 from tiering.stores.postgres.views import create_marker, drop_marker, marker_table, replace_view
 from tiering.stores.warm.native import select_all
 
@@ -54,10 +60,10 @@ def create_view(
         log.warning("view not updated dataset=%s problems=%s", dataset.name, "; ".join(layout.problems))
         return
     _create_functions(connection)
-    name, view = f"live.{dataset.name}", _define(stores, connection, dataset, layout.live, in_warm)
+    name, view = f"live.{dataset.name}", _define_view(stores, connection, dataset, layout.live, in_warm)
     is_guarded = dataset.cold_rows is ColdRows.ERROR
     # Replacing the view waits for all its readers, so do it only if the definition has changed.
-    if partitions.comment_of(connection, name) != view.comment:
+    if partitions.read_comment(connection, name) != view.comment:
         if is_guarded:
             create_marker(connection, dataset, _time_type(dataset, layout.live), by_range=stores.is_one_database)
         # Checking a body applies row-level security, which our sessions turn into an error.
@@ -66,22 +72,22 @@ def create_view(
         replace_view(connection, name, view.rows, is_barrier=view.is_barrier)
         _replace_function(connection, f"{name}_within", view.rows_within, layout.live)
         execute_format(connection, "COMMENT ON VIEW {} IS {}", name, sql.Literal(view.comment))
-        view.helpers.drop_others()
+        view.helpers.drop_outdated()
         if not (is_guarded and stores.is_one_database):
             drop_marker(connection, dataset.name)
     if is_guarded and stores.is_one_database:
         execute(connection, "SELECT tiering.mark_cold_ranges(%s)", (dataset.name,))
 
 
-def is_current(
+def is_view_current(
     stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, *, in_warm: bool
 ) -> bool:
     """Return whether `create_view` would leave the view as it is. Read-only."""
-    comment = partitions.comment_of(connection, f"live.{dataset.name}")
-    return comment == _define(stores, connection, dataset, layout.live, in_warm).comment
+    comment = partitions.read_comment(connection, f"live.{dataset.name}")
+    return comment == _define_view(stores, connection, dataset, layout.live, in_warm).comment
 
 
-def omission(dataset: Dataset, *, is_one_database: bool) -> str:
+def describe_omitted_rows(dataset: Dataset, *, is_one_database: bool) -> str:
     """Say which rows a dataset's view leaves out."""
     rows = "cold rows that are not rehydrated" if is_one_database else "the rows of the other database and cold rows"
     if dataset.cold_rows is ColdRows.OMIT:
@@ -89,43 +95,48 @@ def omission(dataset: Dataset, *, is_one_database: bool) -> str:
     return f"leaves out {rows}, so {'a query that reaches them' if is_one_database else 'every query'} fails"
 
 
-def _define(
+def _define_view(
     stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], in_warm: bool
 ) -> _ViewDefinition:
     has_hot, helpers = stores.is_one_database or not in_warm, ViewFunctions(connection, dataset)
     security = _row_security(stores, connection if has_hot else None, dataset)
-    condition = visible(helpers, security, columns) if has_hot else unlimited_only(dataset.name, security)
-    listed = sql.SQL(", ").join(_with_warning(dataset, column) for column in columns)
+    condition = (
+        visibility_condition(helpers, security, columns) if has_hot else bypass_only_condition(dataset.name, security)
+    )
+    select_list = sql.SQL(", ").join(_select_with_warning(dataset, column) for column in columns)
 
-    def rows(within: bool) -> sql.Composed:
+    def build_select(within: bool) -> sql.Composed:
         parts: list[sql.Composable] = []
-        over: list[sql.Composable] = []
+        newer_tables: list[sql.Composable] = []
         if has_hot:
             late, sealed = partitions.late_partition(connection, dataset), partitions.sealed_parent(dataset.name)
-            parts.append(hot_rows(helpers, security, columns))
-            over.append(sql.SQL("({})").format(parts[0]) if dataset.table else identifier(late))
+            parts.append(hot_rows_query(helpers, security, columns))
+            newer_tables.append(sql.SQL("({})").format(parts[0]) if dataset.table else identifier(late))
             for table in (late, sealed) if dataset.parent else (sealed,):
-                parts.append(_without(select_all(table, columns), over, dataset))
-                over.append(identifier(table))
+                parts.append(_exclude_shadowed_rows(select_all(table, columns), newer_tables, dataset))
+                newer_tables.append(identifier(table))
         if in_warm:
-            parts += [_without(p, over, dataset) for p in stores.warm_tables.every_row(dataset, columns, within=within)]
+            parts += [
+                _exclude_shadowed_rows(p, newer_tables, dataset)
+                for p in stores.warm_tables.all_rows_selects(dataset, columns, within=within)
+            ]
         if dataset.cold_rows is ColdRows.ERROR:
             # Last, so that readers lock it last, as moves do. With two databases no row may come before the error.
-            place = len(parts) if stores.is_one_database else 0
-            parts.insert(place, _marker_rows(dataset, columns, stores.is_one_database, within))
-        united = sql.SQL(" UNION ALL ").join(parts)
+            position = len(parts) if stores.is_one_database else 0
+            parts.insert(position, _marker_rows(dataset, columns, stores.is_one_database, within))
+        union = sql.SQL(" UNION ALL ").join(parts)
         return sql.SQL("SELECT {} FROM ({}) {} WHERE {}").format(
-            listed, united, sql.Identifier(dataset.hot_table.partition(".")[2]), condition
+            select_list, union, sql.Identifier(dataset.hot_table.partition(".")[2]), condition
         )
 
-    whole, within = rows(False), rows(True)
-    digest = hashlib.sha256((whole + within).as_string(connection).encode()).hexdigest()[:16]
+    all_rows, within = build_select(False), build_select(True)
+    digest = hashlib.sha256((all_rows + within).as_string(connection).encode()).hexdigest()[:16]
     tiers = "hot and warm" if stores.is_one_database else "warm" if in_warm else "hot"
     comment = (
-        f"The {tiers} rows of {dataset.name}. It {omission(dataset, is_one_database=stores.is_one_database)}. "
+        f"The {tiers} rows of {dataset.name}. It {describe_omitted_rows(dataset, is_one_database=stores.is_one_database)}. "
         f"`tiering query` reads every tier. Definition {digest}."
     )
-    return _ViewDefinition(whole, within, helpers, security.is_enabled, comment)
+    return _ViewDefinition(all_rows, within, helpers, security.is_enabled, comment)
 
 
 def _row_security(stores: Stores, hot: Connection | None, dataset: Dataset) -> RowSecurity:
@@ -135,20 +146,25 @@ def _row_security(stores: Stores, hot: Connection | None, dataset: Dataset) -> R
         return read_row_security(connection, dataset)
 
 
-def _without(select: sql.Composable, over: Sequence[sql.Composable], dataset: Dataset) -> sql.Composable:
-    if not over:
+def _exclude_shadowed_rows(
+    select: sql.Composable, newer_tables: Sequence[sql.Composable], dataset: Dataset
+) -> sql.Composable:
+    if not newer_tables:
         return select
-    same = sql.SQL(" AND ").join(sql.SQL("o.{0} = w.{0}").format(sql.Identifier(name)) for name in dataset.key)
-    tests = [sql.SQL("NOT EXISTS (SELECT 1 FROM {} o WHERE {})").format(table, same) for table in over]
+    same_key = sql.SQL(" AND ").join(sql.SQL("o.{0} = w.{0}").format(sql.Identifier(name)) for name in dataset.key)
+    tests = [sql.SQL("NOT EXISTS (SELECT 1 FROM {} o WHERE {})").format(table, same_key) for table in newer_tables]
     return sql.SQL("SELECT * FROM ({}) w WHERE {}").format(select, sql.SQL(" AND ").join(tests))
 
 
-def _with_warning(dataset: Dataset, column: Column) -> sql.Composable:
+def _select_with_warning(dataset: Dataset, column: Column) -> sql.Composable:
     """Select a column. If its older values are unknown, the first NULL among them evaluates a subquery that warns."""
     name = sql.Identifier(column.name)
     if column.unknown_until is None:
         return name
-    until, texts = bound(dataset, column.unknown_until), (describe_unknown(dataset.name, column), UNKNOWN_REMEDY)
+    until, texts = (
+        bound_literal(dataset, column.unknown_until),
+        (describe_unknown_default(dataset.name, column), UNKNOWN_REMEDY),
+    )
     select = "CASE WHEN {0} IS NULL AND {1} < {2} AND (SELECT live.warn({3}, {4})) THEN {0} ELSE {0} END AS {0}"
     return sql.SQL(select).format(name, sql.Identifier(dataset.time_column), until, *map(sql.Literal, texts))
 
@@ -166,16 +182,16 @@ def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: b
         hint = f"Read {dataset.hot_table} for the hot rows (`tiering rehydrate` does not help here),"
     hint += " or use `tiering query`. SET tiering.cold_rows = omit accepts an incomplete answer."
     # Not a plain NULL, from which the planner would conclude that a filter on the column excludes the table.
-    opaque = sql.SQL("CASE half WHEN 0 THEN NULL::{0} ELSE NULL::{0} END AS {1}")
-    listed = sql.SQL(", ").join(
+    opaque_null = sql.SQL("CASE half WHEN 0 THEN NULL::{0} ELSE NULL::{0} END AS {1}")
+    select_list = sql.SQL(", ").join(
         sql.SQL("at AS {}").format(sql.Identifier(c.name))
         if c.name == dataset.time_column and is_one_database
-        else opaque.format(sql.SQL(c.pg_type), sql.Identifier(c.name))
+        else opaque_null.format(sql.SQL(c.pg_type), sql.Identifier(c.name))
         for c in columns
     )
     select = sql.SQL("SELECT {} FROM {} TABLESAMPLE SYSTEM (live.refuse_omission({}, {}))")
     rows = select.format(
-        listed,
+        select_list,
         identifier(marker_table(dataset.name, by_range=is_one_database)),
         sql.Literal(message),
         sql.Literal(hint),
@@ -204,4 +220,4 @@ def _replace_function(connection: Connection, name: str, rows: sql.Composable, c
     parameters = sql.SQL("{}(timestamptz, timestamptz)").format(identifier(name))
     execute_format(connection, "DROP FUNCTION IF EXISTS {}", parameters)
     create = sql.SQL("CREATE FUNCTION {} RETURNS TABLE ({}) LANGUAGE sql STABLE ROWS 100000 AS {}")
-    execute(connection, create.format(parameters, listed_types(columns), sql.Literal(rows.as_string(connection))))
+    execute(connection, create.format(parameters, column_definitions(columns), sql.Literal(rows.as_string(connection))))

@@ -18,7 +18,13 @@ from tiering.model import Column, Dataset, Reason
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import owner_partitions, partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch_value, identifier, lock_name
+from tiering.stores.postgres.connection import (
+    LOCK_TIMEOUT_MS,
+    execute_format,
+    fetch_value,
+    identifier,
+    take_advisory_lock,
+)
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.obstacles import TableObstacle, find_obstacles
@@ -55,7 +61,7 @@ class TableLayout:
     def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
         """Yield why the table cannot be tiered, including `time_problems`, with the most basic problem first."""
         parent, late = partitions.hot_parent(self.dataset), partitions.late_partition(connection, self.dataset)
-        yield from _references(connection, self.dataset)
+        yield from _foreign_key_problems(connection, self.dataset)
         if partitions.partition_column(connection, parent) != self.dataset.time_column:
             cause = f"{parent} is not partitioned by range of {self.dataset.time_column}"
             yield cause, "Create it with PARTITION BY RANGE on the dataset's time column."
@@ -70,7 +76,7 @@ class TableLayout:
 
     def find_unmovable(self, connection: Connection) -> Iterator[TableProblem]:
         """Yield each job that removes rows beside us, and each partition that can never move."""
-        yield from owner_partitions.rival_jobs(connection, self.dataset.hot_table)
+        yield from owner_partitions.conflicting_jobs(connection, self.dataset.hot_table)
         yield from owner_partitions.stuck_partitions(connection, self.dataset.hot_table).values()
         yield from _unbounded_partitions(connection, self.dataset)
 
@@ -110,12 +116,12 @@ class TableLayout:
 
     def reconcile_late_guard(self, stores: Stores, *, has_unseen_rows: bool) -> None:
         """Tell those triggers about the units of a reconciled ledger."""
-        late_writes.follow_ledger(stores, self.dataset, has_unseen_rows=has_unseen_rows)
+        late_writes.guard_ledger_units(stores, self.dataset, has_unseen_rows=has_unseen_rows)
 
     def block_seals(self, connection: Connection) -> None:
         """Keep rows from leaving the hot table, or its late partition, until the transaction ends."""
         parents = [self.dataset.hot_table, partitions.sealed_parent(self.dataset.name)]
-        for table in partitions.existing(connection, parents):
+        for table in partitions.existing_relations(connection, parents):
             execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table)
 
     def lock_for_detach(self, connection: Connection, parent: str) -> None:
@@ -131,7 +137,7 @@ class ManagedPartitions(TableLayout):
         """Create the late partition and the sealed parent."""
         parent = partitions.hot_parent(self.dataset)
         late, sealed = partitions.late_partition(connection, self.dataset), partitions.sealed_parent(self.dataset.name)
-        if not partitions.exists(connection, late):
+        if not partitions.relation_exists(connection, late):
             lock_exclusively(connection, parent)
             execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, parent)
         create = """CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING GENERATED EXCLUDING IDENTITY)
@@ -147,9 +153,9 @@ class OwnerPartitions(TableLayout):
         """Give the table a default partition if it has none. Writes to ranges that have left need one."""
         dataset = self.dataset
         with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            lock_name(connection, "tiering.install")
-            if not partitions.exists(connection, late := partitions.late_partition(connection, dataset)):
-                lock_briefly(connection, dataset.table, *owner_partitions.referenced(connection, dataset.table))
+            take_advisory_lock(connection, "tiering.install")
+            if not partitions.relation_exists(connection, late := partitions.late_partition(connection, dataset)):
+                lock_briefly(connection, dataset.table, *owner_partitions.referenced_tables(connection, dataset.table))
                 execute_format(connection, "CREATE TABLE {} PARTITION OF {} DEFAULT", late, dataset.table)
                 owner_partitions.copy_owner(connection, late, dataset.table)
 
@@ -166,7 +172,7 @@ class OrdinaryRows(TableLayout):
 
     def find_unmovable(self, connection: Connection) -> Iterator[TableProblem]:
         """Yield each job that removes rows beside us."""
-        yield from owner_partitions.rival_jobs(connection, self.dataset.hot_table)
+        yield from owner_partitions.conflicting_jobs(connection, self.dataset.hot_table)
 
     def find_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
         """List the obstacles of batches, which every move uses."""
@@ -175,7 +181,7 @@ class OrdinaryRows(TableLayout):
     def find_batch_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
         """Also report a missing table, and a policy that needs triggers."""
         dataset = self.dataset
-        if not partitions.exists(connection, dataset.table):
+        if not partitions.relation_exists(connection, dataset.table):
             remedy = f"Correct the dataset {dataset.name} in the policy file."
             yield TableObstacle(f"there is no table {dataset.table}", remedy)
             return
@@ -206,7 +212,7 @@ class OrdinaryRows(TableLayout):
     def block_seals(self, connection: Connection) -> None:
         """Also block the batches, each of which locks the sealed parent as a writer."""
         super().block_seals(connection)
-        if partitions.exists(connection, sealed := partitions.sealed_parent(self.dataset.name)):
+        if partitions.relation_exists(connection, sealed := partitions.sealed_parent(self.dataset.name)):
             execute_format(connection, "LOCK TABLE ONLY {} IN SHARE MODE", sealed)
 
     def lock_for_detach(self, connection: Connection, parent: str) -> None:
@@ -230,11 +236,11 @@ def require_movable(connection: Connection, dataset: Dataset) -> None:
 
 def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:
     """Reject foreign keys that reference the hot table: a move would cascade to their rows or be blocked by them."""
-    for cause, remedy in _references(connection, dataset):
+    for cause, remedy in _foreign_key_problems(connection, dataset):
         raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
 
 
-def _references(connection: Connection, dataset: Dataset) -> Iterator[TableProblem]:
+def _foreign_key_problems(connection: Connection, dataset: Dataset) -> Iterator[TableProblem]:
     parent = partitions.hot_parent(dataset)
     if references := partitions.references_to(connection, parent):
         cause = f"foreign keys refer to {parent}, whose rows will move to other tiers: {', '.join(references)}"
@@ -243,7 +249,7 @@ def _references(connection: Connection, dataset: Dataset) -> Iterator[TableProbl
 
 def _unbounded_partitions(connection: Connection, dataset: Dataset) -> Iterator[TableProblem]:
     parent = partitions.hot_parent(dataset)
-    for part in partitions.partitions(connection, dataset, parent):
+    for part in partitions.list_partitions(connection, dataset, parent):
         if part.begin is None or part.is_bounded:
             continue
         is_large = part.row_estimate > COUNTED_MAX

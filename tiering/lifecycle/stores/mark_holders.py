@@ -16,7 +16,7 @@ from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, WARM_MON
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.connection import Postgres, execute, fetch_value, lock_name
+from tiering.stores.postgres.connection import Postgres, execute, fetch_value, take_advisory_lock
 
 if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
@@ -44,8 +44,8 @@ class HeldMarks:
 class MarkHolder(Protocol):
     """A store that holds marks."""
 
-    def read(self, first: int) -> HeldMarks:
-        """Read the marks. Those numbered below `first` may be omitted if there is a later one."""
+    def read(self, first_number: int) -> HeldMarks:
+        """Read the marks. Those numbered below `first_number` may be omitted if there is a later one."""
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
         """Store a mark, unless there is a later one.
@@ -61,16 +61,16 @@ class LakeHolder:
 
     objects: S3Objects
 
-    def read(self, first: int) -> HeldMarks:
+    def read(self, first_number: int) -> HeldMarks:
         """Read the marks from their keys, without horizons and ids."""
-        after = f"{PREFIX}{first:020d}" if first else ""
+        after = f"{PREFIX}{first_number:020d}" if first_number else ""
         keys = [match for stat in self.objects.list(PREFIX, after=after) if (match := _KEY.fullmatch(stat.key))]
         marks = tuple(Mark(int(key[1]), key[2]) for key in keys if key[1] != "declared")
-        if first and not marks:
+        if first_number and not marks:
             return self.read(0)
         return HeldMarks(marks, tuple(key[2] for key in keys if key[1] == "declared"))
 
-    def complete(self, mark: Mark) -> Mark:
+    def read_full_mark(self, mark: Mark) -> Mark:
         """Return a listed mark with its horizons and ids, if they can be read."""
         return Mark.from_json(self._get(self.key(mark))) or mark
 
@@ -82,10 +82,10 @@ class LakeHolder:
         """Add a declaration's object."""
         self._put(f"{PREFIX}declared-{token}.json", {"reason": reason})
 
-    def reason(self, token: str) -> str:
+    def read_reason(self, token: str) -> str:
         """Read the reason of a declaration."""
-        stored = self._get(f"{PREFIX}declared-{token}.json")
-        return str(stored.get("reason", "")) if isinstance(stored, dict) else "no reason could be read"
+        document = self._get(f"{PREFIX}declared-{token}.json")
+        return str(document.get("reason", "")) if isinstance(document, dict) else "no reason could be read"
 
     @staticmethod
     def key(mark: Mark) -> str:
@@ -111,10 +111,10 @@ class MongoHolder:
     tier: str
     seconds: float | None
 
-    def read(self, first: int) -> HeldMarks:
+    def read(self, first_number: int) -> HeldMarks:
         """Read the document."""
-        with self.documents.using(COLLECTION, "read the high-water mark of", self.seconds) as collection:
-            return _held(collection.find_one({"_id": self.tier}))
+        with self.documents.open_collection(COLLECTION, "read the high-water mark of", self.seconds) as collection:
+            return _parse_held_marks(collection.find_one({"_id": self.tier}))
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
         """Replace the document."""
@@ -123,7 +123,7 @@ class MongoHolder:
         where: dict[str, Any] = {"_id": self.tier}
         if confirmed is not None:
             where["number"] = {"$gte": confirmed, "$lt": mark.number}
-        with self.documents.using(COLLECTION, "write the high-water mark of", self.seconds) as collection:
+        with self.documents.open_collection(COLLECTION, "write the high-water mark of", self.seconds) as collection:
             with suppress(DuplicateKeyError):  # a concurrent writer created it
                 collection.replace_one(where, mark.to_json(), upsert=not confirmed)
                 return
@@ -136,18 +136,18 @@ class PostgresHolder:
 
     database: Postgres
 
-    def read(self, first: int) -> HeldMarks:
+    def read(self, first_number: int) -> HeldMarks:
         """Read the row. A database from before marks existed has no table for it."""
         with self.database.transaction("read the high-water mark of", self.database.name) as connection:
             if fetch_value(connection, "SELECT to_regclass('tiering.hot_mark')") is None:
                 return HeldMarks()
-            return _held(fetch_value(connection, "SELECT mark FROM tiering.hot_mark"))
+            return _parse_held_marks(fetch_value(connection, "SELECT mark FROM tiering.hot_mark"))
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
         """Replace the row. Creates its table in a database from before marks existed, such as a restored one."""
         with self.database.transaction("write the high-water mark of", self.database.name) as connection:
             if fetch_value(connection, "SELECT to_regclass('tiering.hot_mark')") is None:
-                lock_name(connection, "tiering.install")
+                take_advisory_lock(connection, "tiering.install")
                 execute(connection, tiering.sql.read("schemas"))
             execute(
                 connection,
@@ -159,20 +159,20 @@ class PostgresHolder:
             )
 
 
-def _held(stored: Any) -> HeldMarks:
-    mark = Mark.from_json(stored)
+def _parse_held_marks(document: Any) -> HeldMarks:
+    mark = Mark.from_json(document)
     return HeldMarks((mark,) if mark else ())
 
 
-def holders(stores: Stores, needs: frozenset[str]) -> dict[str, MarkHolder]:
+def open_mark_holders(stores: Stores, needs: frozenset[str]) -> dict[str, MarkHolder]:
     """Return the configured stores by name. Those that are not in `needs` get a short timeout."""
     objects = stores.objects if LAKE in needs else stores.objects.with_timeout(WAIT_SECONDS)
-    found: dict[str, MarkHolder] = {LAKE: LakeHolder(objects)}
+    holders: dict[str, MarkHolder] = {LAKE: LakeHolder(objects)}
     if not stores.is_one_database:
-        found[HOT_POSTGRES] = PostgresHolder(stores.hot)
+        holders[HOT_POSTGRES] = PostgresHolder(stores.hot)
     hot, warm = stores.hot_documents, stores.warm_documents
-    if hot.is_named:
-        found[HOT_MONGO] = MongoHolder(hot, "hot", None if HOT_MONGO in needs else WAIT_SECONDS)
-    if warm.is_named and warm.url.get_secret_value() != hot.url.get_secret_value():
-        found[WARM_MONGO] = MongoHolder(warm, "warm", None if WARM_MONGO in needs else WAIT_SECONDS)
-    return found
+    if hot.is_configured:
+        holders[HOT_MONGO] = MongoHolder(hot, "hot", None if HOT_MONGO in needs else WAIT_SECONDS)
+    if warm.is_configured and warm.url.get_secret_value() != hot.url.get_secret_value():
+        holders[WARM_MONGO] = MongoHolder(warm, "warm", None if WARM_MONGO in needs else WAIT_SECONDS)
+    return holders

@@ -18,9 +18,9 @@ from tiering.lifecycle.plan.marks import (
     MarkState,
     horizons_to_json,
 )
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, mapped
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, map_errors
 
-STATE = """
+STATE_QUERY = """
     WITH last AS (SELECT coalesce(max(number), 0) AS settled FROM tiering.mark WHERE is_settlement)
     SELECT jsonb_build_object(
         'settled', settled, 'is_standby', pg_is_in_recovery(),
@@ -36,11 +36,11 @@ _HORIZONS = """
 _SEQUENCE = "pg_get_serial_sequence('tiering.' || name, name || '_id')::regclass"
 
 
-def _rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
+def _fetch_rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple[Any, ...]]:
     """Run a query. A ledger that is not installed yet, or is from before marks existed, has no rows."""
     with ledger.transaction("read", "the ledger's high-water marks") as connection:
         try:
-            with mapped("read", "the ledger's high-water marks"):
+            with map_errors("read", "the ledger's high-water marks"):
                 return fetch(connection, statement, arguments or None)
         except errors.NotFound:
             connection.rollback()
@@ -49,33 +49,33 @@ def _rows(ledger: Postgres, statement: str, *arguments: Any) -> list[tuple[Any, 
 
 def read_state(ledger: Postgres) -> MarkState:
     """Read the state in one snapshot."""
-    rows = _rows(ledger, STATE)
+    rows = _fetch_rows(ledger, STATE_QUERY)
     return MarkState.from_json(rows[0][0]) if rows else MarkState()
 
 
-def is_unused(ledger: Postgres) -> bool:
+def is_ledger_unused(ledger: Postgres) -> bool:
     """Return whether the ledger has never recorded a dataset, a move or a mark."""
     statement = """SELECT FROM tiering.dataset_definition UNION ALL SELECT FROM tiering.lake_column
                    UNION ALL SELECT FROM tiering.move UNION ALL SELECT FROM tiering.mark LIMIT 1"""
-    return not _rows(ledger, statement)
+    return not _fetch_rows(ledger, statement)
 
 
 def known_tokens(ledger: Postgres, marks: Collection[Mark]) -> set[str]:
     """Return the tokens of those marks that the ledger has."""
     statement = "SELECT token FROM tiering.mark WHERE number = ANY(%s)"
-    return {token for (token,) in _rows(ledger, statement, [mark.number for mark in marks])} if marks else set()
+    return {token for (token,) in _fetch_rows(ledger, statement, [mark.number for mark in marks])} if marks else set()
 
 
 def read_horizons(ledger: Postgres, datasets: Iterable[str]) -> Horizons:
     """Read the horizons of the ledger's own history."""
-    return dict(_rows(ledger, _HORIZONS, list(datasets)))
+    return dict(_fetch_rows(ledger, _HORIZONS, list(datasets)))
 
 
 def lake_location(ledger: Postgres) -> str:
     """Return the location of any lake object that the ledger refers to, or an empty string."""
     statement = """SELECT location FROM tiering.trash WHERE store = 'lake' AND reclaimed_at IS NULL
                    UNION ALL SELECT location FROM tiering.unit WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1"""
-    rows = _rows(ledger, statement)
+    rows = _fetch_rows(ledger, statement)
     return str(rows[0][0]) if rows else ""
 
 
@@ -83,7 +83,7 @@ def chain_links(ledger: Postgres, positions: Iterable[int]) -> dict[int, tuple[s
     """Return the hash and the time of those links of the audit chain that exist."""
     statement = """SELECT position, encode(hash, 'hex'), at FROM tiering.audit_chain
                    LEFT JOIN tiering.audit USING (audit_id) WHERE position = ANY(%s)"""
-    return {position: (digest, at) for position, digest, at in _rows(ledger, statement, list(positions))}
+    return {position: (digest, at) for position, digest, at in _fetch_rows(ledger, statement, list(positions))}
 
 
 def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
@@ -91,12 +91,12 @@ def add_mark(ledger: Postgres, token: str, datasets: Iterable[str]) -> Mark:
     with ledger.transaction("add", "a high-water mark") as connection:
         number = fetch_value(connection, "INSERT INTO tiering.mark (token) VALUES (%s) RETURNING number", (token,))
         horizons = fetch(connection, _HORIZONS, (list(datasets),))
-        last = f"SELECT name, coalesce(pg_sequence_last_value({_SEQUENCE}), 0) FROM unnest(%s::text[]) AS name"
+        ids_query = f"SELECT name, coalesce(pg_sequence_last_value({_SEQUENCE}), 0) FROM unnest(%s::text[]) AS name"
         rows = fetch(connection, "SELECT dataset, sum(row_count)::bigint FROM tiering.unit GROUP BY dataset")
-        return Mark(number, token, dict(horizons), dict(fetch(connection, last, (list(SEQUENCES),))), dict(rows))
+        return Mark(number, token, dict(horizons), dict(fetch(connection, ids_query, (list(SEQUENCES),))), dict(rows))
 
 
-def confirm(connection: Connection, stores: Iterable[str], number: int) -> None:
+def confirm_mark(connection: Connection, stores: Iterable[str], number: int) -> None:
     """Record that stores have received a mark. The rows are locked in name order, which rules out deadlocks."""
     execute(
         connection,
@@ -106,16 +106,16 @@ def confirm(connection: Connection, stores: Iterable[str], number: int) -> None:
     )
 
 
-def record(ledger: Postgres, found: Iterable[Divergence], settled: int) -> None:
+def record_divergences(ledger: Postgres, divergences: Iterable[Divergence], settled: int) -> None:
     """Record divergences until the next reconciliation. They do not count if one ended after `settled` was read."""
     with ledger.transaction("record", "a divergence") as connection:
-        for one in found:
-            horizons = None if one.horizons is None else json.dumps(horizons_to_json(one.horizons))
+        for divergence in divergences:
+            horizons = None if divergence.horizons is None else json.dumps(horizons_to_json(divergence.horizons))
             execute(
                 connection,
                 """INSERT INTO tiering.divergence (since, store, kind, token, text, horizons)
                    VALUES (%s, %s, %s, %s, %s, %s) ON CONFLICT DO NOTHING""",
-                (settled, one.store, one.kind, one.token, one.text, horizons),
+                (settled, divergence.store, divergence.kind, divergence.token, divergence.text, horizons),
             )
 
 
@@ -129,7 +129,7 @@ def skip_numbers(ledger: Postgres, number: int, ids: Mapping[str, int]) -> None:
     raise_to = """SELECT setval(sequence, last) FROM ({}) AS wanted (sequence, last)
                   WHERE last > coalesce(pg_sequence_last_value(sequence), 0)"""
     with ledger.transaction("skip", "used ids") as connection:
-        of_marks = "SELECT pg_get_serial_sequence('tiering.mark', 'number')::regclass, %s::bigint"
-        execute(connection, raise_to.format(of_marks), (number,))
-        of_ids = f"SELECT {_SEQUENCE}, id FROM unnest(%s::text[], %s::bigint[]) AS used (name, id)"
-        execute(connection, raise_to.format(of_ids), (list(ids), list(ids.values())))
+        marks_query = "SELECT pg_get_serial_sequence('tiering.mark', 'number')::regclass, %s::bigint"
+        execute(connection, raise_to.format(marks_query), (number,))
+        ids_query = f"SELECT {_SEQUENCE}, id FROM unnest(%s::text[], %s::bigint[]) AS used (name, id)"
+        execute(connection, raise_to.format(ids_query), (list(ids), list(ids.values())))

@@ -58,16 +58,16 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
         marks.warn_if_diverged(stores)
     else:
         marks.require_reconciled(stores, "sweep", needs=[LAKE])
-        holds.reapply(stores, actor)
-        erased.synchronize(stores)
+        holds.reapply_holds(stores, actor)
+        erased.synchronize_records(stores)
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
         run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)
-    swept: list[SweepResult] = []
+    results: list[SweepResult] = []
     problems: list[TieringError] = []
 
-    def attempt(job: Job) -> None:
+    def try_job(job: Job) -> None:
         try:
-            swept.extend(job())
+            results.extend(job())
         except (NotOwner, NotReconciled):
             raise
         except TieringError as exc:  # a missing file, or a table blocked by a reader or view, must not stop the rest
@@ -75,13 +75,13 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
 
     for dataset in stores.policies.datasets:
         if dataset.is_tiered:
-            attempt(partial(_sweep_dataset, run, dataset, attempt))
+            try_job(partial(_sweep_dataset, run, dataset, try_job))
         if dataset.is_tiered and dataset.form is Form.TABLE:  # also before its first move
-            attempt(partial(leftovers.sweep_empty, stores, dataset, now, dry_run))
-    attempt(partial(leftovers.sweep_stage, stores, dry_run))
-    attempt(partial(leftovers.sweep_reads, stores, now, dry_run))
-    attempt(partial(leftovers.sweep_sessions, stores, now, dry_run))
-    attempt(partial(_sweep_read_copies, run))
+            try_job(partial(leftovers.sweep_empty_partitions, stores, dataset, now, dry_run))
+    try_job(partial(leftovers.sweep_stage_tables, stores, dry_run))
+    try_job(partial(leftovers.sweep_read_logs, stores, now, dry_run))
+    try_job(partial(leftovers.sweep_sessions, stores, now, dry_run))
+    try_job(partial(_sweep_read_copies, run))
     if not dry_run:
         with stores.warm.transaction("close", "moves") as connection:
             close_moves(connection)
@@ -90,29 +90,31 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
         with suppress(TransientError, ObjectLocked):
             stores.objects.delete(marks.outdated_keys(stores))
     if problems:  # the caller gets no list, so what matters in it is logged
-        for one in (one for one in swept if one.is_kept):
-            log.warning("%s %s", one.location, one.reason)
+        for result in (result for result in results if result.is_kept):
+            log.warning("%s %s", result.location, result.reason)
         for problem in problems[1:]:
             log.warning("%s", problem)
         raise problems[0]
-    return swept
+    return results
 
 
-def _sweep_dataset(run: SweepRun, dataset: Dataset, attempt: Callable[[Job], None]) -> list[SweepResult]:
-    """Destroy a dataset's due trash and lake leftovers, each through `attempt`. Return what is kept."""
+def _sweep_dataset(run: SweepRun, dataset: Dataset, try_job: Callable[[Job], None]) -> list[SweepResult]:
+    """Destroy a dataset's due trash and lake leftovers, each through `try_job`. Return what is kept."""
     require_definition(run.stores, dataset)
     check_successors = _SUCCESSOR_CHECKS[dataset.form]
-    due, kept = trash.choose(run, dataset, check_successors)
-    if due:
-        run.before_destroying(marks.stores_of(run.stores, dataset))
-    for job in trash.jobs(run, dataset, due):
-        attempt(job)
-    is_known = bool(due) or run.stores.ledger.knows(dataset.name)
+    due_items, kept_results = trash.choose_due_trash(run, dataset, check_successors)
+    if due_items:
+        run.guard_destruction(marks.stores_of(run.stores, dataset))
+    for job in trash.destruction_jobs(run, dataset, due_items):
+        try_job(job)
+    is_known = bool(due_items) or run.stores.ledger.has_moves(dataset.name)
     if is_known and dataset.form is not Form.FILES:
-        attempt(partial(sweep_lake, run, dataset, [item for item in due if item.store == "lake"], check_successors))
-    return kept
+        try_job(
+            partial(sweep_lake, run, dataset, [item for item in due_items if item.store == "lake"], check_successors)
+        )
+    return kept_results
 
 
 def _sweep_read_copies(run: SweepRun) -> list[SweepResult]:
-    copies = rehydrate.expire(run.stores, run.now, run.actor, dry_run=run.dry_run)
+    copies = rehydrate.expire_read_copies(run.stores, run.now, run.actor, dry_run=run.dry_run)
     return [SweepResult("warm", copy.location, copy.size_bytes, "read copy expired") for copy in copies]

@@ -12,12 +12,12 @@ from tiering.errors import CorruptCopy, PermanentError, TransientError
 from tiering.lifecycle.sweep.run import SweepResult
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import time_of
-from tiering.policy.spans import joined, overlaps, subtract
+from tiering.policy.spans import merge_ranges, overlaps_any, subtract_span
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, fetch
-from tiering.stores.postgres.empty_partitions import drop_empty, list_empty, note_empty
+from tiering.stores.postgres.empty_partitions import drop_empty, list_empty, mark_empty
 from tiering.stores.redis import reads, sessions
 
 log = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
     """Yield the database, name and size of each stage table that no open move uses."""
     for database in {stores.warm, stores.hot}:
         with database.transaction("list", "stage tables") as connection:
-            staged = fetch(
+            tables = fetch(
                 connection,
                 """SELECT n.nspname || '.' || c.relname, pg_total_relation_size(c.oid) FROM pg_class c
                    JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -41,81 +41,84 @@ def unused_stage_tables(stores: Stores) -> Iterator[tuple[Postgres, str, int]]:
         # Moves of all datasets: one that is temporarily removed from the policy file still has its open moves.
         moves = stores.ledger.moves(None, OPEN_STATES)
         in_use = {partitions.stage_table(move.unit, kind) for move in moves for kind in STAGE_KINDS}
-        yield from ((database, name, size) for name, size in sorted(staged) if name not in in_use)
+        yield from ((database, name, size) for name, size in sorted(tables) if name not in in_use)
 
 
-def sweep_stage(stores: Stores, dry_run: bool) -> list[SweepResult]:
+def sweep_stage_tables(stores: Stores, dry_run: bool) -> list[SweepResult]:
     """Drop the stage tables that no open move uses."""
-    swept = []
+    results = []
     for database, name, size in unused_stage_tables(stores):
         if not dry_run:
             with database.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
                 partitions.drop(connection, name)
-        swept.append(SweepResult(database.name, name, size, "left by a crashed run"))
-    return swept
+        results.append(SweepResult(database.name, name, size, "left by a crashed run"))
+    return results
 
 
-def sweep_empty(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) -> list[SweepResult]:
+def sweep_empty_partitions(stores: Stores, dataset: Dataset, now: datetime, dry_run: bool) -> list[SweepResult]:
     """Drop the hot partitions of past units that are empty now and were already empty a grace period ago.
 
     Aborted loads and days without trading leave them behind. If a row arrives later, the partition is recreated.
     """
     if dataset.table:
         return _sweep_chunks(stores, dataset, dry_run)
-    parent, grace_begins = partitions.hot_parent(dataset), subtract(now, stores.policies.grace)
+    parent, grace_begins = partitions.hot_parent(dataset), subtract_span(now, stores.policies.grace)
     with stores.hot.transaction("list empty partitions of", dataset.name, read_only=True) as connection:
-        empty = list_empty(connection, parent)
+        empty_since = list_empty(connection, parent)
         # Skip partitions that a user created with another name or length.
         noted_at = {
-            part.name: empty[part.name]
-            for part in partitions.partitions(connection, dataset, parent)
-            if part.name in empty and part.begin and part.end and part.end <= now
+            part.name: empty_since[part.name]
+            for part in partitions.list_partitions(connection, dataset, parent)
+            if part.name in empty_since and part.begin and part.end and part.end <= now
             if part.name == partitions.hot_partition(Unit(dataset.name, part.begin, part.end))
         }
-    over = [name for name, at in noted_at.items() if at and at <= grace_begins]
+    due_names = [name for name, at in noted_at.items() if at and at <= grace_begins]
     if not dry_run:
-        new, waiting, over = [name for name, at in noted_at.items() if not at], iter(over), []
-        if new:
+        new_names, pending_names, due_names = [name for name, at in noted_at.items() if not at], iter(due_names), []
+        if new_names:
             with stores.hot.transaction("mark empty partitions of", dataset.name) as connection:
-                note_empty(connection, new, now)
-        while names := list(itertools.islice(waiting, PARTITIONS_AT_ONCE)):
+                mark_empty(connection, new_names, now)
+        while names := list(itertools.islice(pending_names, PARTITIONS_AT_ONCE)):
             with stores.hot.transaction("sweep", parent, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-                over += drop_empty(connection, parent, names)
-    return [SweepResult("hot", name, 0, "empty partition") for name in over]
+                due_names += drop_empty(connection, parent, names)
+    return [SweepResult("hot", name, 0, "empty partition") for name in due_names]
 
 
 def _sweep_chunks(stores: Stores, dataset: Dataset, dry_run: bool) -> list[SweepResult]:
     """Drop the chunks of an owner's hypertable that moves have emptied. An owner's empty partitions stay."""
-    swept = []
+    results = []
     with stores.hot.transaction("list chunks of", dataset.table) as connection:
-        chunks = owner_partitions.chunks(connection, dataset.table)
-    moved = joined(stores.ledger.bounds(dataset.name)) if chunks else []
+        chunks = owner_partitions.list_chunks(connection, dataset.table)
+    moved_ranges = merge_ranges(stores.ledger.unit_bounds(dataset.name)) if chunks else []
     for name, *bounds in chunks:
         begin, end = (time_of(dataset, bound) for bound in bounds)
-        if not (begin and end and overlaps(begin, end, moved)):
+        if not (begin and end and overlaps_any(begin, end, moved_ranges)):
             continue
         with stores.hot.transaction("sweep", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             size, is_empty = partitions.size_bytes(connection, name), not partitions.has_rows(connection, name)
             if is_empty and (dry_run or owner_partitions.drop_empty_chunk(connection, dataset.table, name)):
-                swept.append(SweepResult("hot", name, size, "empty chunk"))
-    return swept
+                results.append(SweepResult("hot", name, size, "empty chunk"))
+    return results
 
 
-def sweep_reads(stores: Stores, now: datetime, dry_run: bool) -> list[SweepResult]:
+def sweep_read_logs(stores: Stores, now: datetime, dry_run: bool) -> list[SweepResult]:
     """Delete the expired read logs and models of preloading, except for those in use."""
-    listed = [stat for prefix in (reads.LOG_PREFIX, reads.MODEL_PREFIX) for stat in stores.objects.list(prefix)]
-    old = [stat for stat in listed if stat.modified_at < now - reads.KEPT]
-    if not old:
+    listing = [stat for prefix in (reads.LOG_PREFIX, reads.MODEL_PREFIX) for stat in stores.objects.list(prefix)]
+    old_objects = [stat for stat in listing if stat.modified_at < now - reads.LOG_RETENTION]
+    if not old_objects:
         return []
     try:
-        kept = reads.model_objects(stores.objects)
+        keys_in_use = reads.model_objects(stores.objects)
     except CorruptCopy as exc:  # the models in use are unknown until the next training writes a new manifest
         log.warning("kept all preloading models: %s", exc)
         return []
-    old = [stat for stat in old if stat.key not in kept]
+    old_objects = [stat for stat in old_objects if stat.key not in keys_in_use]
     if not dry_run:
-        stores.objects.delete([stat.key for stat in old])
-    return [SweepResult("reads", stores.location(stat.key), stat.size, "no longer used for preloading") for stat in old]
+        stores.objects.delete([stat.key for stat in old_objects])
+    return [
+        SweepResult("reads", stores.location(stat.key), stat.size, "no longer used for preloading")
+        for stat in old_objects
+    ]
 
 
 def sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[SweepResult]:
@@ -123,7 +126,7 @@ def sweep_sessions(stores: Stores, now: datetime, dry_run: bool) -> list[SweepRe
     if stores.heat.url is None:
         return []
     try:
-        count = sessions.remove_ended(stores.heat, min(now.timestamp(), time.time()), dry_run=dry_run)
+        count = sessions.remove_expired(stores.heat, min(now.timestamp(), time.time()), dry_run=dry_run)
     except (TransientError, PermanentError) as exc:  # an unavailable cache must not fail the sweep
         log.warning("expired sessions are kept until the next sweep: %s", exc)
         return []

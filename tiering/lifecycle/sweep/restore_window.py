@@ -10,7 +10,7 @@ from datetime import datetime, timedelta
 from tiering import errors
 from tiering.model import Policies
 from tiering.model.backup import StoreName
-from tiering.policy.spans import LATEST, add
+from tiering.policy.spans import LATEST, add_span
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.objects.client import TIMEOUT_SECONDS
 from tiering.stores.opening import Stores
@@ -21,13 +21,15 @@ def restorable_until(policies: Policies, item: TrashRecord, *, has_backups: bool
     if item.store != "lake":
         return item.trashed_at
     own_window = policies.backup_window if has_backups else timedelta()
-    return max(add(item.trashed_at, policies.restore_window), min(item.trashed_at, LATEST - own_window) + own_window)
+    return max(
+        add_span(item.trashed_at, policies.restore_window), min(item.trashed_at, LATEST - own_window) + own_window
+    )
 
 
 def has_database_backups(stores: Stores) -> bool:
     """Return whether the vault has a backup of PostgreSQL. If this process cannot tell, it assumes so."""
     try:
-        opened = stores.open_backups(TIMEOUT_SECONDS)
-        return opened is None or any(opened[0].list(f"catalogue/{StoreName.POSTGRESQL}/"))
+        vault = stores.open_backups(TIMEOUT_SECONDS)
+        return vault is None or any(vault[0].list(f"catalogue/{StoreName.POSTGRESQL}/"))
     except errors.TieringError:
         return True

@@ -31,9 +31,9 @@ class SweepResult:
     is_kept: bool = False
 
     @classmethod
-    def kept(cls, store: str, location: str, why: str) -> SweepResult:
+    def kept(cls, store: str, location: str, reason: str) -> SweepResult:
         """Describe an item that is kept."""
-        return cls(store, location, 0, f"kept: {why}", True)
+        return cls(store, location, 0, f"kept: {reason}", True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,13 +51,13 @@ class SweepRun:
     actor: str
     dry_run: bool
 
-    def before_destroying(self, needs: Collection[str] = ()) -> None:
+    def guard_destruction(self, needs: Collection[str] = ()) -> None:
         """Check and advance the high-water marks, so that a ledger restored to before this point is noticed."""
         if not self.dry_run:
             marks.guard_move(self.stores, "sweep", {LAKE, *needs}, advances=True)
 
     @contextmanager
-    def claim(self, items: Sequence[TrashRecord]) -> Iterator[tuple[Connection, list[TrashRecord]]]:
+    def claim_trash(self, items: Sequence[TrashRecord]) -> Iterator[tuple[Connection, list[TrashRecord]]]:
         """Yield a ledger transaction, and the items that no hold covers and no undo or other sweep has taken.
 
         Destroy them inside the block: until it ends, no hold can be placed and no undo can use them. A hold is
@@ -65,6 +65,6 @@ class SweepRun:
         """
         with self.stores.warm.transaction("sweep", items[0].location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
-            held = {(hold.dataset, hold.begin) for hold in self.stores.ledger.holds()}
-            free = [t for t in items if not held & {(t.dataset, None), (t.dataset, t.begin)}]
-            yield connection, lock_items(connection, free)
+            held_units = {(hold.dataset, hold.begin) for hold in self.stores.ledger.holds()}
+            unheld_items = [t for t in items if not held_units & {(t.dataset, None), (t.dataset, t.begin)}]
+            yield connection, lock_items(connection, unheld_items)

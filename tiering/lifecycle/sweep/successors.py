@@ -14,13 +14,13 @@ from functools import cache, partial
 from tiering.errors import NotFound, TransientError
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.integrity.damage import check_object
-from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.sweep.run import SweepRun
 from tiering.model import Dataset, Tier
 from tiering.stores.lake.compact import list_compacted
 from tiering.stores.ledger.object_checks import LiveObject
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.objects.inventory import LANES, has
+from tiering.stores.objects.inventory import LANES, object_exists
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -35,7 +35,7 @@ def check_table(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) 
     if warm := [record for record in records if record.tier is Tier.WARM]:
         with run.stores.warm.transaction("list partitions of", dataset.name, read_only=True) as connection:
             parents = (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name))
-            attached = {child for parent in parents for child in partitions.children(connection, parent)}
+            attached = {child for parent in parents for child in partitions.child_tables(connection, parent)}
         for record in warm:
             if record.location not in attached:
                 reasons[record.unit.begin] = f"{record.location} is not attached to the warm table"
@@ -46,9 +46,9 @@ def check_documents(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecor
     """Check that warm units have documents, and that cold objects are intact."""
     reasons = {}
     for unit in (record.unit for record in records if record.tier is Tier.WARM and record.row_count):
-        warm = locations.warm(run.stores, dataset)
-        first = warm.documents.first_at_or_after(warm.collection, warm.time_field, unit.begin)
-        if first is None or first >= unit.end:
+        warm = locations.warm_collection(run.stores, dataset)
+        first_time = warm.documents.first_at_or_after(warm.collection, warm.time_field, unit.begin)
+        if first_time is None or first_time >= unit.end:
             reasons[unit.begin] = f"{warm.collection} has no documents of {unit.name}"
     return reasons | _check_cold(run, dataset, records)
 
@@ -60,7 +60,7 @@ def check_files(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) 
 
 def _check_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     cold = [record for record in records if record.tier is Tier.COLD]
-    reasons = _missing_cold(run.stores, dataset, cold) if cold else {}
+    reasons = _find_missing_cold(run.stores, dataset, cold) if cold else {}
     for record in cold:
         if record.unit.begin in reasons:
             continue
@@ -69,65 +69,67 @@ def _check_cold(run: SweepRun, dataset: Dataset, records: Sequence[UnitRecord]) 
     return reasons
 
 
-def _missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
+def _find_missing_cold(stores: Stores, dataset: Dataset, records: Sequence[UnitRecord]) -> dict[datetime, str]:
     """Check each unit's object, and the Iceberg files through which it is read, here and in every other region.
 
     The catalog replicates faster than the lake's objects, so a failover can leave it pointing to files that never came.
     """
     buckets: Mapping[str, S3Objects] = {"": stores.objects, **stores.open_mirrors()}
 
-    def lacks(location: str, size_bytes: int | None = None, sha256: str = "") -> str:
-        checks = (_lacks(region, bucket, location, stores.key(location), size_bytes, sha256)
+    def object_problem(location: str, size_bytes: int | None = None, sha256: str = "") -> str:
+        checks = (_object_problem(region, bucket, location, stores.key(location), size_bytes, sha256)
                   for region, bucket in buckets.items())  # fmt: skip
         return next(filter(None, checks), "")
 
-    with ThreadPoolExecutor(LANES, "sweep") as lanes:
-        in_table = _table_check(stores, dataset, lacks, lanes)
+    with ThreadPoolExecutor(LANES, "sweep") as pool:
+        table_problem = _build_table_check(stores, dataset, object_problem, pool)
 
-        def why(record: UnitRecord) -> str:
-            own = lacks(record.location, record.size_bytes, record.sha256)
-            return own or ("" if is_out_of_lake(record) else in_table(record.location))
+        def find_problem(record: UnitRecord) -> str:
+            problem = object_problem(record.location, record.size_bytes, record.sha256)
+            return problem or ("" if is_deep_archived(record) else table_problem(record.location))
 
-        return {r.unit.begin: text for r, text in zip(records, lanes.map(why, records), strict=True) if text}
+        return {r.unit.begin: text for r, text in zip(records, pool.map(find_problem, records), strict=True) if text}
 
 
-def _table_check(
-    stores: Stores, dataset: Dataset, lacks: Callable[..., str], lanes: ThreadPoolExecutor
+def _build_table_check(
+    stores: Stores, dataset: Dataset, object_problem: Callable[..., str], pool: ThreadPoolExecutor
 ) -> Callable[[str], str]:
     """Read the Iceberg table once, and return a function that says why an object cannot be read through it."""
     try:
-        problem = next(filter(None, lanes.map(lacks, stores.lake.current_metadata(dataset.name))), "")
+        problem = next(filter(None, pool.map(object_problem, stores.lake.current_metadata(dataset.name))), "")
         published = {file.location for file in stores.lake.files(dataset.name)}
     except NotFound as exc:
         problem, published = f"the Iceberg table cannot be read ({exc.subject}: {exc.cause})", set()
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         compacted = [file for file in list_compacted(connection, dataset.name) if file.location in published]
-    checks = {file: cache(partial(lacks, file.location, file.size_bytes, file.sha256)) for file in compacted}
-    of_part = {part: check for file, check in checks.items() for part in file.parts}
+    checks = {file: cache(partial(object_problem, file.location, file.size_bytes, file.sha256)) for file in compacted}
+    check_by_part = {part: check for file, check in checks.items() for part in file.parts}
 
-    def why(location: str) -> str:
+    def find_problem(location: str) -> str:
         if problem or location in published:
             return problem
-        return of_part[location]() if location in of_part else f"{location} is not in the Iceberg table"
+        return check_by_part[location]() if location in check_by_part else f"{location} is not in the Iceberg table"
 
-    return why
+    return find_problem
 
 
-def _lacks(region: str, bucket: S3Objects, location: str, key: str, size_bytes: int | None, sha256: str) -> str:
+def _object_problem(
+    region: str, bucket: S3Objects, location: str, key: str, size_bytes: int | None, sha256: str
+) -> str:
     """Say why a bucket does not have an object with this size and hash; "" if it does. `region` is "" for this one."""
-    absent = f"{location} is not in {region} yet" if region else f"{location} is missing"
+    missing_text = f"{location} is not in {region} yet" if region else f"{location} is missing"
     try:
         if size_bytes is None:
-            return "" if has(bucket, key) else absent
+            return "" if object_exists(bucket, key) else missing_text
         stat = bucket.stat(key)
         # An object that another tool has copied lacks our checksum. It is read instead, unless it is archived.
         is_read = bool(sha256) and not stat.sha256 and stat.storage_class != "DEEP_ARCHIVE"
-        found = bucket.digest(key) if is_read else stat.sha256
+        actual_hash = bucket.digest(key) if is_read else stat.sha256
     except NotFound:
-        return absent
+        return missing_text
     except TransientError as exc:
         if not region:
             raise
         return f"cannot check whether {region} has {location} ({exc.cause})"
-    is_equal = stat.size == size_bytes and (found == sha256 or not (found and sha256))
+    is_equal = stat.size == size_bytes and (actual_hash == sha256 or not (actual_hash and sha256))
     return "" if is_equal else f"{location} has another size or hash{region and f' in {region}'} than the ledger says"

@@ -11,25 +11,25 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import ObjectLocked
 from tiering.lifecycle.documents import locations
-from tiering.lifecycle.documents.trash import read_trash_location
+from tiering.lifecycle.documents.trash import parse_trash_location
 from tiering.lifecycle.sweep.restore_window import has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.sweep.successors import SuccessorCheck
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import time_field
-from tiering.policy.spans import subtract, unit_of
+from tiering.policy.spans import subtract_span, unit_bounds
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.objects import forget_objects, list_objects
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, TrashRecord, UnitRecord
-from tiering.stores.ledger.units import units
+from tiering.stores.ledger.units import read_units
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, lock_name
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
 
 log = logging.getLogger(__name__)
 
 
-def choose(
+def choose_due_trash(
     run: SweepRun, dataset: Dataset, check_successors: SuccessorCheck
 ) -> tuple[list[TrashRecord], list[SweepResult]]:
     """Divide the trash whose undo window has ended into what is due and what is kept. Held units are left out.
@@ -37,147 +37,151 @@ def choose(
     A hold also protects superseded copies, which may contain other values than their successor.
     """
     stores = run.stores
-    over = stores.ledger.trash(dataset.name, before=subtract(run.now, stores.policies.undo_window))
-    held = {hold.begin for hold in stores.ledger.holds(dataset.name)} if over else set()
-    over = [item for item in over if not held & {None, item.begin}]
-    if not over:
+    old_items = stores.ledger.trash(dataset.name, before=subtract_span(run.now, stores.policies.undo_window))
+    held_begins = {hold.begin for hold in stores.ledger.holds(dataset.name)} if old_items else set()
+    old_items = [item for item in old_items if not held_begins & {None, item.begin}]
+    if not old_items:
         return [], []
     records = {record.unit.begin: record for record in stores.ledger.units(dataset.name, fingerprints=False)}
-    waiting = _waiting(run, over, {record.location for record in records.values()})
-    begins = {item.begin for item in over if item not in waiting}
-    missing = check_successors(run, dataset, [record for begin, record in records.items() if begin in begins])
-    committed = stores.ledger.moves(dataset.name, [State.COMMITTED])
-    unsettled = {move.move_id for move in committed if move.details.has_unretired_source}
+    retained_items = _find_retained_items(run, old_items, {record.location for record in records.values()})
+    begins = {item.begin for item in old_items if item not in retained_items}
+    missing_copies = check_successors(run, dataset, [record for begin, record in records.items() if begin in begins])
+    moves = stores.ledger.moves(dataset.name, [State.COMMITTED])
+    unretired_ids = {move.move_id for move in moves if move.details.has_unretired_source}
 
-    def why_kept(item: TrashRecord) -> str:
-        if item in waiting:
-            return waiting[item]
-        if item.move_id in unsettled:
+    def keep_reason(item: TrashRecord) -> str:
+        if item in retained_items:
+            return retained_items[item]
+        if item.move_id in unretired_ids:
             return "its move has not finished; the next run finishes it"
-        return missing.get(item.begin) or _incomplete(run, dataset, item, records.get(item.begin))
+        return missing_copies.get(item.begin) or _incomplete_copy_reason(run, dataset, item, records.get(item.begin))
 
-    reasons = {item: why_kept(item) for item in over}
-    kept = [SweepResult.kept(item.store, item.location, why) for item, why in reasons.items() if why]
-    return [item for item, why in reasons.items() if not why], kept
+    reasons = {item: keep_reason(item) for item in old_items}
+    kept_results = [SweepResult.kept(item.store, item.location, reason) for item, reason in reasons.items() if reason]
+    return [item for item, reason in reasons.items() if not reason], kept_results
 
 
-def _waiting(run: SweepRun, items: Sequence[TrashRecord], in_use: Collection[str]) -> dict[TrashRecord, str]:
+def _find_retained_items(
+    run: SweepRun, items: Sequence[TrashRecord], in_use: Collection[str]
+) -> dict[TrashRecord, str]:
     """Return the items that are kept until a date after their undo window, each with the reason."""
-    policies, waiting = run.stores.policies, {}
+    policies, retained_items = run.stores.policies, {}
     restorable = [item for item in items if item.location not in in_use and restorable_until(policies, item) > run.now]
     has_backups = bool(restorable and policies.backup_window) and has_database_backups(run.stores)
     for item in restorable:
         if (until := restorable_until(policies, item, has_backups=has_backups)) > run.now:
-            waiting[item] = f"until {until:%Y-%m-%d %H:%M}Z, because a restored database may need it"
+            retained_items[item] = f"until {until:%Y-%m-%d %H:%M}Z, because a restored database may need it"
     for item in items:
         if item.keep_until and item.keep_until > run.clock:
             cause = "an unusual expiry" if item.move_id else "a restore or failover"
-            waiting[item] = f"until {item.keep_until:%Y-%m-%d %H:%M}Z, after {cause}"
-    return waiting
+            retained_items[item] = f"until {item.keep_until:%Y-%m-%d %H:%M}Z, after {cause}"
+    return retained_items
 
 
-def _incomplete(run: SweepRun, dataset: Dataset, item: TrashRecord, record: UnitRecord | None) -> str:
+def _incomplete_copy_reason(run: SweepRun, dataset: Dataset, item: TrashRecord, record: UnitRecord | None) -> str:
     """Say if a warm unit has fewer documents than were moved there. They may have been deleted on purpose."""
     until = item.trashed_at + UNUSUAL_KEEP
     if not item.location.startswith("hot:") or record is None or record.tier is not Tier.WARM or until <= run.now:
         return ""
-    count = locations.warm(run.stores, dataset).count(record.unit)
+    count = locations.warm_collection(run.stores, dataset).count(record.unit)
     text = f"until {until:%Y-%m-%d %H:%M}Z, because {record.unit.name} has {count:,} of {record.row_count:,} documents"
     return text if count < record.row_count else ""
 
 
-def jobs(run: SweepRun, dataset: Dataset, due: Sequence[TrashRecord]) -> Iterator[Callable[[], list[SweepResult]]]:
+def destruction_jobs(
+    run: SweepRun, dataset: Dataset, due_items: Sequence[TrashRecord]
+) -> Iterator[Callable[[], list[SweepResult]]]:
     """Yield one job for each table, each unit of files and each collection."""
     by_collection: dict[str, list[TrashRecord]] = {}
-    for item in due:
+    for item in due_items:
         if run.dry_run and item.store != "lake":
-            yield partial(_listed, [item])
+            yield partial(_to_sweep_results, [item])
         elif item.store in ("hot", "warm"):
             yield partial(_drop_table, run, item)
         elif item.store == "files":
             yield partial(_drop_files, run, dataset, item)
         elif item.location.startswith(f"warm:warm_{dataset.name}@"):
-            yield partial(_drop_hidden, run, dataset, item)
+            yield partial(_drop_warm_range, run, dataset, item)
         elif item.store == "documents":
             by_collection.setdefault(item.location.partition("@")[0], []).append(item)
     yield from (partial(_drop_collection, run, dataset, name, items) for name, items in by_collection.items())
 
 
-def _listed(items: Sequence[TrashRecord]) -> list[SweepResult]:
+def _to_sweep_results(items: Sequence[TrashRecord]) -> list[SweepResult]:
     reasons = {"files": "retention and undo window over"}
     return [SweepResult(t.store, t.location, t.size_bytes, reasons.get(t.store, "undo window over")) for t in items]
 
 
-def reclaim(run: SweepRun, connection: Connection, items: Sequence[TrashRecord]) -> list[SweepResult]:
+def record_reclaimed(run: SweepRun, connection: Connection, items: Sequence[TrashRecord]) -> list[SweepResult]:
     """Record that claimed copies are gone, and list them."""
     for item in items:
-        trash.reclaim(connection, item, run.actor)
+        trash.mark_reclaimed(connection, item, run.actor)
         log.info("reclaimed location=%s bytes=%d", item.location, item.size_bytes)
-    return _listed(items)
+    return _to_sweep_results(items)
 
 
 def _drop_table(run: SweepRun, item: TrashRecord) -> list[SweepResult]:
-    with run.claim([item]) as (connection, free):
-        if free and item.store == "hot":
-            _drop_hot(run, item)
-        elif free and partitions.parent_of(connection, item.location):  # it is a unit's copy again
-            trash.take_back(connection, free)
+    with run.claim_trash([item]) as (connection, claimed_items):
+        if claimed_items and item.store == "hot":
+            _drop_hot_table(run, item)
+        elif claimed_items and partitions.parent_table(connection, item.location):  # it is a unit's copy again
+            trash.remove_from_trash(connection, claimed_items)
             return []
-        elif free:
+        elif claimed_items:
             partitions.drop(connection, item.location)
-        return reclaim(run, connection, free)
+        return record_reclaimed(run, connection, claimed_items)
 
 
-def _drop_hot(run: SweepRun, item: TrashRecord) -> None:
+def _drop_hot_table(run: SweepRun, item: TrashRecord) -> None:
     stores = run.stores
     moves = stores.ledger.moves(item.dataset, [State.COMMITTED, *OPEN_STATES], item.begin)
     move = next((move for move in moves if move.move_id == item.move_id and not move.details.undone_generation), None)
     with stores.hot.transaction("sweep", item.location, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         # With two databases, a crash after the commit leaves the hot copy attached under its original name.
         if move and not any(later.move_id > move.move_id and later.source == move.source for later in moves):
-            hot_to_warm.retire_hot(connection, item.dataset, move.source, item.location)
+            hot_to_warm.trash_sealed_table(connection, item.dataset, move.source, item.location)
         partitions.drop(connection, item.location)
 
 
-def _drop_hidden(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
+def _drop_warm_range(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
     """Destroy a unit's range of the warm collection, unless readers use it again or a move is writing to it."""
-    documents, collection, span = read_trash_location(run.stores, item.location)
+    documents, collection, span = parse_trash_location(run.stores, item.location)
     assert span is not None, "the warm collection is trashed by range"
-    with run.claim([item]) as (connection, free):
-        if not free:
+    with run.claim_trash([item]) as (connection, claimed_items):
+        if not claimed_items:
             return []
         open_move = takeover.block_moves(connection, Unit(dataset.name, *span), "sweep")
-        if any(record.tier is not Tier.EXPIRED for record in units(connection, dataset.name, item.begin)):
-            trash.take_back(connection, free)
+        if any(record.tier is not Tier.EXPIRED for record in read_units(connection, dataset.name, item.begin)):
+            trash.remove_from_trash(connection, claimed_items)
             return []
-        if open_move and run.stores.ledger.move(open_move).target:
+        if open_move and run.stores.ledger.read_move(open_move).target:
             return [SweepResult.kept(item.store, item.location, "a move is writing to this range")]
         documents.remove_range(collection, time_field(dataset), *span)
-        return reclaim(run, connection, free)
+        return record_reclaimed(run, connection, claimed_items)
 
 
 def _drop_collection(run: SweepRun, dataset: Dataset, name: str, items: Sequence[TrashRecord]) -> list[SweepResult]:
     """Drop a trash collection or, while other units still need it, delete the ranges of these items."""
-    documents, collection, _ = read_trash_location(run.stores, name)
-    with run.claim(items) as (connection, free):
-        lock_name(connection, f"tiering.sweep.{name}")
-        if len(free) == trash.count_in(connection, name) > 0:
+    documents, collection, _ = parse_trash_location(run.stores, name)
+    with run.claim_trash(items) as (connection, claimed_items):
+        take_advisory_lock(connection, f"tiering.sweep.{name}")
+        if len(claimed_items) == trash.count_collection_items(connection, name) > 0:
             documents.drop(collection)
-            return reclaim(run, connection, free)
-        spans = {item: span for item in free if (span := read_trash_location(run.stores, item.location)[2])}
+            return record_reclaimed(run, connection, claimed_items)
+        spans = {item: span for item in claimed_items if (span := parse_trash_location(run.stores, item.location)[2])}
         if spans and documents.exists(collection):
-            documents.prepare(collection, time_field(dataset))
+            documents.prepare_collection(collection, time_field(dataset))
             for span in spans.values():
                 documents.remove_range(collection, time_field(dataset), *span)
-        return reclaim(run, connection, list(spans))
+        return record_reclaimed(run, connection, list(spans))
 
 
 def _drop_files(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[SweepResult]:
     """Delete the objects of an expired unit in batches. An object that has been overwritten since is kept."""
-    files, end = run.stores.files, _end_of(run, dataset, item)
+    files, end = run.stores.files, _unit_end(run, dataset, item)
     while True:
-        with run.claim([item]) as (connection, free):
-            if not free:
+        with run.claim_trash([item]) as (connection, claimed_items):
+            if not claimed_items:
                 return []
             rows = list_objects(
                 connection, dataset=item.dataset, begin=item.begin, bucket=files.bucket, limit=OBJECTS_AT_ONCE
@@ -190,9 +194,9 @@ def _drop_files(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list[Swee
                 return []
             forget_objects(connection, files.bucket, [row.key for row in rows])
             if len(rows) < OBJECTS_AT_ONCE:
-                return reclaim(run, connection, free)
+                return record_reclaimed(run, connection, claimed_items)
 
 
-def _end_of(run: SweepRun, dataset: Dataset, item: TrashRecord) -> datetime:
+def _unit_end(run: SweepRun, dataset: Dataset, item: TrashRecord) -> datetime:
     record = run.stores.ledger.unit(dataset.name, item.begin)
-    return record.unit.end if record else unit_of(item.begin, dataset.unit)[1]
+    return record.unit.end if record else unit_bounds(item.begin, dataset.unit)[1]

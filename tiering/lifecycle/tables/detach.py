@@ -11,17 +11,17 @@ from tiering import errors
 from tiering.lifecycle.install import follow_columns
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.rows.seal import seal_rows
-from tiering.lifecycle.schema.columns import record_layout, wanted
+from tiering.lifecycle.schema.columns import record_layout, wanted_columns
 from tiering.model import Dataset, State, Transition
-from tiering.stores.ledger.columns import has_followed
+from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, owner_partitions, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-from tiering.stores.postgres.late_rows import adopt_rows, has_late_rows
+from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_briefly
-from tiering.stores.postgres.rows.sealed import add_key
+from tiering.stores.postgres.rows.sealed import add_primary_key
 
 AT_ONCE_BYTES_MAX = 256 << 10
 """Rows leave a default partition of up to this size in one statement, unseen by triggers and subscribers."""
@@ -29,13 +29,13 @@ AT_ONCE_BYTES_MAX = 256 << 10
 Columns = list[tuple[int, str, str, bool]]
 
 
-def seal(work: MoveContext) -> MoveRecord:
+def seal_partition(context: MoveContext) -> MoveRecord:
     """Seal what the owner's table has of a unit. That can be a partition in a merge too, if it was created again."""
-    hot, dataset, unit = work.stores.hot, work.dataset, work.unit
+    hot, dataset, unit = context.stores.hot, context.dataset, context.unit
     table = partitions.hot_partition(unit)
     with hot.transaction("seal", str(unit)) as connection:
-        sealed = partitions.find(connection, dataset, partitions.sealed_parent(dataset.name), unit)
-        partition = partitions.find(connection, dataset, dataset.table, unit)
+        sealed = partitions.find_partition(connection, dataset, partitions.sealed_parent(dataset.name), unit)
+        partition = partitions.find_partition(connection, dataset, dataset.table, unit)
         if sealed and unit.generation > 1 and sealed.name != table:
             raise errors.CommitConflict("seal", str(unit), f"{sealed.name} is not retired yet", "Run it again.")
         if sealed:
@@ -46,83 +46,87 @@ def seal(work: MoveContext) -> MoveRecord:
             )
             is_by_rows = not partition and not (is_small and has_late_rows(connection, unit, dataset))
     if is_by_rows:
-        return seal_rows(work, _guard)
+        return seal_rows(context, _update_late_guard)
     if not sealed and partition:
-        _prepare(work, partition.name)
+        _prepare_partition(context, partition.name)
     if not sealed:
-        _take(work, partition.name if partition else "", table)
+        _take_partition(context, partition.name if partition else "", table)
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        add_key(connection, table, dataset.key)  # the checkpoint reports why, if it cannot
+        add_primary_key(connection, table, dataset.key)  # the checkpoint reports why, if it cannot
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        _guard(work, connection, table)
+        _update_late_guard(context, connection, table)
         size = partitions.size_bytes(connection, table)
-    return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
+    return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
 
-def follow(stores: Stores, dataset: Dataset) -> Columns:
+def follow_migration(stores: Stores, dataset: Dataset) -> Columns:
     """Apply the owner's latest migration to our tables. Return the columns for `require_unaltered`."""
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns, layout = partitions.numbered_columns(connection, dataset.hot_table), record_layout(stores, dataset)
         layout.require_compatible()
-        is_current = has_followed(connection, partitions.sealed_parent(dataset.name), wanted(layout.stored))
+        is_current = are_columns_synced(
+            connection, partitions.sealed_parent(dataset.name), wanted_columns(layout.stored)
+        )
     if not is_current:
         follow_columns(stores, dataset, layout)
     return columns
 
 
 def require_unaltered(connection: Connection, dataset: Dataset, columns: Columns) -> None:
-    """Raise CommitConflict if the locked hot table's columns have changed since `follow`."""
+    """Raise CommitConflict if the locked hot table's columns have changed since `follow_migration`."""
     if partitions.numbered_columns(connection, dataset.hot_table) != columns:
         raise errors.CommitConflict("lock", dataset.hot_table, "it was altered meanwhile", "Run it again.")
 
 
-def _prepare(work: MoveContext, partition: str) -> None:
+def _prepare_partition(context: MoveContext, partition: str) -> None:
     """Record the partition's name, and validate its bounds, so that it need not be scanned while writers wait."""
-    with work.stores.hot.transaction("describe", partition) as connection:
-        objects = owner_partitions.own_objects(connection, partition)
-    work.advance_and_commit(State.PLANNED, details=MoveDetails(partition=partition, partition_objects=tuple(objects)))
-    with work.stores.hot.transaction("seal", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        if problem := owner_partitions.stuck_partitions(connection, work.dataset.table).get(partition):
-            raise errors.SchemaMismatch("seal", str(work.unit), *problem)
+    with context.stores.hot.transaction("describe", partition) as connection:
+        objects = owner_partitions.list_local_objects(connection, partition)
+    context.advance_and_commit(
+        State.PLANNED, details=MoveDetails(partition=partition, partition_objects=tuple(objects))
+    )
+    with context.stores.hot.transaction("seal", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        if problem := owner_partitions.stuck_partitions(connection, context.dataset.table).get(partition):
+            raise errors.SchemaMismatch("seal", str(context.unit), *problem)
         lock_briefly(connection, partition)
-        if not partitions.add_bounds_check(connection, partition, work.unit, work.dataset):
+        if not partitions.add_bounds_check(connection, partition, context.unit, context.dataset):
             return
-    with work.stores.hot.transaction("validate", partition) as connection:
+    with context.stores.hot.transaction("validate", partition) as connection:
         partitions.validate_bounds(connection, partition)
 
 
-def _take(work: MoveContext, partition: str, table: str) -> None:
+def _take_partition(context: MoveContext, partition: str, table: str) -> None:
     """Make a partition, or else the unit's rows in the default partition, the sealed `table`."""
-    dataset, unit, sealed = work.dataset, work.unit, partitions.sealed_parent(work.dataset.name)
-    columns = follow(work.stores, dataset)
+    dataset, unit, sealed = context.dataset, context.unit, partitions.sealed_parent(context.dataset.name)
+    columns = follow_migration(context.stores, dataset)
     with (
-        work.stores.warm.transaction("seal", str(unit)) as ledger,
-        work.stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
+        context.stores.warm.transaction("seal", str(unit)) as ledger,
+        context.stores.hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
     ):
-        work.stores.ledger.require_lease(ledger, work.record)
-        others = [partition, *owner_partitions.referenced(connection, partition)] if partition else []
-        lock_briefly(connection, dataset.table, partitions.late_partition(connection, dataset), sealed, *others)
+        context.stores.ledger.require_lease(ledger, context.record)
+        other_tables = [partition, *owner_partitions.referenced_tables(connection, partition)] if partition else []
+        lock_briefly(connection, dataset.table, partitions.late_partition(connection, dataset), sealed, *other_tables)
         require_unaltered(connection, dataset, columns)
         if partition:
             partitions.detach(connection, dataset.table, partition)
             partitions.drop_foreign_keys(connection, partition)
-            owner_partitions.disown(connection, partition, dataset.key)
-            partitions.rename(connection, partition, table)
+            owner_partitions.drop_owner_dependencies(connection, partition, dataset.key)
+            partitions.rename_table(connection, partition, table)
         else:
             partitions.create_like(connection, table, dataset.table, unit, dataset)
-            adopt_rows(connection, table, unit, dataset)
-            owner_partitions.disown(connection, table, dataset.key)
-        partitions.fence(connection, table)
+            extract_late_rows(connection, table, unit, dataset)
+            owner_partitions.drop_owner_dependencies(connection, table, dataset.key)
+        partitions.block_writes(connection, table)
         partitions.attach(connection, sealed, table, unit, dataset)
-        if work.record.transition is Transition.HOT_TO_WARM:
+        if context.record.transition is Transition.HOT_TO_WARM:
             late_guard.add_units(connection, dataset, [(unit.begin, unit.end)], table)
 
 
-def _guard(work: MoveContext, connection: Connection, table: str) -> None:
+def _update_late_guard(context: MoveContext, connection: Connection, table: str) -> None:
     """Tell the triggers of the default partition about a sealed table's rows."""
-    if work.record.transition is Transition.HOT_TO_WARM:
-        late_guard.add_units(connection, work.dataset, [(work.unit.begin, work.unit.end)], table)
+    if context.record.transition is Transition.HOT_TO_WARM:
+        late_guard.add_units(connection, context.dataset, [(context.unit.begin, context.unit.end)], table)
         connection.commit()  # other seals need its lock, and the next statement may scan the table
-        late_guard.note_unused(connection, table, work.unit, work.dataset)
+        late_guard.record_unused_columns(connection, table, context.unit, context.dataset)
     else:
-        late_guard.note_late_rows(connection, table, work.unit, work.dataset)
+        late_guard.record_merged_rows(connection, table, context.unit, context.dataset)

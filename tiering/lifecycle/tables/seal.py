@@ -7,17 +7,17 @@ from typing import Protocol
 from tiering import errors
 from tiering.lifecycle.install import create_units
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.rows.return_rows import ReturnedRows, give_back
+from tiering.lifecycle.rows.return_rows import ReturnedRows, return_sealed_rows
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.schema.table_layout import ManagedPartitions, OrdinaryRows, OwnerPartitions, read_table_layout
 from tiering.lifecycle.tables import detach
-from tiering.lifecycle.tables.reattach import reattach
+from tiering.lifecycle.tables.reattach import reattach_unit
 from tiering.model import Dataset, State, Unit
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
-from tiering.stores.postgres.late_rows import adopt_rows
+from tiering.stores.postgres.late_rows import extract_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
 
 
@@ -33,7 +33,7 @@ class TableSealer(Protocol):
 
     def unseal(self, stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
         """Return a sealed table's rows to the hot table."""
-        return reattach(stores, dataset, unit, table)
+        return reattach_unit(stores, dataset, unit, table)
 
 
 def sealer_of(stores: Stores, dataset: Dataset) -> TableSealer:
@@ -51,12 +51,12 @@ class _RowSealer(TableSealer):
         return seal_rows(work)
 
     def unseal(self, stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
-        return give_back(stores, dataset, table)
+        return return_sealed_rows(stores, dataset, table)
 
 
 class _OwnerPartitionSealer(TableSealer):
     def seal_unit(self, work: MoveContext) -> MoveRecord:
-        return detach.seal(work)
+        return detach.seal_partition(work)
 
 
 class _ManagedPartitionSealer(TableSealer):
@@ -73,18 +73,18 @@ class _ManagedPartitionSealer(TableSealer):
                 "seal", str(work.unit), "no such hot partition", "It may have been detached by hand: `tiering fsck`."
             )
         with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            late_guard.note_unused(connection, sealed.name, work.unit, work.dataset)
+            late_guard.record_unused_columns(connection, sealed.name, work.unit, work.dataset)
         return work.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
 
     def seal_late_rows(self, work: MoveContext) -> MoveRecord:
         table = partitions.hot_partition(work.unit)
         parent, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
         with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            if not partitions.exists(connection, table):
+            if not partitions.relation_exists(connection, table):
                 partitions.create_like(connection, table, parent, work.unit, work.dataset)
                 lock_exclusively(connection, sealed)
-                adopt_rows(connection, table, work.unit, work.dataset)
-                partitions.fence(connection, table)
+                extract_late_rows(connection, table, work.unit, work.dataset)
+                partitions.block_writes(connection, table)
                 partitions.attach(connection, sealed, table, work.unit, work.dataset)
             size = partitions.size_bytes(connection, table)
         return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
@@ -94,7 +94,7 @@ def _add_bounds_constraint(work: MoveContext) -> None:
     """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
     hot, subject = work.stores.hot, f"bounds of {work.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = partitions.find(connection, work.dataset, partitions.hot_parent(work.dataset), work.unit)
+        partition = partitions.find_partition(connection, work.dataset, partitions.hot_parent(work.dataset), work.unit)
         if partition is None or not partitions.add_bounds_check(connection, partition.name, work.unit, work.dataset):
             return
     with hot.transaction("validate", subject) as connection:
@@ -104,12 +104,12 @@ def _add_bounds_constraint(work: MoveContext) -> None:
 def _seal_partition(work: MoveContext) -> partitions.Partition | None:
     hot, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
     with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = partitions.find(connection, work.dataset, hot, work.unit)
+        partition = partitions.find_partition(connection, work.dataset, hot, work.unit)
         if partition:
             lock_exclusively(connection, hot, partition.name, partitions.late_partition(connection, work.dataset))
             partitions.detach(connection, hot, partition.name)
             partitions.drop_foreign_keys(connection, partition.name)
-            partitions.fence(connection, partition.name)
+            partitions.block_writes(connection, partition.name)
             partitions.attach(connection, sealed, partition.name, work.unit, work.dataset)
             late_guard.add_units(connection, work.dataset, [(work.unit.begin, work.unit.end)], partition.name)
-        return partition or partitions.find(connection, work.dataset, sealed, work.unit)
+        return partition or partitions.find_partition(connection, work.dataset, sealed, work.unit)

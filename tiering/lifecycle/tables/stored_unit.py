@@ -14,16 +14,16 @@ import pyarrow as pa
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.lifecycle.lake.lake_file import fetched
-from tiering.lifecycle.schema.columns import aligner, recorded_fingerprint, warm_columns
+from tiering.lifecycle.lake.lake_file import open_lake_file
+from tiering.lifecycle.schema.columns import column_aligner, recorded_fingerprint, warm_columns
 from tiering.model import Column, Dataset, Fingerprint, Tier
-from tiering.stores.arrow.types import columns_in
+from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.parquet.file import read_parquet_batches
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute_format, identifier, mapped
+from tiering.stores.postgres.connection import execute_format, identifier, map_errors
 from tiering.stores.postgres.fingerprint import fingerprint
 
 RequireEqual = Callable[[Fingerprint, Fingerprint], None]
@@ -50,7 +50,7 @@ class ColdCopy:
 
     def load_part(self, connection: Connection, table: str, narrow: RowFilter = lambda batch: batch) -> None:
         """Load some rows or columns for a lookup. A part has no fingerprint, so it must never replace the copy."""
-        in_file = columns_in(self.file, self.columns)
+        in_file = columns_in_file(self.file, self.columns)
         defaults = {column.name: column.initial_default for column in self.columns if column not in in_file}
         for name, _, _ in partitions.described_columns(connection, table):
             if name in defaults:
@@ -87,11 +87,11 @@ def open_stored_unit(
 ) -> Iterator[ColdCopy | WarmCopy]:
     """Open a unit's copy to load these columns; NotFound if it has moved."""
     if record.tier is Tier.COLD:
-        with fetched(stores, record) as file:
+        with open_lake_file(stores, record) as file:
             yield ColdCopy(dataset, columns, file, record.fingerprint)
         return
-    with closing(stores.warm.connect(f"read {record.unit}")) as source, mapped("read", str(record.unit)):
+    with closing(stores.warm.connect(f"read {record.unit}")) as source, map_errors("read", str(record.unit)):
         parent = partitions.warm_parent(dataset.name)
         execute_format(source, "LOCK TABLE ONLY {}, {} IN ACCESS SHARE MODE", parent, record.location)
         relation = stores.warm_tables.relation(source, dataset, record, warm_columns(source, dataset.name))
-        yield WarmCopy(dataset, columns, source, aligner(source, parent, columns)(relation))
+        yield WarmCopy(dataset, columns, source, column_aligner(source, parent, columns)(relation))

@@ -10,11 +10,11 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan
-from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wanted, wanted_compressed
+from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wanted_columns, wanted_compressed_columns
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Tier, Unit
 from tiering.stores.ledger import trash
-from tiering.stores.ledger.columns import follow, tag_columns
+from tiering.stores.ledger.columns import sync_columns, tag_columns
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -23,31 +23,39 @@ from tiering.stores.postgres.late_rows import return_rows
 
 
 def _is_sealed(connection: Connection, table: str, dataset: str) -> bool:
-    return table.startswith("hot.") and partitions.parent_of(connection, table) == partitions.sealed_parent(dataset)
+    return table.startswith("hot.") and partitions.parent_table(connection, table) == partitions.sealed_parent(dataset)
 
 
 @contextmanager
-def in_hot(work: MoveContext, connection: Connection) -> Iterator[Connection]:
+def open_hot_transaction(context: MoveContext, connection: Connection) -> Iterator[Connection]:
     """Yield a transaction of the hot database: the ledger's own if possible, or else one that commits before it."""
-    stores = work.stores
-    separate = stores.hot.transaction("undo", work.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS)
-    with nullcontext(connection) if stores.is_one_database else separate as hot:
+    stores = context.stores
+    hot_transaction = stores.hot.transaction("undo", context.unit.name, lock_timeout_ms=LOCK_TIMEOUT_MS)
+    with nullcontext(connection) if stores.is_one_database else hot_transaction as hot:
         yield hot
 
 
-def _return_rows(work: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> None:
-    return_rows(hot, table, work.dataset, trashed_names(work, hot, table, field_ids), initial_defaults(work.columns()))
+def _return_rows(context: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> None:
+    return_rows(
+        hot,
+        table,
+        context.dataset,
+        map_trashed_columns(context, hot, table, field_ids),
+        initial_defaults(context.columns()),
+    )
 
 
-def trashed_names(work: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]) -> dict[str, str]:
+def map_trashed_columns(
+    context: MoveContext, hot: Connection, table: str, field_ids: Mapping[str, int]
+) -> dict[str, str]:
     """Map the hot table's columns to a trashed table's by field id, because they may have been renamed since."""
-    present = {name for name, _, _ in partitions.described_columns(hot, table)}
-    then = {field_id: name for name, field_id in field_ids.items()}
-    names = {c.name: then.get(c.field_id, "") if field_ids else c.name for c in work.columns()}
-    return {new: old for new, old in names.items() if old in present}
+    present_names = {name for name, _, _ in partitions.described_columns(hot, table)}
+    old_names = {field_id: name for name, field_id in field_ids.items()}
+    names = {c.name: old_names.get(c.field_id, "") if field_ids else c.name for c in context.columns()}
+    return {new: old for new, old in names.items() if old in present_names}
 
 
-def _count(connection: Connection, aggregate: str, table: str) -> int:
+def _count_rows(connection: Connection, aggregate: str, table: str) -> int:
     return int(fetch_value(connection, sql.SQL("SELECT {} FROM {}").format(sql.SQL(aggregate), identifier(table))) or 0)
 
 
@@ -63,7 +71,7 @@ class TableUndo:
         database = stores.hot if item.store == "hot" else stores.warm
         with database.transaction("find", item.location, read_only=True) as connection:
             is_sealed = item.store == "hot" and _is_sealed(connection, move.source, item.dataset)
-            return is_sealed or partitions.exists(connection, item.location)
+            return is_sealed or partitions.relation_exists(connection, item.location)
 
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
         """Find empty tables in the hot database's trash. With one database, a delete tells the ledger atomically."""
@@ -71,74 +79,74 @@ class TableUndo:
             return []
         by_trash = {partitions.trash_table(move.unit, move.move_id, "hot"): move for move in moves}
         with stores.hot.transaction("list trash of", dataset.name, read_only=True) as connection:
-            trashed = partitions.existing(connection, list(by_trash))
+            trashed = partitions.existing_relations(connection, list(by_trash))
             return [by_trash[table] for table in trashed if not partitions.has_rows(connection, table)]
 
-    def cancel(self, work: MoveContext, connection: Connection) -> None:
+    def cancel(self, context: MoveContext, connection: Connection) -> None:
         """Give back the late rows that an open move has sealed. Its stage tables are left to the sweep."""
-        name, sealed = work.dataset.name, partitions.hot_partition(work.unit)
-        trash = partitions.trash_table(work.unit, work.record.move_id, "hot")
-        with in_hot(work, connection) as hot:
-            if work.unit.generation > 1 and _is_sealed(hot, sealed, name):
-                _return_rows(work, hot, sealed, {})
-                hot_to_warm.retire_hot(hot, name, sealed, trash)
-            if partitions.exists(hot, trash):
-                work.trash(connection, "hot", trash, work.record.bytes_before)
+        name, sealed = context.dataset.name, partitions.hot_partition(context.unit)
+        trash = partitions.trash_table(context.unit, context.record.move_id, "hot")
+        with open_hot_transaction(context, connection) as hot:
+            if context.unit.generation > 1 and _is_sealed(hot, sealed, name):
+                _return_rows(context, hot, sealed, {})
+                hot_to_warm.trash_sealed_table(hot, name, sealed, trash)
+            if partitions.relation_exists(hot, trash):
+                context.record_trash(connection, "hot", trash, context.record.bytes_before)
 
-    def give_back(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> int:
+    def give_back(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> int:
         """Copy the trashed late rows to the late partition, unless it has newer ones; return how many exist.
 
         With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
         """
         sources, count = {move.move_id: move.source for move in plan.moves}, 0
         for item in plan.late:
-            with in_hot(work, connection) as hot:
-                if not partitions.exists(hot, item.location):
-                    hot_to_warm.retire_hot(hot, work.dataset.name, sources[item.move_id], item.location)
-                _return_rows(work, hot, item.location, trash.field_ids(connection, item))
-                count += _count(hot, "count(*)", item.location)
+            with open_hot_transaction(context, connection) as hot:
+                if not partitions.relation_exists(hot, item.location):
+                    hot_to_warm.trash_sealed_table(hot, context.dataset.name, sources[item.move_id], item.location)
+                _return_rows(context, hot, item.location, trash.field_ids(connection, item))
+                count += _count_rows(hot, "count(*)", item.location)
         return count
 
-    def retire(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> None:
+    def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
         """Move the present warm table to the trash, unless it is missing."""
-        if plan.present.tier is Tier.WARM and partitions.parent_of(connection, plan.present.location):
-            work.trash_partition(connection, plan.present, "undone")
+        if plan.present.tier is Tier.WARM and partitions.parent_table(connection, plan.present.location):
+            context.trash_partition(connection, plan.present, "undone")
 
-    def reinstate(self, work: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
+    def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
         """Make a trashed table the unit's warm copy, with the columns that the warm table has now."""
         assert plan.copy is not None, "a table's unit returns to the warm tier only with a copy"
-        table, dataset, warm = plan.copy.location, work.dataset, work.stores.warm_tables
-        columns = wanted(work.stored_columns())
-        present = {name for name, _, _ in partitions.described_columns(connection, table)}
-        is_compressed = {"unit_begin", "segment", "row_count"} <= present - {column.name for column in columns}
+        table, dataset, warm = plan.copy.location, context.dataset, context.stores.warm_tables
+        columns = wanted_columns(context.stored_columns())
+        present_names = {name for name, _, _ in partitions.described_columns(connection, table)}
+        is_compressed = {"unit_begin", "segment", "row_count"} <= present_names - {column.name for column in columns}
         if is_compressed:
-            types = warm.compressed_types(dataset, work.stored_columns())
-            columns = wanted_compressed(work.stored_columns(), types)
+            types = warm.compressed_types(dataset, context.stored_columns())
+            columns = wanted_compressed_columns(context.stored_columns(), types)
         tag_columns(
-            connection, table, {n: i for n, i in trash.field_ids(connection, plan.copy).items() if n in present}
+            connection, table, {n: i for n, i in trash.field_ids(connection, plan.copy).items() if n in present_names}
         )
-        follow(connection, table, columns)
+        sync_columns(connection, table, columns)
         parent = partitions.compressed_parent(dataset.name) if is_compressed else partitions.warm_parent(dataset.name)
         partitions.copy_not_null(connection, table, parent)
-        rows = _count(connection, "sum(row_count)" if is_compressed else "count(*)", table)
+        rows = _count_rows(connection, "sum(row_count)" if is_compressed else "count(*)", table)
         if is_compressed:
             location = f"{partitions.warm_partition(unit)}_packed"
-            partitions.rename(connection, table, location)
+            partitions.rename_table(connection, table, location)
             partitions.attach(connection, parent, location, unit, "unit_begin")
         else:
             location = warm.put(connection, dataset, unit, table)
-        trash.take_back(connection, [plan.copy])
+        trash.remove_from_trash(connection, [plan.copy])
         return UnitRecord(unit, Tier.WARM, location, is_compressed, rows, partitions.size_bytes(connection, location))
 
-    def recount(self, work: MoveContext, connection: Connection, unit: Unit) -> None:
+    def recount(self, context: MoveContext, connection: Connection, unit: Unit) -> None:
         """Do nothing: a warm table does not change before a commit."""
 
-    def require_complete(self, work: MoveContext, plan: UndoPlan) -> None:
+    def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
         """Do nothing: a table is trashed whole."""
 
     def finish(
         self,
-        work: MoveContext,
+        context: MoveContext,
         connection: Connection,
         plan: UndoPlan,
         cold: UnitRecord | None,

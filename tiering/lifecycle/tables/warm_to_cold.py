@@ -11,7 +11,7 @@ from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport, ru
 from tiering.lifecycle.checkpoints.in_arrow import ArrowValidator, can_evaluate
 from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.effects import SinglePassTransitionEffects
-from tiering.lifecycle.lake.lake_file import publish, verify_object, warm_relation, write_object
+from tiering.lifecycle.lake.lake_file import publish_object, verify_object, warm_relation, write_object
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
 from tiering.stores.ledger.move_details import MoveDetails
@@ -25,10 +25,10 @@ class ExportValidator:
 
     def __init__(self, dataset: Dataset, unit: Unit, columns: Sequence[Column]) -> None:
         checks = plan_checks(dataset, load_suite(dataset), unit, columns, None)
-        is_possible = not checks.in_gx and all(can_evaluate(check, dataset.key) for check in checks.compiled)
-        self._validator = ArrowValidator(checks) if is_possible else None
+        can_use_arrow = not checks.in_gx and all(can_evaluate(check, dataset.key) for check in checks.compiled)
+        self._validator = ArrowValidator(checks) if can_use_arrow else None
 
-    def passing(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    def validate_batches(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """Yield the batches unchanged, and validate them."""
         for rows in batches:
             # Values that only `_exact` can hold, such as a decimal NaN, are null in their own columns.
@@ -47,54 +47,58 @@ class ExportValidator:
 class TableWarmToCold(SinglePassTransitionEffects):
     """Exports a warm unit to the lake."""
 
-    def seal(self, work: MoveContext) -> MoveRecord:
+    def seal(self, context: MoveContext) -> MoveRecord:
         """Record the source. A warm partition has rejected writes since it was created."""
-        return work.seal_unit(work.home(Tier.WARM))
+        return context.seal_unit(context.unit_record(Tier.WARM))
 
-    def check_and_copy(self, work: MoveContext) -> CheckpointReport:
+    def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Export the rows, and upload them if they pass. A forced move, or one without a unique key, only validates."""
-        warm, dataset, unit, columns = work.stores.warm, work.dataset, work.unit, work.stored_columns()
-        relation = warm_relation(work, columns)
+        warm, dataset, unit, columns = context.stores.warm, context.dataset, context.unit, context.stored_columns()
+        relation = warm_relation(context, columns)
         # A compressed copy was verified against a partition of the warm table, whose key the server enforced.
-        keyed = partitions.warm_parent(dataset.name) if work.home(Tier.WARM).is_compressed else work.record.source
+        keyed_table = (
+            partitions.warm_parent(dataset.name)
+            if context.unit_record(Tier.WARM).is_compressed
+            else context.record.source
+        )
         with warm.transaction("find key of", str(unit), read_only=True) as connection:
-            is_unique = partitions.unique_key_covers(connection, keyed, dataset.key)
+            is_unique = partitions.unique_key_covers(connection, keyed_table, dataset.key)
 
-        def scan() -> CheckpointReport:
+        def check_in_sql() -> CheckpointReport:
             with warm.transaction("check", str(unit), read_only=True) as connection:
                 return run_checkpoint(connection, relation, dataset, unit, columns, None, is_unique, "sealed")
 
-        if work.record.forced_because or not is_unique:
-            return scan()
-        precheck = ExportValidator(dataset, unit, columns)
+        if context.record.forced_because or not is_unique:
+            return check_in_sql()
+        validator = ExportValidator(dataset, unit, columns)
         reports: list[CheckpointReport] = []
 
-        def validated(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-            yield from precheck.passing(batches)
-            reports.append(precheck.report() or scan())
+        def validate_batches(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+            yield from validator.validate_batches(batches)
+            reports.append(validator.report() or check_in_sql())
             if not reports[0].passed:
                 raise CheckpointFailed
 
         with suppress(CheckpointFailed):
-            write_object(work, relation, columns, validated, State.SEALED)
+            write_object(context, relation, columns, validate_batches, State.SEALED)
         return reports[0]
 
-    def copy(self, work: MoveContext) -> MoveRecord:
+    def copy(self, context: MoveContext) -> MoveRecord:
         """Stream the unit into a Parquet object without validation."""
-        columns = work.stored_columns()
-        return write_object(work, warm_relation(work, columns), columns)
+        columns = context.stored_columns()
+        return write_object(context, warm_relation(context, columns), columns)
 
-    def verify(self, work: MoveContext) -> MoveRecord:
+    def verify(self, context: MoveContext) -> MoveRecord:
         """Read the whole object back and compare it with the source."""
-        columns = work.stored_columns()
-        fingerprint = verify_object(work, warm_relation(work, columns), columns)
-        return work.verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
+        columns = context.stored_columns()
+        fingerprint = verify_object(context, warm_relation(context, columns), columns)
+        return context.mark_verified(details=MoveDetails(fingerprint=fingerprint_to_json(fingerprint)))
 
-    def commit(self, work: MoveContext) -> MoveRecord:
+    def commit(self, context: MoveContext) -> MoveRecord:
         """Publish the object and retire the warm partition in one transaction."""
-        unit = work.home(Tier.WARM)
-        with work.commit() as connection:
-            record = publish(work, connection, replaces=None)
-            work.trash_partition(connection, unit, "warm")
-            work.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
+        unit = context.unit_record(Tier.WARM)
+        with context.commit() as connection:
+            record = publish_object(context, connection, replaces=None)
+            context.trash_partition(connection, unit, "warm")
+            context.audit(connection, "warm-to-cold", rows=record.row_count, object=record.target)
         return record

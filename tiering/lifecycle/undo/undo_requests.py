@@ -17,14 +17,14 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.plan.undo import UndoPlan, plan_undo
-from tiering.lifecycle.planning.survey import pins_of, survey
+from tiering.lifecycle.planning.survey import read_active_pins, survey_dataset
 from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import Dataset, Residence, Tier, Transition, Unit
-from tiering.policy.spans import add, subtract
+from tiering.policy.spans import add_span, subtract_span
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord, TrashRecord
-from tiering.stores.ledger.survey import moves_of
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.survey import list_unit_moves
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 
 
@@ -68,18 +68,21 @@ def list_undoable(stores: Stores, dataset: Dataset, now: datetime, begin: dateti
     if not trash:
         return []
     with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
-        move_ids = [row[0] for row in moves_of(connection, dataset.name, list(trash))]
+        move_ids = [row[0] for row in list_unit_moves(connection, dataset.name, list(trash))]
     moves: dict[datetime, list[MoveRecord]] = defaultdict(list)
-    for move in stores.ledger.moves_of(move_ids):
+    for move in stores.ledger.read_moves(move_ids):
         moves[move.unit.begin].append(move)
     records = [r for r in stores.ledger.units(dataset.name, fingerprints=False) if r.unit.begin in trash]
-    ways = [way for r in records if (way := plan_undo(dataset.form, r, moves[r.unit.begin], trash[r.unit.begin]))]
-    if not ways:
+    plans = [plan for r in records if (plan := plan_undo(dataset.form, r, moves[r.unit.begin], trash[r.unit.begin]))]
+    if not plans:
         return []
-    homes, newest = survey(stores, dataset)
-    held, pins = {home.unit.begin for home in homes if home.hold}, pins_of(stores, dataset, now)
+    residences, newest = survey_dataset(stores, dataset)
+    held_begins, pins = (
+        {residence.unit.begin for residence in residences if residence.hold},
+        read_active_pins(stores, dataset, now),
+    )
     policy = _PlannerInputs(dataset, now, newest, pins)
-    return [_describe(stores, policy, way, way.present.unit.begin in held) for way in ways]
+    return [_describe_undo(stores, policy, plan, plan.present.unit.begin in held_begins) for plan in plans]
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,24 +94,26 @@ class _PlannerInputs:
     newest: datetime | None
     pins: ActivePins
 
-    def expires(self, unit: Unit) -> bool:
+    def would_expire(self, unit: Unit) -> bool:
         retention = self.dataset.policy.retention
-        return bool(retention and self.newest and unit.end <= subtract(min(self.now, self.newest), retention))
+        return bool(retention and self.newest and unit.end <= subtract_span(min(self.now, self.newest), retention))
 
-    def repeats(self, way: UndoPlan) -> bool:
-        transition = way.move.transition
+    def would_repeat_move(self, plan: UndoPlan) -> bool:
+        transition = plan.move.transition
         is_merge, is_compressed = transition is Transition.MERGE, transition is not Transition.COMPRESS
-        home = Residence(way.present.unit, way.tier, "", is_compressed, late_count=int(is_merge), hold="not expired")
+        residence = Residence(
+            plan.present.unit, plan.tier, "", is_compressed, late_count=int(is_merge), hold="not expired"
+        )
         dataset = replace(self.dataset, wait_for_backup=False)
-        return bool(plan_moves(dataset, [home], self.newest, self.now, [transition], self.pins).moves)
+        return bool(plan_moves(dataset, [residence], self.newest, self.now, [transition], self.pins).moves)
 
 
-def _describe(stores: Stores, policy: _PlannerInputs, way: UndoPlan, is_held: bool) -> UndoableMove:
-    unit, move = way.present.unit, way.move
-    ends = (add(item.trashed_at, stores.policies.undo_window) for item in way.items)
-    until = min(max(end, item.keep_until or end) for end, item in zip(ends, way.items, strict=True))
+def _describe_undo(stores: Stores, policy: _PlannerInputs, plan: UndoPlan, is_held: bool) -> UndoableMove:
+    unit, move = plan.present.unit, plan.move
+    ends = (add_span(item.trashed_at, stores.policies.undo_window) for item in plan.items)
+    until = min(max(end, item.keep_until or end) for end, item in zip(ends, plan.items, strict=True))
     refusal = warning = ""
-    if move.transition is Transition.EXPIRE and policy.expires(unit):
+    if move.transition is Transition.EXPIRE and policy.would_expire(unit):
         if is_held:
             warning = "the policy expires it again once the hold is lifted"
         else:
@@ -118,16 +123,16 @@ def _describe(stores: Stores, policy: _PlannerInputs, way: UndoPlan, is_held: bo
             )
     elif move.transition is Transition.MERGE:
         warning = "the next run merges the late rows again; correct or delete them in the hot tier first"
-    elif move.transition is not Transition.EXPIRE and policy.repeats(way):
+    elif move.transition is not Transition.EXPIRE and policy.would_repeat_move(plan):
         warning = f"the next {move.transition} run moves it again; change the policy file or pause that deployment"
-    moved_at = max(item.trashed_at for item in way.items)
+    moved_at = max(item.trashed_at for item in plan.items)
     return UndoableMove(
-        unit.name, unit.begin, way.moves[0].move_id, move.transition, moved_at, way.present.tier, way.tier,
+        unit.name, unit.begin, plan.moves[0].move_id, move.transition, moved_at, plan.present.tier, plan.tier,
         move.row_count, None if is_held else until, refusal=refusal, warning=warning,
     )  # fmt: skip
 
 
-def why_not(stores: Stores, unit: Unit) -> errors.NotFound:
+def nothing_to_undo_error(stores: Stores, unit: Unit) -> errors.NotFound:
     """Build the error for a unit that has nothing to undo."""
     record = stores.ledger.unit(unit.dataset, unit.begin)
     if record is None:
@@ -138,10 +143,10 @@ def why_not(stores: Stores, unit: Unit) -> errors.NotFound:
     return errors.NotFound("undo", unit.name, cause, hint)
 
 
-def undo(
+def undo_moves(
     stores: Stores,
     dataset: Dataset,
-    wanted: Sequence[UndoableMove],
+    moves: Sequence[UndoableMove],
     now: datetime,
     actor: str,
     reason: str,
@@ -155,41 +160,41 @@ def undo(
     """
     marks.require_reconciled(stores, "undo", marks.stores_of(stores, dataset))
     install.install_dataset(stores, dataset)
-    lifecycle.finish_open(stores, dataset, now, actor)
+    lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
     results = []
-    with without_erasure(stores, dataset):
+    with block_erasures(stores, dataset):
         try:
-            for one in wanted:
-                results.append(one if one.refusal else _undo_one(stores, dataset, one, now, actor, reason))
-                progress(one.unit)
+            for move in moves:
+                results.append(move if move.refusal else _undo_move(stores, dataset, move, now, actor, reason))
+                progress(move.unit)
         finally:
-            if any(one.transition is Transition.EXPIRE for one in wanted):  # no other undo changes an answer
+            if any(move.transition is Transition.EXPIRE for move in moves):  # no other undo changes an answer
                 invalidate_cache(stores)
     install.prepare_units(stores, dataset, now)
     return results
 
 
-def _undo_one(
-    stores: Stores, dataset: Dataset, one: UndoableMove, now: datetime, actor: str, reason: str
+def _undo_move(
+    stores: Stores, dataset: Dataset, move: UndoableMove, now: datetime, actor: str, reason: str
 ) -> UndoableMove:
     try:
-        done = return_unit(stores, dataset, one.begin, now, actor, reason, latest_id=one.move_id)
+        result = return_unit(stores, dataset, move.begin, now, actor, reason, latest_id=move.move_id)
     except (errors.NotReconciled, errors.NotOwner):
         raise
     except errors.TieringError as exc:
-        return replace(one, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "), warning="")
-    if done is None:
-        return replace(one, refusal="it has moved meanwhile, or its trash is incomplete: `tiering fsck`", warning="")
-    return replace(one, returns_to=done.way.tier, row_count=done.row_count, late_count=done.late_count)
+        return replace(move, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "), warning="")
+    if result is None:
+        return replace(move, refusal="it has moved meanwhile, or its trash is incomplete: `tiering fsck`", warning="")
+    return replace(move, returns_to=result.way.tier, row_count=result.row_count, late_count=result.late_count)
 
 
 @contextmanager
-def without_erasure(stores: Stores, dataset: Dataset) -> Iterator[None]:
+def block_erasures(stores: Stores, dataset: Dataset) -> Iterator[None]:
     """Keep erasures out. One that is under way may have erased a person from a unit, but not yet from its trash."""
     if not dataset.subject:
         yield
         return
-    with stores.warm.exclusive("erase", "a person", "Undo when the erasure has finished."):
+    with stores.warm.lock_operation("erase", "a person", "Undo when the erasure has finished."):
         with stores.warm.transaction("list", "erasures", read_only=True) as connection:
             is_unfinished = trash.has_open_erasure(connection)
         if is_unfinished:
@@ -206,13 +211,16 @@ def cancel_expiries(stores: Stores, dataset: Dataset, now: datetime, actor: str,
     moves = [move for move in stores.ledger.moves(dataset.name, OPEN_STATES) if move.transition is Transition.EXPIRE]
     if not moves:
         return 0
-    homes, newest = survey(stores, dataset)
-    policy = _PlannerInputs(dataset, now, newest, pins_of(stores, dataset, now))
-    living = {home.unit.begin for home in homes if home.tier is not Tier.EXPIRED}
-    moves = [move for move in moves if move.unit.begin in living and not policy.expires(move.unit)]
+    residences, newest = survey_dataset(stores, dataset)
+    policy = _PlannerInputs(dataset, now, newest, read_active_pins(stores, dataset, now))
+    live_begins = {residence.unit.begin for residence in residences if residence.tier is not Tier.EXPIRED}
+    moves = [move for move in moves if move.unit.begin in live_begins and not policy.would_expire(move.unit)]
     for move in moves:
-        with stores.ledger.lease(move.move_id, actor) as leased, stores.warm.transaction("cancel", str(move)) as one:
-            if leased.state in OPEN_STATES:
-                takeover.mark_undone(one, [move.move_id], move.unit.generation)
-                audit(one, actor, "cancel-expiry", dataset.name, move.unit.begin, {"reason": reason})
+        with (
+            stores.ledger.lease(move.move_id, actor) as record,
+            stores.warm.transaction("cancel", str(move)) as connection,
+        ):
+            if record.state in OPEN_STATES:
+                takeover.mark_undone(connection, [move.move_id], move.unit.generation)
+                append_audit(connection, actor, "cancel-expiry", dataset.name, move.unit.begin, {"reason": reason})
     return len(moves)

@@ -12,7 +12,7 @@ from tiering.lifecycle.integrity import validation_results
 from tiering.manual import resolve_citations
 from tiering.model.text import format_bytes, lines, one_line, plural, significant
 from tiering.monitor.plan.data_map import TIERS
-from tiering.monitor.plan.metrics import shown, shown_seconds
+from tiering.monitor.plan.metrics import format_metric, format_seconds
 
 
 def render(template: str, **values: object) -> str:
@@ -33,34 +33,34 @@ def _printable(value: object) -> object:
     return value if isinstance(value, Markup) else one_line(str(value))
 
 
-def _with_code(text: str) -> Markup:
+def _mark_up_code(text: str) -> Markup:
     """Show the parts between backquotes as code."""
     parts = enumerate(one_line(resolve_citations(text)).split("`"))
     return Markup().join(Markup("<code>{}</code>").format(part) if at % 2 else part for at, part in parts)
 
 
-def _count(count: int) -> str:
+def _format_count(count: int) -> str:
     for suffix, size in (("bn", 1e9), ("M", 1e6)):
         if count >= size:
             return f"{significant(count / size)}{suffix}"
     return f"{count:,}"
 
 
-def _duration(length: timedelta | float) -> str:
-    return shown_seconds(max(0.0, length.total_seconds() if isinstance(length, timedelta) else length))
+def _format_duration(length: timedelta | float) -> str:
+    return format_seconds(max(0.0, length.total_seconds() if isinstance(length, timedelta) else length))
 
 
-def _ago(length: timedelta) -> str:
+def _format_age(length: timedelta) -> str:
     for name, seconds in (("days", 86_400), ("h", 3600), ("min", 60)):
         if length.total_seconds() >= 2 * seconds:
             return f"{length.total_seconds() / seconds:,.0f} {name} ago"
     return f"{max(0.0, length.total_seconds()):.0f} s ago"
 
 
-def _flow_run(owner: str) -> tuple[str, ...]:
+def _parse_flow_run(owner: str) -> tuple[str, ...]:
     """Split the owner of a move's lease into the name and id of a flow run. A command has no id."""
-    found = re.fullmatch(r"(.*) \(([0-9a-f-]{36})\)", owner)
-    return found.groups() if found else (owner, "")
+    match = re.fullmatch(r"(.*) \(([0-9a-f-]{36})\)", owner)
+    return match.groups() if match else (owner, "")
 
 
 _ENVIRONMENT = Environment(
@@ -72,16 +72,19 @@ _ENVIRONMENT = Environment(
     lstrip_blocks=True,
 )
 _ENVIRONMENT.globals.update(
-    TIERS=TIERS, shown=shown, result_page=validation_results.page_of, result_index=validation_results.index_of
+    TIERS=TIERS,
+    shown=format_metric,
+    result_page=validation_results.result_page,
+    result_index=validation_results.index_page,
 )
 _ENVIRONMENT.filters.update(
     bytes=format_bytes,
     plural=plural,
-    with_code=_with_code,
-    short=_count,
-    duration=_duration,
-    ago=_ago,
-    flow_run=_flow_run,
+    with_code=_mark_up_code,
+    short=_format_count,
+    duration=_format_duration,
+    ago=_format_age,
+    flow_run=_parse_flow_run,
     number="{:,}".format,
     percent="{:.2%}".format,
     money=lambda amount: "< 0.01" if 0 < amount < 0.005 else f"{amount:,.{0 if amount >= 1000 else 2}f}",

@@ -19,7 +19,7 @@ from tiering.monitor.pages.sources import CollectedValue, PageSources, UnitRow
 from tiering.monitor.plan import attention
 from tiering.monitor.plan.alerts import ALERTS
 from tiering.monitor.plan.attention import CHECK_SERVERS, CRITICAL, AttentionItem
-from tiering.monitor.plan.cost import forecast
+from tiering.monitor.plan.cost import forecast_costs
 from tiering.monitor.plan.data_map import TIERS
 from tiering.monitor.plan.groups import GROUPS, group_of
 from tiering.monitor.plan.metrics import METRICS
@@ -69,78 +69,91 @@ class MonitorSite:
         options, deadline = dict(parse_qsl(query)), time.monotonic() + self.wait_seconds
         match [unquote(part) for part in path.split("/")]:
             case [""]:
-                page, values = "overview", self._overview(deadline)
+                page, values = "overview", self._overview_context(deadline)
             case ["datasets", name] if self.sources:
-                page, values = "dataset", _dataset(self.sources, name, options, deadline)
+                page, values = "dataset", _dataset_context(self.sources, name, options, deadline)
             case ["stores", group] if group in GROUPS:
-                page, values = "metrics", self._metrics(group, options)
+                page, values = "metrics", self._metrics_context(group, options)
             case _:
                 raise errors.NotFound("show", "this page", "it does not exist", "Try /, /metrics or /data-docs/.")
         values["snapshots"] = [value for value in values.values() if isinstance(value, CollectedValue)]
         values |= {"root": "../" * path.count("/") or "./", "prefect_url": self.prefect_url, "state": self.poller.state}
         return "text/html; charset=utf-8", render(f"{page}.html", page=page, **values).encode()
 
-    def _overview(self, deadline: float) -> dict[str, Any]:
+    def _overview_context(self, deadline: float) -> dict[str, Any]:
         data: CollectedValue[Any] = CollectedValue()
         coverage: CollectedValue[Any] = CollectedValue()
         if self.sources:
-            started = self.sources.data.refresh(), self.sources.coverage.refresh()
-            data, coverage = started[0].wait(deadline), started[1].wait(deadline)
+            refreshes = self.sources.data.refresh(), self.sources.coverage.refresh()
+            data, coverage = refreshes[0].wait(deadline), refreshes[1].wait(deadline)
         maps = data.value.maps if data.value else []
-        risks = list(attention.in_recovery(coverage.value)) if coverage.value else []
-        unread = {"The data map is not available": data.error, "The backups cannot be read": coverage.error}
+        risks = list(attention.recovery_issues(coverage.value)) if coverage.value else []
+        read_errors = {"The data map is not available": data.error, "The backups cannot be read": coverage.error}
         issues = [
-            AttentionItem(CRITICAL, title, exc.cause, exc.hint or CHECK_SERVERS) for title, exc in unread.items() if exc
+            AttentionItem(CRITICAL, title, exc.cause, exc.hint or CHECK_SERVERS)
+            for title, exc in read_errors.items()
+            if exc
         ]
-        alerts = list(attention.in_metrics(self.poller.state))
+        alerts = list(attention.metric_issues(self.poller.state))
         if problems := self.delivery_problems():
             remedy = "They are retried for three days. Check `TIERING_NOTIFY_URLS` with `tiering alerts test`."
             issues.append(AttentionItem(CRITICAL, "Notifications are not delivered", "; ".join(problems), remedy))
-        months = forecast(maps, data.value.prices, data.at) if data.value and data.at else []
+        months = forecast_costs(maps, data.value.prices, data.at) if data.value and data.at else []
         return {
             "data": data,
             "coverage": coverage,
-            "issues": attention.merge_issues([*issues, *attention.in_data(maps), *risks], alerts),
+            "issues": attention.merge_issues([*issues, *attention.data_issues(maps), *risks], alerts),
             "is_coverage_old": bool(coverage.at and time.time() - coverage.at.timestamp() > FRESH_SECONDS),
             "risks": sorted(risks, key=lambda issue: issue.severity is not CRITICAL),
-            "stored": {tier: sum(one.totals[tier].size_bytes for one in maps) for tier in TIERS},
+            "stored": {tier: sum(data_map.totals[tier].size_bytes for data_map in maps) for tier in TIERS},
             "months": months,
             "chart": cost_chart(months) if months and months[0].total else None,
         }
 
-    def _metrics(self, group: str, options: Mapping[str, str]) -> dict[str, Any]:
-        chosen = options["range"] if options.get("range") in RANGES else "1h"
+    def _metrics_context(self, group: str, options: Mapping[str, str]) -> dict[str, Any]:
+        range_name = options["range"] if options.get("range") in RANGES else "1h"
         with self.poller.lock:
             state, history = self.poller.state, self.poller.history
-            begin, known = state.now - RANGES[chosen], sorted({*history, *state.values})
-            lines = {one: history.downsample(one, POINTS, begin) for one in known if group_of(one) == group}
-        lines = {one: line for one, line in lines.items() if line or one in state.values}
+            begin, all_series = state.now - RANGES[range_name], sorted({*history, *state.values})
+            lines = {key: history.downsample(key, POINTS, begin) for key in all_series if group_of(key) == group}
+        lines = {key: line for key, line in lines.items() if line or key in state.values}
         cards = []
         for metric in METRICS:
-            if series := [one for one in lines if one.name == metric.name]:
+            if series := [key for key in lines if key.name == metric.name]:
                 alerts = [alert for alert in ALERTS if alert.metric == metric.name]
                 limit = alerts[0].limit if alerts else None
-                chart = metric_chart(metric, [lines[one] for one in series], limit, begin, state.now)
+                chart = metric_chart(metric, [lines[key] for key in series], limit, begin, state.now)
                 cards.append({"metric": metric, "series": series, "alerts": alerts, "chart": chart})
-        reported = {"silence", *(one.name for one in state.values)}
+        reported = {"silence", *(key.name for key in state.values)}
         missing = [metric.name for metric in METRICS if metric.name not in reported]
-        return {"group": group, "groups": GROUPS, "range": chosen, "ranges": RANGES, "cards": cards, "missing": missing}
+        return {
+            "group": group,
+            "groups": GROUPS,
+            "range": range_name,
+            "ranges": RANGES,
+            "cards": cards,
+            "missing": missing,
+        }
 
 
-def _dataset(sources: PageSources, name: str, options: Mapping[str, str], deadline: float) -> dict[str, Any]:
-    started = sources.units(name).refresh(), sources.data.refresh()
-    units, data = started[0].wait(deadline), started[1].wait(deadline)
+def _dataset_context(sources: PageSources, name: str, options: Mapping[str, str], deadline: float) -> dict[str, Any]:
+    refreshes = sources.units(name).refresh(), sources.data.refresh()
+    units, data = refreshes[0].wait(deadline), refreshes[1].wait(deadline)
     matching = {label: list(filter(test, units.value or ())) for label, test in UNIT_FILTERS.items()}
-    show, wanted = options["show"] if options.get("show") in matching else "all", options.get("page", "")
+    show, page_text = options["show"] if options.get("show") in matching else "all", options.get("page", "")
     pages = max(1, -(-len(matching[show]) // PAGE_ROWS))
-    number = min(max(int(wanted[:9]), 1), pages) if wanted.isdecimal() else 1
-    mapped = next((one for one in data.value.maps if one.dataset.name == name), None) if data.value else None
+    number = min(max(int(page_text[:9]), 1), pages) if page_text.isdecimal() else 1
+    own_map = (
+        next((data_map for data_map in data.value.maps if data_map.dataset.name == name), None) if data.value else None
+    )
     return {
         "name": name,
         "data": data,
         "units": units,
-        "map": mapped,
-        "cost": forecast([mapped], data.value.prices, data.at)[0] if mapped and data.value and data.at else None,
+        "map": own_map,
+        "cost": forecast_costs([own_map], data.value.prices, data.at)[0]
+        if own_map and data.value and data.at
+        else None,
         "counts": {label: len(rows) for label, rows in matching.items() if rows or label == show},
         "rows": matching[show][(number - 1) * PAGE_ROWS : number * PAGE_ROWS],
         "show": show,

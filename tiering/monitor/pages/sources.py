@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.context import load_policies
 from tiering.lifecycle.integrity import validation_results
 from tiering.lifecycle.plan.moves import plan_moves
-from tiering.lifecycle.planning.survey import dataset_named, pins_of, survey
+from tiering.lifecycle.planning.survey import read_active_pins, require_dataset, survey_dataset
 from tiering.model import Move, Prices, Residence, Stay
 from tiering.monitor.coverage import CoverageCollector
 from tiering.monitor.data_map import collect_maps
@@ -107,7 +107,7 @@ class PageSources:
 
     def units(self, dataset: str) -> CachedCollection[list[UnitRow]]:
         """Return the source of a dataset's units, newest first. Raises NotFound if there is no such dataset."""
-        dataset_named(self._stores(), dataset)
+        require_dataset(self._stores(), dataset)
         return self._units.setdefault(dataset, CachedCollection(partial(self._collect_units, dataset), self._is_reused))
 
     def _stores(self) -> Stores:
@@ -119,15 +119,17 @@ class PageSources:
 
     def _collect_units(self, name: str, now: datetime) -> list[UnitRow]:
         stores = self._stores()
-        dataset = dataset_named(stores, name)
-        homes, newest = survey(stores, dataset)
-        plan = plan_moves(dataset, homes, newest, now, pins=pins_of(stores, dataset, now))
-        moves, stays = {one.unit.begin: one for one in plan.moves}, {one.unit.begin: one for one in plan.stays}
-        checked = validation_results.newest_by_unit(stores.warm, name)
+        dataset = require_dataset(stores, name)
+        residences, newest = survey_dataset(stores, dataset)
+        plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
+        moves, stays = {move.unit.begin: move for move in plan.moves}, {stay.unit.begin: stay for stay in plan.stays}
+        results = validation_results.newest_by_unit(stores.warm, name)
         with stores.warm.transaction("list moves of", name, read_only=True) as connection:
             runs = last_runs(connection, name)
         return [
-            UnitRow(home, moves.get(begin), stays.get(begin), checked.get(home.unit.name), runs.get(begin, ""))
-            for home in reversed(homes)
-            for begin in [home.unit.begin]
+            UnitRow(
+                residence, moves.get(begin), stays.get(begin), results.get(residence.unit.name), runs.get(begin, "")
+            )
+            for residence in reversed(residences)
+            for begin in [residence.unit.begin]
         ]

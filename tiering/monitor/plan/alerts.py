@@ -168,12 +168,12 @@ AlertStates = Mapping[Key, AlertState]
 """The pending and firing alerts."""
 
 
-def firing(states: AlertStates) -> list[Key]:
+def firing_keys(states: AlertStates) -> list[Key]:
     """List the alerts that are firing, sorted."""
     return sorted(key for key, state in states.items() if state.is_firing)
 
 
-def _holds(alert: AlertRule, value: float, values: Mapping[Series, float]) -> bool:
+def _condition_holds(alert: AlertRule, value: float, values: Mapping[Series, float]) -> bool:
     if alert.traffic is not None and values.get(Series(alert.traffic[0]), 0.0) < alert.traffic[1]:
         return False
     return value < alert.limit if alert.is_below else value > alert.limit
@@ -184,22 +184,24 @@ def series_of(key: Key) -> Series:
     return Series(BY_NAME[key[0]].metric, key[1])
 
 
-def evaluate(before: AlertStates, values: Mapping[Series, float], now: float, is_complete: bool = False) -> AlertStates:
+def evaluate_rules(
+    before: AlertStates, values: Mapping[Series, float], now: float, is_complete: bool = False
+) -> AlertStates:
     """Evaluate all rules against the values of a poll at `now` (in seconds), and return the new states.
 
     With `is_complete`, every store has responded, so a missing series has ended instead of being unknown.
     """
-    found = {}
+    states = {}
     for alert in ALERTS:
         for series, value in values.items():
-            if series.name == alert.metric and _holds(alert, value, values):
+            if series.name == alert.metric and _condition_holds(alert, value, values):
                 earlier = before.get((alert.name, series.of))
                 since = earlier.since if earlier else now
                 is_firing = now - since >= alert.for_seconds
-                found[alert.name, series.of] = AlertState(since, now, value, is_firing)
+                states[alert.name, series.of] = AlertState(since, now, value, is_firing)
     for key, state in before.items():
         is_unknown = not is_complete and series_of(key) not in values
         if is_unknown and now - state.seen_at <= GAP_SECONDS:
             is_firing = now - state.since >= BY_NAME[key[0]].for_seconds
-            found[key] = replace(state, is_firing=is_firing)
-    return found
+            states[key] = replace(state, is_firing=is_firing)
+    return states

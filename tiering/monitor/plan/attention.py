@@ -8,10 +8,10 @@ from itertools import groupby
 
 from tiering.model.backup import BackupState
 from tiering.model.text import plural
-from tiering.monitor.plan.alerts import BY_NAME, AlertSeverity, firing, series_of
+from tiering.monitor.plan.alerts import BY_NAME, AlertSeverity, firing_keys, series_of
 from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage
 from tiering.monitor.plan.data_map import DatasetMap
-from tiering.monitor.plan.metrics import shown_seconds
+from tiering.monitor.plan.metrics import format_seconds
 from tiering.monitor.plan.notices import shorten_detail
 from tiering.monitor.plan.state import MonitorState
 
@@ -45,23 +45,23 @@ def merge_issues(findings: Sequence[AttentionItem], alerts: Sequence[AttentionIt
     return sorted(issues, key=lambda issue: issue.severity is not CRITICAL)
 
 
-def in_metrics(state: MonitorState) -> Iterator[AttentionItem]:
+def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
     """Report firing alerts, unreachable stores, and what keeps the monitor from doing its job."""
-    for name, grouped in groupby(firing(state.alerts), key=lambda key: key[0]):
+    for name, grouped in groupby(firing_keys(state.alerts), key=lambda key: key[0]):
         alert, keys = BY_NAME[name], list(grouped)
-        lasts = shown_seconds(max(1.0, *(state.now - state.alerts[key].since for key in keys)))
+        duration = format_seconds(max(1.0, *(state.now - state.alerts[key].since for key in keys)))
         silenced = ", silenced" if state.silenced.get(name, 0.0) > state.now else ""
-        detail = f"{'; '.join(of for _, of in keys)} ({name} for {lasts}{silenced})"
+        detail = f"{'; '.join(label for _, label in keys)} ({name} for {duration}{silenced})"
         if cause := state.details.get(series_of(keys[0])):
             detail += f". {shorten_detail(cause)}"
         yield AttentionItem(alert.severity, alert.text.removesuffix("."), detail, alert.remedy, alert=name)
     silent = {store: seconds for store, seconds in state.silent.items() if ("StoreSilent", store) not in state.alerts}
     if silent:
-        detail = ", ".join(f"{store} for {shown_seconds(seconds)}" for store, seconds in sorted(silent.items()))
+        detail = ", ".join(f"{store} for {format_seconds(seconds)}" for store, seconds in sorted(silent.items()))
         yield AttentionItem(CRITICAL, "No response", detail, CHECK_SERVERS)
     if (late := state.alerts.get(("RunsLate", ""))) and not late.is_firing:
         yield AttentionItem(
-            WARNING, "A flow run is late", f"by {shown_seconds(late.value)}", BY_NAME["RunsLate"].remedy
+            WARNING, "A flow run is late", f"by {format_seconds(late.value)}", BY_NAME["RunsLate"].remedy
         )
     yield from (AttentionItem(WARNING, str(right), "", right.remedy) for right in state.missing_rights)
     if not state.has_channels:
@@ -70,28 +70,28 @@ def in_metrics(state: MonitorState) -> Iterator[AttentionItem]:
         )
 
 
-def in_data(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
+def data_issues(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
     """Report quarantined units, and datasets that could not be read."""
-    for problem in dict.fromkeys(one.problem for one in maps if one.problem):
-        names = [one.dataset.name for one in maps if one.problem == problem]
+    for problem in dict.fromkeys(data_map.problem for data_map in maps if data_map.problem):
+        names = [data_map.dataset.name for data_map in maps if data_map.problem == problem]
         subject = plural(len(names), "dataset") if names[1:] else names[0]
         yield AttentionItem(CRITICAL, f"The hot tier of {subject} cannot be read", problem, CHECK_SERVERS)
-    for one in maps:
-        if one.quarantined:
-            title, name = plural(len(one.quarantined), "quarantined unit"), one.dataset.name
+    for data_map in maps:
+        if data_map.quarantined:
+            title, name = plural(len(data_map.quarantined), "quarantined unit"), data_map.dataset.name
             remedy = "Correct the rows or the suite, then run `tiering release UNIT`."
             yield AttentionItem(WARNING, title, name, remedy, f"datasets/{name}?show=quarantined", "UnitQuarantined")
 
 
-def in_recovery(coverage: RecoveryCoverage) -> Iterator[AttentionItem]:
+def recovery_issues(coverage: RecoveryCoverage) -> Iterator[AttentionItem]:
     """Report whatever would make a recovery fail or lose data, or leaves it untested."""
 
     def report(
         severity: AlertSeverity, title: str, remedy: str, test: Callable[[StoreCoverage], object], alert: str = ""
     ) -> Iterator[AttentionItem]:
-        if found := [store for store in coverage.stores if test(store)]:
-            command = remedy.format("STORE" if found[1:] else found[0].strategy.store)
-            yield AttentionItem(severity, title, ", ".join(store.name for store in found), command, alert=alert)
+        if stores := [store for store in coverage.stores if test(store)]:
+            command = remedy.format("STORE" if stores[1:] else stores[0].strategy.store)
+            yield AttentionItem(severity, title, ", ".join(store.name for store in stores), command, alert=alert)
 
     def is_behind(store: StoreCoverage) -> bool:
         # Only recovery tiers have a heartbeat. Without it, an idle database would look like a stopped archiver.

@@ -48,7 +48,9 @@ class StoreCoverage:
     @property
     def newest(self) -> datetime | None:
         """The start of the newest backup that did not fail."""
-        return max((one.backup.began_at for one in self.entries if one.state is not BackupState.FAILED), default=None)
+        return max(
+            (entry.backup.began_at for entry in self.entries if entry.state is not BackupState.FAILED), default=None
+        )
 
     @property
     def latest(self) -> datetime | None:
@@ -132,4 +134,4 @@ class RecoveryCoverage:
     def rpo_of(self, store: StoreCoverage) -> timedelta | None:
         """Return the strictest RPO of the recovery tiers that need a store."""
         objectives = (drill.objective for drill in self.drills)
-        return min((one.rpo for one in objectives if store.strategy.store in one.stores), default=None)
+        return min((tier.rpo for tier in objectives if store.strategy.store in tier.stores), default=None)

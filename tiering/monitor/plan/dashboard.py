@@ -16,7 +16,7 @@ SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 def write_dashboard() -> str:
     """Return the dashboard as JSON that Grafana can import or provision."""
     firing = _panel(0, "firing alerts", "Empty if none.", "tiering_alert == 1", "{{alert}} {{of}}", "short", None)
-    panels = [firing, *(_panel_of(place, metric) for place, metric in enumerate(METRICS, 1))]
+    panels = [firing, *(_panel_of(position, metric) for position, metric in enumerate(METRICS, 1))]
     variable = {"name": "datasource", "type": "datasource", "query": "prometheus", "label": "Prometheus"}
     document = {
         "uid": "tiering",
@@ -32,28 +32,28 @@ def write_dashboard() -> str:
     return json.dumps(document, indent=1) + "\n"
 
 
-def _panel_of(place: int, metric: MetricDefinition) -> dict[str, Any]:
+def _panel_of(position: int, metric: MetricDefinition) -> dict[str, Any]:
     limit = next((alert.limit for alert in ALERTS if alert.metric == metric.name), None)
     legend = f"{{{{{metric.of}}}}}" if metric.of else metric.name.replace("_", " ")
     unit = "Bps" if metric.name == "storage_throughput" else UNITS[metric.unit]
     title = metric.name.replace("_", " ")
-    return _panel(place, title, metric.text, f"tiering_{metric.name}", legend, unit, limit)
+    return _panel(position, title, metric.text, f"tiering_{metric.name}", legend, unit, limit)
 
 
 def _panel(
-    place: int, title: str, text: str, expression: str, legend: str, unit: str, limit: float | None
+    position: int, title: str, text: str, expression: str, legend: str, unit: str, limit: float | None
 ) -> dict[str, Any]:
     width = 24 // COLUMNS
     steps: list[dict[str, Any]] = [{"color": "green", "value": None}]
     if limit is not None:
         steps.append({"color": "red", "value": limit})
     return {
-        "id": place + 1,
+        "id": position + 1,
         "type": "timeseries",
         "title": title,
         "description": text,
         "datasource": SOURCE,
-        "gridPos": {"x": place % COLUMNS * width, "y": place // COLUMNS * HEIGHT, "w": width, "h": HEIGHT},
+        "gridPos": {"x": position % COLUMNS * width, "y": position // COLUMNS * HEIGHT, "w": width, "h": HEIGHT},
         "targets": [{"refId": "A", "datasource": SOURCE, "expr": expression, "legendFormat": legend}],
         "fieldConfig": {
             "defaults": {

@@ -107,8 +107,8 @@ class DatasetMap:
     @cached_property
     def is_held(self) -> Mask:
         """Which units are under a legal hold."""
-        held: Mask = self._begins_at(filter(None, self.holds)) | (None in self.holds)
-        return held
+        mask: Mask = self._begins_at(filter(None, self.holds)) | (None in self.holds)
+        return mask
 
     @cached_property
     def is_quarantined(self) -> Mask:
@@ -118,19 +118,21 @@ class DatasetMap:
     @cached_property
     def gaps(self) -> NDArray[np.int64]:
         """The start and end of each range between two units that has no data."""
-        between = np.column_stack((self.units["end"][:-1], self.units["begin"][1:]))
-        return between[between[:, 0] < between[:, 1]]
+        ranges = np.column_stack((self.units["end"][:-1], self.units["begin"][1:]))
+        return ranges[ranges[:, 0] < ranges[:, 1]]
 
     @property
     def span(self) -> tuple[datetime, datetime] | None:
         """The start of the first unit and the end of the last; None if there is no unit."""
-        return (_instant(self.units["begin"][0]), _instant(self.units["end"][-1])) if len(self.units) else None
-
-    def total(self, chosen: Mask) -> UnitTotal:
-        """Sum some of the units."""
-        return UnitTotal(
-            int(chosen.sum()), int(self.units["rows"][chosen].sum()), int(self.units["bytes"][chosen].sum())
+        return (
+            (_from_unix_time(self.units["begin"][0]), _from_unix_time(self.units["end"][-1]))
+            if len(self.units)
+            else None
         )
+
+    def total(self, mask: Mask) -> UnitTotal:
+        """Sum some of the units."""
+        return UnitTotal(int(mask.sum()), int(self.units["rows"][mask].sum()), int(self.units["bytes"][mask].sum()))
 
     def strip(self, width_min: float) -> list[StripPiece]:
         """Lay out the tiers, and over them the gaps, holds and quarantined units.
@@ -139,22 +141,22 @@ class DatasetMap:
         """
         if not len(self.units):
             return []
-        firsts = np.flatnonzero(np.r_[True, self._tiers[1:] != self._tiers[:-1]])
-        edges = np.r_[self.units["begin"][firsts], self.units["end"][-1]]
-        extra = min(width_min, 0.5 / len(firsts))
-        scale = (1 - extra * len(firsts)) / (edges[-1] - edges[0])
+        run_starts = np.flatnonzero(np.r_[True, self._tiers[1:] != self._tiers[:-1]])
+        edges = np.r_[self.units["begin"][run_starts], self.units["end"][-1]]
+        extra = min(width_min, 0.5 / len(run_starts))
+        scale = (1 - extra * len(run_starts)) / (edges[-1] - edges[0])
 
         def piece(kind: str, begin: int, end: int) -> StripPiece:
             left, right = (float(scale * (at - edges[0]) + extra * np.searchsorted(edges, at)) for at in (begin, end))
-            return StripPiece(kind, _instant(begin), _instant(end), left, right - left)
+            return StripPiece(kind, _from_unix_time(begin), _from_unix_time(end), left, right - left)
 
         lengths = self.gaps[:, 1] - self.gaps[:, 0]
-        usual = np.sort(lengths)[-GAPS_MAX - 1] if len(lengths) > GAPS_MAX else 0
+        usual_gap = np.sort(lengths)[-GAPS_MAX - 1] if len(lengths) > GAPS_MAX else 0
         return [
-            *map(piece, (_KINDS[tier].value for tier in self._tiers[firsts]), edges, edges[1:]),
-            *(piece("gap", *gap) for gap in self.gaps[lengths > usual]),
-            *(piece("hold", *run) for run in self._runs(self.is_held)),
-            *(piece("quarantined", *run) for run in self._runs(self.is_quarantined)),
+            *map(piece, (_KINDS[tier].value for tier in self._tiers[run_starts]), edges, edges[1:]),
+            *(piece("gap", *gap) for gap in self.gaps[lengths > usual_gap]),
+            *(piece("hold", *run) for run in self._contiguous_ranges(self.is_held)),
+            *(piece("quarantined", *run) for run in self._contiguous_ranges(self.is_quarantined)),
         ]
 
     def text_strip(self, length: int) -> str:
@@ -172,23 +174,29 @@ class DatasetMap:
     def _begins_at(self, instants: Iterable[datetime]) -> Mask:
         return np.isin(self.units["begin"], [unix_time(instant) for instant in instants])
 
-    def _runs(self, chosen: Mask) -> Iterable[tuple[int, int]]:
+    def _contiguous_ranges(self, mask: Mask) -> Iterable[tuple[int, int]]:
         """Return the time range of each run of chosen units."""
-        changes = np.flatnonzero(np.diff(np.r_[False, chosen, False]))
+        changes = np.flatnonzero(np.diff(np.r_[False, mask, False]))
         return zip(self.units["begin"][changes[::2]], self.units["end"][changes[1::2] - 1], strict=True)
 
 
 def to_units(dataset: Dataset, residences: Iterable[Residence]) -> Units:
     """Convert the result of a survey."""
     rows = [
-        (unix_time(home.unit.begin), unix_time(home.unit.end), home.row_count, home.size_bytes, stage)
-        for home in residences
-        for stage in [LifecycleStage.of(dataset, home.tier, home.storage_class, home.is_compressed)]
+        (
+            unix_time(residence.unit.begin),
+            unix_time(residence.unit.end),
+            residence.row_count,
+            residence.size_bytes,
+            stage,
+        )
+        for residence in residences
+        for stage in [LifecycleStage.of(dataset, residence.tier, residence.storage_class, residence.is_compressed)]
     ]
     return np.array(rows, UNIT)
 
 
-def overlay(*layers: Units) -> Units:
+def overlay_units(*layers: Units) -> Units:
     """Combine units in time order. Of those with the same start, the first one counts."""
     units = np.concatenate(layers)
     return units.take(np.unique(units["begin"], return_index=True)[1])
@@ -199,5 +207,5 @@ def unix_time(instant: datetime) -> int:
     return (instant - _EPOCH) // timedelta(seconds=1)
 
 
-def _instant(seconds: int) -> datetime:
+def _from_unix_time(seconds: int) -> datetime:
     return _EPOCH + timedelta(seconds=int(seconds))

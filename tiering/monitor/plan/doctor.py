@@ -43,12 +43,12 @@ class DoctorRemark:
     remedy: str = ""
 
 
-def summarize(
-    server: str, topic: str, verdict: DoctorVerdict, faults: Iterable[tuple[str, str]], ok: str
+def summarize_faults(
+    server: str, topic: str, verdict: DoctorVerdict, faults: Iterable[tuple[str, str]], ok_text: str
 ) -> list[DoctorRemark]:
     """Return a finding for each fault (a text and a remedy), or a single OK finding if there is none."""
     return [DoctorRemark(server, topic, verdict, *fault) for fault in faults] or [
-        DoctorRemark(server, topic, DoctorVerdict.OK, ok)
+        DoctorRemark(server, topic, DoctorVerdict.OK, ok_text)
     ]
 
 
@@ -62,13 +62,13 @@ def check_postgres(server: str, facts: PostgresFacts) -> Iterator[DoctorRemark]:
         )
         return
     yield DoctorRemark(server, "version", DoctorVerdict.OK, name)
-    yield from summarize(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), "units can move")
+    yield from summarize_faults(server, "moves", DoctorVerdict.PROBLEM, _move_problems(facts), "units can move")
     if facts.encoding != "UTF8":
         text = f"the database's encoding is {facts.encoding}, so it rejects characters outside that encoding"
         yield DoctorRemark(
             server, "text", DoctorVerdict.LIMIT, text, "Dump it and restore into a database with ENCODING 'UTF8'."
         )
-    yield from summarize(
+    yield from summarize_faults(
         server, "backups", DoctorVerdict.LIMIT, _backup_limits(facts, major), "full, incremental and PITR"
     )
 
@@ -87,12 +87,12 @@ def _move_problems(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
 
 
 def _backup_limits(facts: PostgresFacts, major: int) -> Iterator[tuple[str, str]]:
-    remove = "Remove `postgresql` from the policy file's backup strategy."
+    removal_hint = "Remove `postgresql` from the policy file's backup strategy."
     if facts.provider:
-        yield f"{facts.provider} does not give access to the WAL", f"Use its snapshots. {remove}"
+        yield f"{facts.provider} does not give access to the WAL", f"Use its snapshots. {removal_hint}"
         return
     if major < POSTGRES_BACKUP_MIN:
-        yield f"backups need PostgreSQL {POSTGRES_BACKUP_MIN}", f"Upgrade, or use pg_basebackup. {remove}"
+        yield f"backups need PostgreSQL {POSTGRES_BACKUP_MIN}", f"Upgrade, or use pg_basebackup. {removal_hint}"
         return
     yield from _backup_rights(facts)
     if facts.wal_level == "minimal":
@@ -112,8 +112,8 @@ def _backup_limits(facts: PostgresFacts, major: int) -> Iterator[tuple[str, str]
             "ALTER SYSTEM SET max_slot_wal_keep_size = '8GB', or what the disk can spare; SELECT pg_reload_conf().",
         )
     if facts.programs != major:
-        found = f"PostgreSQL {facts.programs} is installed" if facts.programs else "PostgreSQL is not installed"
-        yield f"backups cannot be verified or restored here: {found}", f"Install PostgreSQL {major} on this machine."
+        status = f"PostgreSQL {facts.programs} is installed" if facts.programs else "PostgreSQL is not installed"
+        yield f"backups cannot be verified or restored here: {status}", f"Install PostgreSQL {major} on this machine."
 
 
 def _backup_rights(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
@@ -122,8 +122,10 @@ def _backup_rights(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
     for grant in facts.grants:
         yield f"backups need {grant}", f"As a superuser, run `GRANT {grant} TO {facts.role}`."
     if "pg_hba.conf" in facts.replication:
-        who = f"host replication {facts.role} {facts.client}" if facts.client else f"local replication {facts.role}"
-        remedy = f"Put `{who} scram-sha-256` first in pg_hba.conf, and run `SELECT pg_reload_conf()`."
+        hba_rule = (
+            f"host replication {facts.role} {facts.client}" if facts.client else f"local replication {facts.role}"
+        )
+        remedy = f"Put `{hba_rule} scram-sha-256` first in pg_hba.conf, and run `SELECT pg_reload_conf()`."
         yield "pg_hba.conf does not allow our replication connections", remedy
     elif facts.replication and facts.may_replicate:
         yield f"it refuses replication connections: {facts.replication}", "Backups need two of max_wal_senders."
@@ -139,7 +141,7 @@ def check_mongo(server: str, facts: MongoFacts) -> Iterator[DoctorRemark]:
     else:
         yield DoctorRemark(server, "version", DoctorVerdict.OK, name)
     yield DoctorRemark(server, "moves", DoctorVerdict.OK, "documents can move")
-    yield from summarize(server, "backups", DoctorVerdict.LIMIT, _mongo_backup_limits(facts), "full and PITR")
+    yield from summarize_faults(server, "backups", DoctorVerdict.LIMIT, _mongo_backup_limits(facts), "full and PITR")
 
 
 def _mongo_backup_limits(facts: MongoFacts) -> Iterator[tuple[str, str]]:

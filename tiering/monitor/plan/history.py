@@ -40,13 +40,13 @@ class PollHistory:
         for series in values.keys() - self._values.keys():
             self._values[series] = array("f", [math.nan]) * len(self._times)
         self._times.append(now)
-        for series, kept in self._values.items():
-            kept.append(values.get(series, math.nan))
+        for series, column in self._values.items():
+            column.append(values.get(series, math.nan))
         if len(self._times) > self._polls_max:
-            oldest = max(1, self._polls_max // 10)
-            del self._times[:oldest]
+            drop_count = max(1, self._polls_max // 10)
+            del self._times[:drop_count]
             for series in list(self._values):
-                del self._values[series][:oldest]
+                del self._values[series][:drop_count]
                 if all(map(math.isnan, self._values[series])):
                     del self._values[series]
 
@@ -56,10 +56,10 @@ class PollHistory:
         return {
             "times": np.array(self._times),
             "series": np.array(names, dtype=str).reshape(-1, 2),
-            "values": np.array([np.frombuffer(kept, "f4") for kept in self._values.values()], "f4"),
+            "values": np.array([np.frombuffer(column, "f4") for column in self._values.values()], "f4"),
         }
 
-    def fill(self, columns: Mapping[str, NDArray[Any]], now: float) -> None:
+    def load_columns(self, columns: Mapping[str, NDArray[Any]], now: float) -> None:
         """Replace the history with the result of `columns`, keeping only the day before `now`.
 
         Raises:
@@ -67,21 +67,21 @@ class PollHistory:
         """
         times, values = columns["times"].astype("f8"), columns["values"].astype("f4")
         is_recent = (now - DAY_SECONDS <= times) & (times <= now)
-        series = [Series(str(name), str(of)) for name, of in columns["series"]]
-        kept = {one: array("f", row[is_recent].tobytes()) for one, row in zip(series, values, strict=True)}
-        self._times, self._values = array("d", times[is_recent].tobytes()), kept
+        series = [Series(str(name), str(label)) for name, label in columns["series"]]
+        by_series = {key: array("f", row[is_recent].tobytes()) for key, row in zip(series, values, strict=True)}
+        self._times, self._values = array("d", times[is_recent].tobytes()), by_series
 
-    def since(self, series: Series, begin: float) -> list[tuple[float, float]]:
+    def values_since(self, series: Series, begin: float) -> list[tuple[float, float]]:
         """List the times and values of a series from `begin` on."""
         values = self._values.get(series, array("f"))
         pairs = zip(reversed(self._times), reversed(values), strict=False)
-        found = []
+        points = []
         for at, value in pairs:
             if at < begin:
                 break
             if not math.isnan(value):
-                found.append((at, value))
-        return found[::-1]
+                points.append((at, value))
+        return points[::-1]
 
     def downsample(self, series: Series, count: int, begin: float = 0.0) -> list[tuple[float, float | None]]:
         """Reduce a series from `begin` on to about `count` maxima. None marks where it was not reported."""
@@ -93,8 +93,8 @@ class PollHistory:
         step, points = math.ceil(len(times) / count), list[tuple[float, float | None]]()
         breaks = np.flatnonzero(np.diff(times) > BREAK_SECONDS) + 1
         for low, high in pairwise([0, *breaks, len(times)] if step else ()):
-            highest = np.maximum.reduceat(values[low:high], np.arange(0, high - low, step))
-            points += [(float(times[low]), None), *zip(times[low:high:step].tolist(), highest.tolist(), strict=True)]
+            maxima = np.maximum.reduceat(values[low:high], np.arange(0, high - low, step))
+            points += [(float(times[low]), None), *zip(times[low:high:step].tolist(), maxima.tolist(), strict=True)]
         return points[1:]
 
 

@@ -118,34 +118,34 @@ RATES = {
 }
 """The metric that each counter's rate is reported as."""
 
-SUMMED = ("eviction_rate", "key_expiration_rate")
+SUMMED_RATES = ("eviction_rate", "key_expiration_rate")
 """Rates that are summed over all servers."""
 
 
-def rates(before: Mapping[Series, float], now: Mapping[Series, float], seconds: float) -> dict[Series, float]:
+def counter_rates(before: Mapping[Series, float], now: Mapping[Series, float], seconds: float) -> dict[Series, float]:
     """Convert counters to rates. A counter that decreased was reset by a restart, so it counts from zero."""
-    found: dict[Series, float] = {}
+    totals: dict[Series, float] = {}
     for series, count in now.items():
         if series in before and seconds > 0:
-            grown = count - before[series] if count >= before[series] else count
+            increase = count - before[series] if count >= before[series] else count
             name = RATES[series.name]
-            rate = Series(name, "" if name in SUMMED else series.of)
-            found[rate] = found.get(rate, 0.0) + grown / seconds
-    return {series: min(1.0, rate) if BY_NAME[series.name].unit == "share" else rate for series, rate in found.items()}
+            rate = Series(name, "" if name in SUMMED_RATES else series.of)
+            totals[rate] = totals.get(rate, 0.0) + increase / seconds
+    return {series: min(1.0, rate) if BY_NAME[series.name].unit == "share" else rate for series, rate in totals.items()}
 
 
-def shown(metric: MetricDefinition, value: float) -> str:
+def format_metric(metric: MetricDefinition, value: float) -> str:
     """Format a value with its unit."""
     if metric.unit == "share":
         return f"{100 * value:.1f} %"
     if metric.unit == "seconds":
-        return shown_seconds(value)
+        return format_seconds(value)
     if metric.unit == "bytes" or metric.name == "storage_throughput":
-        return _scaled(value, "B") + ("/s" if metric.unit == "per second" else "")
+        return _format_si(value, "B") + ("/s" if metric.unit == "per second" else "")
     return f"{value:,.0f}" if metric.unit == "count" else f"{value:,.1f}/s"
 
 
-def shown_seconds(seconds: float) -> str:
+def format_seconds(seconds: float) -> str:
     """Format a duration in a suitable unit."""
     if seconds < 1:
         return f"{significant(1000 * seconds)} ms"
@@ -155,7 +155,7 @@ def shown_seconds(seconds: float) -> str:
     return f"{significant(seconds)} s"
 
 
-def _scaled(value: float, unit: str) -> str:
+def _format_si(value: float, unit: str) -> str:
     for prefix in ("", "k", "M", "G", "T"):
         if abs(value) < 1000:
             return f"{significant(value)} {prefix}{unit}"

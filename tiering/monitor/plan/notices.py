@@ -9,7 +9,7 @@ from tiering.model.text import one_line
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import BY_NAME, AlertStates, Key, series_of
 from tiering.monitor.plan.metrics import BY_NAME as METRICS
-from tiering.monitor.plan.metrics import shown
+from tiering.monitor.plan.metrics import format_metric
 
 GATHER_SECONDS = 30.0
 """Alerts that fire within this time probably have one cause, and share a notification."""
@@ -51,18 +51,18 @@ def choose_notification(
     `silenced` has the end of each alert's silence. Nothing is said about the alerts in `held`. An alert that is
     pending again, as after a restart, has not resolved.
     """
-    audible = {key for key in (*states, *sent.at) if silenced.get(key[0], 0.0) <= now and key not in held}
-    firing = {key for key in audible & states.keys() if states[key].is_firing}
+    unsilenced = {key for key in (*states, *sent.at) if silenced.get(key[0], 0.0) <= now and key not in held}
+    firing = {key for key in unsilenced & states.keys() if states[key].is_firing}
     new = {key for key in firing if key not in sent.at}
     repeated = {key for key in firing & sent.at.keys() if now - sent.at[key] >= BY_NAME[key[0]].repeat_seconds}
-    resolved = audible - states.keys()
+    resolved = unsilenced - states.keys()
     if not (new or repeated or resolved):
         return None, SentNotifications(sent.at)
     waits_since = now if sent.waits_since is None else sent.waits_since
     if now - waits_since < GATHER_SECONDS:
         return None, SentNotifications(sent.at, waits_since)
-    known = {key: at for key, at in sent.at.items() if key not in resolved} | dict.fromkeys(new | repeated, now)
-    return Notification(tuple(sorted(new | repeated)), tuple(sorted(resolved))), SentNotifications(known)
+    sent_at = {key: at for key, at in sent.at.items() if key not in resolved} | dict.fromkeys(new | repeated, now)
+    return Notification(tuple(sorted(new | repeated)), tuple(sorted(resolved))), SentNotifications(sent_at)
 
 
 def shorten_detail(detail: str) -> str:
@@ -80,9 +80,12 @@ def format_notification(
     names = list(dict.fromkeys(name for name, _ in notification.firing or notification.resolved))
     title = ", ".join(names) if notification.firing else f"resolved: {', '.join(names)}"
     lines = []
-    for name, of in notification.firing:
-        alert, state = BY_NAME[name], states[name, of]
-        detail = details.get(series_of((name, of))) or f"Current value: {shown(METRICS[alert.metric], state.value)}."
-        lines.append(f"{name}{f' ({of})' if of else ''}: {alert.text} {shorten_detail(detail)} {alert.remedy}")
-    lines += [f"{name}{f' ({of})' if of else ''} is resolved." for name, of in notification.resolved]
+    for name, label in notification.firing:
+        alert, state = BY_NAME[name], states[name, label]
+        detail = (
+            details.get(series_of((name, label)))
+            or f"Current value: {format_metric(METRICS[alert.metric], state.value)}."
+        )
+        lines.append(f"{name}{f' ({label})' if label else ''}: {alert.text} {shorten_detail(detail)} {alert.remedy}")
+    lines += [f"{name}{f' ({label})' if label else ''} is resolved." for name, label in notification.resolved]
     return title, "\n".join(lines)

@@ -25,12 +25,12 @@ class ReplicaTracker:
 
     def observe(self, lags: Lags, now: float) -> dict[Series, float]:
         """Return `replication_lag` for these replicas, and forget all others. An unknown lag grows with time."""
-        known = self._current_at
-        self._current_at = {name: known.get(name, now) if lag is None else now - lag for name, lag in lags.items()}
+        current_at = self._current_at
+        self._current_at = {name: current_at.get(name, now) if lag is None else now - lag for name, lag in lags.items()}
         return {Series("replication_lag", f"{self._store}, {name}"): now - at for name, at in self._current_at.items()}
 
     def with_missing(self, connected: Lags, now: float) -> Lags:
         """Add the replicas that have disconnected. Each new address replaces one: containers restart with a new one."""
-        gone = sorted((at, name) for name, at in self._current_at.items() if name not in connected)
+        disconnected = sorted((at, name) for name, at in self._current_at.items() if name not in connected)
         replaced = len(connected.keys() - self._current_at.keys())
-        return {**connected, **{name: None for at, name in gone[replaced:] if now - at < REMEMBER_SECONDS}}
+        return {**connected, **{name: None for at, name in disconnected[replaced:] if now - at < REMEMBER_SECONDS}}

@@ -17,7 +17,7 @@ def write_rules() -> str:
     rules = [
         {
             "alert": alert.name,
-            "expr": expression(alert),
+            "expr": promql_expression(alert),
             "for": f"{alert.for_seconds:.0f}s",
             "labels": {"severity": str(alert.severity)},
             "annotations": {
@@ -28,21 +28,21 @@ def write_rules() -> str:
         }
         for alert in ALERTS
     ]
-    groups = [{"name": "tiering", "rules": [*rules, *_OWN]}]
+    groups = [{"name": "tiering", "rules": [*rules, *_PROMETHEUS_ONLY_RULES]}]
     return HEAD + yaml.safe_dump({"groups": groups}, sort_keys=False, width=120, allow_unicode=True)
 
 
-def expression(alert: AlertRule) -> str:
+def promql_expression(alert: AlertRule) -> str:
     """Return an alert's condition in PromQL."""
     condition = f"tiering_{alert.metric} {'<' if alert.is_below else '>'} {alert.limit:g}"
     if alert.traffic is None:
         return condition
-    metric, least = alert.traffic
-    return f"{condition} and on() tiering_{metric} >= {least:g}"
+    metric, minimum = alert.traffic
+    return f"{condition} and on() tiering_{metric} >= {minimum:g}"
 
 
 # Rules that only Prometheus can have: one detects a dead monitor, and one always fires to test the notification path.
-_OWN: tuple[dict[str, Any], ...] = (
+_PROMETHEUS_ONLY_RULES: tuple[dict[str, Any], ...] = (
     {
         "alert": "MonitorSilent",
         "expr": "absent(tiering_looked_at_seconds) or time() - tiering_looked_at_seconds > 120",

@@ -19,15 +19,15 @@ from pydantic import SecretStr
 from pymongo import ReadPreference
 from pymongo.errors import OperationFailure
 
-from tiering.access.plan.reports import FIELD, SHARE_SECONDS, STREAM, ClientReport, parse_report, sum_up
+from tiering.access.plan.reports import FIELD, SHARE_SECONDS, STREAM, ClientReport, aggregate_reports, parse_report
 from tiering.model.watched import MissingRight, Sample, Series
 from tiering.monitor.plan.replicas import Lags, ReplicaTracker
-from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.objects.directory import BackupDirectory
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.postgres.connection import Postgres, fetch
-from tiering.stores.redis.errors import connect_redis, redis_mapped
+from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
 PROBE_BYTES = 4096
 STREAM_BATCH = 5000
@@ -77,7 +77,7 @@ def collect_mongo(server: MongoServer, name: str, replicas: ReplicaTracker) -> S
     missing: list[MissingRight] = []
 
     def run(command: str, metric: str) -> Mapping[str, Any]:
-        with mapped("inspect", name):
+        with map_errors("inspect", name):
             try:  # a set that has lost its majority has no primary
                 return server.client.admin.command(command, read_preference=ReadPreference.PRIMARY_PREFERRED)
             except OperationFailure as exc:
@@ -121,7 +121,7 @@ class RedisCollector:
 
     def __call__(self) -> Sample:
         """Collect once."""
-        with redis_mapped("inspect", "Redis"):
+        with map_redis_errors("inspect", "Redis"):
             client = self._client = self._client or connect_redis(self._url, self._timeout_seconds)
             is_cluster = hasattr(client, "PRIMARIES")
             info = client.info(**({"target_nodes": client.PRIMARIES} if is_cluster else {}))
@@ -132,7 +132,7 @@ class RedisCollector:
         sample, lags = _parse_info(masters), _connected_replicas(masters)
         lags = {**self._lost_nodes(nodes, now), **lags} if is_cluster else self._replicas.with_missing(lags, now)
         self._read_reports(now)
-        values = {**sample.values, **self._replicas.observe(lags, now), **sum_up(self._reports, now)}
+        values = {**sample.values, **self._replicas.observe(lags, now), **aggregate_reports(self._reports, now)}
         return Sample(values, sample.counts)
 
     def _lost_nodes(self, nodes: Mapping[str, Any], now: float) -> Lags:
@@ -149,7 +149,7 @@ class RedisCollector:
     def _read_reports(self, now: float) -> None:
         """Add the new reports, and drop those that are too old."""
         after = self._last_id or str(int((now - SHARE_SECONDS) * 1000))
-        with redis_mapped("read", STREAM):
+        with map_redis_errors("read", STREAM):
             while entries := self._client.xrange(STREAM, min=f"({after}", count=STREAM_BATCH):
                 after = self._last_id = entries[-1][0]
                 for entry_id, fields in entries:
@@ -218,7 +218,7 @@ def collect_disks(directories: Iterable[Path]) -> Sample:
             continue  # just unmounted, or not accessible
         values[Series("available_storage_space", name)] = float(usage.free)
         values[Series("storage_utilization", name)] = usage.percent / 100
-        if (seconds := _write_time(directory)) is not None:
+        if (seconds := _measure_fsync(directory)) is not None:
             values[Series("storage_latency", f"disk {name}")] = seconds
         # With LVM or LUKS, /dev/mapper/x is a link to the dm-N that has the counters.
         if name in devices and (counters := traffic.get(Path(devices[name]).resolve().name)):
@@ -229,13 +229,13 @@ def collect_disks(directories: Iterable[Path]) -> Sample:
 
 
 def _mount_of(directory: Path) -> Path:
-    found = directory.absolute()
-    while not found.exists() or not found.is_mount():
-        found = found.parent
-    return found
+    path = directory.absolute()
+    while not path.exists() or not path.is_mount():
+        path = path.parent
+    return path
 
 
-def _write_time(directory: Path) -> float | None:
+def _measure_fsync(directory: Path) -> float | None:
     """Time a small write and its fsync; None if the directory is not writable."""
     while not directory.exists():
         directory = directory.absolute().parent

@@ -14,10 +14,10 @@ from tiering import errors
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.stores.postgres.wal import connect_replication
 from tiering.model.servers import MongoFacts, PostgresFacts, RedisFacts
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.server.connection import RECOVERY, MongoServer
-from tiering.stores.postgres.connection import SESSION, Postgres, fetch, fetch_one
-from tiering.stores.redis.errors import connect_node, connect_redis, redis_mapped
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
+from tiering.stores.postgres.connection import SESSION_SETTINGS, Postgres, fetch, fetch_one
+from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.snapshot import count_field_expiry
 
 _PROVIDERS = {
@@ -67,16 +67,16 @@ def postgres_facts(url: SecretStr, name: str) -> PostgresFacts:
     with closing(database), database.transaction("inspect", name, read_only=True) as connection:
         row = fetch_one(connection, _POSTGRES)
         assert row is not None
-        version, encoding, is_standby, may_create, may_replicate, level, summaries, kept, spaces, timescale = row
+        version, encoding, is_standby, may_create, may_replicate, level, summaries, wal_keep, spaces, timescale = row
         roles = fetch(connection, "SELECT rolname::text FROM pg_roles WHERE rolname = ANY(%s)", (list(_PROVIDERS),))
         settings = fetch(connection, "SELECT name, current_setting(name) FROM unnest(%s) name", (list(_PINNED),))
         [(user, client, grants, has_slot)] = fetch(connection, _BACKUP_RIGHTS, (_BACKUP_FUNCTIONS, SLOT))
     provider = next((_PROVIDERS[role] for (role,) in roles), "")
-    lost = tuple(key for key, value in settings if value != SESSION[key])
+    lost_settings = tuple(key for key, value in settings if value != SESSION_SETTINGS[key])
     return PostgresFacts(
-        version, encoding, is_standby, may_create, may_replicate, provider, level, summaries, kept, tuple(spaces),
-        lost, timescale, role=user, grants=tuple(grants), client=client, has_slot=has_slot,
-        replication="" if provider or lost else _try_replication(url),
+        version, encoding, is_standby, may_create, may_replicate, provider, level, summaries, wal_keep, tuple(spaces),
+        lost_settings, timescale, role=user, grants=tuple(grants), client=client, has_slot=has_slot,
+        replication="" if provider or lost_settings else _try_replication(url),
     )  # fmt: skip
 
 
@@ -92,7 +92,7 @@ def _try_replication(url: SecretStr) -> str:
 def mongo_facts(url: SecretStr, name: str) -> MongoFacts:
     """Inspect a MongoDB server."""
     with MongoServer(url, name) as server:
-        info = server.facts()
+        info = server.read_server_info()
         refusal = ""
         try:
             server.oplog().find_one({}, {"ts": 1})
@@ -101,44 +101,50 @@ def mongo_facts(url: SecretStr, name: str) -> MongoFacts:
         series: list[str] = []
         with contextlib.suppress(PyMongoError, errors.TieringError):
             for database in server.databases():
-                found = server.database(database).list_collections(filter={"type": "timeseries"})
-                series += [f"{database}.{one['name']}" for one in found if one.get("type") == "timeseries"]
-        with mapped("inspect", name):
+                collections = server.database(database).list_collections(filter={"type": "timeseries"})
+                series += [
+                    f"{database}.{collection['name']}"
+                    for collection in collections
+                    if collection.get("type") == "timeseries"
+                ]
+        with map_errors("inspect", name):
             login = server.client.admin.command("connectionStatus", showPrivileges=True)["authInfo"]
-    user = next(((one["user"], one["db"]) for one in login["authenticatedUsers"]), ("", ""))
+    user = next(((account["user"], account["db"]) for account in login["authenticatedUsers"]), ("", ""))
     roles = _missing_roles(login.get("authenticatedUserPrivileges", []), bool(refusal)) if user[0] else ()
-    roles = roles if info["replica_set"] else tuple(role for role in roles if role[1] != RECOVERY)  # it is only read
+    roles = (
+        roles if info["replica_set"] else tuple(role for role in roles if role[1] != RECOVERY_DATABASE)
+    )  # it is only read
     return MongoFacts(str(info["version"]), str(info["replica_set"]), refusal, tuple(series), user, roles)
 
 
 def _missing_roles(privileges: list[dict[str, Any]], is_oplog_refused: bool) -> tuple[tuple[str, str], ...]:
     """A user who may not list every database would back up only some, without an error."""
 
-    def allowed(*databases: str) -> set[str]:
-        resources = [{"anyResource": True}, {"cluster": True}, *({"db": one, "collection": ""} for one in databases)]
-        return {action for one in privileges if one["resource"] in resources for action in one["actions"]}
+    def actions_on(*databases: str) -> set[str]:
+        resources = [{"anyResource": True}, {"cluster": True}, *({"db": name, "collection": ""} for name in databases)]
+        return {action for grant in privileges if grant["resource"] in resources for action in grant["actions"]}
 
-    may_read = allowed("") >= {"listDatabases", "listCollections", "listIndexes", "find"} and "find" in allowed(
+    may_read = actions_on("") >= {"listDatabases", "listCollections", "listIndexes", "find"} and "find" in actions_on(
         "config"
     )
-    present = {
+    has_role = {
         ("backup", "admin"): may_read and not is_oplog_refused,
-        ("readWrite", RECOVERY): allowed("", RECOVERY) >= {"find", "insert", "update"},
+        ("readWrite", RECOVERY_DATABASE): actions_on("", RECOVERY_DATABASE) >= {"find", "insert", "update"},
     }
-    return tuple(role for role, is_present in present.items() if not is_present and "anyAction" not in allowed())
+    return tuple(role for role, is_present in has_role.items() if not is_present and "anyAction" not in actions_on())
 
 
 def redis_facts(url: SecretStr) -> RedisFacts:
     """Inspect a Redis server, or any node of a cluster."""
-    with redis_mapped("inspect", "Redis"), closing(connect_redis(url)) as client:
+    with map_redis_errors("inspect", "Redis"), closing(connect_redis(url)) as client:
         node = client.get_default_node() if hasattr(client, "get_default_node") else None
-        where = {"target_nodes": node} if node else {}
-        info = client.info(**where)
-        known = client.execute_command("COMMAND INFO", *_COMMANDS, **where)
-    if isinstance(known, dict):
-        missing = tuple(command for command in _COMMANDS if command not in known)
+        routing = {"target_nodes": node} if node else {}
+        info = client.info(**routing)
+        commands = client.execute_command("COMMAND INFO", *_COMMANDS, **routing)
+    if isinstance(commands, dict):
+        missing = tuple(command for command in _COMMANDS if command not in commands)
     else:
-        missing = tuple(name for name, found in zip(_COMMANDS, known, strict=True) if not found)
+        missing = tuple(name for name, reply in zip(_COMMANDS, commands, strict=True) if not reply)
     name = "Valkey" if info.get("server_name") == "valkey" else "Redis"
     version = info.get("valkey_version") or info["redis_version"]
     return RedisFacts(
@@ -148,7 +154,7 @@ def redis_facts(url: SecretStr) -> RedisFacts:
 
 
 def _may_replicate(url: SecretStr) -> bool:
-    with redis_mapped("inspect", "Redis"), closing(connect_node(url)) as node:
+    with map_redis_errors("inspect", "Redis"), closing(connect_node(url)) as node:
         try:
             node.execute_command("REPLCONF")  # does nothing without arguments
         except ResponseError as exc:

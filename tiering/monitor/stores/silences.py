@@ -16,7 +16,7 @@ CREATE TABLE IF NOT EXISTS tiering.alert_silence (
 )"""
 
 
-def silence(database: Postgres, alert: str, until: datetime, reason: str, actor: str) -> None:
+def put_silence(database: Postgres, alert: str, until: datetime, reason: str, actor: str) -> None:
     """Silence an alert until a given time. A time in the past ends the silence."""
     with database.transaction("silence", alert) as connection:
         execute(connection, _TABLE)

@@ -33,18 +33,18 @@ WHERE dataset = %s AND lease_owner <> '' ORDER BY begin_at, move_id DESC"""
 
 def moved_units(connection: Connection, dataset: Dataset) -> list[Units]:
     """Read the units that have left the hot tier, as one array for each stage."""
-    found = []
+    by_stage = []
     for tier, storage_class, is_compressed, *arrays in fetch(connection, _UNITS, (dataset.name,)):
         begins, ends, rows, sizes = (np.frombuffer(a, _ELEMENT, offset=_ARRAY_HEADER_BYTES)["value"] for a in arrays)
         units = np.empty(len(begins), UNIT)
         units["begin"], units["end"] = begins // 10**6 + POSTGRES_EPOCH, ends // 10**6 + POSTGRES_EPOCH
         units["rows"], units["bytes"] = rows, sizes
         units["stage"] = LifecycleStage.of(dataset, Tier(tier), storage_class, is_compressed)
-        found.append(units)
-    return found
+        by_stage.append(units)
+    return by_stage
 
 
-def when_hot(connection: Connection, dataset: str) -> UnitTotal:
+def size_when_hot(connection: Connection, dataset: str) -> UnitTotal:
     """Sum the sizes that the most recently moved units had in the hot tier."""
     return UnitTotal(*fetch(connection, _WHEN_HOT, (dataset,))[0])
 

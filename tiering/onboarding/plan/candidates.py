@@ -8,18 +8,18 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
-from tiering.lifecycle.plan.estimates import GIB, SHRINKS
+from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS, GIB
 from tiering.model import Prices, Span, StorageClass, TimeFormat, Transition
 from tiering.model.document_time import MICROS_PER
 from tiering.policy.parser import NAME_LENGTH_MAX
-from tiering.policy.spans import subtract, unit_of
+from tiering.policy.spans import subtract_span, unit_bounds
 
 AGES = (Span(months=1), Span(months=6), Span(months=12), Span(months=24))
 UNIT_BYTES_MAX = 2 * GIB
 """A table that grows by more in a month gets units of one day."""
 
-_CREATION = {"created", "create", "creation", "inserted", "occurred", "recorded", "logged", "event"}
-_TIME = {"at", "on", "ts", "time", "timestamp", "date", "epoch", "ms", "millis", *_CREATION - {"event"}}
+_CREATION_WORDS = {"created", "create", "creation", "inserted", "occurred", "recorded", "logged", "event"}
+_TIME_WORDS = {"at", "on", "ts", "time", "timestamp", "date", "epoch", "ms", "millis", *_CREATION_WORDS - {"event"}}
 _NO_AGE = re.compile(r"updat|modif|delet|expir|birth|^(last|next|due|until|dob|id)$")
 
 
@@ -87,55 +87,63 @@ class SavingEstimate:
     per_month: float
 
 
-def words_of(name: str) -> list[str]:
+def split_words(name: str) -> list[str]:
     """Split `snake_case` or `camelCase` into lower-case words."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])\d*|[A-Z]?[a-z]+\d*|\d+", name)]
 
 
 def may_be_time(name: str) -> bool:
     """Return whether the name of a number suggests a time."""
-    return bool(_TIME.intersection(words_of(name)))
+    return bool(_TIME_WORDS.intersection(split_words(name)))
 
 
 def epoch_format(numbers: Collection[float]) -> TimeFormat | None:
     """Return the one format in which all numbers are times between 1979 and 2255, if there is one."""
-    fitting = (one for one, scale in MICROS_PER.items() if all(3e14 <= n * scale < 9e15 for n in numbers))
-    return next(fitting, None) if numbers else None
+    formats = (
+        time_format for time_format, scale in MICROS_PER.items() if all(3e14 <= n * scale < 9e15 for n in numbers)
+    )
+    return next(formats, None) if numbers else None
 
 
-def rank_times(columns: Sequence[TimeColumn]) -> list[TimeColumn]:
+def rank_time_columns(columns: Sequence[TimeColumn]) -> list[TimeColumn]:
     """Order the columns by how likely they give a row's age. One such as `updated_at` does not, and is left out."""
-    usable = [column for column in columns if not any(map(_NO_AGE.search, words_of(column.name)))]
-    return sorted(usable, key=lambda c: (_CREATION.isdisjoint(words_of(c.name)), not c.is_required, not c.is_indexed))
+    age_columns = [column for column in columns if not any(map(_NO_AGE.search, split_words(column.name)))]
+    return sorted(
+        age_columns,
+        key=lambda c: (_CREATION_WORDS.isdisjoint(split_words(c.name)), not c.is_required, not c.is_indexed),
+    )
 
 
-def dataset_name(source: str, taken: Collection[str]) -> str:
+def dataset_name(source: str, taken_names: Collection[str]) -> str:
     """Derive an unused dataset name: `shop.PageViews` becomes `page_views`."""
-    stem = "_".join(words_of(source.rpartition(".")[2]))
+    stem = "_".join(split_words(source.rpartition(".")[2]))
     stem = (stem if stem[:1].isalpha() else f"data_{stem}")[: NAME_LENGTH_MAX - 4].rstrip("_")
-    return next(name for n in range(1, len(taken) + 2) if (name := stem + f"_{n}" * (n > 1)) not in taken)
+    return next(name for n in range(1, len(taken_names) + 2) if (name := stem + f"_{n}" * (n > 1)) not in taken_names)
 
 
 def time_entry(time: TimeColumn, zone: str) -> dict[str, str]:
     """Return the policy keys for a time column."""
-    written = {} if time.format is TimeFormat.DATE else {"time_format": str(time.format)}
-    return {"time_column": time.name, **written, **({"time_zone": zone} if time.needs_zone else {})}
+    format_entry = {} if time.format is TimeFormat.DATE else {"time_format": str(time.format)}
+    return {"time_column": time.name, **format_entry, **({"time_zone": zone} if time.needs_zone else {})}
 
 
 def time_findings(candidate: TieringCandidate, times: Sequence[TimeColumn], zone: str) -> Iterator[CandidateFinding]:
     """Say what the owner should check about the chosen time, which is the first."""
-    chosen, *others = times
+    time_column, *others = times
     if others:
-        also = ", ".join(other.name for other in others)
+        other_names = ", ".join(other.name for other in others)
         yield CandidateFinding(
-            f"{chosen.name} was chosen as the time, and not {also}", "Change `time_column` if that is wrong."
+            f"{time_column.name} was chosen as the time, and not {other_names}",
+            "Change `time_column` if that is wrong.",
         )
-    if chosen.needs_zone:
+    if time_column.needs_zone:
         yield CandidateFinding(
-            f"{chosen.name} has no time zone; the draft says {zone}", "Change `time_zone` if that is wrong."
+            f"{time_column.name} has no time zone; the draft says {zone}", "Change `time_zone` if that is wrong."
         )
-    if undated := round(candidate.days.get(None, 0)):
-        yield CandidateFinding(f"{chosen.name} has no time in about {undated:,} of the rows, which never move")
+    if undated_count := round(candidate.days.get(None, 0)):
+        yield CandidateFinding(
+            f"{time_column.name} has no time in about {undated_count:,} of the rows, which never move"
+        )
 
 
 def unit_length(candidate: TieringCandidate) -> Span:
@@ -144,23 +152,29 @@ def unit_length(candidate: TieringCandidate) -> Span:
     for day, count in candidate.days.items():
         if day:
             months[day.year, day.month] = months.get((day.year, day.month), 0) + count
-    fullest = max(months.values(), default=0) / max(1, candidate.row_count) * candidate.data_bytes
-    return Span(days=1) if fullest > UNIT_BYTES_MAX else Span(months=1)
+    month_bytes_max = max(months.values(), default=0) / max(1, candidate.row_count) * candidate.data_bytes
+    return Span(days=1) if month_bytes_max > UNIT_BYTES_MAX else Span(months=1)
 
 
-def estimate(candidate: TieringCandidate, after: Span, now: datetime, prices: Prices) -> SavingEstimate:
+def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, prices: Prices) -> SavingEstimate:
     """Estimate what moving the units older than `after` saves. Ages count from the newest row, as in a plan."""
     days = {day: count / sum(candidate.days.values()) for day, count in candidate.days.items() if day}
     reference = min(now, max(days, default=now))
 
-    def share(before: datetime) -> float:
+    def share_before(before: datetime) -> float:
         return sum(part for day, part in days.items() if day < before)
 
-    size, data = sum(one.size_bytes for one in candidate.family), sum(one.data_bytes for one in candidate.family)
-    due = share(unit_of(subtract(reference, after), unit_length(candidate))[0])
-    freed, lake = round(size * due), round(data * due * SHRINKS[Transition.WARM_TO_COLD])
+    size, data = (
+        sum(member.size_bytes for member in candidate.family),
+        sum(member.data_bytes for member in candidate.family),
+    )
+    due_share = share_before(unit_bounds(subtract_span(reference, after), unit_length(candidate))[0])
+    freed_bytes, lake = round(size * due_share), round(data * due_share * DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD])
     price = dict(prices.gib_month)
-    per_month = (freed * price.get("hot", 0) - lake * price.get(StorageClass.STANDARD, 0)) / GIB
+    per_month = (freed_bytes * price.get("hot", 0) - lake * price.get(StorageClass.STANDARD, 0)) / GIB
     return SavingEstimate(
-        {str(age): round(size * share(subtract(reference, age))) for age in AGES}, freed, lake, per_month
+        {str(age): round(size * share_before(subtract_span(reference, age))) for age in AGES},
+        freed_bytes,
+        lake,
+        per_month,
     )

@@ -10,14 +10,14 @@ import yaml
 
 from tiering.model import Prices, Span
 from tiering.model.text import format_bytes, one_line, plural
-from tiering.onboarding.plan.candidates import TieringCandidate, estimate
+from tiering.onboarding.plan.candidates import TieringCandidate, estimate_saving
 
-CLASS, RETENTION = "history", "1000y"
+CLASS_NAME, RETENTION = "history", "1000y"
 RESTORE_WINDOW = "35d"
 """The longest retention of automated backups that Amazon RDS and Azure Database for PostgreSQL offer."""
 WIDTH = 116
 
-_HEAD = """\
+_HEADER_TEMPLATE = """\
 # Drafted by `tiering init`. Keep only the datasets whose old rows your application no longer reads or changes:
 # a row that has moved is in `tiering query`, and no longer in its table. `tiering untier` brings it back.
 
@@ -37,34 +37,34 @@ sweep:
 datasets:"""
 
 
-def draft(candidates: Sequence[TieringCandidate], after: Span, now: datetime, prices: Prices) -> str:
+def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datetime, prices: Prices) -> str:
     """Return the policy's text. A dataset that cannot move yet is commented out, below the reasons."""
     section = {"currency": prices.currency, "gib_month": dict(prices.gib_month)}
-    values = {"name": CLASS, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
-    lines = [_HEAD.format(**values, prices=_yaml("prices", section))]
+    values = {"name": CLASS_NAME, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
+    lines = [_HEADER_TEMPLATE.format(**values, prices=_dump_yaml("prices", section))]
     for candidate in candidates:
-        freed = format_bytes(estimate(candidate, after, now, prices).freed_bytes)
+        freed_size = format_bytes(estimate_saving(candidate, after, now, prices).freed_bytes)
         for member in candidate.family:
             size = f"about {plural(member.row_count, 'row')}, {format_bytes(member.size_bytes)}"
-            due = f"; {freed} would move now" if member is candidate and member.entry else ""
-            lines += _comment(f"{member.name}: {size}{due}.")
-            for one in member.findings:
-                lines += _comment(f"- {'BLOCKED: ' * one.is_blocking}{one.text}. {one.remedy}")
-            entry = _yaml(member.dataset, member.entry) if member.entry else ""
+            due_note = f"; {freed_size} would move now" if member is candidate and member.entry else ""
+            lines += _comment_lines(f"{member.name}: {size}{due_note}.")
+            for finding in member.findings:
+                lines += _comment_lines(f"- {'BLOCKED: ' * finding.is_blocking}{finding.text}. {finding.remedy}")
+            entry = _dump_yaml(member.dataset, member.entry) if member.entry else ""
             lines.append(textwrap.indent(entry, "  " if candidate.is_ready else "  # "))
     return "\n".join(lines)
 
 
-def trial(candidate: TieringCandidate) -> str:
+def trial_policy(candidate: TieringCandidate) -> str:
     """Return a policy of one candidate, for the parser and the checks of an installation."""
     datasets = {member.dataset: member.entry for member in candidate.family}
-    return _yaml(CLASS, {"warm_to_cold": "1y", "retention": RETENTION}) + _yaml("datasets", datasets)
+    return _dump_yaml(CLASS_NAME, {"warm_to_cold": "1y", "retention": RETENTION}) + _dump_yaml("datasets", datasets)
 
 
-def _yaml(key: str, value: object) -> str:
+def _dump_yaml(key: str, value: object) -> str:
     return yaml.safe_dump({key: value}, sort_keys=False, default_flow_style=None, allow_unicode=True, width=WIDTH)
 
 
-def _comment(text: str) -> Iterator[str]:
-    wrapped = textwrap.wrap(one_line(text), WIDTH, subsequent_indent="  ", break_on_hyphens=False)
-    return (f"  # {line}" for line in wrapped)
+def _comment_lines(text: str) -> Iterator[str]:
+    lines = textwrap.wrap(one_line(text), WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    return (f"  # {line}" for line in lines)

@@ -6,11 +6,11 @@ from tiering import errors
 from tiering.model import Fingerprint, Unit
 
 
-def require_returned(unit: Unit, row_count: int, expected: Fingerprint, found: Fingerprint) -> None:
+def verify_returned_rows(unit: Unit, row_count: int, expected: Fingerprint, actual: Fingerprint) -> None:
     """Raise FingerprintMismatch unless the rows have the expected fingerprint and the ledger's row count."""
-    differences = list(expected.differences(found))
-    if found.row_count != row_count:
-        differences.append(f"it has {found.row_count:,} rows, and the ledger says {row_count:,}")
+    differences = list(expected.differences(actual))
+    if actual.row_count != row_count:
+        differences.append(f"it has {actual.row_count:,} rows, and the ledger says {row_count:,}")
     if differences:
         hint = "Nothing was changed. Run `tiering fsck --deep`, and restore the unit's copy from a backup."
         raise errors.FingerprintMismatch("untier", unit.name, "; ".join(differences[:5]), hint)

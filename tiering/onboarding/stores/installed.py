@@ -14,11 +14,11 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tiering.lifecycle.documents.trash import is_trash
+from tiering.lifecycle.documents.trash import is_trash_collection
 from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
 from tiering.model import Dataset
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.errors import map_errors
 from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
@@ -36,7 +36,7 @@ _FUNCTIONS = """SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_namespac
                 WHERE nspname = 'live' AND 'live.' || proname ~ %s"""
 
 # Sequences of columns, partitions and members of extensions are left out: they go with what they belong to.
-_STRANGERS = """
+_FOREIGN_OBJECTS = """
     SELECT 'tiering.' || name
     FROM pg_depend d, pg_identify_object_as_address(classid, objid, 0),
          split_part(object_names[cardinality(object_names)], '.', -1) name
@@ -57,7 +57,7 @@ _DEPENDENTS = f"""
       AND NOT (one.type = 'trigger' AND starts_with(one.object_names[3], '{TRIGGER_PREFIX}')) ORDER BY 1"""
 
 
-def _ours(datasets: Collection[str]) -> str:
+def _own_names_pattern(datasets: Collection[str]) -> str:
     """Return a regular expression for the qualified names of our objects. Dataset names need no escaping."""
     name = f"({'|'.join(datasets)})"
     live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|deny|warn|refuse_omission|check_policies)"
@@ -70,10 +70,10 @@ def known_datasets(connection: Connection) -> list[str]:
     return [name for (name,) in fetch(connection, statement)]
 
 
-def has_begun(connection: Connection) -> bool:
+def has_uninstall_begun(connection: Connection) -> bool:
     """Return whether the ledger's last change is the start of an uninstall."""
-    last = fetch_value(connection, "SELECT action FROM tiering.audit ORDER BY audit_id DESC LIMIT 1")
-    return bool(last == "uninstall")
+    last_action = fetch_value(connection, "SELECT action FROM tiering.audit ORDER BY audit_id DESC LIMIT 1")
+    return bool(last_action == "uninstall")
 
 
 def has_backups(connection: Connection) -> bool:
@@ -83,10 +83,10 @@ def has_backups(connection: Connection) -> bool:
 
 def is_slot_active(connection: Connection, slot: str) -> bool | None:
     """Return whether a replication slot is in use; None if it does not exist."""
-    found: bool | None = fetch_value(
+    is_active: bool | None = fetch_value(
         connection, "SELECT active FROM pg_replication_slots WHERE slot_name = %s", (slot,)
     )
-    return found
+    return is_active
 
 
 def drop_slot(connection: Connection, slot: str) -> None:
@@ -94,24 +94,24 @@ def drop_slot(connection: Connection, slot: str) -> None:
     fetch(connection, "SELECT pg_drop_replication_slot(%s)", (slot,))
 
 
-def strangers(connection: Connection) -> list[str]:
+def list_foreign_objects(connection: Connection) -> list[str]:
     """List the owner's objects in the schema `tiering`, where a role of that name creates them by default."""
     scripts = " ".join(file.read_text("utf-8") for file in files(tiering.sql).iterdir() if file.name.endswith(".sql"))
-    known = re.findall(r"tiering\.(\w+)", scripts)
-    return [name for (name,) in fetch(connection, _STRANGERS, (known, _NOT_IN_SCRIPTS))]
+    known_names = re.findall(r"tiering\.(\w+)", scripts)
+    return [name for (name,) in fetch(connection, _FOREIGN_OBJECTS, (known_names, _NOT_IN_SCRIPTS))]
 
 
-def dependents(connection: Connection, datasets: Collection[str]) -> list[str]:
+def list_dependents(connection: Connection, datasets: Collection[str]) -> list[str]:
     """Describe the owner's objects that depend on ours, such as a view over a live view."""
-    return [text for (text,) in fetch(connection, _DEPENDENTS, {"ours": _ours(datasets)})]
+    return [text for (text,) in fetch(connection, _DEPENDENTS, {"ours": _own_names_pattern(datasets)})]
 
 
 def drop_late_table(connection: Connection, dataset: str) -> None:
     """Drop the late table that a child or an owner's table was given, unless it has rows."""
     late = f"hot.{dataset}_late"
-    if partitions.exists(connection, late):
-        parent = partitions.parent_of(connection, late)
-        lock_briefly(connection, *filter(None, [parent]), late, *owner_partitions.referenced(connection, late))
+    if partitions.relation_exists(connection, late):
+        parent = partitions.parent_table(connection, late)
+        lock_briefly(connection, *filter(None, [parent]), late, *owner_partitions.referenced_tables(connection, late))
         if not partitions.has_rows(connection, late):
             partitions.drop(connection, late)
 
@@ -133,7 +133,7 @@ def drop_triggers(connection: Connection, table: str, names: Collection[str]) ->
 
 def list_relations(connection: Connection, datasets: Collection[str]) -> list[tuple[str, bool]]:
     """List our views and then our tables outside the ledger, each with whether it is a view."""
-    return fetch(connection, _RELATIONS, (_ours(datasets),))
+    return fetch(connection, _RELATIONS, (_own_names_pattern(datasets),))
 
 
 def drop_relation(connection: Connection, name: str, is_view: bool) -> None:
@@ -143,27 +143,31 @@ def drop_relation(connection: Connection, name: str, is_view: bool) -> None:
 
 def drop_schemas(connection: Connection, datasets: Collection[str]) -> list[str]:
     """Drop our functions and schemas, with the ledger. Return the schemas that stay, because they are not empty."""
-    for (signature,) in fetch(connection, _FUNCTIONS, (_ours(datasets),)):
+    for (signature,) in fetch(connection, _FUNCTIONS, (_own_names_pattern(datasets),)):
         execute_format(connection, "DROP FUNCTION {}", sql.SQL(signature))
     for schema in OWN_SCHEMAS:
         execute_format(connection, "DROP SCHEMA IF EXISTS {} CASCADE", schema)
     in_use = """SELECT FROM pg_depend
                 WHERE (refclassid, refobjid, deptype) = ('pg_namespace'::regclass, to_regnamespace(%s), 'n') LIMIT 1"""
-    staying = [schema for schema in SHARED_SCHEMAS if fetch(connection, in_use, (schema,))]
-    for schema in (schema for schema in SHARED_SCHEMAS if schema not in staying):
+    kept_schemas = [schema for schema in SHARED_SCHEMAS if fetch(connection, in_use, (schema,))]
+    for schema in (schema for schema in SHARED_SCHEMAS if schema not in kept_schemas):
         execute_format(connection, "DROP SCHEMA IF EXISTS {}", schema)
-    return staying
+    return kept_schemas
 
 
 def remove_from_mongo(server: MongoDatabase, datasets: Collection[Dataset]) -> None:
     """Drop our collections in a database, and our indexes on the application's collections."""
     names = "|".join(dataset.name for dataset in datasets)
-    ours = re.compile(rf"tiering_(heartbeat|untier)|warm_({names})|(stage_)?rehydrated_({names})_\d{{8}}\w+")
+    own_names = re.compile(rf"tiering_(heartbeat|untier)|warm_({names})|(stage_)?rehydrated_({names})_\d{{8}}\w+")
     for collection in server.collections():
         if any(collection == dataset.hot_collection for dataset in datasets):
-            for index in (one["name"] for one in server.indexes(collection) if one["name"].startswith("tiering_")):
-                with mapped("drop an index of", collection):
+            for index in (
+                index["name"] for index in server.indexes(collection) if index["name"].startswith("tiering_")
+            ):
+                with map_errors("drop an index of", collection):
                     server.database[collection].drop_index(index)
-        elif ours.fullmatch(collection) or any(is_trash(collection, dataset.name) for dataset in datasets):
+        elif own_names.fullmatch(collection) or any(
+            is_trash_collection(collection, dataset.name) for dataset in datasets
+        ):
             server.drop(collection)
     server.drop(MARKS)

@@ -15,7 +15,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Dataset
 from tiering.onboarding.plan.candidates import TieringCandidate, TimeColumn, epoch_format, may_be_time
 from tiering.stores.postgres import partitions, times
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, mapped
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, map_errors
 from tiering.stores.postgres.rows.catalog import TREE, has_index
 
 SAMPLE_BYTES = 32 << 20
@@ -73,31 +73,38 @@ class DatabaseReflection:
         self.tables = {row[0]: TieringCandidate("table", *row) for row in fetch(connection, _TABLES)}
         self._dimensions: dict[str, str] = {}
         self._compressed: set[str] = set()
-        has_timescale = partitions.exists(connection, "timescaledb_information.dimensions")
+        has_timescale = partitions.relation_exists(connection, "timescaledb_information.dimensions")
         for name, column, is_compressed, size in fetch(connection, _HYPERTABLES) if has_timescale else ():
             self._dimensions[name] = column
             if is_compressed and name in self.tables:
                 self._compressed.add(name)
                 self.tables[name].size_bytes = self.tables[name].data_bytes = size
 
-    def structure(self, table: str) -> TableKeys:
+    def read_keys(self, table: str) -> TableKeys:
         """Reflect a table's keys."""
         schema, name = table.split(".", 1)
-        with _unwrapped():
-            primary = self._inspector.get_pk_constraint(name, schema)
+        with _unwrap_driver_errors():
+            primary_key = self._inspector.get_pk_constraint(name, schema)
             indexes = [index for index in self._inspector.get_indexes(name, schema) if index["unique"]]
-            foreign = self._inspector.get_foreign_keys(name, schema, postgresql_ignore_search_path=True)
-        unique = {str(primary["name"]): list[str | None](primary["constrained_columns"])} if primary["name"] else {}
+            foreign_keys = self._inspector.get_foreign_keys(name, schema, postgresql_ignore_search_path=True)
+        unique = (
+            {str(primary_key["name"]): list[str | None](primary_key["constrained_columns"])}
+            if primary_key["name"]
+            else {}
+        )
         unique |= {str(index["name"]): index["column_names"] for index in indexes}
         keys = (list(filter(None, columns)) for columns in unique.values())
         key = next((key for key in keys if partitions.unique_key_covers(self.connection, table, key)), [])
         parents = [
-            (f"{one['referred_schema']}.{one['referred_table']}", one["options"].get("ondelete") == "CASCADE")
-            for one in foreign
+            (
+                f"{foreign_key['referred_schema']}.{foreign_key['referred_table']}",
+                foreign_key["options"].get("ondelete") == "CASCADE",
+            )
+            for foreign_key in foreign_keys
         ]
         return TableKeys(key, unique, parents)
 
-    def dimension(self, table: str) -> str | None:
+    def partition_column(self, table: str) -> str | None:
         """Return the column by whose ranges a table is divided into partitions or chunks."""
         return self._dimensions.get(table) or partitions.partition_column(self.connection, table)
 
@@ -108,41 +115,49 @@ class DatabaseReflection:
                 is_indexed = has_index(self.connection, table, [name])
                 yield TimeColumn(name, needs_zone="without" in pg_type, is_required=is_required, is_indexed=is_indexed)
             elif pg_type in ("integer", "bigint", "double precision") and may_be_time(name):
-                first = sql.SQL("SELECT {} FROM {} LIMIT 1000").format(sql.Identifier(name), identifier(table))
-                if found := epoch_format([number for (number,) in fetch(self.connection, first) if number]):
-                    yield TimeColumn(name, found, False, is_required, has_index(self.connection, table, [name]))
+                sample_query = sql.SQL("SELECT {} FROM {} LIMIT 1000").format(sql.Identifier(name), identifier(table))
+                if time_format := epoch_format(
+                    [number for (number,) in fetch(self.connection, sample_query) if number]
+                ):
+                    yield TimeColumn(name, time_format, False, is_required, has_index(self.connection, table, [name]))
 
-    def views(self, table: str) -> list[str]:
+    def list_views(self, table: str) -> list[str]:
         """List the views and materialized views that read a table, directly or not."""
         return [name for (name,) in fetch(self.connection, _VIEWS, {"table": partitions.regclass(table)})]
 
     def count_days(self, dataset: Dataset) -> dict[datetime | None, float]:
         """Estimate the rows per day from a sample of pages. Compressed chunks cannot be sampled, and are read."""
-        heap = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
-        size = fetch_value(self.connection, heap, {"table": partitions.regclass(dataset.table)})
-        part = 1.0 if dataset.table in self._compressed else SAMPLE_BYTES / max(SAMPLE_BYTES, size)
-        sample = sql.SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE (0)" * (part < 1)).format(sql.Literal(100 * part))
-        day = times.period_of(sql.Identifier(dataset.time_column), dataset)
+        size_query = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
+        size = fetch_value(self.connection, size_query, {"table": partitions.regclass(dataset.table)})
+        fraction = 1.0 if dataset.table in self._compressed else SAMPLE_BYTES / max(SAMPLE_BYTES, size)
+        sample = sql.SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE (0)" * (fraction < 1)).format(sql.Literal(100 * fraction))
+        day = times.period_start(sql.Identifier(dataset.time_column), dataset)
         statement = sql.SQL("SELECT CASE WHEN {} THEN {} END, count(*) FROM {} {} GROUP BY 1")
-        rows = fetch(self.connection, statement.format(times.is_dated(dataset), day, identifier(dataset.table), sample))
-        return {at: count / part for at, count in rows}
+        rows = fetch(
+            self.connection, statement.format(times.dated_condition(dataset), day, identifier(dataset.table), sample)
+        )
+        return {at: count / fraction for at, count in rows}
 
 
 @contextmanager
-def reflected(database: Postgres) -> Iterator[DatabaseReflection]:
+def open_reflection(database: Postgres) -> Iterator[DatabaseReflection]:
     """Connect to a database for `tiering init`."""
-    with closing(database.connect("inspect")) as connection, mapped("inspect", database.name), _unwrapped():
+    with (
+        closing(database.connect("inspect")) as connection,
+        map_errors("inspect", database.name),
+        _unwrap_driver_errors(),
+    ):
         connection.autocommit = True
         execute(connection, "SET default_transaction_read_only = on; SET lock_timeout = '10s'")
         engine = sqlalchemy.create_engine(
             "postgresql+psycopg2://", creator=lambda: connection, poolclass=sqlalchemy.StaticPool
         )
-        with engine.connect() as wrapped:
-            yield DatabaseReflection(connection, sqlalchemy.inspect(wrapped))
+        with engine.connect() as engine_connection:
+            yield DatabaseReflection(connection, sqlalchemy.inspect(engine_connection))
 
 
 @contextmanager
-def _unwrapped() -> Iterator[None]:
+def _unwrap_driver_errors() -> Iterator[None]:
     """Raise the driver's own errors, which `mapped` knows, and ignore SQLAlchemy's warnings about unknown types."""
     try:
         with warnings.catch_warnings(action="ignore", category=sqlalchemy.exc.SAWarning):

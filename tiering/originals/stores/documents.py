@@ -10,9 +10,9 @@ import bson
 from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.errors import BSONError
 
-from tiering.originals.plan import storable
+from tiering.originals.plan import storable_key
 from tiering.stores.bson import edit
-from tiering.stores.bson.text import id_text
+from tiering.stores.bson.text import format_id
 
 CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
     tz_aware=True, tzinfo=UTC, datetime_conversion=DatetimeConversion.DATETIME_AUTO,
@@ -25,10 +25,10 @@ def identity_of(document: bytes) -> str:
     """Return a document's `_id` as the text of the column `id`."""
     if document.startswith(_OBJECT_ID_FIRST, 4):
         return document[9:21].hex()
-    return storable(id_text(edit.split(document)[b"_id"]))
+    return storable_key(format_id(edit.split_fields(document)[b"_id"]))
 
 
-def decoded(document: bytes) -> dict[str, Any] | None:
+def try_decode(document: bytes) -> dict[str, Any] | None:
     """Decode a document; None if the driver cannot, although MongoDB has accepted it."""
     try:
         return bson.decode(document, CODEC)

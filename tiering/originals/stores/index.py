@@ -32,16 +32,16 @@ class VersionIndex:
 
     def add_stored(self, rows: Iterable[tuple[str, VersionReference, int]]) -> None:
         """Add rows of the store in any order, each with its namespace and time of saving."""
-        newer = ", ".join(f"excluded.{name}" for name in _REF.split(", "))
+        new_values = ", ".join(f"excluded.{name}" for name in _REF.split(", "))
         self._database.executemany(
             f"""INSERT INTO stored VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, id, is_mark)
-                DO UPDATE SET (saved, {_REF}) = (excluded.saved, {newer}) WHERE excluded.saved > saved""",
-            ((namespace, ref.version == DELETED, saved, *_values(ref)) for namespace, ref, saved in rows),
+                DO UPDATE SET (saved, {_REF}) = (excluded.saved, {new_values}) WHERE excluded.saved > saved""",
+            ((namespace, ref.version == DELETED, saved, *_ref_to_row(ref)) for namespace, ref, saved in rows),
         )
 
     def add_trimmed(self, namespace: str, refs: Iterable[VersionReference]) -> None:
         """Add the references of stubs."""
-        rows = ((namespace, *_values(ref)) for ref in refs)
+        rows = ((namespace, *_ref_to_row(ref)) for ref in refs)
         self._database.executemany("INSERT OR REPLACE INTO trimmed VALUES (?, ?, ?, ?, ?, ?, ?, ?)", rows)
 
     def add_seen(self, namespace: str, documents: Mapping[str, bytes | None]) -> None:
@@ -62,22 +62,22 @@ class VersionIndex:
                     WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
         return dict(self._database.execute(select, (namespace, json.dumps(list(ids)))))
 
-    def unseen(self, namespace: str) -> Iterator[VersionReference]:
+    def unseen_refs(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the last version of each document that is neither seen nor marked as deleted."""
-        return self._refs("latest", "deleted IS NULL", namespace)
+        return self._select_refs("latest", "deleted IS NULL", namespace)
 
     def unseen_trimmed(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the references of stubs whose documents were not seen."""
-        return self._refs("trimmed", "1", namespace)
+        return self._select_refs("trimmed", "1", namespace)
 
-    def deleted(self, namespace: str, after: int) -> Iterator[VersionReference]:
+    def deleted_refs(self, namespace: str, after: int) -> Iterator[VersionReference]:
         """Yield the last version of each unseen document that was marked as deleted after a time."""
-        return self._refs("latest", f"deleted > {after:d}", namespace)
+        return self._select_refs("latest", f"deleted > {after:d}", namespace)
 
     def any_confidential(self) -> VersionReference | None:
         """Return one of the current versions that are in the vault."""
         select = f"SELECT {_REF} FROM latest WHERE vault IS NOT NULL AND deleted IS NULL LIMIT 1"
-        return next(map(_ref, self._database.execute(select)), None)
+        return next(map(_row_to_ref, self._database.execute(select)), None)
 
     def last_deletion(self, namespace: str) -> int:
         """Return when a document was last marked as deleted, or 0."""
@@ -90,16 +90,16 @@ class VersionIndex:
         for condition in ("IS NULL ORDER BY id", "IS NOT NULL"):
             yield from self._database.execute(select.format(condition), (namespace,))
 
-    def _refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
+    def _select_refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
         """Select in the order of the lake's yearly files. Sorting reads all rows first, so the caller may write."""
         select = f"""SELECT {_REF} FROM {table} r WHERE namespace = ? AND {condition} AND {_UNSEEN}
                      ORDER BY substr(at, 1, 4), key, at, id"""
-        return map(_ref, self._database.execute(select, (namespace,)))
+        return map(_row_to_ref, self._database.execute(select, (namespace,)))
 
 
-def _ref(row: tuple[Any, ...]) -> VersionReference:
+def _row_to_ref(row: tuple[Any, ...]) -> VersionReference:
     return VersionReference(row[0], datetime.fromisoformat(row[1]), *row[2:])
 
 
-def _values(ref: VersionReference) -> tuple[Any, ...]:
+def _ref_to_row(ref: VersionReference) -> tuple[Any, ...]:
     return ref.key, ref.at.isoformat(), *ref[2:]

@@ -32,8 +32,8 @@ def put_value(stores: Stores, platform: str, name: str, value: Any) -> None:
 
 def followed_until(stores: Stores) -> datetime | None:
     """Return when the last complete round began; None unless a source is being followed."""
-    found = read_value(stores, ALL, "until")
-    return datetime.fromisoformat(found) if found else None
+    value = read_value(stores, ALL, "until")
+    return datetime.fromisoformat(value) if value else None
 
 
 def put_followed_until(stores: Stores, at: datetime | None) -> None:

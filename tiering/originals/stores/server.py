@@ -16,16 +16,16 @@ from tiering.errors import PermanentError
 from tiering.originals.plan import VersionReference, unpack_refs
 from tiering.originals.stores.documents import split_documents
 from tiering.stores.mongo.client import mean_document_bytes
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.remove import raw
-from tiering.stores.mongo.server.connection import CODEC, RECOVERY, CollectionShape, MongoServer
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.remove import iter_raw_batches
+from tiering.stores.mongo.server.connection import CODEC, RECOVERY_DATABASE, CollectionShape, MongoServer
 
 log = logging.getLogger(__name__)
 
 STUBS = "tiering_gateway.stubs"
 """The gateway's records of trimmed documents. They are on the same server, so a restore of it takes both back."""
 
-RESTORES = f"{RECOVERY}.originals"
+RESTORES = f"{RECOVERY_DATABASE}.originals"
 BATCH_BYTES = 2 << 20
 _UNAUTHORIZED = 13
 
@@ -41,30 +41,30 @@ class SourceServer(MongoServer):
         """List the chosen databases."""
         return self.names
 
-    def _shape(self, database: str, listed: Mapping[str, Any]) -> CollectionShape | None:
+    def _read_collection_shape(self, database: str, listed: Mapping[str, Any]) -> CollectionShape | None:
         if listed.get("type") == "timeseries":
             log.warning("%s.%s is a time series collection, whose originals are not kept", database, listed["name"])
             return None
-        return None if listed["name"].startswith("system.buckets") else super()._shape(database, listed)
+        return None if listed["name"].startswith("system.buckets") else super()._read_collection_shape(database, listed)
 
-    def documents(self, namespace: str, wanted: Mapping[str, Any] | None = None) -> Iterator[bytes]:
+    def documents(self, namespace: str, query: Mapping[str, Any] | None = None) -> Iterator[bytes]:
         """Yield the raw documents that are on the server and match a filter."""
-        with mapped("read", namespace):
-            place = self.collection(namespace)
-            count = 2 + BATCH_BYTES // (mean_document_bytes(place) or BATCH_BYTES // 100)
-            with closing(place.find_raw_batches(wanted or {}, batch_size=count)) as cursor:
-                for data in raw(cursor):
+        with map_errors("read", namespace):
+            collection = self.collection(namespace)
+            count = 2 + BATCH_BYTES // (mean_document_bytes(collection) or BATCH_BYTES // 100)
+            with closing(collection.find_raw_batches(query or {}, batch_size=count)) as cursor:
+                for data in iter_raw_batches(cursor):
                     yield from split_documents(data)
 
-    def trimmed(self, namespace: str) -> Iterator[VersionReference]:
+    def trimmed_refs(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the documents that are trimmed or about to be."""
-        for stub in self._own(STUBS, {"ns": namespace, "state": {"$ne": "recalled"}}, ["refs"]):
+        for stub in self._find_internal(STUBS, {"ns": namespace, "state": {"$ne": "recalled"}}, ["refs"]):
             yield from unpack_refs(stub["refs"])
 
     def count_trimmed(self, namespace: str) -> int:
         """Count the trimmed documents."""
-        wanted = {"ns": namespace, "state": {"$in": ["trimming", "trimmed"]}}
-        return sum(stub["count"] for stub in self._own(STUBS, wanted, ["count"]))
+        query = {"ns": namespace, "state": {"$in": ["trimming", "trimmed"]}}
+        return sum(stub["count"] for stub in self._find_internal(STUBS, query, ["count"]))
 
     def require_stubs_readable(self) -> None:
         """Raise PermanentError if the login may not read the stubs, so that trimmed documents would seem deleted."""
@@ -74,25 +74,25 @@ class SourceServer(MongoServer):
 
     def last_restore(self) -> tuple[bool, set[str]]:
         """Return whether a restore into this server is unfinished, and the collections' UUIDs of a finished one."""
-        for found in self._own(RESTORES, {}, ["uuids"]):
-            return found["uuids"] is None, set(found["uuids"] or ())
+        for record in self._find_internal(RESTORES, {}, ["uuids"]):
+            return record["uuids"] is None, set(record["uuids"] or ())
         return False, set()
 
     def record_restore(self, uuids: Iterable[str] | None) -> None:
         """Record the start of a restore, or with `uuids` its end."""
-        with mapped("write", RESTORES):
+        with map_errors("write", RESTORES):
             record = {"uuids": None if uuids is None else sorted(uuids)}
             self.collection(RESTORES).replace_one({"_id": "restore"}, record, upsert=True)
 
-    def _own(self, namespace: str, wanted: Mapping[str, Any], fields: list[str]) -> Iterator[dict[str, Any]]:
+    def _find_internal(self, namespace: str, query: Mapping[str, Any], fields: list[str]) -> Iterator[dict[str, Any]]:
         """Read one of our collections. A login that is confined to the application's databases finds nothing."""
         if self._may_read(namespace):
-            with mapped("read", namespace):
+            with map_errors("read", namespace):
                 # By `_id`, which never changes: in another index, a stub could move past the cursor.
-                yield from self.collection(namespace).find(wanted, fields, batch_size=100).hint("_id_")
+                yield from self.collection(namespace).find(query, fields, batch_size=100).hint("_id_")
 
     def _may_read(self, namespace: str) -> bool:
-        with mapped("read", namespace):
+        with map_errors("read", namespace):
             try:
                 self.collection(namespace).find_one({}, ["_id"])
             except OperationFailure as exc:

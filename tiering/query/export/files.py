@@ -72,7 +72,7 @@ def format_of(path: Path) -> ExportFormat:
     return ExportFormat(name, is_compressed)
 
 
-def write(result: pa.Table, path: Path, form: ExportFormat) -> int:
+def write_file(result: pa.Table, path: Path, form: ExportFormat) -> int:
     """Write all rows to a file that only its owner can read. An existing file is replaced atomically.
 
     Returns:
@@ -86,7 +86,7 @@ def write(result: pa.Table, path: Path, form: ExportFormat) -> int:
     temporary = target.with_name(f".{target.name[:50]}.{os.getpid()}")
     try:
         with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            guarded = write_to(result, file, form, str(path))
+            escaped_count = write_stream(result, file, form, str(path))
             file.flush()
             os.fsync(file.fileno())
         os.replace(temporary, target)
@@ -94,29 +94,29 @@ def write(result: pa.Table, path: Path, form: ExportFormat) -> int:
         raise PermanentError("write", str(path), exc.strerror or "failed", "Choose another path.") from exc
     finally:
         temporary.unlink(missing_ok=True)
-    return guarded
+    return escaped_count
 
 
-def write_to(result: pa.Table, file: IO[bytes], form: ExportFormat, subject: str) -> int:
-    """Write all rows to an open file, and return the number of guarded cells. Raises BadArgument as `write`."""
-    result, guarded = _with_intervals_as_text(result), 0
+def write_stream(result: pa.Table, file: IO[bytes], form: ExportFormat, subject: str) -> int:
+    """Write all rows to an open file, and return the number of guarded cells. Raises BadArgument as `write_file`."""
+    result, escaped_count = _with_intervals_as_text(result), 0
     try:
         with gzip.GzipFile("", "wb", 6, file, mtime=0) if form.is_compressed else nullcontext(file) as stream:
             if form.is_delimited:
-                result, guarded = (result, 0) if form.is_raw else _guarded(result)
+                result, escaped_count = (result, 0) if form.is_raw else _escape_formulas(result)
                 stream.write(codecs.BOM_UTF8 if form.has_bom else b"")
                 # Arrow quotes all text, which distinguishes an empty string from NULL.
                 csv.write_csv(result, stream, csv.WriteOptions(delimiter=_DELIMITERS[form.name]))
             elif form.name == "parquet":
                 parquet.write_table(result, stream, compression="zstd")
             elif form.name == "xlsx":
-                xlsx.write(result, file, subject)
+                xlsx.write_workbook(result, file, subject)
             else:
                 _write_json(result, stream, form.name == "json", subject)
     except pa.ArrowException as exc:
         hint = "Cast the column in the SELECT (`::VARCHAR`), or write to a .parquet or .json file."
         raise BadArgument("write", subject, f"the format does not support a column's type: {exc}", hint) from exc
-    return guarded
+    return escaped_count
 
 
 def _with_intervals_as_text(result: pa.Table) -> pa.Table:
@@ -128,36 +128,36 @@ def _with_intervals_as_text(result: pa.Table) -> pa.Table:
     return result
 
 
-def _guarded(result: pa.Table) -> tuple[pa.Table, int]:
+def _escape_formulas(result: pa.Table) -> tuple[pa.Table, int]:
     """Put an apostrophe before every name and text that a spreadsheet would take for a formula, and count them."""
-    names, total = _guard(pa.array(result.column_names, pa.string()))
+    names, total = _escape_formula_texts(pa.array(result.column_names, pa.string()))
     columns = result.columns
     for index, field in enumerate(result.schema):
         kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
         if kind in (pa.string(), pa.large_string(), pa.binary()) and field.metadata != NUMBER_AS_TEXT:
-            columns[index], count = _guard(columns[index].cast(pa.string()))
+            columns[index], count = _escape_formula_texts(columns[index].cast(pa.string()))
             total += count
     return pa.table(columns, names=names.to_pylist()), total
 
 
-def _guard(texts: Any) -> tuple[Any, int]:
+def _escape_formula_texts(texts: Any) -> tuple[Any, int]:
     is_formula = compute.match_substring_regex(texts, _FORMULA)
     if not compute.any(is_formula).as_py():
         return texts, 0
     is_formula = compute.and_not(is_formula, compute.match_substring_regex(texts, _NEGATIVE_NUMBER))
-    guarded = compute.if_else(is_formula, compute.binary_join_element_wise("'", texts, ""), texts)
-    return guarded, compute.sum(is_formula).as_py()
+    escaped_texts = compute.if_else(is_formula, compute.binary_join_element_wise("'", texts, ""), texts)
+    return escaped_texts, compute.sum(is_formula).as_py()
 
 
 def _write_json(result: pa.Table, stream: Any, is_array: bool, subject: str) -> None:
     """Write an object for each row, one to a line, with the values in the forms of `--json`."""
     names = result.column_names
-    if twice := [name for name in names if names.count(name) > 1]:
-        raise BadArgument("write", subject, f"two columns are named {twice[0]}", "Rename one of them with AS.")
+    if duplicates := [name for name in names if names.count(name) > 1]:
+        raise BadArgument("write", subject, f"two columns are named {duplicates[0]}", "Rename one of them with AS.")
     stream.write(b"[" if is_array else b"")
-    for first in range(0, result.num_rows, ROWS_AT_ONCE):
-        rows = zip(*map(python_values, result.slice(first, ROWS_AT_ONCE).columns), strict=True)
+    for start in range(0, result.num_rows, ROWS_AT_ONCE):
+        rows = zip(*map(python_values, result.slice(start, ROWS_AT_ONCE).columns), strict=True)
         lines = [json.dumps(plain(dict(zip(names, row, strict=True))), ensure_ascii=False) for row in rows]
-        text = ("," if first else "") + "\n" + ",\n".join(lines) if is_array else "\n".join(lines) + "\n"
+        text = ("," if start else "") + "\n" + ",\n".join(lines) if is_array else "\n".join(lines) + "\n"
         stream.write(text.encode())
     stream.write(b"\n]\n" if is_array else b"")

@@ -66,7 +66,7 @@ _PARTS = {
 }
 
 
-def write(result: pa.Table, file: IO[bytes], subject: str) -> None:
+def write_workbook(result: pa.Table, file: IO[bytes], subject: str) -> None:
     """Write a result with its header. Raises BadArgument if it has more rows, columns or text than a sheet holds."""
     for count, limit, noun in ((result.num_rows, ROWS_MAX - 1, "rows"), (result.num_columns, COLUMNS_MAX, "columns")):
         if count > limit:
@@ -76,20 +76,20 @@ def write(result: pa.Table, file: IO[bytes], subject: str) -> None:
             archive.writestr(name, _DECLARATION + content)
         with archive.open("xl/worksheets/sheet1.xml", "w") as sheet:
             size = 0
-            for part in map(str.encode, _sheet(result, subject)):
+            for part in map(str.encode, _iter_sheet_xml(result, subject)):
                 if (size := size + len(part)) > BYTES_MAX:
                     raise BadArgument("write", subject, "the sheet would be larger than 2 GB", _HINT)
                 sheet.write(part)
 
 
-def _sheet(result: pa.Table, subject: str) -> Iterator[str]:
-    names, letters = result.column_names, [_letters(index) for index in range(result.num_columns)]
+def _iter_sheet_xml(result: pa.Table, subject: str) -> Iterator[str]:
+    names, letters = result.column_names, [_column_letters(index) for index in range(result.num_columns)]
     yield f'{_DECLARATION}<worksheet {_MAIN}><dimension ref="A1:{letters[-1]}{result.num_rows + 1}"/><cols>'
     for number, field in enumerate(result.schema, start=1):  # Excel shows ### for a time that does not fit
         width = 25 if pa.types.is_timestamp(field.type) else 18
         yield f'<col min="{number}" max="{number}" width="{width}" customWidth="1"/>'
     yield "</cols><sheetData>"
-    for number, row in enumerate(_rows(result), start=1):
+    for number, row in enumerate(_iter_rows(result), start=1):
         cells = []
         for name, letter, value in zip(names, letters, row, strict=True):
             if value is not None:
@@ -99,10 +99,10 @@ def _sheet(result: pa.Table, subject: str) -> Iterator[str]:
     yield "</sheetData></worksheet>"
 
 
-def _rows(result: pa.Table) -> Iterator[tuple[Any, ...]]:
+def _iter_rows(result: pa.Table) -> Iterator[tuple[Any, ...]]:
     yield tuple(result.column_names)
-    for first in range(0, result.num_rows, ROWS_AT_ONCE):
-        columns = [readable_values(column) for column in result.slice(first, ROWS_AT_ONCE).columns]
+    for start in range(0, result.num_rows, ROWS_AT_ONCE):
+        columns = [readable_values(column) for column in result.slice(start, ROWS_AT_ONCE).columns]
         for index, field in enumerate(result.schema):
             if field.metadata == NUMBER_AS_TEXT:
                 columns[index] = [
@@ -136,10 +136,10 @@ def _text_cell(text: str, subject: str, column: str, row: int) -> str:
     if (length := len(text.encode("utf-16-le")) // 2) > CHARACTERS_MAX:
         cause = f"column {column[:60]} has {length:,} characters in row {row:,}, and a cell holds {CHARACTERS_MAX:,}"
         raise BadArgument("write", subject, cause, "Shorten it with `left(…)`, or write to a .csv or .parquet file.")
-    escaped = _SPECIAL.sub(lambda found: _ENTITIES.get(found[0]) or f"_x{ord(found[0]):04X}_", text)
+    escaped = _SPECIAL.sub(lambda match: _ENTITIES.get(match[0]) or f"_x{ord(match[0]):04X}_", text)
     return f't="inlineStr"><is><t xml:space="preserve">{escaped}</t></is>'
 
 
-def _letters(index: int) -> str:
+def _column_letters(index: int) -> str:
     """Return a column's letters: A for 0, AA for 26."""
-    return (_letters(index // 26 - 1) if index >= 26 else "") + chr(ord("A") + index % 26)
+    return (_column_letters(index // 26 - 1) if index >= 26 else "") + chr(ord("A") + index % 26)

@@ -11,12 +11,12 @@ from dataclasses import dataclass, replace
 
 from tiering.model import Column, Kind
 from tiering.query.plan import nodes
-from tiering.query.plan.syntax import Node, walk
+from tiering.query.plan.syntax import Node, walk_tree
 
 _SUM_DIGITS, _SUMMED_DIGITS_MAX = 38, 24
 _INTEGERS = (Kind.INT2, Kind.INT4, Kind.INT8)
-_ORDERED = (*_INTEGERS, Kind.DECIMAL, Kind.FLOAT4, Kind.FLOAT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
-_GROUPED = (*_INTEGERS, Kind.TEXT, Kind.BOOL, Kind.UUID, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+_ORDERED_KINDS = (*_INTEGERS, Kind.DECIMAL, Kind.FLOAT4, Kind.FLOAT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
+_GROUPABLE_KINDS = (*_INTEGERS, Kind.TEXT, Kind.BOOL, Kind.UUID, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 _WITH_SPECIALS, _EXTREMES = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ), ("min", "max")
 _SCALAR_CLASSES = ("COLUMN_REF", "CONSTANT", "CAST", "COMPARISON", "CONJUNCTION", "OPERATOR", "CASE", "BETWEEN")
 _SCALAR_FUNCTIONS = ("+", "-", "*", "/", "//", "%", "||", "round", "abs", "greatest", "least", "nullif")
@@ -42,7 +42,7 @@ class AggregateSummary:
     groups: tuple[Column, ...]
     measures: tuple[ColumnAggregate, ...]
 
-    def result_of(self, measure: ColumnAggregate) -> Column:
+    def result_column(self, measure: ColumnAggregate) -> Column:
         """Return the column in which a part has a measure's value."""
         name, column = f"tiering measure {self.measures.index(measure)}", measure.column
         if column is None or measure.function == "count":
@@ -54,18 +54,18 @@ class AggregateSummary:
     @property
     def columns(self) -> tuple[Column, ...]:
         """The columns of a part."""
-        return (*self.groups, *map(self.result_of, self.measures))
+        return (*self.groups, *map(self.result_column, self.measures))
 
 
 def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) -> AggregateSummary | None:
     """Return what a SELECT from one dataset aggregates, whatever its WHERE; None if it needs the rows themselves."""
-    if not _is_plain(select):
+    if not _is_simple_select(select):
         return None
     by_name = {column.name.lower(): column for column in columns}
     aliases = {item["alias"].lower() for item in select["select_list"]}
     groups: dict[str, Column] = {}
     measures: list[ColumnAggregate] = []
-    for node, measure in _expressions(_clauses(select), by_name):
+    for node, measure in _iter_expressions(_clauses_after_where(select), by_name):
         if measure:
             measures.append(measure)
         elif node["class"] not in _SCALAR_CLASSES and node.get("function_name") not in _SCALAR_FUNCTIONS:
@@ -77,7 +77,7 @@ def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) ->
     is_grouped = bool(select["group_expressions"]) or select["aggregate_handling"] != "STANDARD_HANDLING"
     if not measures or is_grouped != bool(groups) or groups.keys() >= set(key):
         return None
-    if any(column.kind not in _GROUPED for column in groups.values()):
+    if any(column.kind not in _GROUPABLE_KINDS for column in groups.values()):
         return None
     # NaN and the infinities are NULL in a query, in every tier. The extremes show whether a part has any.
     measures += [
@@ -86,24 +86,28 @@ def find_summary(select: Node, columns: Sequence[Column], key: Sequence[str]) ->
     return AggregateSummary(tuple(groups.values()), tuple(dict.fromkeys(measures)))
 
 
-def combining(select: Node, summary: AggregateSummary, parts: Node, name_of: Callable[[Node], str]) -> Node:
+def combine_partial_aggregates(
+    select: Node, summary: AggregateSummary, parts: Node, name_of: Callable[[Node], str]
+) -> Node:
     """Return the same SELECT over `parts`, a subquery that has applied its WHERE and has the summary's columns."""
-    combined = deepcopy(select)
+    new_select = deepcopy(select)
     columns = (*summary.groups, *(measure.column for measure in summary.measures if measure.column))
     by_name = {column.name.lower(): column for column in columns}
-    for item in combined["select_list"]:
+    for item in new_select["select_list"]:
         if not item["alias"] and item["class"] != "COLUMN_REF":
             item["alias"] = name_of(item)
-    for node, measure in list(_expressions(_clauses(combined), by_name)):
+    for node, measure in list(_iter_expressions(_clauses_after_where(new_select), by_name)):
         if measure:
             is_count = measure.function == "count"
-            total = nodes.call("sum" if is_count else measure.function, nodes.column(summary.result_of(measure).name))
-            nodes.become(node, nodes.cast(total, "BIGINT") if is_count else total)
+            total = nodes.call(
+                "sum" if is_count else measure.function, nodes.column(summary.result_column(measure).name)
+            )
+            nodes.replace_node(node, nodes.cast(total, "BIGINT") if is_count else total)
     table = select["from_table"]
-    return combined | {"from_table": parts | {"alias": table["alias"] or table["table_name"]}, "where_clause": None}
+    return new_select | {"from_table": parts | {"alias": table["alias"] or table["table_name"]}, "where_clause": None}
 
 
-def _is_plain(select: Node) -> bool:
+def _is_simple_select(select: Node) -> bool:
     if select["type"] != "SELECT_NODE" or select["cte_map"]["map"] or select["sample"] or select["qualify"]:
         return False
     table = select["from_table"]
@@ -111,7 +115,7 @@ def _is_plain(select: Node) -> bool:
     return is_table and len(select["group_sets"]) <= 1
 
 
-def _clauses(select: Node) -> list[object]:
+def _clauses_after_where(select: Node) -> list[object]:
     """List the parts that are evaluated after WHERE. An output's name in ORDER BY is not the column of that name."""
     aliases = {item["alias"].lower() for item in select["select_list"]}
     modifiers: list[object] = []
@@ -122,13 +126,13 @@ def _clauses(select: Node) -> list[object]:
     return [select["select_list"], select["group_expressions"], select["having"], modifiers]
 
 
-def _expressions(part: object, by_name: Mapping[str, Column]) -> Iterator[tuple[Node, ColumnAggregate | None]]:
+def _iter_expressions(part: object, by_name: Mapping[str, Column]) -> Iterator[tuple[Node, ColumnAggregate | None]]:
     """Yield every expression that is not inside a measure, and its measure if it is one."""
-    inside: set[int] = set()
-    for node in walk(part):
-        if "class" in node and id(node) not in inside:
+    argument_ids: set[int] = set()
+    for node in walk_tree(part):
+        if "class" in node and id(node) not in argument_ids:
             if measure := _measure_of(node, by_name):
-                inside.update(map(id, node["children"]))
+                argument_ids.update(map(id, node["children"]))
             yield node, measure
 
 
@@ -144,7 +148,12 @@ def _measure_of(node: Node, by_name: Mapping[str, Column]) -> ColumnAggregate | 
         return None
     # The sum of floats depends on their order, and the minimum of text on its collation.
     is_exact = column.kind in _INTEGERS or (column.kind is Kind.DECIMAL and column.precision <= _SUMMED_DIGITS_MAX)
-    is_allowed = {"count": True, "sum": is_exact, "min": column.kind in _ORDERED, "max": column.kind in _ORDERED}
+    is_allowed = {
+        "count": True,
+        "sum": is_exact,
+        "min": column.kind in _ORDERED_KINDS,
+        "max": column.kind in _ORDERED_KINDS,
+    }
     return ColumnAggregate(function, column) if is_allowed.get(function) else None
 
 

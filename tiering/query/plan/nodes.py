@@ -60,9 +60,9 @@ class NameScope:
     def find(self, path: Sequence[str]) -> ResultField | None:
         """Resolve a column reference."""
         name, table = path[-1].lower(), path[-2].lower() if len(path) > 1 else None
-        for one in (*self.fields, *self.aliases):
-            if one.name.lower() == name and (one.table == table if table else not one.is_merged):
-                return one
+        for candidate in (*self.fields, *self.aliases):
+            if candidate.name.lower() == name and (candidate.table == table if table else not candidate.is_merged):
+                return candidate
         return self.outer.find(path) if self.outer else None
 
 
@@ -96,9 +96,9 @@ def _constant(kind: str, value: object) -> Node:
     return _expression("CONSTANT", "VALUE_CONSTANT", value={"type": {"id": kind}, "is_null": False, "value": value})
 
 
-def positions(fields: Sequence[ResultField]) -> list[Node]:
+def positional_items(fields: Sequence[ResultField]) -> list[Node]:
     """Build the select list that leaves a query's result unchanged in `select_from`."""
-    return [column(f"tiering_{index}") | {"alias": one.name} for index, one in enumerate(fields)]
+    return [column(f"tiering_{index}") | {"alias": output.name} for index, output in enumerate(fields)]
 
 
 def null_if(value: Node, left: Node, right: Node) -> Node:
@@ -112,20 +112,20 @@ def _expression(category: str, kind: str, **members: object) -> Node:
     return {"class": category, "type": kind, "alias": "", **members}
 
 
-def become(node: Node, other: Node) -> None:
+def replace_node(node: Node, replacement: Node) -> None:
     """Replace an expression in place, keeping its alias."""
-    members = other | {"alias": node["alias"]}
+    members = replacement | {"alias": node["alias"]}
     node.clear()
     node.update(members)
 
 
-def wrap(node: Node, function: str) -> None:
+def wrap_in_call(node: Node, function: str) -> None:
     """Replace an expression in place with a call on it."""
-    become(node, call(function, node | {"alias": ""}))
+    replace_node(node, call(function, node | {"alias": ""}))
 
 
 def select_from(query: Node, items: Sequence[Node], modifiers: Sequence[Node] = ()) -> None:
-    """Replace a query in place with `SELECT items FROM (query)`. The items come from `positions`."""
+    """Replace a query in place with `SELECT items FROM (query)`. The items come from `positional_items`."""
     names = [f"tiering_{index}" for index in range(len(items))]
     source = {
         "type": "SUBQUERY",
@@ -149,7 +149,7 @@ def is_null(node: Node) -> bool:
     return node.get("class") == "CONSTANT" and bool(node["value"]["is_null"])
 
 
-def number_of(node: Node) -> int | None:
+def select_position(node: Node) -> int | None:
     """Return the position in the select list that an item of ORDER BY or GROUP BY gives, if it does."""
     if node["class"] == "CONSTANT" and node["value"]["type"]["id"] == "INTEGER":
         return int(node["value"]["value"])
@@ -166,19 +166,19 @@ def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
     """Return the text of a constant that PostgreSQL would read as a value of a type; None for other expressions."""
     is_numeric = kind.family is ComparisonFamily.NUMERIC
     if node.get("class") == "CAST":
-        is_own = is_plain_numeric(node, statement) if is_numeric else node["cast_type"]["id"] in _NAMED_TYPES
-        return constant_text(node["child"], kind, statement) if is_own else None
+        is_same_type = is_plain_numeric(node, statement) if is_numeric else node["cast_type"]["id"] in _NAMED_TYPES
+        return constant_text(node["child"], kind, statement) if is_same_type else None
     if node.get("class") != "CONSTANT" or is_null(node):
         return None
-    described, value = node["value"]["type"], node["value"]["value"]
-    if described["id"] == "VARCHAR":
+    value_type, value = node["value"]["type"], node["value"]["value"]
+    if value_type["id"] == "VARCHAR":
         is_number = is_numeric and _NUMBER.fullmatch(value.strip().removeprefix("-"))
         return f"{Decimal(value):f}" if is_number else str(value)
     if not is_numeric:
         return None
-    if described["id"] == "DOUBLE":  # it has an exponent or over 38 digits, and the parser has rounded it
-        written = {Decimal(word) for word in _NUMBER.findall(statement) if float(word) == abs(value)}
-        return f"{written.pop().copy_sign(Decimal(value)):f}" if len(written) == 1 else None
+    if value_type["id"] == "DOUBLE":  # it has an exponent or over 38 digits, and the parser has rounded it
+        literals = {Decimal(word) for word in _NUMBER.findall(statement) if float(word) == abs(value)}
+        return f"{literals.pop().copy_sign(Decimal(value)):f}" if len(literals) == 1 else None
     digits = (value["upper"] << 64) + value["lower"] if isinstance(value, dict) else value
-    scale = (described.get("type_info") or {}).get("scale", 0)
+    scale = (value_type.get("type_info") or {}).get("scale", 0)
     return f"{Decimal(f'{digits}e-{scale}'):f}" if isinstance(digits, int) else None

@@ -30,7 +30,7 @@ class Macro:
     origin: TextOrigin
 
 
-def refusal(origin: TextOrigin, problem: str, hint: str = "") -> BadQuery:
+def column_error(origin: TextOrigin, problem: str, hint: str = "") -> BadQuery:
     """Make the error for an operation on a column that cannot give PostgreSQL's answer."""
     name = origin.names[0]
     name = name if name.isidentifier() else '"' + name.replace('"', '""') + '"'
@@ -49,31 +49,35 @@ class OperandRewriter:
     statement: str
     macros: dict[tuple[MacroPurpose, TextOrigin], Macro] = field(default_factory=dict)
 
-    def need(self, purpose: MacroPurpose, origin: TextOrigin) -> str:
+    def require_macro(self, purpose: MacroPurpose, origin: TextOrigin) -> str:
         """Return the name of a macro. Equal expressions get the same one, so that they still match in GROUP BY."""
         if origin.type.family is ComparisonFamily.NATIVE and purpose is not MacroPurpose.GROUPING:
             purpose = MacroPurpose.VALUE
         elif purpose is MacroPurpose.EQUALITY and not origin.type.has_one_spelling:
             purpose = MacroPurpose.ORDER
-        fresh = Macro(f"tiering_{purpose}_{len(self.macros)}", purpose, origin)
+        new_macro = Macro(f"tiering_{purpose}_{len(self.macros)}", purpose, origin)
         # A view has one spelling for each value, so all grouped columns of a type share a macro.
         columns = frozenset() if purpose is MacroPurpose.GROUPING else origin.columns
-        macro = self.macros.setdefault((purpose, TextOrigin(origin.type, columns)), fresh)
-        known = macro.origin
-        macro.origin = TextOrigin(origin.type, known.columns | origin.columns, known.constants | origin.constants)
+        macro = self.macros.setdefault((purpose, TextOrigin(origin.type, columns)), new_macro)
+        old_origin = macro.origin
+        macro.origin = TextOrigin(
+            origin.type, old_origin.columns | origin.columns, old_origin.constants | origin.constants
+        )
         return macro.name
 
     def convert(self, node: Node, origin: TextOrigin | None) -> None:
         """Give an operand its DuckDB type, if it has one."""
         if origin and origin.type.has_value:
-            nodes.wrap(node, self.need(MacroPurpose.VALUE, origin))
+            nodes.wrap_in_call(node, self.require_macro(MacroPurpose.VALUE, origin))
 
-    def group(self, origin: TextOrigin | None) -> None:
+    def note_grouping(self, origin: TextOrigin | None) -> None:
         """Note that DuckDB groups or joins rows by an operand's text."""
         if origin and not origin.type.has_one_spelling:
-            self.need(MacroPurpose.GROUPING, origin)
+            self.require_macro(MacroPurpose.GROUPING, origin)
 
-    def compare(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None], purpose: MacroPurpose) -> None:
+    def make_comparable(
+        self, operands: Sequence[Node], origins: Sequence[TextOrigin | None], purpose: MacroPurpose
+    ) -> None:
         """Make operands compare with each other as in PostgreSQL.
 
         Raises:
@@ -84,36 +88,38 @@ class OperandRewriter:
             if origin and origin.type.family is ComparisonFamily.JSON_PART:
                 if is_equality:
                     return
-                raise refusal(origin, "has members that cannot be ordered after `->`")
-        if common := self.common(operands, origins):
+                raise column_error(origin, "has members that cannot be ordered after `->`")
+        if shared_origin := self.common_origin(operands, origins):
             for operand in operands:
-                nodes.wrap(operand, self.need(purpose, common))
+                nodes.wrap_in_call(operand, self.require_macro(purpose, shared_origin))
             return
         for operand, origin in zip(operands, origins, strict=True):
             is_text = is_equality and origin and origin.type.family in (ComparisonFamily.ENUM, ComparisonFamily.CITEXT)
             if origin and not origin.type.has_value and not is_text:
-                raise refusal(origin, "can be compared only with constants and with columns of its type")
+                raise column_error(origin, "can be compared only with constants and with columns of its type")
             self.convert(operand, origin)
 
-    def choose(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
+    def unify_alternatives(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
         """Give the alternatives of CASE, COALESCE or UNION one type. Return their origin if they remain text."""
-        if common := self.common(operands, origins):
-            return common
+        if shared_origin := self.common_origin(operands, origins):
+            return shared_origin
         for operand, origin in zip(operands, origins, strict=True):
             self.convert(operand, origin)
         return None
 
-    def common(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
+    def common_origin(self, operands: Sequence[Node], origins: Sequence[TextOrigin | None]) -> TextOrigin | None:
         """If all operands are text of one type or its constants, turn the constants into text and join the origins."""
-        known = [origin for origin in origins if origin]
-        if len({origin.type for origin in known}) != 1:
+        text_origins = [origin for origin in origins if origin]
+        if len({origin.type for origin in text_origins}) != 1:
             return None
-        kind = known[0].type
-        others = [node for node, origin in zip(operands, origins, strict=True) if not (origin or nodes.is_null(node))]
-        texts = [text for node in others if (text := nodes.constant_text(node, kind, self.statement)) is not None]
-        if len(texts) < len(others):
+        kind = text_origins[0].type
+        constants = [
+            node for node, origin in zip(operands, origins, strict=True) if not (origin or nodes.is_null(node))
+        ]
+        texts = [text for node in constants if (text := nodes.constant_text(node, kind, self.statement)) is not None]
+        if len(texts) < len(constants):
             return None
-        for node, text in zip(others, texts, strict=True):
-            nodes.become(node, nodes.text(text))
-        columns = frozenset(column for origin in known for column in origin.columns)
-        return TextOrigin(kind, columns, frozenset(texts).union(*(origin.constants for origin in known)))
+        for node, text in zip(constants, texts, strict=True):
+            nodes.replace_node(node, nodes.text(text))
+        columns = frozenset(column for origin in text_origins for column in origin.columns)
+        return TextOrigin(kind, columns, frozenset(texts).union(*(origin.constants for origin in text_origins)))

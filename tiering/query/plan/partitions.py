@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering.model import Unit
-from tiering.policy.spans import joined, overlaps
+from tiering.policy.spans import merge_ranges, overlaps_any
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,15 +49,15 @@ def choose_partitions(
     is_owners_table: bool,
 ) -> PartitionChoice:
     """Classify the partitions of the hot snapshot. `may_match` says whether a range can have rows of the query."""
-    moved_ranges = joined((unit.begin, unit.end) for unit in moved_units)
-    departed_ranges = joined([*moved_ranges, *((partition.begin, partition.end) for partition in sealed)])
+    moved_ranges = merge_ranges((unit.begin, unit.end) for unit in moved_units)
+    departed_ranges = merge_ranges([*moved_ranges, *((partition.begin, partition.end) for partition in sealed)])
     late, hot, moved, attached_begins = [], [], [], []
     for partition in attached:
-        if is_owners_table and overlaps(partition.begin, partition.end, departed_ranges):
+        if is_owners_table and overlaps_any(partition.begin, partition.end, departed_ranges):
             late.append(partition.name)
         elif may_match(partition.begin, partition.end):
             attached_begins.append(partition.begin)
-            if overlaps(partition.begin, partition.end, moved_ranges):
+            if overlaps_any(partition.begin, partition.end, moved_ranges):
                 moved.append(partition.name)
             else:
                 hot.append(partition.name)

@@ -15,18 +15,28 @@ from tiering.model import EXACT_COLUMN
 
 Node = dict[str, Any]
 
-_COMPARE = {
+_OPERATORS = {
     "COMPARE_EQUAL": "=",
     "COMPARE_GREATERTHAN": ">",
     "COMPARE_GREATERTHANOREQUALTO": ">=",
     "COMPARE_LESSTHAN": "<",
     "COMPARE_LESSTHANOREQUALTO": "<=",
 }
-_MIRRORED = {"=": "=", ">": "<", ">=": "<=", "<": ">", "<=": ">="}
+_MIRRORED_OPERATORS = {"=": "=", ">": "<", ">=": "<=", "<": ">", "<=": ">="}
 _JOINS = ("INNER", "LEFT", "RIGHT", "OUTER")
-_NOW = ("now", "get_current_timestamp", "current_timestamp", "transaction_timestamp", "current_date", "today")
+_NOW_FUNCTIONS = ("now", "get_current_timestamp", "current_timestamp", "transaction_timestamp", "current_date", "today")
 _ARITHMETIC = ("+", "-")
-_FIXED = ("to_years", "to_months", "to_weeks", "to_days", "to_hours", "to_minutes", "to_seconds", "trunc", "date_trunc")
+_IMMUTABLE_FUNCTIONS = (
+    "to_years",
+    "to_months",
+    "to_weeks",
+    "to_days",
+    "to_hours",
+    "to_minutes",
+    "to_seconds",
+    "trunc",
+    "date_trunc",
+)
 
 _DATA_FUNCTIONS = (
     "unnest", "range", "generate_series", "repeat", "repeat_row", "json_each", "json_tree", "summary", "histogram",
@@ -90,7 +100,7 @@ def require_data_only(select: Node) -> None:
 
     DuckDB's own lockdown is not enough: it leaves the spill files and the names of keys readable.
     """
-    for node in walk(select):
+    for node in walk_tree(select):
         if node.get("type") == "TABLE_FUNCTION":
             name = str(node["function"].get("function_name", "")).lower()
             if name not in _DATA_FUNCTIONS:
@@ -98,17 +108,21 @@ def require_data_only(select: Node) -> None:
                 raise BadQuery("query", "SQL", f"{name or 'this expression'} is not allowed in FROM", hint)
 
 
-def find_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[DatasetNeed]:
+def find_dataset_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) -> list[DatasetNeed]:
     """List what a query needs from each dataset that it names. `select` is the result of `require_select`."""
-    tables = [node for node in walk(select) if node.get("type") == "BASE_TABLE"]
-    words = set(_words(select))
+    tables = [node for node in walk_tree(select) if node.get("type") == "BASE_TABLE"]
+    words = set(_iter_strings(select))
     needs = []
     for dataset, columns in columns_of.items():
-        named = [node for node in tables if _is_dataset(node, dataset)]
-        if named:
-            wanted = columns if _wants_all(select, named, columns) else [c for c in columns if c.lower() in words]
-            filters = tuple(_filters(select, named[0], columns)) if len(named) == 1 else ()
-            needs.append(DatasetNeed(dataset, tuple(wanted), filters, EXACT_COLUMN in words))
+        references = [node for node in tables if _is_dataset(node, dataset)]
+        if references:
+            used_columns = (
+                columns
+                if _needs_all_columns(select, references, columns)
+                else [c for c in columns if c.lower() in words]
+            )
+            filters = tuple(_pushdown_filters(select, references[0], columns)) if len(references) == 1 else ()
+            needs.append(DatasetNeed(dataset, tuple(used_columns), filters, EXACT_COLUMN in words))
     return needs
 
 
@@ -122,11 +136,11 @@ def _is_dataset(table: Node, dataset: str) -> bool:
     return str(table["table_name"]).lower() == dataset and not table["schema_name"]
 
 
-def _wants_all(select: Node, named: Sequence[Node], columns: Sequence[str]) -> bool:
+def _needs_all_columns(select: Node, references: Sequence[Node], columns: Sequence[str]) -> bool:
     """Return whether the query can use columns without naming them: `*`, `#1`, a whole-row reference, NATURAL JOIN."""
-    rows = {str(node["alias"] or node["table_name"]).lower() for node in named}
+    rows = {str(node["alias"] or node["table_name"]).lower() for node in references}
     names = {column.lower() for column in columns}
-    for node in walk(select):
+    for node in walk_tree(select):
         if node.get("class") in ("STAR", "POSITIONAL_REFERENCE"):
             return True
         if node.get("type") in ("PIVOT", "SHOW_REF", "COLUMN_DATA", "TABLE_FUNCTION"):
@@ -134,21 +148,22 @@ def _wants_all(select: Node, named: Sequence[Node], columns: Sequence[str]) -> b
         if node.get("ref_type") in ("NATURAL", "POSITIONAL"):
             return True
         if node.get("class") == "COLUMN_REF":
-            first = str(node["column_names"][0]).lower()
-            if first in rows and (len(node["column_names"]) == 1 and first not in names):
+            first_name = str(node["column_names"][0]).lower()
+            if first_name in rows and (len(node["column_names"]) == 1 and first_name not in names):
                 return True
-    return any(node["column_name_alias"] for node in named)
+    return any(node["column_name_alias"] for node in references)
 
 
-def _filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[ColumnFilter]:
+def _pushdown_filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[ColumnFilter]:
     """Yield the filters on a table that occurs once, from the WHERE clause of its own SELECT."""
-    home = next(
-        (n for n in walk(select) if n.get("type") == "SELECT_NODE" and _can_push_down(n["from_table"], table)), None
+    own_select = next(
+        (n for n in walk_tree(select) if n.get("type") == "SELECT_NODE" and _can_push_down(n["from_table"], table)),
+        None,
     )
-    if home is None or not home.get("where_clause") or table["column_name_alias"] or table["sample"]:
+    if own_select is None or not own_select.get("where_clause") or table["column_name_alias"] or table["sample"]:
         return
-    is_alone = home["from_table"] is table
-    renamed = {str(e.get("alias", "")).lower() for e in home["select_list"]}
+    is_alone = own_select["from_table"] is table
+    output_aliases = {str(e.get("alias", "")).lower() for e in own_select["select_list"]}
     alias = str(table["alias"] or table["table_name"]).lower()
 
     def column_of(node: Node) -> str | None:
@@ -156,10 +171,12 @@ def _filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[Colu
             return None
         path = [str(part).lower() for part in node["column_names"]]
         # An unqualified name may belong to another table of a join, or be an alias from the select list.
-        is_ours = path[0] == alias if len(path) == 2 else len(path) == 1 and is_alone and path[0] not in renamed
-        return next((c for c in columns if c.lower() == path[-1]), None) if is_ours else None
+        is_own_column = (
+            path[0] == alias if len(path) == 2 else len(path) == 1 and is_alone and path[0] not in output_aliases
+        )
+        return next((c for c in columns if c.lower() == path[-1]), None) if is_own_column else None
 
-    for condition in _conjuncts(home["where_clause"]):
+    for condition in _conjuncts(own_select["where_clause"]):
         yield from _filters_of(condition, column_of)
 
 
@@ -183,23 +200,23 @@ def _conjuncts(condition: Node) -> Iterator[Node]:
 
 def _filters_of(condition: Node, column_of: Any) -> Iterator[ColumnFilter]:
     kind = condition.get("type")
-    if kind in _COMPARE:
-        operator = _COMPARE[kind]
+    if kind in _OPERATORS:
+        operator = _OPERATORS[kind]
         left, right = condition["left"], condition["right"]
         if column_of(left) is None:
-            left, right, operator = right, left, _MIRRORED[operator]
-        yield from _compared(column_of(left), operator, right)
+            left, right, operator = right, left, _MIRRORED_OPERATORS[operator]
+        yield from _comparison_filter(column_of(left), operator, right)
     elif kind == "COMPARE_BETWEEN":
         column = column_of(condition["input"])
-        yield from _compared(column, ">=", condition["lower"])
-        yield from _compared(column, "<=", condition["upper"])
+        yield from _comparison_filter(column, ">=", condition["lower"])
+        yield from _comparison_filter(column, "<=", condition["upper"])
     elif kind == "COMPARE_IN":
         column, values = column_of(condition["children"][0]), condition["children"][1:]
         if column and values and all(_is_constant(value) for value in values):
             yield ColumnFilter(column, "=", tuple(values))
 
 
-def _compared(column: str | None, operator: str, value: Node) -> Iterator[ColumnFilter]:
+def _comparison_filter(column: str | None, operator: str, value: Node) -> Iterator[ColumnFilter]:
     # The pushdown evaluates now() slightly before the query does, which is safe only for a lower bound.
     if column and _is_constant(value, with_now=operator in (">", ">=")):
         yield ColumnFilter(column, operator, (value,))
@@ -207,7 +224,7 @@ def _compared(column: str | None, operator: str, value: Node) -> Iterator[Column
 
 def _is_constant(node: Node, with_now: bool = False) -> bool:
     """Return whether an expression is constant or, `with_now`, never decreases over time. A subquery is neither."""
-    if any(part.get("class") == "SUBQUERY" for part in walk(node)):
+    if any(part.get("class") == "SUBQUERY" for part in walk_tree(node)):
         return False
     kind = node.get("class")
     if kind == "CONSTANT":
@@ -217,31 +234,33 @@ def _is_constant(node: Node, with_now: bool = False) -> bool:
     if kind != "FUNCTION":
         return False
     name, children = node["function_name"], node["children"]
-    if name in _NOW:
+    if name in _NOW_FUNCTIONS:
         return with_now and not children
     if name in _ARITHMETIC and len(children) == 2:
         return _is_constant(children[0], with_now) and _is_constant(children[1], with_now and name == "+")
-    return name in _FIXED and all(_is_constant(child, with_now and name == "date_trunc") for child in children)
+    return name in _IMMUTABLE_FUNCTIONS and all(
+        _is_constant(child, with_now and name == "date_trunc") for child in children
+    )
 
 
-def walk(value: Any) -> Iterator[Node]:
+def walk_tree(value: Any) -> Iterator[Node]:
     """Yield every node of a tree."""
     if isinstance(value, dict):
         yield value
         for child in value.values():
-            yield from walk(child)
+            yield from walk_tree(child)
     elif isinstance(value, list):
         for child in value:
-            yield from walk(child)
+            yield from walk_tree(child)
 
 
-def _words(value: Any) -> Iterator[str]:
+def _iter_strings(value: Any) -> Iterator[str]:
     """Yield every string in the tree in lower case, which includes every column name that the query uses."""
     if isinstance(value, str):
         yield value.lower()
     elif isinstance(value, dict):
         for child in value.values():
-            yield from _words(child)
+            yield from _iter_strings(child)
     elif isinstance(value, list):
         for child in value:
-            yield from _words(child)
+            yield from _iter_strings(child)

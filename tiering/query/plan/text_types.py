@@ -77,7 +77,7 @@ _ELEMENTS = r"""CASE WHEN regexp_matches(x, '^(\[|\{\{)') THEN error(refusal) EL
 ) END"""
 
 
-def classify(name: str, short_name: str, is_enum: bool, element: str | None) -> TextType | None:
+def classify_type(name: str, short_name: str, is_enum: bool, element: str | None) -> TextType | None:
     """Describe a type by its entry in `pg_type`, and that of an array's elements. Return None if it is plain text."""
     if is_enum:
         return TextType(name, ComparisonFamily.ENUM)
@@ -103,13 +103,13 @@ def decimal_conversion(digits: Collection[list[int] | None]) -> tuple[str, bool]
 
     Otherwise the conversion fails at a value that does not fit, so a query that filters such values out succeeds.
     """
-    fitting = [pair for pair in digits if pair and sum(pair) <= DECIMAL_DIGITS_MAX]
-    whole, scale = (max((pair[side] for pair in fitting), default=0) for side in (0, 1))
-    fits = len(fitting) == len(digits) and whole + scale <= DECIMAL_DIGITS_MAX
-    scale = min(scale, DECIMAL_DIGITS_MAX - whole)
-    cast = f"TRY_CAST(x AS DECIMAL({max(WIDE_DIGITS, whole + scale)}, {scale}))"
-    pattern = rf"-?0?\d{{0,{whole}}}(\.\d{{0,{scale}}}0*)?"
+    fitting_pairs = [pair for pair in digits if pair and sum(pair) <= DECIMAL_DIGITS_MAX]
+    whole_digits, scale = (max((pair[side] for pair in fitting_pairs), default=0) for side in (0, 1))
+    all_fit = len(fitting_pairs) == len(digits) and whole_digits + scale <= DECIMAL_DIGITS_MAX
+    scale = min(scale, DECIMAL_DIGITS_MAX - whole_digits)
+    cast = f"TRY_CAST(x AS DECIMAL({max(WIDE_DIGITS, whole_digits + scale)}, {scale}))"
+    pattern = rf"-?0?\d{{0,{whole_digits}}}(\.\d{{0,{scale}}}0*)?"
     return (
-        cast if fits else f"CASE WHEN NOT regexp_full_match(x, '{pattern}') THEN error(refusal) ELSE {cast} END",
-        fits,
+        cast if all_fit else f"CASE WHEN NOT regexp_full_match(x, '{pattern}') THEN error(refusal) ELSE {cast} END",
+        all_fit,
     )

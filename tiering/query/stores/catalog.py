@@ -8,7 +8,7 @@ from typing import Any
 from psycopg2 import sql
 
 from tiering.model import Dataset
-from tiering.query.plan.text_types import TextType, classify
+from tiering.query.plan.text_types import TextType, classify_type
 from tiering.stores.postgres.connection import Postgres, fetch
 from tiering.stores.postgres.partitions import hot_parent, regclass
 
@@ -26,10 +26,10 @@ def text_types(database: Postgres, dataset: Dataset, columns: Sequence[str]) -> 
                LEFT JOIN pg_type e ON e.oid = t.typelem AND t.typcategory = 'A'""",
             (regclass(hot_parent(dataset)), list(columns)),
         )
-    return {name: kind for name, *entry in rows if (kind := classify(*entry))}
+    return {name: kind for name, *entry in rows if (kind := classify_type(*entry))}
 
 
-def equal_values(database: Postgres, kind: TextType, texts: Sequence[str]) -> list[list[str]]:
+def group_equal_values(database: Postgres, kind: TextType, texts: Sequence[str]) -> list[list[str]]:
     """Sort texts as values of a type, and group those that are equal, the shortest first.
 
     Raises:
@@ -37,15 +37,15 @@ def equal_values(database: Postgres, kind: TextType, texts: Sequence[str]) -> li
     """
     statement = """SELECT array_agg(x ORDER BY length(x), x COLLATE "C") FROM unnest({texts}::text[]) AS x
                    GROUP BY x::{type} ORDER BY x::{type}"""
-    return [group for (group,) in _run(database, statement, kind, texts)]
+    return [group for (group,) in _query_texts(database, statement, kind, texts)]
 
 
-def spellings(database: Postgres, kind: TextType, texts: Sequence[str]) -> dict[str, str]:
-    """Map texts to PostgreSQL's spelling of their values. Raises as `equal_values`."""
-    return dict(_run(database, "SELECT x, x::{type}::text FROM unnest({texts}::text[]) AS x", kind, texts))
+def canonical_spellings(database: Postgres, kind: TextType, texts: Sequence[str]) -> dict[str, str]:
+    """Map texts to PostgreSQL's spelling of their values. Raises as `group_equal_values`."""
+    return dict(_query_texts(database, "SELECT x, x::{type}::text FROM unnest({texts}::text[]) AS x", kind, texts))
 
 
-def _run(database: Postgres, statement: str, kind: TextType, texts: Sequence[str]) -> list[tuple[Any, ...]]:
+def _query_texts(database: Postgres, statement: str, kind: TextType, texts: Sequence[str]) -> list[tuple[Any, ...]]:
     if not texts:
         return []
     # `format_type` has quoted the name.

@@ -23,17 +23,17 @@ from tiering.stores.objects.s3 import S3Objects
 
 Connection = duckdb.DuckDBPyConnection
 
-FILES = ("httpfs",)
-TABLES = ("httpfs", "avro", "iceberg")  # in this order: iceberg needs avro
+FILE_EXTENSIONS = ("httpfs",)
+TABLE_EXTENSIONS = ("httpfs", "avro", "iceberg")  # in this order: iceberg needs avro
 
-OFFLINE: dict[str, str | bool | int | float | list[str]] = {
+OFFLINE_CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
     "autoload_known_extensions": False,
 }
 
-_OF_FILE = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
+_FILE_ERROR = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
 
-_BY_CLASS: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
+_ERROR_CLASSES: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
     (duckdb.HTTPException, errors.StoreUnavailable),
     (duckdb.ConnectionException, errors.StoreUnavailable),
     (duckdb.OutOfMemoryException, errors.StoreFull),
@@ -43,7 +43,11 @@ _BY_CLASS: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
 
 
 def duckdb_connection(
-    objects: S3Objects | None, *, memory_limit: str = "300MB", threads: int = 2, extensions: Sequence[str] = TABLES
+    objects: S3Objects | None,
+    *,
+    memory_limit: str = "300MB",
+    threads: int = 2,
+    extensions: Sequence[str] = TABLE_EXTENSIONS,
 ) -> duckdb.DuckDBPyConnection:
     """Open an in-memory DuckDB that can run `iceberg_scan(metadata_location)` on this bucket. The caller closes it.
 
@@ -51,10 +55,10 @@ def duckdb_connection(
     `connect_to_lake` can do that later.
     """
     connection = duckdb.connect(
-        config={**OFFLINE, "memory_limit": memory_limit, "threads": threads, "allow_unsigned_extensions": True}
+        config={**OFFLINE_CONFIG, "memory_limit": memory_limit, "threads": threads, "allow_unsigned_extensions": True}
     )
     try:
-        with mapped("open", "DuckDB"):
+        with map_errors("open", "DuckDB"):
             connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")  # it would mix with our output
             # Any SELECT can read settings. DuckDB cannot use a proxy URL with a password anyway.
             connection.execute("SET http_proxy = regexp_replace(current_setting('http_proxy'), '.*@.*', '')")
@@ -72,21 +76,21 @@ def connect_to_files(connection: duckdb.DuckDBPyConnection, objects: S3Objects, 
     Raises:
         NotReconciled: a file is not in the bucket.
     """
-    if outside := next((file for file in files if not file.startswith(objects.location(""))), None):
+    if foreign_file := next((file for file in files if not file.startswith(objects.location(""))), None):
         hint = "Correct TIERING_LAKE_BUCKET. If you have moved the lake to that bucket, run `tiering reconcile`."
-        raise errors.NotReconciled("read", outside, f"it is not in the configured bucket {objects.bucket}", hint)
+        raise errors.NotReconciled("read", foreign_file, f"it is not in the configured bucket {objects.bucket}", hint)
     connect_to_lake(connection, objects)
 
 
 def connect_to_lake(
-    connection: duckdb.DuckDBPyConnection, objects: S3Objects, extensions: Sequence[str] = FILES
+    connection: duckdb.DuckDBPyConnection, objects: S3Objects, extensions: Sequence[str] = FILE_EXTENSIONS
 ) -> None:
-    """Load extensions and give DuckDB the bucket's credentials, once. `FILES` are enough for `read_parquet`.
+    """Load extensions and give DuckDB the bucket's credentials, once. `FILE_EXTENSIONS` are enough for `read_parquet`.
 
     Raises:
         SettingsError: an extension's wheel is missing or does not match DuckDB's version.
     """
-    with mapped("open", "DuckDB"):
+    with map_errors("open", "DuckDB"):
         if connection.execute("SELECT getvariable('has_lake')").fetchall()[0][0]:
             return
         _check_signatures(tuple(extensions))
@@ -100,11 +104,11 @@ def connect_to_lake(
 
 @functools.cache
 def _check_signatures(extensions: tuple[str, ...]) -> None:
-    """Let DuckDB verify the extensions' signatures once per process, because that takes 0.5 s for `TABLES`.
+    """Let DuckDB verify the extensions' signatures once per process, because that takes 0.5 s for `TABLE_EXTENSIONS`.
 
     The verified libraries stay mapped in the process, so later connections run the same code without a check.
     """
-    with duckdb.connect(config=OFFLINE) as connection:
+    with duckdb.connect(config=OFFLINE_CONFIG) as connection:
         connection.execute("SET enable_progress_bar = false")
         _load_extensions(connection, extensions)
 
@@ -112,13 +116,13 @@ def _check_signatures(extensions: tuple[str, ...]) -> None:
 def _load_extensions(connection: duckdb.DuckDBPyConnection, extensions: Sequence[str]) -> None:
     for name in extensions:
         path = str(_extension_path(name)).replace("'", "''")
-        with mapped("load extension", name):
+        with map_errors("load extension", name):
             connection.execute(f"LOAD '{path}'")
 
 
-def parse(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
+def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, Any]:
     """Return the syntax tree of a text, or the description of its syntax error."""
-    with mapped("parse", "SQL"):
+    with map_errors("parse", "SQL"):
         ((tree,),) = connection.execute("SELECT json_serialize_sql($1::VARCHAR)", [statement]).fetchall()
     return dict(json.loads(tree))
 
@@ -126,19 +130,19 @@ def parse(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str, An
 def query_text(connection: duckdb.DuckDBPyConnection, select: Mapping[str, Any]) -> str:
     """Return the SQL of a SELECT's syntax tree."""
     tree = json.dumps({"error": False, "statements": [{"node": select}]})
-    with mapped("write", "SQL"):
+    with map_errors("write", "SQL"):
         return str(connection.execute("SELECT json_deserialize_sql($1::JSON)", [tree]).fetchall()[0][0])
 
 
 def expression_text(connection: duckdb.DuckDBPyConnection, expression: Mapping[str, Any]) -> str:
     """Return the SQL of an expression's syntax tree, which is also the name of its column in a result."""
-    select = parse(connection, "SELECT 1")["statements"][0]["node"] | {"select_list": [expression]}
+    select = parse_sql(connection, "SELECT 1")["statements"][0]["node"] | {"select_list": [expression]}
     return query_text(connection, select).removeprefix("SELECT ")
 
 
-def allow(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
-    """Add files to those that remain readable after `lock`."""
-    with mapped("allow", "lake files"):
+def allow_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
+    """Add files to those that remain readable after `lock_down`."""
+    with map_errors("allow", "lake files"):
         connection.execute(
             "SET allowed_paths = list_concat(current_setting('allowed_paths'), $1::VARCHAR[])", [list(files)]
         )
@@ -146,17 +150,17 @@ def allow(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:
 
 def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> dict[str, str]:
     """Return the SHA-256 of small lake files. DuckDB caches them, so a scan then needs no further request."""
-    with mapped("read", "lake files"):
+    with map_errors("read", "lake files"):
         contents = connection.execute("SELECT filename, content FROM read_blob($1)", [list(files)]).fetchall()
     return {name: hashlib.sha256(content).hexdigest() for name, content in contents}
 
 
-def lock(connection: duckdb.DuckDBPyConnection) -> None:
+def lock_down(connection: duckdb.DuckDBPyConnection) -> None:
     """Permanently block access to files, hosts, extensions and settings. Spilling to disk still works.
 
     Source: https://duckdb.org/docs/stable/operations_manual/securing_duckdb/overview
     """
-    with mapped("lock", "DuckDB"):
+    with map_errors("lock", "DuckDB"):
         connection.execute("SET enable_external_access = false")
         connection.execute("SET lock_configuration = true")
 
@@ -175,7 +179,7 @@ def _create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects) ->
         "region": objects.region,
         "scope": f"s3://{objects.bucket}",
     }
-    with mapped("give credentials to", "DuckDB"):
+    with map_errors("give credentials to", "DuckDB"):
         connection.execute("SET allow_persistent_secrets = false")
         for name, value in values.items():
             connection.execute(f"SET VARIABLE tiering_{name} = $1", [value])
@@ -193,12 +197,12 @@ def _create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects) ->
 
 
 @contextmanager
-def mapped(operation: str, subject: str) -> Iterator[None]:
+def map_errors(operation: str, subject: str) -> Iterator[None]:
     """Map DuckDB's exceptions to `tiering.errors`."""
     try:
         yield
     except duckdb.Error as exc:
-        family = next(ours for theirs, ours in _BY_CLASS if isinstance(exc, theirs))
+        family = next(error_class for duckdb_class, error_class in _ERROR_CLASSES if isinstance(exc, duckdb_class))
         raise family(operation, subject, " ".join(str(exc).split())) from exc
 
 
@@ -208,8 +212,8 @@ def is_decoding_error(error: BaseException) -> bool:
         error = error.__cause__
     if type(error) in (duckdb.Error, duckdb.InternalException):
         return True
-    may_be_of_file = (duckdb.InvalidInputException, duckdb.NotImplementedException, duckdb.IOException)
-    return type(error) in may_be_of_file and _OF_FILE.search(str(error)) is not None
+    file_errors = (duckdb.InvalidInputException, duckdb.NotImplementedException, duckdb.IOException)
+    return type(error) in file_errors and _FILE_ERROR.search(str(error)) is not None
 
 
 def _extension_path(name: str) -> Path:

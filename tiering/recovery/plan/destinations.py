@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Destinations, Incident, Recovery
 
-DIRECTORIES = (StoreName.POSTGRESQL, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
+DIRECTORY_STORES = (StoreName.POSTGRESQL, StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
 STOP_WRITERS = "stop the applications and `tiering heartbeat` before you approve: configured servers are overwritten."
 
 
@@ -70,15 +70,15 @@ def choose_destinations(
     if is_side_copy and not stores and not into:
         stores = {status.store for status in statuses} & {StoreName.POSTGRESQL}
     is_full = recovery is Recovery.FULL
-    chosen, warnings, obstacles = dict(into), list[str](), list[str]()
+    destinations, warnings, obstacles = dict(into), list[str](), list[str]()
     for status in statuses:
         is_named = status.store in stores
         if status.store in into or status.subject in into or ((stores or into) and not is_named):
             continue
         if not (is_named or is_full or status.health in (SourceHealth.EMPTY, SourceHealth.UNREACHABLE)):
             continue
-        if status.store in DIRECTORIES:
-            chosen[status.subject] = f"{directory}/{status.store}-{status.source}"
+        if status.store in DIRECTORY_STORES:
+            destinations[status.subject] = f"{directory}/{status.store}-{status.source}"
         elif is_side_copy or status.health in (SourceHealth.UNREACHABLE, SourceHealth.UNCONFIGURED):
             cause = "a read copy needs a server of its own" if is_side_copy else status.health
             hint = f"Start an empty server, and give its URL in `into` as {status.subject}."
@@ -86,14 +86,14 @@ def choose_destinations(
                 raise errors.BadArgument("recover", status.subject, cause, hint)
             obstacles.append(f"{status.subject} is NOT recovered: {cause}. {hint}")
         elif is_named or status.health is SourceHealth.EMPTY or _is_rolled_back(status.store, incident):
-            chosen[status.subject] = status.in_place
+            destinations[status.subject] = status.in_place
             if status.health is SourceHealth.IN_SERVICE and status.store is not StoreName.LAKE:
                 warnings.append(STOP_WRITERS)
         else:
             warnings.append(f"{status.subject} is left as it is: {status.health}. To restore it, name it in `stores`.")
-    if obstacles and not chosen:
+    if obstacles and not destinations:
         raise errors.BadArgument("recover from", incident, " ".join(obstacles).removesuffix("."))
-    return Destinations(chosen, tuple(dict.fromkeys([*obstacles, *warnings])), is_side_copy)
+    return Destinations(destinations, tuple(dict.fromkeys([*obstacles, *warnings])), is_side_copy)
 
 
 def _is_rolled_back(store: StoreName, incident: Incident) -> bool:

@@ -26,21 +26,21 @@ def scope_of(
     of the tier's busiest store to read from. Other stores that those components use are restored as stand-ins.
     """
     probes = [probe for probe in objective.probes if not probe.stores & absent]
-    used = {store for probe in probes for store in probe.stores}
-    stores = tuple(store for store in StoreName if store in used)
+    used_stores = {store for probe in probes for store in probe.stores}
+    stores = tuple(store for store in StoreName if store in used_stores)
     if recovery is Recovery.FULL or not probes:
         reason = "the whole tier, and the stores that its components use"
         return Scope(recovery, _components(probes), tuple(probes), stores, stores, reason)
     if incident is Incident.PERFORMANCE_DEGRADATION:
-        failed = max(stores, key=lambda store: sum(store in one.stores for one in probes))
-        why = "a read copy of the busiest store"
+        failed = max(stores, key=lambda store: sum(store in probe.stores for probe in probes))
+        role = "a read copy of the busiest store"
     else:
-        failed, why = stores[choose(seed, f"{incident} tier {objective.tier}", len(stores))], "the failed store"
+        failed, role = stores[seeded_index(seed, f"{incident} tier {objective.tier}", len(stores))], "the failed store"
     affected = [probe for probe in probes if failed in probe.stores]
-    needed = {store for probe in affected for store in probe.stores}
-    ordered = tuple(store for store in StoreName if store in needed)
+    needed_stores = {store for probe in affected for store in probe.stores}
+    ordered = tuple(store for store in StoreName if store in needed_stores)
     stand_ins = ", ".join(store for store in ordered if store is not failed)
-    reason = f"{why}: {failed}" + (f"; stand-ins for stores that are still up: {stand_ins}" if stand_ins else "")
+    reason = f"{role}: {failed}" + (f"; stand-ins for stores that are still up: {stand_ins}" if stand_ins else "")
     return Scope(recovery, _components(affected), tuple(affected), (failed,), ordered, reason)
 
 
@@ -72,10 +72,10 @@ def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, 
 
     A store without PITR uses its last snapshot before the target, so it only limits how early the target can be.
     """
-    logged = [window for window in windows if not window.moments] or list(windows)
-    if not logged:
+    pitr_windows = [window for window in windows if not window.moments] or list(windows)
+    if not pitr_windows:
         return ()
-    begins, ends = earliest(windows), min(window.ends for window in logged)
+    begins, ends = earliest_common_time(windows), min(window.ends for window in pitr_windows)
     while hole := find_hole(windows, begins):
         begins = hole[1]
     while hole := find_hole(windows, ends):
@@ -83,10 +83,10 @@ def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, 
     if begins > ends:
         return ()
     span = int((ends - begins) / timedelta(milliseconds=1))
-    between = begins + timedelta(milliseconds=choose(seed, "random point", span + 1))
-    while hole := find_hole(windows, between):
-        between = hole[1]
-    picks = ((Pick.LATEST, ends), (Pick.RANDOM, between), (Pick.OLDEST, begins))
+    random_at = begins + timedelta(milliseconds=seeded_index(seed, "random point", span + 1))
+    while hole := find_hole(windows, random_at):
+        random_at = hole[1]
+    picks = ((Pick.LATEST, ends), (Pick.RANDOM, random_at), (Pick.OLDEST, begins))
     points: dict[datetime, RecoveryPoint] = {}
     for pick, at in picks:
         points.setdefault(at, RecoveryPoint(pick, at))
@@ -98,21 +98,21 @@ def find_hole(windows: Sequence[Window], at: datetime) -> tuple[datetime, dateti
     return next((hole for window in windows for hole in window.holes if hole[0] < at < hole[1]), None)
 
 
-def earliest(windows: Sequence[Window]) -> datetime:
+def earliest_common_time(windows: Sequence[Window]) -> datetime:
     """Return the earliest time to which every store can be restored."""
     return max(min((*window.moments, window.ends)) if window.moments else window.begins for window in windows)
 
 
-def choose_searched(windows: Sequence[Window]) -> Window | None:
+def choose_search_window(windows: Sequence[Window]) -> Window | None:
     """Choose the store to search for a corruption: one with PITR, preferably PostgreSQL.
 
     The user's check is a PostgreSQL query, and PostgreSQL restores are the fastest.
     """
-    logged = [window for window in windows if not window.moments]
-    return min(logged, key=lambda window: window.store is not StoreName.POSTGRESQL, default=None)
+    pitr_windows = [window for window in windows if not window.moments]
+    return min(pitr_windows, key=lambda window: window.store is not StoreName.POSTGRESQL, default=None)
 
 
-def next_to_try(count: int, verdicts: Mapping[int, bool]) -> int | None:
+def next_candidate(count: int, verdicts: Mapping[int, bool]) -> int | None:
     """Choose the next candidate of the binary search for the last good one; None when the search is finished.
 
     Candidates are ordered oldest first, and corrupt data stays corrupt. At most log2(count) + 1 are tried.
@@ -122,17 +122,17 @@ def next_to_try(count: int, verdicts: Mapping[int, bool]) -> int | None:
     return (good + bad) // 2 if bad - good > 1 else None
 
 
-def last_good(verdicts: Mapping[int, bool]) -> int | None:
+def last_good_index(verdicts: Mapping[int, bool]) -> int | None:
     """Return the last good candidate of a finished search; None if even the oldest is bad."""
     return max((index for index, is_good in verdicts.items() if is_good), default=None)
 
 
-def choose(seed: int, purpose: str, count: int) -> int:
+def seeded_index(seed: int, purpose: str, count: int) -> int:
     """Choose a number below `count`, deterministically from the seed and the purpose."""
     return int.from_bytes(hashlib.sha256(f"{seed} {purpose}".encode()).digest()[:8], "big") % max(1, count)
 
 
-def stale_by(newest: datetime, every: timedelta, now: datetime, grace: timedelta) -> timedelta | None:
+def overdue_duration(newest_at: datetime, interval: timedelta, now: datetime, grace: timedelta) -> timedelta | None:
     """Return by how much the next backup is overdue; None if it is not."""
-    late = now - newest - every - grace
-    return late if late > timedelta(0) else None
+    delay = now - newest_at - interval - grace
+    return delay if delay > timedelta(0) else None

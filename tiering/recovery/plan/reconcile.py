@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from tiering.model import Dataset, StorageClass, Unit
 from tiering.model.trash_name import SHORT_TAG, read_short_tag
-from tiering.policy.spans import due, unit_of
+from tiering.policy.spans import due_time, unit_bounds
 
 _SLUG = r"(\d{8}(?:t\d\d)?)"
 _KEY = re.compile(rf"lake/[^/]+/year=\d+/(?:month=\d\d/)?{_SLUG}-g(\d+)-([0-9a-f]{{16}})\.parquet")
@@ -42,10 +42,10 @@ class LakeObject:
 def unit_of_key(dataset: Dataset, key: str) -> Unit | None:
     """Return the unit that an object's key names, with the policy's length; None for a compacted or foreign file."""
     match = _KEY.fullmatch(key)
-    return _unit(dataset, match[1], int(match[2])) if match else None
+    return _parse_unit(dataset, match[1], int(match[2])) if match else None
 
 
-def is_named_after(key: str, sha256: str) -> bool:
+def key_matches_hash(key: str, sha256: str) -> bool:
     """Return whether a unit's object has the hash that its key contains."""
     match = _KEY.fullmatch(key)
     return match is not None and sha256.startswith(match[3])
@@ -53,23 +53,23 @@ def is_named_after(key: str, sha256: str) -> bool:
 
 def parse_hot_trash(dataset: Dataset, table: str, kind: str = "hot") -> tuple[int, Unit] | None:
     """Return the move and the unit of a trashed table of the hot database; None if it is of another dataset or kind."""
-    if short := re.fullmatch(rf"tier_trash\.{re.escape(dataset.name)}_({SHORT_TAG})_{kind}", table):
-        begin, move_id = read_short_tag(short[1])
-        return move_id, Unit(dataset.name, begin, unit_of(begin, dataset.unit)[1])
+    if short_match := re.fullmatch(rf"tier_trash\.{re.escape(dataset.name)}_({SHORT_TAG})_{kind}", table):
+        begin, move_id = read_short_tag(short_match[1])
+        return move_id, Unit(dataset.name, begin, unit_bounds(begin, dataset.unit)[1])
     match = re.fullmatch(rf"tier_trash\.{re.escape(dataset.name)}_{_SLUG}_m(\d+)_{kind}", table)
-    unit = _unit(dataset, match[1], 1) if match else None
+    unit = _parse_unit(dataset, match[1], 1) if match else None
     return (int(match[2]), unit) if match and unit else None
 
 
-def _unit(dataset: Dataset, slug: str, generation: int) -> Unit | None:
+def _parse_unit(dataset: Dataset, slug: str, generation: int) -> Unit | None:
     try:
         begin = datetime.strptime(slug, "%Y%m%dt%H" if "t" in slug else "%Y%m%d").replace(tzinfo=UTC)
     except ValueError:
         return None
-    return Unit(dataset.name, begin, unit_of(begin, dataset.unit)[1], generation)
+    return Unit(dataset.name, begin, unit_bounds(begin, dataset.unit)[1], generation)
 
 
-def successors(objects: Iterable[LakeObject], unit: Unit | None, current: LakeObject | None) -> list[LakeObject]:
+def successor_objects(objects: Iterable[LakeObject], unit: Unit | None, current: LakeObject | None) -> list[LakeObject]:
     """List the unknown objects that came after a unit's recorded copy, latest first.
 
     Args:
@@ -77,25 +77,27 @@ def successors(objects: Iterable[LakeObject], unit: Unit | None, current: LakeOb
         unit: as the ledger has it, or None.
         current: its object, if it is cold and the object exists.
     """
-    later = [one for one in objects if one.is_unknown and (unit is None or one.unit.generation >= unit.generation)]
-    return latest_first(one for one in later if current is None or one.rank > current.rank)
+    candidates = [
+        file for file in objects if file.is_unknown and (unit is None or file.unit.generation >= unit.generation)
+    ]
+    return latest_first(file for file in candidates if current is None or file.rank > current.rank)
 
 
 def latest_first(objects: Iterable[LakeObject]) -> list[LakeObject]:
     """Sort a unit's objects from the latest to the earliest."""
-    return sorted(objects, key=lambda one: one.rank, reverse=True)
+    return sorted(objects, key=lambda file: file.rank, reverse=True)
 
 
 def last_rewrite(rewrites: Mapping[str, str | None], key: str) -> str:
     """Follow an object through the erasures that rewrote it, and return the key of the last file."""
     for _ in rewrites:  # bounded, in case the records form a cycle
-        if not (later := rewrites.get(key)):
+        if not (next_key := rewrites.get(key)):
             break
-        key = later
+        key = next_key
     return key
 
 
-def renumbered(in_file: Mapping[int, str], in_ledger: Mapping[str, int]) -> str:
+def find_renumbered_column(in_file: Mapping[int, str], in_ledger: Mapping[str, int]) -> str:
     """Name a column whose values a reader would take for another column's, because its field id has changed.
 
     That happens when a new ledger numbers the columns of a table from which one had been dropped.
@@ -110,5 +112,5 @@ def renumbered(in_file: Mapping[int, str], in_ledger: Mapping[str, int]) -> str:
 
 def is_past_retention(dataset: Dataset, unit: Unit, now: datetime) -> bool:
     """Return whether the policy has ended a unit, so that its absence is an expiry and not a loss."""
-    ends = due(unit.end, dataset.policy.retention) if dataset.policy.retention else None
+    ends = due_time(unit.end, dataset.policy.retention) if dataset.policy.retention else None
     return ends is not None and ends <= now

@@ -65,9 +65,9 @@ def summary_of(report: DrillReport) -> str:
     """Return the result in a few lines of plain text, for notifications."""
     lines = [title_of(report)]
     lines += [
-        f"{measured.component}: {_light(measured, report)}; "
-        f"RTO {_span(measured.rto)} of {_span(measured.rto_objective)}, "
-        f"RPO {_span(measured.rpo)} of {_span(measured.rpo_objective)}"
+        f"{measured.component}: {_status_label(measured, report)}; "
+        f"RTO {_format_duration(measured.rto)} of {_format_duration(measured.rto_objective)}, "
+        f"RPO {_format_duration(measured.rpo)} of {_format_duration(measured.rpo_objective)}"
         for measured in report.measured
     ]
     lines += [f"DEFECT {defect.code}: {defect.subject}: {defect.text}" for defect in report.defects]
@@ -76,27 +76,27 @@ def summary_of(report: DrillReport) -> str:
 
 def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = (), evidence: str = "") -> str:
     """Return the full report as Markdown. `notifications` has the channel and the problem of each delivery."""
-    took = (report.ended_at - report.began_at).total_seconds()
+    seconds = (report.ended_at - report.began_at).total_seconds()
     lines = [f"# {title_of(report)}", ""]
-    bad = "**Do not rely on this recovery until the problems below are fixed.**"
-    lines += ["Every component was recovered within its objectives." if report.passed else bad, ""]
+    warning = "**Do not rely on this recovery until the problems below are fixed.**"
+    lines += ["Every component was recovered within its objectives." if report.passed else warning, ""]
     lines += [
-        f"{report.recovery.capitalize()} recovery: {report.scope}. Started {_at(report.began_at)}, took {took:.0f} s.",
+        f"{report.recovery.capitalize()} recovery: {report.scope}. Started {_format_time(report.began_at)}, took {seconds:.0f} s.",
         "",
         "| component | result | RTO measured | objective | RPO measured | objective |",
         "|---|---|---|---|---|---|",
     ]
     lines += [
-        f"| {measured.component} | {_light(measured, report)} "
-        f"| {_span(measured.rto)} | {_span(measured.rto_objective)} "
-        f"| {_span(measured.rpo)} | {_span(measured.rpo_objective)} |"
+        f"| {measured.component} | {_status_label(measured, report)} "
+        f"| {_format_duration(measured.rto)} | {_format_duration(measured.rto_objective)} "
+        f"| {_format_duration(measured.rpo)} | {_format_duration(measured.rpo_objective)} |"
         for measured in report.measured
     ]
     lines += ["", "## Defects" if report.defects else "No defects.", ""]
     lines += [f"- **{defect.code}** ({markdown(defect.subject)}): {markdown(defect.text)}" for defect in report.defects]
     lines += ["", "## Next actions", "", *(f"1. {action}" for action in actions_of(report)), ""]
     lines += ["## Recovery points", ""]
-    lines += [f"- {point.pick}: {_at(point.at)}" for point in report.points]
+    lines += [f"- {point.pick}: {_format_time(point.at)}" for point in report.points]
     if report.common_seq:
         lines.append(f"- all stores agree up to heartbeat {report.common_seq:,}")
     lines += [f"- {markdown(note)}" for note in report.notes]
@@ -128,7 +128,7 @@ def actions_of(report: DrillReport) -> list[str]:
     return list(dict.fromkeys(actions)) or ["None. The next drill runs on schedule."]
 
 
-def codes_of(report: DrillReport) -> tuple[str, ...]:
+def failure_codes(report: DrillReport) -> tuple[str, ...]:
     """List the codes of a drill's defects and missed objectives."""
     missed = []
     for measured in report.measured:
@@ -140,15 +140,15 @@ def codes_of(report: DrillReport) -> tuple[str, ...]:
 
 def document_of(report: DrillReport) -> dict[str, Any]:
     """Convert a report and its verdict to the JSON document that is signed as evidence."""
-    plain: dict[str, Any] = _plain(asdict(report))
-    return plain | {"passed": report.passed, "failed_by": list(codes_of(report))}
+    document: dict[str, Any] = _to_json_value(asdict(report))
+    return document | {"passed": report.passed, "failed_by": list(failure_codes(report))}
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     if isinstance(value, dict):
-        return {str(key): _plain(item) for key, item in value.items()}
+        return {str(key): _to_json_value(item) for key, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
+        return [_to_json_value(item) for item in value]
     if isinstance(value, timedelta):
         return value.total_seconds()
     if isinstance(value, datetime):
@@ -162,7 +162,7 @@ def _is_untested(measured: Measured, report: DrillReport) -> bool:
     return is_only_fault and any(defect.subject.startswith(f"{measured.component}: ") for defect in report.defects)
 
 
-def _light(measured: Measured, report: DrillReport) -> str:
+def _status_label(measured: Measured, report: DrillReport) -> str:
     if measured.is_met:
         return "GREEN: met"
     if _is_untested(measured, report):
@@ -172,7 +172,7 @@ def _light(measured: Measured, report: DrillReport) -> str:
     return "RED: RTO missed" if measured.rto is None or measured.rto > measured.rto_objective else "RED: RPO missed"
 
 
-def _span(length: timedelta | None) -> str:
+def _format_duration(length: timedelta | None) -> str:
     if length is None:
         return "unknown"
     seconds = length.total_seconds()
@@ -182,5 +182,5 @@ def _span(length: timedelta | None) -> str:
     return f"{minutes:.1f} min".replace(".0 ", " ") if minutes < 120 else f"{minutes / 60:.1f} h".replace(".0 ", " ")
 
 
-def _at(instant: datetime) -> str:
+def _format_time(instant: datetime) -> str:
     return f"{instant:%Y-%m-%d %H:%M:%S}Z"

@@ -27,7 +27,7 @@ CODES = {
 """The defect code for a missing object, by the first word of its name."""
 
 
-def compare(subject: str, before: Shape, after: Shape | None, restored: Shape) -> tuple[Defect, ...]:
+def compare_schemas(subject: str, before: Shape, after: Shape | None, restored: Shape) -> tuple[Defect, ...]:
     """List the objects that are missing or different on a restored server.
 
     Only objects that were the same before and after the recovery target are required, because the others changed at an
@@ -41,8 +41,8 @@ def compare(subject: str, before: Shape, after: Shape | None, restored: Shape) -
             defects.append(Defect(CODES.get(item.split()[0], "changed"), subject, f"{item} is missing"))
         elif restored[item] != description:
             defects.append(Defect("changed", subject, f"{item}: {restored[item]}, expected {description}"))
-    known = set(before) | set(after or {})
+    known_items = set(before) | set(after or {})
     for item in restored:
-        if item.split()[0] == "ttl" and item not in known:
+        if item.split()[0] == "ttl" and item not in known_items:
             defects.append(Defect("ttl_deletion", subject, f"{item} expires documents that the primary kept"))
     return tuple(defects)

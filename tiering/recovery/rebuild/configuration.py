@@ -14,21 +14,21 @@ from dotenv import dotenv_values
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.files.backups import OWN, OWN_FILES, place_of_named, without_variables
+from tiering.backup.files.backups import INSTALLATION_FILES, INSTALLATION_PREFIX, snapshot_path_of, without_variables
 from tiering.backup.files.restore import read_files
 from tiering.backup.interface import move_aside
 from tiering.embedded.processes import inherited_environment
 from tiering.embedded.state import StackState, env_line, write_private
 from tiering.launch import PROJECT
 from tiering.model.backup import Backup, StoreName
-from tiering.policy.usage import files_named
+from tiering.policy.usage import referenced_files
 from tiering.recovery import baseline
 from tiering.recovery.rebuild.plan import RebuildPlan, find_logins, is_of_old_machine
 from tiering.settings import ENV_FILE, RecoverySettings, read_text
 
 APP_DATA = "TIERING_APP_DATA_DIR"
 POLICIES = "deployments/policies.yaml"
-ASIDE = Path("deployments/elsewhere")
+FALLBACK_DIR = Path("deployments/elsewhere")
 LOCAL_PATHS = ("SCRATCH_DIR", "JOURNAL_DIR", "MONITOR_FILE", "REGIONS_DIR", "STACK_DIR", "SERVERS_DIR")
 """Settings that are kept only if this machine has their path."""
 
@@ -52,19 +52,21 @@ class SavedConfiguration:
 
 def read_variables(file: Path) -> dict[str, str]:
     """Read the variables of a `.env` file; none if it does not exist."""
-    return _parse(read_text(file)) if file.exists() else {}
+    return _parse_env(read_text(file)) if file.exists() else {}
 
 
-def _parse(text: str) -> dict[str, str]:
+def _parse_env(text: str) -> dict[str, str]:
     return {name.upper(): value for name, value in dotenv_values(stream=io.StringIO(text)).items() if value}
 
 
-def can_create(path: Path) -> bool:
+def can_create_directory(path: Path) -> bool:
     """Return whether a directory can be created at a path."""
     return not path.is_file() and path.parent.is_dir() and os.access(path.parent, os.W_OK)
 
 
-def read_saved(catalogue: Catalogue, target: datetime | None, cutoff: datetime | None = None) -> SavedConfiguration:
+def read_saved_configuration(
+    catalogue: Catalogue, target: datetime | None, cutoff: datetime | None = None
+) -> SavedConfiguration:
     """Read the files as of the target. `.env` is the newest one, because applications have the newest passwords.
 
     Without a target, a baseline after `cutoff` is not used.
@@ -76,43 +78,49 @@ def read_saved(catalogue: Catalogue, target: datetime | None, cutoff: datetime |
     at = target or cutoff or datetime.max.replace(tzinfo=UTC)
     files, env, saved_at = dict[str, bytes](), b"", datetime.min.replace(tzinfo=UTC)
     if snapshots:
-        chosen = [one for one in snapshots if one.began_at <= at][-1:] or snapshots[:1]
-        wanted = {"policies.yaml": POLICIES} | {OWN + name: name for name in OWN_FILES}
-        files = {wanted[path]: data for path, data in read_files(catalogue.vault, chosen[0], wanted).items()}
-        env = read_files(catalogue.vault, snapshots[-1], [f"{OWN}{ENV_FILE}"]).get(f"{OWN}{ENV_FILE}", b"")
-        saved_at = chosen[0].began_at
+        at_target = [snapshot for snapshot in snapshots if snapshot.began_at <= at][-1:] or snapshots[:1]
+        paths = {"policies.yaml": POLICIES} | {INSTALLATION_PREFIX + name: name for name in INSTALLATION_FILES}
+        files = {paths[path]: data for path, data in read_files(catalogue.vault, at_target[0], paths).items()}
+        env = read_files(catalogue.vault, snapshots[-1], [f"{INSTALLATION_PREFIX}{ENV_FILE}"]).get(
+            f"{INSTALLATION_PREFIX}{ENV_FILE}", b""
+        )
+        saved_at = at_target[0].began_at
     site: Mapping[str, str] = {}
-    named: dict[str, bytes] = {}
+    referenced: dict[str, bytes] = {}
     with suppress(errors.NotFound):
-        before, after = baseline.around(catalogue.vault, at)
-        described = before or after
-        assert described is not None
-        site = described.site
-        if site.get("policies") and (POLICIES not in files or saved_at < described.taken_at <= at):
+        before, after = baseline.read_around(catalogue.vault, at)
+        nearest = before or after
+        assert nearest is not None
+        site = nearest.site
+        if site.get("policies") and (POLICIES not in files or saved_at < nearest.taken_at <= at):
             files[POLICIES] = site["policies"].encode()
-            texts = {key.removeprefix(baseline.FILE): site[key] for key in site if key.startswith(baseline.FILE)}
-            named = {_path_of_named(name): text.encode() for name, text in texts.items()}
+            texts = {
+                key.removeprefix(baseline.FILE_KEY_PREFIX): site[key]
+                for key in site
+                if key.startswith(baseline.FILE_KEY_PREFIX)
+            }
+            referenced = {_referenced_file_path(name): text.encode() for name, text in texts.items()}
     if POLICIES not in files and not (Path(POLICIES).exists() or "TIERING_POLICIES" in inherited_environment()):
         hint = f"Put the installation's policy file at {POLICIES}. Another policy could expire data too early."
         raise errors.NotFound("rebuild", "the policy file", "the backups do not have it", hint)
     if snapshots:
-        files |= _read_named(catalogue, files.get(POLICIES, b""), [chosen[0], snapshots[-1]])
+        files |= _read_referenced_files(catalogue, files.get(POLICIES, b""), [at_target[0], snapshots[-1]])
     text = env.decode("utf-8-sig")
-    return SavedConfiguration(files | named, text, _parse(text) | read_variables(ENV_FILE), site)
+    return SavedConfiguration(files | referenced, text, _parse_env(text) | read_variables(ENV_FILE), site)
 
 
-def _read_named(catalogue: Catalogue, policy: bytes, snapshots: Sequence[Backup]) -> dict[str, bytes]:
+def _read_referenced_files(catalogue: Catalogue, policy: bytes, snapshots: Sequence[Backup]) -> dict[str, bytes]:
     """Read the files that a policy names, each from the first snapshot that has it, by their paths in a rebuild."""
     files: dict[str, bytes] = {}
     with suppress(errors.PolicyError, UnicodeDecodeError):  # reported when the policy is loaded
-        wanted = {place_of_named(name): name for name in files_named(policy.decode("utf-8-sig"), POLICIES)}
+        paths = {snapshot_path_of(name): name for name in referenced_files(policy.decode("utf-8-sig"), POLICIES)}
         for snapshot in snapshots:
-            for place, data in (read_files(catalogue.vault, snapshot, wanted) if wanted else {}).items():
-                files[_path_of_named(wanted.pop(place))] = data
+            for place, data in (read_files(catalogue.vault, snapshot, paths) if paths else {}).items():
+                files[_referenced_file_path(paths.pop(place))] = data
     return files
 
 
-def _path_of_named(name: str) -> str:
+def _referenced_file_path(name: str) -> str:
     return os.path.normpath(Path(POLICIES).parent / name)
 
 
@@ -130,25 +138,25 @@ def restore_files(saved: SavedConfiguration) -> list[str]:
     """Write the installation's own files, and return their paths. A different file of that name is moved aside.
 
     An override that equals the shipped file is left out, so that it follows upgrades. A file that the policy names
-    outside the working directory never replaces one there; if that place is taken or closed, it goes to `ASIDE`.
+    outside the working directory never replaces one there; if that place is taken or closed, it goes to `FALLBACK_DIR`.
     """
-    written = []
+    paths = []
     for name, data in saved.files.items():
         path, shipped = Path(name), Path(PROJECT, name)
-        if name in OWN_FILES and not path.exists() and shipped.exists() and shipped.read_bytes() == data:
+        if name in INSTALLATION_FILES and not path.exists() and shipped.exists() and shipped.read_bytes() == data:
             continue
-        if (path.is_absolute() or ".." in path.parts) and not _is_free(path, data):
-            path = ASIDE / place_of_named(name).removeprefix("elsewhere/")
+        if (path.is_absolute() or ".." in path.parts) and not _is_path_usable(path, data):
+            path = FALLBACK_DIR / snapshot_path_of(name).removeprefix("elsewhere/")
         if not (path.is_file() and path.read_bytes() == data):
             if path.exists():
                 move_aside(path)
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(data)
-        written.append(name if path == Path(name) else f"{path} (the policy expects it at {name})")
-    return written
+        paths.append(name if path == Path(name) else f"{path} (the policy expects it at {name})")
+    return paths
 
 
-def _is_free(path: Path, data: bytes) -> bool:
+def _is_path_usable(path: Path, data: bytes) -> bool:
     """Return whether a path has this content already, or can be created."""
     try:
         if path.exists():
@@ -159,35 +167,39 @@ def _is_free(path: Path, data: bytes) -> bool:
     return os.access(path.parent, os.W_OK)
 
 
-def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySettings, given: Collection[str]) -> None:
+def restore_env(saved: SavedConfiguration, plan: RebuildPlan, kit: RecoverySettings, external: Collection[str]) -> None:
     """Write `.env`: the old lines that apply here, and the backup location. The stack adds its URLs afterwards."""
-    local = read_text(ENV_FILE) if ENV_FILE.exists() else ""
-    present = _parse(local).keys()
+    local_text = read_text(ENV_FILE) if ENV_FILE.exists() else ""
+    local_names = _parse_env(local_text).keys()
     paths = {name: Path(saved.variables[name]) for key in LOCAL_PATHS if (name := f"TIERING_{key}") in saved.variables}
-    absent = {name for name, path in paths.items() if not (path.exists() or can_create(path.absolute()))}
-    old = without_variables(saved.env, lambda name: is_of_old_machine(name) or name in present or name in absent)
-    ours = _backup_location(kit, given) | {"TIERING_BACKUP_KEY": kit.backup_key.get_secret_value()}
-    ours |= {f"TIERING_{key.upper()}": name for key, name in plan.names.items() if key.endswith("_bucket")}
-    ours.update((APP_DATA, step.destination) for step in plan.steps if step.store is StoreName.APPLICATION_DATA)
-    kept = dict.fromkeys(text.strip("\n") for text in (old, without_variables(local, is_of_old_machine)))
-    write_private(ENV_FILE, "\n".join([*filter(None, kept), *(env_line(*item) for item in ours.items())]) + "\n")
+    absent = {name for name, path in paths.items() if not (path.exists() or can_create_directory(path.absolute()))}
+    old_text = without_variables(
+        saved.env, lambda name: is_of_old_machine(name) or name in local_names or name in absent
+    )
+    new_values = _backup_location(kit, external) | {"TIERING_BACKUP_KEY": kit.backup_key.get_secret_value()}
+    new_values |= {f"TIERING_{key.upper()}": name for key, name in plan.names.items() if key.endswith("_bucket")}
+    new_values.update((APP_DATA, step.destination) for step in plan.steps if step.store is StoreName.APPLICATION_DATA)
+    sections = dict.fromkeys(text.strip("\n") for text in (old_text, without_variables(local_text, is_of_old_machine)))
+    write_private(
+        ENV_FILE, "\n".join([*filter(None, sections), *(env_line(*item) for item in new_values.items())]) + "\n"
+    )
 
 
-def _backup_location(kit: RecoverySettings, given: Collection[str]) -> dict[str, str]:
+def _backup_location(kit: RecoverySettings, external: Collection[str]) -> dict[str, str]:
     """Name the backup location in a way that survives the stack's own TIERING_S3_* lines."""
     if kit.backup_dir:
         return {"TIERING_BACKUP_DIR": str(kit.backup_dir)}
     values = {"TIERING_BACKUP_BUCKET": kit.backup_bucket}
-    if not kit.backup_s3_url and "s3" in given:
+    if not kit.backup_s3_url and "s3" in external:
         return values
     has_keys = bool(kit.backup_s3_access_key.get_secret_value())
-    is_lakes = kit.backup_s3_url in (None, kit.s3_url)
-    keys = (kit.s3_access_key, kit.s3_secret_key) if is_lakes and not has_keys else None
+    shares_endpoint = kit.backup_s3_url in (None, kit.s3_url)
+    keys = (kit.s3_access_key, kit.s3_secret_key) if shares_endpoint and not has_keys else None
     access_key, secret_key = keys or (kit.backup_s3_access_key, kit.backup_s3_secret_key)
     values |= {
         "TIERING_BACKUP_S3_URL": kit.backup_s3_url or kit.s3_url,
         "TIERING_BACKUP_S3_ACCESS_KEY": access_key.get_secret_value(),
         "TIERING_BACKUP_S3_SECRET_KEY": secret_key.get_secret_value(),
-        "TIERING_BACKUP_S3_REGION": kit.backup_s3_region or (kit.s3_region if is_lakes else ""),
+        "TIERING_BACKUP_S3_REGION": kit.backup_s3_region or (kit.s3_region if shares_endpoint else ""),
     }
     return {name: value for name, value in values.items() if value}

@@ -7,11 +7,11 @@ from datetime import datetime
 from tiering import errors
 from tiering.backup.catalogue import Catalogue, Progress
 from tiering.backup.lake.backups import buckets_of
-from tiering.backup.lake.take import LAKE, InventoryVersion, inventory
-from tiering.backup.lake.upload import upload
+from tiering.backup.lake.take import LAKE, InventoryVersion, read_inventory
+from tiering.backup.lake.upload import upload_inventory
 from tiering.model import Tier
 from tiering.model.backup import StoreName
-from tiering.policy.spans import due
+from tiering.policy.spans import due_time
 from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
@@ -27,7 +27,9 @@ def create_buckets(settings: Settings) -> dict[str, S3Objects]:
     return buckets
 
 
-def restore(catalogue: Catalogue, settings: Settings, plan: RebuildPlan, step: RebuildStep, progress: Progress) -> str:
+def restore_buckets(
+    catalogue: Catalogue, settings: Settings, plan: RebuildPlan, step: RebuildStep, progress: Progress
+) -> str:
     """Upload the objects that existed at the target, and return a summary.
 
     The inventory before the target lacks the objects of its last hour, so those are taken from the next inventory.
@@ -36,14 +38,20 @@ def restore(catalogue: Catalogue, settings: Settings, plan: RebuildPlan, step: R
     backups = catalogue.backups(StoreName.LAKE, step.source)
     until = plan.target or step.at
 
-    def existed(version: InventoryVersion) -> bool:
+    def predates(version: InventoryVersion) -> bool:
         return datetime.fromisoformat(version.modified_at) <= until
 
     later = [backup for backup in backups if backup.began_at > until][:1]
     # The later inventory goes first, because an upload never replaces an object.
-    texts = [f"{upload(catalogue.vault, one, buckets, existed, progress)} from {one.backup_id}" for one in later]
+    texts = [
+        f"{upload_inventory(catalogue.vault, backup, buckets, predates, progress)} from {backup.backup_id}"
+        for backup in later
+    ]
     earlier = [backup for backup in backups if backup.began_at <= until][-1:]
-    texts += [f"{upload(catalogue.vault, one, buckets, progress=progress)} from {one.backup_id}" for one in earlier]
+    texts += [
+        f"{upload_inventory(catalogue.vault, backup, buckets, progress=progress)} from {backup.backup_id}"
+        for backup in earlier
+    ]
     return "; ".join(texts)
 
 
@@ -57,18 +65,22 @@ def lock_by_policy(stores: Stores, catalogue: Catalogue, plan: RebuildPlan, now:
     step = next((step for step in plan.steps if step.store is StoreName.LAKE), None)
     if not datasets or step is None or not stores.objects.is_lockable():
         return 0
-    _, versions = inventory(catalogue.vault, catalogue.usable(step.store, step.source, step.at)[-1].backup)
-    unknown = {one.key for one in versions if one.bucket == LAKE and one.is_current and one.attributes is None}
-    ends: dict[str, datetime] = {}
+    _, versions = read_inventory(catalogue.vault, catalogue.usable_entries(step.store, step.source, step.at)[-1].backup)
+    keys = {
+        version.key
+        for version in versions
+        if version.bucket == LAKE and version.is_current and version.attributes is None
+    }
+    lock_ends: dict[str, datetime] = {}
     for dataset in datasets:
         for record in stores.ledger.units(dataset.name):
-            until = due(record.unit.end, dataset.policy.retention) if dataset.policy.retention else None
-            if record.tier is Tier.COLD and until and until > now and (key := stores.key(record.location)) in unknown:
-                ends[key] = max(until, ends.get(key, until))
-    return sum(_lock(stores.objects, key, until) for key, until in ends.items())
+            until = due_time(record.unit.end, dataset.policy.retention) if dataset.policy.retention else None
+            if record.tier is Tier.COLD and until and until > now and (key := stores.key(record.location)) in keys:
+                lock_ends[key] = max(until, lock_ends.get(key, until))
+    return sum(_lock_object(stores.objects, key, until) for key, until in lock_ends.items())
 
 
-def _lock(objects: S3Objects, key: str, until: datetime) -> bool:
+def _lock_object(objects: S3Objects, key: str, until: datetime) -> bool:
     try:
         if objects.locked_until(key) is not None:
             return False

@@ -12,7 +12,7 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Window
 from tiering.recovery.plan.drill import find_hole
 
-ORDER = (
+RESTORE_ORDER = (
     *(StoreName.CONFIGURATION, StoreName.POSTGRESQL, StoreName.LAKE),
     *(StoreName.MONGODB, StoreName.REDIS, StoreName.APPLICATION_DATA),
 )
@@ -115,11 +115,11 @@ def choose_point(window: Window, target: datetime | None) -> datetime | None:
     return target
 
 
-def current_sources(newest: Mapping[str, str]) -> list[str]:
+def current_sources(newest_ids: Mapping[str, str]) -> list[str]:
     """Return the sources that a store had last, given each one's newest backup id: `main`, or `hot` and `warm`."""
-    if max(newest, key=newest.__getitem__, default="main") == "main":
-        return ["main"] if newest else []
-    return sorted(newest.keys() - {"main"})
+    if max(newest_ids, key=newest_ids.__getitem__, default="main") == "main":
+        return ["main"] if newest_ids else []
+    return sorted(newest_ids.keys() - {"main"})
 
 
 def is_of_old_machine(variable: str) -> bool:
@@ -132,16 +132,16 @@ def find_logins(variables: Mapping[str, str]) -> list[ServerLogin]:
     logins = []
     for (secret_name, port_name), (pattern, template) in _LOGINS.items():
         text = re.sub(r"{(\w+)}", lambda name: variables.get(name[1], ""), template)
-        if found := re.fullmatch(pattern, text, re.ASCII):
-            logins.append(ServerLogin(secret_name, port_name, found["password"], int(found["port"])))
+        if match := re.fullmatch(pattern, text, re.ASCII):
+            logins.append(ServerLogin(secret_name, port_name, match["password"], int(match["port"])))
     return logins
 
 
-def as_text(at: datetime) -> str:
+def format_point(at: datetime) -> str:
     """Format a recovery point."""
     return f"{at.astimezone(UTC):%Y-%m-%d %H:%M:%S}Z"
 
 
-def in_order(steps: Sequence[RebuildStep]) -> tuple[RebuildStep, ...]:
+def sort_steps(steps: Sequence[RebuildStep]) -> tuple[RebuildStep, ...]:
     """Sort steps into the order in which they run."""
-    return tuple(sorted(steps, key=lambda step: (ORDER.index(step.store), step.source)))
+    return tuple(sorted(steps, key=lambda step: (RESTORE_ORDER.index(step.store), step.source)))

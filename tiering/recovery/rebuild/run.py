@@ -18,7 +18,7 @@ from tiering import errors
 from tiering.backup import api as backup
 from tiering.backup.catalogue import Progress, open_catalogue
 from tiering.backup.interface import LATEST, RestoreRequest
-from tiering.backup.mongo.restore import reach_of
+from tiering.backup.mongo.restore import contiguous_end
 from tiering.backup.postgres.wal.stream import WalReceiver
 from tiering.backup.primary import confirm_primary
 from tiering.backup.sources import sources_of
@@ -32,8 +32,8 @@ from tiering.model.reconcile import Reconciled
 from tiering.model.text import plural
 from tiering.recovery import return_to_service
 from tiering.recovery.rebuild import configuration, lake
-from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep, as_text
-from tiering.recovery.rebuild.survey import RebuildMachine, make_plan, require_empty
+from tiering.recovery.rebuild.plan import RebuildPlan, RebuildStep, format_point
+from tiering.recovery.rebuild.survey import RebuildMachine, make_plan, require_no_installation
 from tiering.settings import ENV_FILE, Settings, load_recovery_settings, load_settings
 from tiering.stores.postgres.restore_settings import mark_as_replacement
 
@@ -86,8 +86,8 @@ class _RebuildJournal:
 def open_machine(directory: Path, report: Report, timeline: int | None = None, cluster: str = "") -> RebuildMachine:
     """Read the recovery kit from the settings; raise SettingsError if it is incomplete."""
     kit = load_recovery_settings()
-    given = find_given_services(directory)
-    return RebuildMachine(directory.resolve(), kit, open_catalogue(kit), given, report, timeline, cluster)
+    external = find_given_services(directory)
+    return RebuildMachine(directory.resolve(), kit, open_catalogue(kit), external, report, timeline, cluster)
 
 
 def plan_rebuild(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
@@ -99,15 +99,15 @@ def plan_rebuild(machine: RebuildMachine, target: datetime | None) -> RebuildPla
     """
     journal = _RebuildJournal.load(machine.directory)
     if journal is None:
-        require_empty(machine.directory, machine.given)
+        require_no_installation(machine.directory, machine.given)
     elif _is_same_request(journal.plan, machine, target):
         return journal.plan
     elif (machine.directory / "postgres").exists():
-        earlier = journal.plan.target.isoformat() if journal.plan.target else LATEST
-        earlier += f" --timeline {journal.plan.timeline}" if journal.plan.timeline else ""
-        earlier += f" --cluster {journal.plan.cluster}" if journal.plan.cluster else ""
-        hint = f"Continue it with --to {earlier}, or run `tiering down` and begin again in an empty directory."
-        raise errors.BadArgument("rebuild in", str(machine.directory), f"a rebuild to {earlier} is unfinished", hint)
+        old_target = journal.plan.target.isoformat() if journal.plan.target else LATEST
+        old_target += f" --timeline {journal.plan.timeline}" if journal.plan.timeline else ""
+        old_target += f" --cluster {journal.plan.cluster}" if journal.plan.cluster else ""
+        hint = f"Continue it with --to {old_target}, or run `tiering down` and begin again in an empty directory."
+        raise errors.BadArgument("rebuild in", str(machine.directory), f"a rebuild to {old_target} is unfinished", hint)
     return make_plan(machine, target)
 
 
@@ -129,17 +129,17 @@ def rebuild(
     """
     machine = replace(machine, cluster=plan.cluster, cutoff=plan.cutoff)
     machine.directory.mkdir(parents=True, exist_ok=True)
-    with StackState(machine.directory).locked("rebuild.lock"):
+    with StackState(machine.directory).hold_lock("rebuild.lock"):
         journal = _RebuildJournal.load(machine.directory)
         if journal is None:
-            require_empty(machine.directory, machine.given)  # another rebuild may have finished meanwhile
+            require_no_installation(machine.directory, machine.given)  # another rebuild may have finished meanwhile
         if journal is None or journal.plan != plan:
             journal = _RebuildJournal(plan)
         journal.save(machine.directory)
         run = _RebuildRun(machine, _open_stack(machine), journal)
         settings = run.restore()
         reconciled = journal.reconciled or run.reconcile(settings, actor, erase_again)
-        with run.archiving(settings):
+        with run.archive_wal(settings):
             run.back_up(settings)
         if start:
             start()
@@ -177,45 +177,47 @@ class _RebuildRun:
         if not self.journal.is_restored:
             buckets = lake.create_buckets(settings)
             for step in (step for step in steps if step.name not in self.journal.details):
-                machine.report(step.name, f"restoring to {as_text(step.at)}")
-                self._record(step, self._restore(step, settings))
+                machine.report(step.name, f"restoring to {format_point(step.at)}")
+                self._record_step(step, self._restore_step(step, settings))
                 machine.report(step.name, f"restored {self.journal.details[step.name]}")
-            marks.declare_in(buckets["lake"], "the installation was rebuilt from backups")
+            marks.declare_in_bucket(buckets["lake"], "the installation was rebuilt from backups")
             self.journal.is_restored = True
             self.journal.save(machine.directory)
         return settings
 
     def _restore_configuration(self) -> None:
         machine, plan = self.machine, self.journal.plan
-        saved = configuration.read_saved(machine.restorable, plan.target, plan.cutoff)
+        saved = configuration.read_saved_configuration(machine.restorable_catalogue, plan.target, plan.cutoff)
         configuration.restore_logins(self.stack.state, saved, plan, machine.kit)
         files = configuration.restore_files(saved)
         configuration.restore_env(saved, plan, machine.kit, machine.given)
         for step in (step for step in plan.steps if step.store is StoreName.CONFIGURATION):
-            self._record(step, ", ".join([*files, *([str(ENV_FILE)] if saved.env else [])]))
+            self._record_step(step, ", ".join([*files, *([str(ENV_FILE)] if saved.env else [])]))
 
     def _restore_postgres(self, step: RebuildStep) -> None:
         report, backups = self.machine.report, self.machine.backups(step.store)
-        report(step.name, f"restoring to {as_text(step.at)}")
-        with restored.new_postgres(self.stack) as data:
-            text = backups.restore(self._request(step, str(data))).contents
+        report(step.name, f"restoring to {format_point(step.at)}")
+        with restored.stage_postgres_restore(self.stack) as data:
+            text = backups.restore(self._restore_request(step, str(data))).contents
             mark_as_replacement(data)
             report(step.name, "replaying the WAL")
-            self._record(step, text)
+            self._record_step(step, text)
         report(step.name, f"restored {self.journal.details[step.name]}")
 
-    def _restore(self, step: RebuildStep, settings: Settings) -> str:
+    def _restore_step(self, step: RebuildStep, settings: Settings) -> str:
         backups = self.machine.backups(step.store, step.source)
         match step.store:
             case StoreName.LAKE:
-                progress = self._progress(step.name)
-                return lake.restore(self.machine.restorable, settings, self.journal.plan, step, progress)
-            case StoreName.APPLICATION_DATA if backups.occupant(step.destination):
+                progress = self._progress_callback(step.name)
+                return lake.restore_buckets(
+                    self.machine.restorable_catalogue, settings, self.journal.plan, step, progress
+                )
+            case StoreName.APPLICATION_DATA if backups.describe_contents(step.destination):
                 return "by the interrupted run"  # it was empty, and is filled by one rename
             case StoreName.APPLICATION_DATA:
-                with restored.replacing(Path(step.destination)) as new:
-                    return backups.restore(self._request(step, str(new))).contents
-        request = self._request(step, sources_of(settings, step.store)[step.source].get_secret_value())
+                with restored.stage_directory(Path(step.destination)) as new_dir:
+                    return backups.restore(self._restore_request(step, str(new_dir))).contents
+        request = self._restore_request(step, sources_of(settings, step.store)[step.source].get_secret_value())
         try:
             return backups.restore(request).contents
         except (errors.PermanentError, errors.VerificationError) as exc:
@@ -225,18 +227,20 @@ class _RebuildRun:
             if request.to != LATEST or not isinstance(exc, errors.NotFound):
                 raise
             # The oplog after a gap cannot be applied, but that must not cost what precedes the gap.
-            newest = backups.newest().backup
-            reach = reach_of(newest, self.machine.catalogue.logs(step.store, step.source, newest.incarnation))
+            newest = backups.newest_entry().backup
+            reach = contiguous_end(newest, self.machine.catalogue.logs(step.store, step.source, newest.incarnation))
             text = backups.restore(replace(request, to=str(reach.preceding))).contents
             self.journal.warnings.append(f"{step.name} is not at its latest point, because {exc.cause}: it has {text}")
             return text
 
-    def _request(self, step: RebuildStep, into: str) -> RestoreRequest:
+    def _restore_request(self, step: RebuildStep, into: str) -> RestoreRequest:
         """Overwriting is approved: the plan found the destination empty, so its data is from an interrupted run."""
         to = LATEST if self.journal.plan.target is None else step.at.isoformat()
-        return RestoreRequest(to, into, datetime.now(UTC), is_approved=True, progress=self._progress(step.name))
+        return RestoreRequest(
+            to, into, datetime.now(UTC), is_approved=True, progress=self._progress_callback(step.name)
+        )
 
-    def _record(self, step: RebuildStep, text: str) -> None:
+    def _record_step(self, step: RebuildStep, text: str) -> None:
         self.journal.details[step.name] = text
         self.journal.save(self.machine.directory)
 
@@ -244,28 +248,30 @@ class _RebuildRun:
         """Reconcile and save the result, because a second reconcile would not report every loss again."""
         machine, now = self.machine, datetime.now(UTC)
         machine.report("reconcile", "comparing the ledger with the other stores")
-        with return_to_service.opened(settings) as stores:
-            if locked := lake.lock_by_policy(stores, machine.restorable, self.journal.plan, now):
-                machine.report("lake", f"locked {plural(locked, 'object')} by the policy: the backup records no locks")
-            self.journal.reconciled = reconciled = return_to_service.resume(stores, now, actor, erase_again)
+        with return_to_service.open_configured_stores(settings) as stores:
+            if lock_count := lake.lock_by_policy(stores, machine.restorable_catalogue, self.journal.plan, now):
+                machine.report(
+                    "lake", f"locked {plural(lock_count, 'object')} by the policy: the backup records no locks"
+                )
+            self.journal.reconciled = reconciled = return_to_service.resume_service(stores, now, actor, erase_again)
         self.journal.save(machine.directory)
         return reconciled
 
     @contextmanager
-    def archiving(self, settings: Settings) -> Iterator[None]:
+    def archive_wal(self, settings: Settings) -> Iterator[None]:
         """Archive the WAL during the block, so that the new timeline is in the archive from its start."""
         stop = threading.Event()
         receiver = WalReceiver(self.machine.catalogue, settings.hot_pg_url, "main", report=log.info)
         with ThreadPoolExecutor(1, "wal") as pool:
-            running = pool.submit(receiver.run, stop)
+            future = pool.submit(receiver.run, stop)
             try:
-                while not (receiver.progress.timeline or receiver.progress.problem or running.done()):
+                while not (receiver.progress.timeline or receiver.progress.problem or future.done()):
                     time.sleep(POLL_SECONDS)
                 yield
             finally:
                 stop.set()
             with self._recording_problem():
-                running.result()
+                future.result()
 
     def back_up(self, settings: Settings) -> None:
         """Take a full backup of every store, because a restore starts a new history. A failure is only recorded."""
@@ -273,24 +279,26 @@ class _RebuildRun:
         if self.machine.cluster:
             with self._recording_problem():
                 confirm_primary(catalogue, StoreName.POSTGRESQL, "main", self.machine.cluster)
-        for store in (rules.store for rules in backup.strategy_of(settings).stores):
+        for store in (rules.store for rules in backup.read_strategy(settings).stores):
             for source in sources_of(settings, store):
                 name = str(store) if source == "main" else f"{store}/{source}"
                 if name not in self.journal.backups:
                     self.machine.report(name, "taking a full backup")
                     with self._recording_problem():
-                        self.journal.backups[name] = self._back_up(settings, store, source, catalogue.expires_after)
+                        self.journal.backups[name] = self._back_up_source(
+                            settings, store, source, catalogue.expires_after
+                        )
                         self.journal.save(self.machine.directory)
         with self._recording_problem():
-            backup.mirror(settings, catalogue)
+            backup.mirror_catalogue(settings, catalogue)
 
-    def _back_up(self, settings: Settings, store: StoreName, source: str, lease: timedelta) -> str:
+    def _back_up_source(self, settings: Settings, store: StoreName, source: str, lease: timedelta) -> str:
         """Take one backup. The lease of a backup that died with the old machine or a killed run has to expire first."""
-        deadline, progress = time.monotonic() + 2 * lease.total_seconds(), self._progress(str(store))
+        deadline, progress = time.monotonic() + 2 * lease.total_seconds(), self._progress_callback(str(store))
         while True:
             try:
                 now, catalogue = datetime.now(UTC), self.machine.catalogue
-                return backup.take(settings, catalogue, store, BackupKind.FULL, source, now, progress).backup_id
+                return backup.take_backup(settings, catalogue, store, BackupKind.FULL, source, now, progress).backup_id
             except errors.LeaseHeld as exc:
                 if time.monotonic() > deadline:
                     raise
@@ -304,7 +312,7 @@ class _RebuildRun:
         except errors.TieringError as exc:
             self.problems.append(str(exc))
 
-    def _progress(self, name: str) -> Progress:
+    def _progress_callback(self, name: str) -> Progress:
         """Return a callback that reports what is being worked on, at most once in PROGRESS_SECONDS."""
         began = reported_at = time.monotonic()
 

@@ -17,10 +17,10 @@ from tiering import errors
 from tiering.backup.api import backups_of
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.interface import StoreBackups
-from tiering.backup.lake.take import inventory
+from tiering.backup.lake.take import read_inventory
 from tiering.backup.lake.upload import find_lost_buckets
 from tiering.backup.sources import database_of, servers_of
-from tiering.backup.vault.opening import bucket_of
+from tiering.backup.vault.opening import open_bucket
 from tiering.embedded.ports import is_port_free
 from tiering.embedded.postgres import USER
 from tiering.embedded.processes import inherited_environment
@@ -29,20 +29,20 @@ from tiering.embedded.required_servers import OPTIONAL_SERVICES
 from tiering.embedded.stack import REGIONS, SERVICES, Report
 from tiering.embedded.state import StackState
 from tiering.model.backup import PLATFORM, StoreName
-from tiering.policy.usage import MONGODB, stores_named
+from tiering.policy.usage import MONGODB, used_stores
 from tiering.recovery.rebuild import configuration
 from tiering.recovery.rebuild.plan import (
     RebuildPlan,
     RebuildStep,
-    as_text,
     choose_point,
     current_sources,
     find_logins,
-    in_order,
+    format_point,
+    sort_steps,
 )
 from tiering.recovery.rebuild.vault_cutoff import EarlierCatalogue, find_cutoff
 from tiering.settings import ENV_FILE, RecoverySettings, load_url
-from tiering.stores.mongo.server.connection import places_of
+from tiering.stores.mongo.server.connection import url_addresses
 
 EMBEDDED = "embedded"
 DEFAULT_APP_DATA = Path("app-data")
@@ -75,19 +75,19 @@ class RebuildMachine:
     cutoff: datetime | None = None
 
     @cached_property
-    def restorable(self) -> Catalogue:
+    def restorable_catalogue(self) -> Catalogue:
         """The part of the catalogue that belongs to the installation being rebuilt."""
         return EarlierCatalogue(self.catalogue.vault, cutoff=self.cutoff) if self.cutoff else self.catalogue
 
     def backups(self, store: StoreName, source: str = "main") -> StoreBackups:
         """Return the backups of one source."""
-        backups = backups_of(self.restorable, store, source, self.kit.scratch_dir)
+        backups = backups_of(self.restorable_catalogue, store, source, self.kit.scratch_dir)
         if store is StoreName.POSTGRESQL:
             return replace(backups, timeline=str(self.timeline or ""), cluster=self.cluster)
         return backups
 
 
-def require_empty(directory: Path, given: Collection[str]) -> None:
+def require_no_installation(directory: Path, external: Collection[str]) -> None:
     """Refuse a directory that has an installation, and an external PostgreSQL.
 
     The `.env` of a lost embedded stack is accepted, because it may serve as the recovery kit.
@@ -99,11 +99,11 @@ def require_empty(directory: Path, given: Collection[str]) -> None:
     hint = "Run it in an empty directory. To restore stores of an existing installation, use `tiering recover`."
     if any(any((directory / name).glob("*")) for name in (*SERVICES, REGIONS)):
         raise errors.AlreadyExists("rebuild in", str(directory), "it has the data of an installation", hint)
-    if "postgres" in given:
+    if "postgres" in external:
         cause = "the environment names an external PostgreSQL, and a base backup cannot be restored into a server"
         raise errors.SettingsError("rebuild", "PostgreSQL", cause, f"Unset TIERING_*_PG_URL. {_OWN_SERVERS}")
     variables = configuration.read_variables(ENV_FILE)
-    is_lost = any(one.secret_name == "postgres" and is_port_free(one.port) for one in find_logins(variables))  # noqa: S105
+    is_lost = any(login.secret_name == "postgres" and is_port_free(login.port) for login in find_logins(variables))  # noqa: S105
     if variables.get("TIERING_HOT_PG_URL") and not is_lost:
         cause = "it names the PostgreSQL server of an installation that may still be in use"
         raise errors.AlreadyExists("rebuild with", str(ENV_FILE.absolute()), cause, hint)
@@ -119,13 +119,13 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
         HeldError: the old installation is still archiving, or an external server is not empty.
     """
     machine = _choose_postgres(machine, target)
-    sources = {store: current_sources(_newest_ids(machine.restorable, store)) for store in StoreName}
-    _require_abandoned(machine)
-    saved = configuration.read_saved(machine.restorable, target, machine.cutoff)
+    sources = {store: current_sources(_newest_ids(machine.restorable_catalogue, store)) for store in StoreName}
+    _require_no_archiver(machine)
+    saved = configuration.read_saved_configuration(machine.restorable_catalogue, target, machine.cutoff)
     steps, notes = [], []
     if machine.cutoff:
-        notes.append(f"the backups after {as_text(machine.cutoff)} are not used: they belong to another cluster")
-    for store, source in [(one, source) for one in StoreName for source in sources[one]]:
+        notes.append(f"the backups after {format_point(machine.cutoff)} are not used: they belong to another cluster")
+    for store, source in [(store, source) for store in StoreName for source in sources[store]]:
         backups = machine.backups(store, source)
         try:
             window = backups.window()
@@ -143,29 +143,29 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
             notes.append(f"{store} is not restored: its oldest backup is later than the target")
         else:
             steps.append(
-                RebuildStep(store, source, at, _destination(machine, backups, sources[store], saved.variables))
+                RebuildStep(store, source, at, _choose_destination(machine, backups, sources[store], saved.variables))
             )
     expected = [StoreName.LAKE, *([StoreName.MONGODB] if _may_use_mongodb(saved) else [])]
     notes += [f"{store} has no backup" for store in expected if not sources[store]]
     if not find_logins(saved.variables):
         notes.append("the backups have no passwords, so applications need the new URLs from .env")
-    names = _names(machine, saved, has_lake=any(step.store is StoreName.LAKE for step in steps))
-    lost = _lost_buckets(machine, names, steps)
-    kept = [names[f"{role}_bucket"] for role in ("lake", "files") if role not in lost]
-    notes += [f"the bucket {bucket} has survived, and is used as it is" for bucket in kept]
+    names = _find_store_names(machine, saved, has_lake=any(step.store is StoreName.LAKE for step in steps))
+    lost_roles = _lost_buckets(machine, names, steps)
+    kept_buckets = [names[f"{role}_bucket"] for role in ("lake", "files") if role not in lost_roles]
+    notes += [f"the bucket {bucket} has survived, and is used as it is" for bucket in kept_buckets]
     return RebuildPlan(
-        target, machine.timeline, in_order(steps), names, lost, tuple(notes), machine.cluster, machine.cutoff
+        target, machine.timeline, sort_steps(steps), names, lost_roles, tuple(notes), machine.cluster, machine.cutoff
     )
 
 
 def _may_use_mongodb(saved: configuration.SavedConfiguration) -> bool:
     with suppress(KeyError, UnicodeDecodeError, errors.PolicyError):
-        return MONGODB in stores_named(saved.files[configuration.POLICIES].decode("utf-8-sig"), configuration.POLICIES)
+        return MONGODB in used_stores(saved.files[configuration.POLICIES].decode("utf-8-sig"), configuration.POLICIES)
     return True
 
 
 def _newest_ids(catalogue: Catalogue, store: StoreName) -> dict[str, str]:
-    ids = sorted((listed.backup_id, listed.source) for listed in catalogue.listed(store) if listed.exists)
+    ids = sorted((listed.backup_id, listed.source) for listed in catalogue.list_backups(store) if listed.exists)
     return {source: backup_id for backup_id, source in ids if source != PLATFORM}
 
 
@@ -184,7 +184,7 @@ def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> Rebuil
     cluster = backups.choose_cluster(target)
     if clusters := backups.clusters():
         machine = replace(machine, cluster=cluster, cutoff=find_cutoff(clusters, cluster))
-    facts = machine.backups(StoreName.POSTGRESQL).newest().backup.facts
+    facts = machine.backups(StoreName.POSTGRESQL).newest_entry().backup.facts
     major = int(str(facts["server_version"])) // 10_000
     if (facts["superuser"], major) != (USER, program.version[0]):
         cause = f"the backup is of PostgreSQL {major} with the superuser {facts['superuser']}"
@@ -193,67 +193,71 @@ def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> Rebuil
     return machine
 
 
-def _require_abandoned(machine: RebuildMachine) -> None:
+def _require_no_archiver(machine: RebuildMachine) -> None:
     """Refuse a backup location that an installation still archives to: the two histories would compete."""
 
-    def reach() -> tuple[datetime, str] | None:
+    def archive_end() -> tuple[datetime, str] | None:
         ranges = machine.catalogue.logs(StoreName.POSTGRESQL, "main")
-        return max(((one.stored_at, one.ends) for one in ranges), default=None)
+        return max(((span.stored_at, span.ends) for span in ranges), default=None)
 
-    if (before := reach()) and datetime.now(UTC) - before[0] < RECENT:
+    if (before := archive_end()) and datetime.now(UTC) - before[0] < RECENT:
         time.sleep(WATCH_SECONDS)
-        if reach() != before:
+        if archive_end() != before:
             hint = (
                 "Stop that installation first. To rehearse, run `tiering drill`, or rebuild from a copy of the backups."
             )
             raise errors.HeldError("rebuild from", "the backup location", "a server is still archiving its WAL", hint)
 
 
-def _destination(machine: RebuildMachine, backups: StoreBackups, sources: list[str], old: Mapping[str, str]) -> str:
+def _choose_destination(
+    machine: RebuildMachine, backups: StoreBackups, sources: list[str], old_env: Mapping[str, str]
+) -> str:
     match backups.store:
         case StoreName.CONFIGURATION:
             return str(Path.cwd())
         case StoreName.APPLICATION_DATA:
-            return str(_app_data_dir(backups, old))
+            return str(_app_data_dir(backups, old_env))
         case StoreName.LAKE if "s3" in machine.given:
             return machine.kit.s3_url
         case StoreName.REDIS if "redis" in machine.given:
-            return _require_unused(backups, load_url("TIERING_REDIS_URL"))
+            return _require_empty_server(backups, load_url("TIERING_REDIS_URL"))
         case StoreName.MONGODB if "mongo" in machine.given or sources != ["main"]:
             urls = [inherited_environment().get(f"TIERING_{tier}_MONGO_URL") for tier in ("HOT", "WARM")]
             hot, warm = (SecretStr(url) if url else None for url in urls)
-            if sorted(servers := servers_of(hot, warm, places_of)) != sources:
+            if sorted(servers := servers_of(hot, warm, url_addresses)) != sources:
                 cause = f"the backups are of {'one server' if sources == ['main'] else 'two servers'}"
                 hint = "Set TIERING_HOT_MONGO_URL and TIERING_WARM_MONGO_URL to as many empty servers."
                 raise errors.SettingsError("rebuild", "MongoDB", cause, hint)
-            return _require_unused(backups, servers[backups.source])
+            return _require_empty_server(backups, servers[backups.source])
     return EMBEDDED
 
 
-def _require_unused(backups: StoreBackups, url: SecretStr) -> str:
-    place = backups.redact(url.get_secret_value())
-    if occupant := backups.occupant(url.get_secret_value()):
+def _require_empty_server(backups: StoreBackups, url: SecretStr) -> str:
+    address = backups.redact(url.get_secret_value())
+    if contents := backups.describe_contents(url.get_secret_value()):
         hint = "Name an empty server, or unset the variable to use an embedded one."
-        raise errors.HeldError("rebuild", place, f"it has {occupant}", hint)
-    return place
+        raise errors.HeldError("rebuild", address, f"it has {contents}", hint)
+    return address
 
 
-def _app_data_dir(backups: StoreBackups, old: Mapping[str, str]) -> Path:
+def _app_data_dir(backups: StoreBackups, old_env: Mapping[str, str]) -> Path:
     """Use the directory in the environment; else the old one, if this machine has it empty; else a local one."""
-    if given := inherited_environment().get(configuration.APP_DATA):
-        if occupant := backups.occupant(given):
+    if directory := inherited_environment().get(configuration.APP_DATA):
+        if contents := backups.describe_contents(directory):
             raise errors.HeldError(
-                "rebuild", given, f"it is {occupant}", f"Set {configuration.APP_DATA} to an empty one."
+                "rebuild", directory, f"it is {contents}", f"Set {configuration.APP_DATA} to an empty one."
             )
-        return Path(given).absolute()
-    for path in (Path(old.get(configuration.APP_DATA) or DEFAULT_APP_DATA).absolute(), DEFAULT_APP_DATA.absolute()):
-        if configuration.can_create(path) and not backups.occupant(str(path)):
+        return Path(directory).absolute()
+    for path in (Path(old_env.get(configuration.APP_DATA) or DEFAULT_APP_DATA).absolute(), DEFAULT_APP_DATA.absolute()):
+        if configuration.can_create_directory(path) and not backups.describe_contents(str(path)):
             return path
     hint = f"Set {configuration.APP_DATA} to an empty directory."
     raise errors.HeldError("rebuild", str(DEFAULT_APP_DATA), "it is not an empty, writable directory", hint)
 
 
-def _names(machine: RebuildMachine, saved: configuration.SavedConfiguration, *, has_lake: bool) -> dict[str, str]:
+def _find_store_names(
+    machine: RebuildMachine, saved: configuration.SavedConfiguration, *, has_lake: bool
+) -> dict[str, str]:
     """Find the names of the databases and buckets. The ledger refers to objects by their bucket's name."""
     names = {"lake_bucket": "tiering-lake", "files_bucket": "tiering-files"}
     for key in ("hot_pg", "warm_pg", "hot_mongo", "warm_mongo"):
@@ -262,7 +266,7 @@ def _names(machine: RebuildMachine, saved: configuration.SavedConfiguration, *, 
             names[key] = name
     names |= {key: saved.site[key] for key in ("lake_bucket", "files_bucket") if saved.site.get(key)}
     if has_lake:
-        buckets = cast(Mapping[str, str], machine.backups(StoreName.LAKE).newest().backup.facts["buckets"])
+        buckets = cast(Mapping[str, str], machine.backups(StoreName.LAKE).newest_entry().backup.facts["buckets"])
         names |= {f"{role}_bucket": name for role, name in buckets.items()}
     for key in ("lake_bucket", "files_bucket"):
         if inherited_environment().get(variable := f"TIERING_{key.upper()}", names[key]) != names[key]:
@@ -275,5 +279,7 @@ def _lost_buckets(machine: RebuildMachine, names: Mapping[str, str], steps: list
     roles = ("lake", "files")
     if "s3" not in machine.given or all(step.store is not StoreName.LAKE for step in steps):
         return roles
-    _, versions = inventory(machine.catalogue.vault, machine.backups(StoreName.LAKE).newest().backup)
-    return tuple(find_lost_buckets(versions, {role: bucket_of(machine.kit, names[f"{role}_bucket"]) for role in roles}))
+    _, versions = read_inventory(machine.catalogue.vault, machine.backups(StoreName.LAKE).newest_entry().backup)
+    return tuple(
+        find_lost_buckets(versions, {role: open_bucket(machine.kit, names[f"{role}_bucket"]) for role in roles})
+    )

@@ -7,17 +7,17 @@ from datetime import UTC, datetime
 
 from typing_extensions import override
 
-from tiering.backup.catalogue import Catalogue, ListedBackup, began_at
+from tiering.backup.catalogue import Catalogue, ListedBackup, parse_start_time
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.model.backup import LogRange, StoreName
 
 
 def find_cutoff(clusters: ArchivedClusters, system_id: str) -> datetime | None:
     """Return the time up to which the other stores' backups belong with a cluster; None if it was archived last."""
-    chosen = clusters.named(system_id)
+    target = clusters.by_system_id(system_id)
     # The upper half of a system identifier is the time of initdb, before which that installation backed up nothing.
-    created = [int(cluster.system_id) >> 32 for cluster in clusters.all if cluster.ends_at > chosen.ends_at]
-    return max(chosen.ends_at, datetime.fromtimestamp(min(created) - 1, UTC)) if created else None
+    initdb_times = [int(cluster.system_id) >> 32 for cluster in clusters.all if cluster.ends_at > target.ends_at]
+    return max(target.ends_at, datetime.fromtimestamp(min(initdb_times) - 1, UTC)) if initdb_times else None
 
 
 @dataclass(frozen=True)
@@ -27,11 +27,11 @@ class EarlierCatalogue(Catalogue):
     cutoff: datetime = field(kw_only=True)
 
     @override
-    def listed(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
+    def list_backups(self, store: StoreName | None = None, source: str | None = None) -> list[ListedBackup]:
         return [
             listed
-            for listed in super().listed(store, source)
-            if listed.store is StoreName.POSTGRESQL or began_at(listed.backup_id) <= self.cutoff
+            for listed in super().list_backups(store, source)
+            if listed.store is StoreName.POSTGRESQL or parse_start_time(listed.backup_id) <= self.cutoff
         ]
 
     @override

@@ -15,16 +15,16 @@ from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.install import install_schemas
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.marks import Divergence
-from tiering.lifecycle.move_context import retrying
+from tiering.lifecycle.move_context import retry_policy
 from tiering.model import Dataset, Form
 from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.recovery.reconcile import iceberg, lake
 from tiering.recovery.reconcile.documents import DocumentReconcileRun
 from tiering.recovery.reconcile.tables import TableReconcileRun
 from tiering.recovery.stores import ledger
-from tiering.stores.ledger.objects import relocate
+from tiering.stores.ledger.objects import relocate_lake
 from tiering.stores.ledger.takeover import restart_moves
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
@@ -38,11 +38,11 @@ RUNS: dict[Form, type[TableReconcileRun | DocumentReconcileRun]] = {
     Form.DOCUMENTS: DocumentReconcileRun,
 }
 
-_wait_for_steps = retrying(errors.LeaseHeld, errors.CommitConflict, attempts=20, pause=0.25)
+_wait_for_steps = retry_policy(errors.LeaseHeld, errors.CommitConflict, attempts=20, pause=0.25)
 
 
 class EraseAgain(Protocol):
-    """`tiering.erasure.api.reapply`, which is above this package."""
+    """`tiering.erasure.api.reapply_erasures`, which is above this package."""
 
     def __call__(self, stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -> list[str]:
         """Apply the recorded erasures again, and describe what that changed."""
@@ -69,26 +69,26 @@ def reconcile(
     """
     stores = replace(stores, is_reconciling=True)
     _require_owner(stores, dry_run=dry_run)
-    with stores.warm.exclusive("reconcile", "the stores", "Wait until the other reconciliation has finished."):
-        found = marks.divergences(stores)
-        if not found and not _is_installed(stores):
+    with stores.warm.lock_operation("reconcile", "the stores", "Wait until the other reconciliation has finished."):
+        divergences = marks.find_divergences(stores)
+        if not divergences and not _is_installed(stores):
             return Reconciled((), (), ())
-        texts = tuple(one.text for one in found)
-        if dry_run or not found:
-            repairs, losses = _repair(stores, now, actor, found, True, accept_loss, progress)
-            repairs += _others(holds.reapply(stores, actor, dry_run=True))
-            repairs += _others(erase_again(stores, now, actor, dry_run=True))
+        texts = tuple(divergence.text for divergence in divergences)
+        if dry_run or not divergences:
+            repairs, losses = _repair_datasets(stores, now, actor, divergences, True, accept_loss, progress)
+            repairs += _as_repairs(holds.reapply_holds(stores, actor, dry_run=True))
+            repairs += _as_repairs(erase_again(stores, now, actor, dry_run=True))
             if dry_run or not repairs:
                 return Reconciled(texts, tuple(repairs), tuple(losses))
-        found = _prepare(stores, is_diverged=bool(found))
+        divergences = _pause_moves(stores, is_diverged=bool(divergences))
         # Holds first: they decide whether a missing unit has expired. Erasures last: they search what was taken back.
-        held = _others(holds.reapply(stores, actor))
-        repairs, losses = _repair(stores, now, actor, found, False, accept_loss, progress)
-        repairs += [*held, *_others(erase_again(stores, now, actor))]
-        done = Reconciled(texts, tuple(repairs), tuple(losses))
-        _settle(stores, actor, found, done)
-    log.info("reconciled repairs=%d lost_rows=%d", len(repairs), done.lost_rows)
-    return done
+        hold_repairs = _as_repairs(holds.reapply_holds(stores, actor))
+        repairs, losses = _repair_datasets(stores, now, actor, divergences, False, accept_loss, progress)
+        repairs += [*hold_repairs, *_as_repairs(erase_again(stores, now, actor))]
+        result = Reconciled(texts, tuple(repairs), tuple(losses))
+        _resume_moves(stores, actor, divergences, result)
+    log.info("reconciled repairs=%d lost_rows=%d", len(repairs), result.lost_rows)
+    return result
 
 
 def _require_owner(stores: Stores, *, dry_run: bool) -> None:
@@ -101,73 +101,77 @@ def _require_owner(stores: Stores, *, dry_run: bool) -> None:
 
 def _is_installed(stores: Stores) -> bool:
     with stores.warm.transaction("find", "the ledger", read_only=True) as connection:
-        return partitions.exists(connection, "tiering.unit")
+        return partitions.relation_exists(connection, "tiering.unit")
 
 
-def _prepare(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]:
+def _pause_moves(stores: Stores, *, is_diverged: bool) -> tuple[Divergence, ...]:
     """Set the brake, wait for the steps that began before it, and return the divergences of every store."""
     install_schemas(stores)
     marks.skip_used_ids(stores)  # fails unless every store is reachable
     if not is_diverged:
-        marks.declare(stores, "a reconciliation has begun")
-    found = marks.notice(stores)
+        marks.declare_divergence(stores, "a reconciliation has begun")
+    divergences = marks.record_divergences(stores)
 
     def restart() -> None:
         with stores.warm.transaction("restart", "the open moves") as connection:
-            restart_moves(connection, [dataset.name for dataset in _datasets(stores)])
+            restart_moves(connection, [dataset.name for dataset in _moving_datasets(stores)])
 
     _wait_for_steps(restart)
-    return found
+    return divergences
 
 
-def _settle(stores: Stores, actor: str, repaired: Sequence[Divergence], done: Reconciled) -> None:
+def _resume_moves(stores: Stores, actor: str, repaired: Sequence[Divergence], result: Reconciled) -> None:
     """Lift the brake, unless another store was restored meanwhile."""
-    seen = {(one.store, one.kind) for one in repaired}
-    if new := [one.text for one in marks.notice(stores) if (one.store, one.kind) not in seen]:
-        raise errors.CommitConflict("reconcile", "the stores", f"meanwhile, {new[0]}", "Run it again.")
+    seen = {(diff.store, diff.kind) for diff in repaired}
+    if new_texts := [diff.text for diff in marks.record_divergences(stores) if (diff.store, diff.kind) not in seen]:
+        raise errors.CommitConflict("reconcile", "the stores", f"meanwhile, {new_texts[0]}", "Run it again.")
     invalidate_cache(stores)
-    marks.settle(stores, actor)
+    marks.settle_divergences(stores, actor)
     with stores.warm.transaction("record", "the reconciliation") as connection:
-        audit(connection, actor, "reconcile", "", None, {"repairs": len(done.repairs), "lost_rows": done.lost_rows})
+        append_audit(
+            connection, actor, "reconcile", "", None, {"repairs": len(result.repairs), "lost_rows": result.lost_rows}
+        )
 
 
-def _repair(
+def _repair_datasets(
     stores: Stores,
     now: datetime,
     actor: str,
-    found: Sequence[Divergence],
+    divergences: Sequence[Divergence],
     dry_run: bool,
     accept_loss: bool,
     progress: Progress,
 ) -> tuple[list[Repair], list[Loss]]:
     repairs: list[Repair] = []
     losses: list[Loss] = []
-    if moved := _relocate(stores, dry_run=dry_run):
-        repairs += moved
+    if relocations := _relocate_lake(stores, dry_run=dry_run):
+        repairs += relocations
         if dry_run:  # until the locations are rewritten, every object would seem to be missing
             return repairs, losses
-    datasets = _datasets(stores)
-    for done, dataset in enumerate(datasets, start=1):
+    datasets = _moving_datasets(stores)
+    for number, dataset in enumerate(datasets, start=1):
         require_definition(stores, dataset)
-        run = RUNS[dataset.form](stores, dataset, now, actor, found, dry_run, accept_loss, repairs, losses)
+        run = RUNS[dataset.form](stores, dataset, now, actor, divergences, dry_run, accept_loss, repairs, losses)
         objects = lake.DatasetObjects(run)
         run.repair(objects)
         objects.finish()
-        iceberg.repair(run, objects)
-        progress(dataset.name, done, len(datasets))
+        iceberg.repair_table(run, objects)
+        progress(dataset.name, number, len(datasets))
     return repairs, losses
 
 
-def _relocate(stores: Stores, *, dry_run: bool) -> list[Repair]:
+def _relocate_lake(stores: Stores, *, dry_run: bool) -> list[Repair]:
     """Point the ledger at this region's lake bucket, if its name is not that of the bucket in the ledger."""
     with stores.warm.transaction("relocate", "the lake") as connection:
-        others = ledger.lake_buckets(connection) - {stores.lake_bucket}
-        for bucket in () if dry_run else others:
-            relocate(connection, bucket, stores.lake_bucket)
-    return _others([f"the lake is now in bucket {stores.lake_bucket} instead of {bucket}" for bucket in sorted(others)])
+        old_buckets = ledger.lake_buckets(connection) - {stores.lake_bucket}
+        for bucket in () if dry_run else old_buckets:
+            relocate_lake(connection, bucket, stores.lake_bucket)
+    return _as_repairs(
+        [f"the lake is now in bucket {stores.lake_bucket} instead of {bucket}" for bucket in sorted(old_buckets)]
+    )
 
 
-def _datasets(stores: Stores) -> list[Dataset]:
+def _moving_datasets(stores: Stores) -> list[Dataset]:
     """List the tables and collections that move. Files stay in their bucket, so the ledger cannot hide them.
 
     Raises:
@@ -177,5 +181,5 @@ def _datasets(stores: Stores) -> list[Dataset]:
     return [dataset for dataset in moving if RUNS[dataset.form].exists(stores, dataset)]
 
 
-def _others(texts: Sequence[str]) -> list[Repair]:
+def _as_repairs(texts: Sequence[str]) -> list[Repair]:
     return [Repair("", "", text) for text in texts]

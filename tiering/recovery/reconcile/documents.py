@@ -26,12 +26,12 @@ from tiering.model import Column, Dataset, Tier, TimeFormat, Unit
 from tiering.model.document_time import time_field
 from tiering.model.text import plural
 from tiering.onboarding.stores.journal import forget_journal
-from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_of
+from tiering.policy.spans import EARLIEST, EPOCH, LATEST, unit_bounds
 from tiering.recovery.plan.reconcile import LakeObject
 from tiering.recovery.reconcile import missing, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.stores.bson.batches import RawBatch, ids
+from tiering.stores.bson.batches import RawBatch, document_ids
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
@@ -63,7 +63,7 @@ class TrashedDocuments:
 
     def read(self) -> Iterator[RawBatch]:
         """Read the documents, after building the time index that trash lacks."""
-        self.place.documents.prepare(self.place.collection, self.place.time_field)
+        self.place.documents.prepare_collection(self.place.collection, self.place.time_field)
         yield from self.place.read(self.unit)
 
 
@@ -75,31 +75,31 @@ class DocumentReconcileRun(ReconcileRun):
     @staticmethod
     def exists(stores: Stores, dataset: Dataset) -> bool:
         """Return whether MongoDB is configured."""
-        return stores.hot_documents.is_named
+        return stores.hot_documents.is_configured
 
     def repair(self, objects: DatasetObjects) -> None:
         """Repair the dataset's units."""
         if self.found and not self.dry_run:
             forget_journal(self.stores.hot_documents)  # moves that the ledger has lost may have voided it
-        untiered.repair(self, objects, partial(take_back_trashed, self, objects))
+        untiered.repair_untiered_units(self, objects, partial(recover_from_trash, self, objects))
         if self.found and not self.dry_run:
             install_dataset(self.stores, self.dataset)
             _forget_read_copies(self)
-        counted = locations.count_by_unit(locations.warm(self.stores, self.dataset), self.dataset)
-        in_warm, trashed = Counter({unit.begin: count for unit, count in counted.items()}), _list_trash(self)
-        unsettled = set(objects.unsettled())
+        counts = locations.count_by_unit(locations.warm_collection(self.stores, self.dataset), self.dataset)
+        in_warm, trashed = Counter({unit.begin: count for unit, count in counts.items()}), _list_trash(self)
+        unsettled = set(objects.units_to_repair())
         _repeat_undos(self, trashed)
         for begin in sorted({*in_warm, *trashed, *self.units, *unsettled}):
             if self.found or begin not in self.moving:
                 unit = _UnitRepair(self, objects, begin, trashed.get(begin, []), in_warm[begin])
                 unit.repair(has_objects=begin in unsettled)
                 in_warm[begin] = unit.in_warm
-        cold = sum(r.row_count for r in self.units.values() if r.tier is Tier.COLD and not objects.is_missing(r))
-        missing.count_unrecorded_loss(self, HOT_MONGO, cold + in_warm.total())
-        there = {one.location for some in trashed.values() for one in some}
-        warm_range = f"warm:{locations.warm(self.stores, self.dataset).collection}@"
-        kept = {location for _, location in self.trashed if location.startswith(warm_range)}
-        self.correct_trash("documents", (there | _keep_deleted(self)).__contains__, kept)
+        cold_rows = sum(r.row_count for r in self.units.values() if r.tier is Tier.COLD and not objects.is_missing(r))
+        missing.count_unrecorded_loss(self, HOT_MONGO, cold_rows + in_warm.total())
+        existing = {copy.location for copies in trashed.values() for copy in copies}
+        warm_range = f"warm:{locations.warm_collection(self.stores, self.dataset).collection}@"
+        warm_trash = {location for _, location in self.trashed if location.startswith(warm_range)}
+        self.correct_trash("documents", (existing | _keep_delete_trash(self)).__contains__, warm_trash)
 
     def stored_columns(self) -> tuple[Column, ...]:
         """Return the declared fields and the raw document."""
@@ -113,35 +113,39 @@ class DocumentReconcileRun(ReconcileRun):
 
     def take_back_warm(self, untier: MoveRecord) -> bool:
         """Return whether the warm collection still has documents of the unit, which `repair` then finds."""
-        return locations.warm(self.stores, self.dataset).count(untier.unit) > 0
+        return locations.warm_collection(self.stores, self.dataset).count(untier.unit) > 0
 
 
-def take_back_trashed(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
+def recover_from_trash(run: ReconcileRun, objects: DatasetObjects, unit: Unit) -> int:
     """Copy to the warm collection what any trash has of a unit that has lost its copy. Return how many documents."""
     repair = _UnitRepair(run, objects, unit.begin, _list_trash(run).get(unit.begin, []), in_warm=0)
-    repair.take_back(None, has_lost_copy=True)
+    repair.recover_documents(None, has_lost_copy=True)
     return repair.in_warm
 
 
-def _keep_deleted(run: ReconcileRun) -> set[str]:
+def _keep_delete_trash(run: ReconcileRun) -> set[str]:
     """Return the known trash of deletes that exists, and hand the unknown to the sweep. None of it is taken back."""
     name = run.dataset.name
-    there = {f"hot:{one}" for one in run.stores.hot_documents.collections() if trash.is_trash(one, name)}
-    there = set(filter(has_deleted_rows, there))
-    known = {location for _, location in run.trashed if location.partition("@")[0] in there}
-    for location in sorted(there - {location.partition("@")[0] for location in known}):
-        if run.does(None, f"kept {location} in the trash for two weeks"):
+    existing = {
+        f"hot:{collection}"
+        for collection in run.stores.hot_documents.collections()
+        if trash.is_trash_collection(collection, name)
+    }
+    existing = set(filter(has_deleted_rows, existing))
+    recorded = {location for _, location in run.trashed if location.partition("@")[0] in existing}
+    for location in sorted(existing - {location.partition("@")[0] for location in recorded}):
+        if run.report_repair(None, f"kept {location} in the trash for two weeks"):
             with run.transaction() as connection:
-                run.set_aside(connection, Unit(name, EPOCH, EPOCH), "documents", location)
-    return known
+                run.put_in_trash(connection, Unit(name, EPOCH, EPOCH), "documents", location)
+    return recorded
 
 
 def _repeat_undos(run: ReconcileRun, trashed: dict[datetime, list[TrashedDocuments]]) -> None:
     """Give the documents of undone moves back to the hot collection again, if it has gone back to before the undo."""
-    hot, undone = locations.hot(run.stores, run.dataset), run.undone_sources(HOT_MONGO)
-    for one in (one for some in trashed.values() for one in some if one.location in undone):
-        if run.does(one.unit, f"gave {one.location} back to the hot collection again"):
-            for batch in one.read():
+    hot, undone = locations.hot_collection(run.stores, run.dataset), run.undone_sources(HOT_MONGO)
+    for copy in (copy for copies in trashed.values() for copy in copies if copy.location in undone):
+        if run.report_repair(copy.unit, f"gave {copy.location} back to the hot collection again"):
+            for batch in copy.read():
                 hot.documents.insert_missing(hot.collection, batch)
 
 
@@ -155,7 +159,7 @@ def _forget_read_copies(run: ReconcileRun) -> None:
 def _units_in(run: ReconcileRun, place: DatasetCollection) -> set[Unit]:
     """Find the units of a trash collection's documents in one scan, because it has no index."""
     hours = place.documents.count_by_hour(place.collection, place.time_field, EARLIEST, LATEST)
-    return {Unit(run.dataset.name, *unit_of(hour, run.dataset.unit)) for hour in hours}
+    return {Unit(run.dataset.name, *unit_bounds(hour, run.dataset.unit)) for hour in hours}
 
 
 def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
@@ -163,20 +167,24 @@ def _list_trash(run: ReconcileRun) -> dict[datetime, list[TrashedDocuments]]:
     stores, name = run.stores, run.dataset.name
     servers = {stores.hot_documents.url.get_secret_value(): ("hot", stores.hot_documents)}
     servers[stores.warm_documents.url.get_secret_value()] = ("warm", stores.warm_documents)
-    found: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
+    by_unit: dict[datetime, list[TrashedDocuments]] = defaultdict(list)
     for side, server in servers.values():
-        of_moves = (one for one in server.collections() if trash.is_trash(one, name) and not has_deleted_rows(one))
+        of_moves = (
+            entry
+            for entry in server.collections()
+            if trash.is_trash_collection(entry, name) and not has_deleted_rows(entry)
+        )
         for collection in of_moves:
             place = DatasetCollection(server, collection, time_field(run.dataset))
             number, _, origin = collection.removeprefix(f"trash_{name}_").partition("_")
             for unit in _units_in(run, place):
                 sides = [origin] if origin else [side, "hot"]
-                names = [trash.trash_location(place, one, unit if origin else None) for one in sides]
-                known = [location for location in names if ("documents", location) in run.trashed]
-                found[unit.begin].append(
-                    TrashedDocuments(place, unit, int(number), origin, (known or names)[0], not known)
+                names = [trash.trash_location(place, tier, unit if origin else None) for tier in sides]
+                recorded = [location for location in names if ("documents", location) in run.trashed]
+                by_unit[unit.begin].append(
+                    TrashedDocuments(place, unit, int(number), origin, (recorded or names)[0], not recorded)
                 )
-    return {begin: sorted(some, key=lambda one: one.rank, reverse=True) for begin, some in found.items()}
+    return {begin: sorted(copies, key=lambda copy: copy.rank, reverse=True) for begin, copies in by_unit.items()}
 
 
 class _UnitRepair:
@@ -186,9 +194,12 @@ class _UnitRepair:
         self, run: ReconcileRun, objects: DatasetObjects, begin: datetime, trashed: list[TrashedDocuments], in_warm: int
     ) -> None:
         self.run, self.objects, self.trashed, self.in_warm = run, objects, trashed, in_warm
-        self.hot, self.warm = locations.hot(run.stores, run.dataset), locations.warm(run.stores, run.dataset)
+        self.hot, self.warm = (
+            locations.hot_collection(run.stores, run.dataset),
+            locations.warm_collection(run.stores, run.dataset),
+        )
         record = run.units.get(begin)
-        self.unit = record.unit if record else Unit(run.dataset.name, *unit_of(begin, run.dataset.unit))
+        self.unit = record.unit if record else Unit(run.dataset.name, *unit_bounds(begin, run.dataset.unit))
         self.warm_range = trash.trash_location(self.warm, "warm", self.unit)
 
     @property
@@ -202,93 +213,113 @@ class _UnitRepair:
         if before and before.tier is Tier.EXPIRED and (not self.run.found or self.run.has_expired(self.unit)):
             self._keep_expired()
         else:
-            replaced = self.objects.current(self.unit.begin) if has_objects else None
-            taken = self.objects.take_successor(self.unit.begin) if has_objects else None
-            is_settled = bool(taken or (before and self.objects.take_from_compacted(before)))
-            self.take_back(replaced if taken else None)
+            replaced = self.objects.current_object(self.unit.begin) if has_objects else None
+            successor = self.objects.take_successor(self.unit.begin) if has_objects else None
+            is_settled = bool(successor or (before and self.objects.take_from_compacted(before)))
+            self.recover_documents(replaced if successor else None)
             if not is_settled:
-                self._record()
+                self._update_ledger()
             self._prefer_later_versions()
-        is_new = self.record != before or any(one.is_unknown for one in self.trashed)
+        is_new = self.record != before or any(copy.is_unknown for copy in self.trashed)
         if is_new and self.run.dataset.time_format is not TimeFormat.DATE and not self.run.dry_run:
             with self.run.transaction() as connection:  # the ledger has lost this record with that of the move
                 put_format(connection, self.unit, self.warm.time_field)
-        for one in self.trashed:
-            if one.is_unknown and self.run.does(self.unit, f"kept {one.location} in the trash for two weeks"):
+        for copy in self.trashed:
+            if copy.is_unknown and self.run.report_repair(
+                self.unit, f"kept {copy.location} in the trash for two weeks"
+            ):
                 with self.run.transaction() as connection:
-                    self.run.set_aside(connection, self.unit, "documents", one.location)
+                    self.run.put_in_trash(connection, self.unit, "documents", copy.location)
 
     def _keep_expired(self) -> None:
         """Hand the warm documents of an expired unit to the sweep again."""
         is_known = self.run.trashed.get(("documents", self.warm_range)) is False
-        if self.in_warm and not is_known and self.run.does(self.unit, "kept its expired documents for two weeks"):
+        if (
+            self.in_warm
+            and not is_known
+            and self.run.report_repair(self.unit, "kept its expired documents for two weeks")
+        ):
             with self.run.transaction() as connection:
-                self.run.set_aside(connection, self.unit, "documents", self.warm_range)
+                self.run.put_in_trash(connection, self.unit, "documents", self.warm_range)
 
-    def take_back(self, replaced: LakeObject | None, *, has_lost_copy: bool = False) -> None:
+    def recover_documents(self, replaced: LakeObject | None, *, has_lost_copy: bool = False) -> None:
         """Copy the documents that only unknown objects or trash have, or any trash if the unit's copy is short."""
         record = self.record
         is_missing = has_lost_copy or (record is not None and self.objects.is_missing(record))
         is_short = is_missing or (record is not None and record.tier is Tier.WARM and self.run.is_behind(WARM_MONGO))
-        trashed = [one for one in self.trashed if one.is_unknown or (is_short and self.run.found)]
+        trashed = [copy for copy in self.trashed if copy.is_unknown or (is_short and self.run.found)]
         unknown = [
-            one for one in self.objects.unknown(self.unit.begin) if not record or one.location != record.location
+            copy
+            for copy in self.objects.unknown_objects(self.unit.begin)
+            if not record or copy.location != record.location
         ]
         others = [*unknown, replaced] if replaced else unknown
         if not trashed and not others:
             return
         is_cold = record is not None and record.tier is Tier.COLD and not is_short
-        in_file = {key for batch in self._read(record) for key in ids(batch)} if record and is_cold else set()
-        seen: set[bytes] = set()
+        in_file = (
+            {key for batch in self._read_lake_file(record) for key in document_ids(batch)}
+            if record and is_cold
+            else set()
+        )
+        seen_ids: set[bytes] = set()
         count = 0
-        for one in trashed:
+        for copy in trashed:
             # What a move retired after the file was written is a later version than the file's.
-            is_later = bool(one.origin) and one.move_id > self.objects.move_of(self.unit.begin)
-            count += self._insert(one.read(), seen, set() if is_later else in_file)
-        for other in filter(None, map(self.objects.verified, others)):
-            count += self._insert(self._read(other), seen, in_file)
+            is_later = bool(copy.origin) and copy.move_id > self.objects.move_of(self.unit.begin)
+            count += self._insert_missing(copy.read(), seen_ids, set() if is_later else in_file)
+        for other in filter(None, map(self.objects.verified_record, others)):
+            count += self._insert_missing(self._read_lake_file(other), seen_ids, in_file)
         if count:
             self.in_warm += count
             self.run.cancel_move(self.unit)
-            self.run.does(self.unit, f"took {plural(count, 'document')} back from the trash and unknown objects")
+            self.run.report_repair(
+                self.unit, f"took {plural(count, 'document')} back from the trash and unknown objects"
+            )
 
-    def _insert(self, batches: Iterable[RawBatch], seen: set[bytes], in_file: set[bytes]) -> int:
+    def _insert_missing(self, batches: Iterable[RawBatch], seen_ids: set[bytes], in_file: set[bytes]) -> int:
         """Insert into the warm collection the documents that no tier has; return how many."""
         count = 0
-        for whole in batches:
-            batch = collections.unseen(collections.unseen(whole, seen), in_file)
-            seen.update(ids(batch))
+        for full_batch in batches:
+            batch = collections.without_ids(collections.without_ids(full_batch, seen_ids), in_file)
+            seen_ids.update(document_ids(batch))
             for place in (self.hot, self.warm):
-                batch = collections.unseen(batch, {*ids(place.documents.find(place.collection, ids(batch)))})
+                batch = collections.without_ids(
+                    batch, {*document_ids(place.documents.find(place.collection, document_ids(batch)))}
+                )
             if len(batch) and not self.run.dry_run:
                 self.warm.documents.insert_missing(self.warm.collection, batch)
             count += len(batch)
         return count
 
-    def _record(self) -> None:
+    def _update_ledger(self) -> None:
         """Make the ledger agree with the warm collection."""
         run, record = self.run, self.record
         if record is None or record.tier is Tier.EXPIRED:
             # An open move or an undo leaves copies of hot documents here, which no reader needs.
             is_leftover = self.unit.begin in run.moving or run.trashed.get(("documents", self.warm_range)) is False
             # What an untiered unit's hot collection lacks was deleted, unless a move unknown to the ledger took it.
-            may_lack = run.found and (self.unit.begin not in run.untiered or run.is_ahead(HOT_MONGO))
+            may_lack = run.found and (self.unit.begin not in run.untier_moves or run.is_ahead(HOT_MONGO))
             is_leftover = is_leftover and not (may_lack and self._count_distinct() > self.hot.count(self.unit))
             if self.in_warm and not is_leftover:
                 self._make_warm()
         elif record.tier is Tier.WARM and self.in_warm != record.row_count and run.found:
             # Unless the collection went back, an erasure or the application has removed the others.
-            lost = record.row_count - self._count_own() if run.is_behind(WARM_MONGO) or not self.in_warm else 0
-            if lost > 0 and not self.in_warm and run.has_expired(self.unit):
-                run.expire(record)
+            lost_rows = (
+                record.row_count - self._count_surviving() if run.is_behind(WARM_MONGO) or not self.in_warm else 0
+            )
+            if lost_rows > 0 and not self.in_warm and run.has_expired(self.unit):
+                run.expire_unit(record)
                 return
-            if lost > 0:
-                run.lose(self.unit, lost, "the warm collection has fewer documents than the ledger", is_final=True)
+            if lost_rows > 0:
+                run.report_loss(
+                    self.unit, lost_rows, "the warm collection has fewer documents than the ledger", is_final=True
+                )
             self._make_warm()
         elif self.objects.is_missing(record):
-            found = self._count_own()
-            if found >= record.row_count or not self._return_to_trash(record):
-                missing.give_up(run, self.objects, record, found, self._make_warm)
+            row_count = self._count_surviving()
+            if row_count >= record.row_count or not self._return_to_trash(record):
+                missing.handle_lost_object(run, self.objects, record, row_count, self._make_warm)
 
     def _return_to_trash(self, record: UnitRecord) -> bool:
         if not missing.return_to_trash(self.run, record):
@@ -296,19 +327,19 @@ class _UnitRepair:
         self.in_warm = self.warm.count(self.unit)
         return True
 
-    def _count_own(self) -> int:
+    def _count_surviving(self) -> int:
         """Count the documents that can be those of the unit's missing copy. Hot ones may be late documents instead."""
         is_ledger_alone = self.run.is_ahead(HOT_MONGO) and not self.run.is_behind()
         return self._count_distinct() if is_ledger_alone or self.run.was_hot(HOT_MONGO, self.unit) else self.in_warm
 
     def _count_distinct(self) -> int:
-        return self.in_warm + len(self.hot.ids(self.unit) - self.warm.ids(self.unit))
+        return self.in_warm + len(self.hot.read_ids(self.unit) - self.warm.read_ids(self.unit))
 
     def _make_warm(self) -> None:
         """Record the unit as warm with the documents that the collection has, or as hot if there are none."""
         count, warm = self.in_warm, self.warm
         if not count:
-            self.run.replace(self.unit, None, "is hot again")
+            self.run.replace_unit(self.unit, None, "is hot again")
             return
         if not self.run.dry_run:
             with self.run.transaction() as connection:
@@ -316,7 +347,7 @@ class _UnitRepair:
         size = warm.documents.size_bytes(warm.collection, count)
         unit = replace(self.unit, generation=self.unit.generation + bool(self.record))
         record = UnitRecord(unit, Tier.WARM, warm.collection, False, count, size)
-        self.run.replace(unit, record, f"is warm with {plural(count, 'document')}")
+        self.run.replace_unit(unit, record, f"is warm with {plural(count, 'document')}")
 
     def _prefer_later_versions(self) -> None:
         """If only the warm collection went back, outweigh its versions by those that were moved since."""
@@ -324,20 +355,22 @@ class _UnitRepair:
         if not record or not self.in_warm or not self.run.is_behind(WARM_MONGO) or self.run.is_behind(HOT_MONGO):
             return
         first = self.run.first_sources  # the warm documents may have been updated in place since
-        sources = [one.read() for one in self.trashed if one.origin == "hot" and one.location not in first]
+        sources = [copy.read() for copy in self.trashed if copy.origin == "hot" and copy.location not in first]
         if record.tier is Tier.COLD and not self.objects.is_missing(record):
-            sources = [self._read(record)]
+            sources = [self._read_lake_file(record)]
         count = 0
-        for batch in collections.deduplicated(batch for source in sources for batch in source):
-            older = collections.differing(self.warm.documents.find(self.warm.collection, ids(batch)), batch)
-            later = collections.unseen(batch, {*ids(batch)} - {*ids(older)})
+        for batch in collections.deduplicate_batches(batch for source in sources for batch in source):
+            older = collections.differing_documents(
+                self.warm.documents.find(self.warm.collection, document_ids(batch)), batch
+            )
+            later = collections.without_ids(batch, {*document_ids(batch)} - {*document_ids(older)})
             if len(later) and not self.run.dry_run:
                 self.hot.documents.insert_missing(self.hot.collection, later)
             count += len(later)
         if count:
-            self.run.does(self.unit, f"took the later versions of {plural(count, 'document')} back")
+            self.run.report_repair(self.unit, f"took the later versions of {plural(count, 'document')} back")
 
-    def _read(self, record: UnitRecord) -> Iterator[RawBatch]:
-        if record.location not in self.objects.assumed and not (self.run.dry_run and readable.is_out_of_lake(record)):
+    def _read_lake_file(self, record: UnitRecord) -> Iterator[RawBatch]:
+        if record.location not in self.objects.assumed and not (self.run.dry_run and readable.is_deep_archived(record)):
             readable.require_readable(self.run.stores, record, self.run.now)
-            yield from collections.file_batches(self.run.stores, self.run.dataset, record)
+            yield from collections.read_file_batches(self.run.stores, self.run.dataset, record)

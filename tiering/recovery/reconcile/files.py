@@ -16,18 +16,18 @@ from tiering import errors
 from tiering.lifecycle.definitions.check import count_dependent_units
 from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.documents.collections import fingerprint_file
-from tiering.lifecycle.lake.lake_file import fetched, lake_key, write_lake_file
+from tiering.lifecycle.lake.lake_file import lake_key, open_lake_file, write_lake_file
 from tiering.lifecycle.move_context import compared_columns
 from tiering.model import Column, StorageClass, Tier, Unit
 from tiering.recovery.plan.columns import columns_from_footers
-from tiering.recovery.plan.reconcile import LakeObject, is_named_after
+from tiering.recovery.plan.reconcile import LakeObject, key_matches_hash
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.stores.arrow.times import times_of
-from tiering.stores.arrow.types import columns_in
+from tiering.stores.arrow.times import row_times
+from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.lake.compact import CompactedFile
-from tiering.stores.ledger.columns import identity_of, replace_columns
+from tiering.stores.ledger.columns import replace_columns, table_identity
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import read_footer
 from tiering.stores.postgres.partitions import column_defaults
@@ -36,67 +36,77 @@ from tiering.stores.postgres.rows.children import hot_columns
 log = logging.getLogger(__name__)
 
 
-def as_record(one: LakeObject) -> UnitRecord:
+def as_record(lake_object: LakeObject) -> UnitRecord:
     """Describe an object as a unit's copy, without its hash and fingerprint."""
-    kind = one.storage_class
-    return UnitRecord(one.unit, Tier.COLD, one.location, False, one.row_count, one.size_bytes, storage_class=kind)
+    kind = lake_object.storage_class
+    return UnitRecord(
+        lake_object.unit,
+        Tier.COLD,
+        lake_object.location,
+        False,
+        lake_object.row_count,
+        lake_object.size_bytes,
+        storage_class=kind,
+    )
 
 
-def describe(run: ReconcileRun, one: LakeObject) -> LakeObject | None:
+def describe_object(run: ReconcileRun, lake_object: LakeObject) -> LakeObject | None:
     """Complete an object from its footer; None if it is unreadable. One in deep archive is returned as it is."""
     try:
-        with run.stores.objects.open(run.stores.key(one.location)) as file:
-            about, row_count = read_footer(file)
+        with run.stores.objects.open(run.stores.key(lake_object.location)) as file:
+            footer, row_count = read_footer(file)
     except errors.InDeepArchive:
-        return one
+        return lake_object
     except (errors.CorruptCopy, errors.NotFound) as exc:
-        log.warning("unreadable location=%s cause=%s", one.location, exc.cause)
+        log.warning("unreadable location=%s cause=%s", lake_object.location, exc.cause)
         return None
-    if about and about.installation_id not in ("", run.stores.ownership.installation_id()):
-        cause = f"it was written by installation {about.installation_id}, which is not this one"
-        raise errors.NotOwner("take back", one.location, cause, "Check TIERING_LAKE_BUCKET, or move that object away.")
-    if about is None or (about.unit.dataset, about.unit.begin) != (one.unit.dataset, one.unit.begin):
-        return replace(one, row_count=row_count)
-    return replace(one, unit=about.unit, move_id=about.move_id, row_count=row_count, columns=about.columns)
+    if footer and footer.installation_id not in ("", run.stores.ownership.installation_id()):
+        cause = f"it was written by installation {footer.installation_id}, which is not this one"
+        raise errors.NotOwner(
+            "take back", lake_object.location, cause, "Check TIERING_LAKE_BUCKET, or move that object away."
+        )
+    if footer is None or (footer.unit.dataset, footer.unit.begin) != (lake_object.unit.dataset, lake_object.unit.begin):
+        return replace(lake_object, row_count=row_count)
+    return replace(lake_object, unit=footer.unit, move_id=footer.move_id, row_count=row_count, columns=footer.columns)
 
 
-def verify(run: ReconcileRun, one: LakeObject) -> UnitRecord | None:
+def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | None:
     """Read an object whole, and return its record with hash and fingerprint; None if it is damaged.
 
     Raises:
         SchemaMismatch: the table's columns do not fit the object's. The object may be the only copy of its rows.
     """
     try:
-        with fetched(run.stores, as_record(one)) as file:
+        with open_lake_file(run.stores, as_record(lake_object)) as file:
             sha256 = hashlib.file_digest(file, "sha256").hexdigest()  # type: ignore[arg-type]
-            if not is_named_after(run.stores.key(one.location), sha256):
-                raise errors.CorruptCopy("take back", one.location, "it does not have the hash in its name")
+            if not key_matches_hash(run.stores.key(lake_object.location), sha256):
+                raise errors.CorruptCopy("take back", lake_object.location, "it does not have the hash in its name")
             file.seek(0)
-            run.reserve_columns(one, file)
-            columns = compared_columns(run.dataset, columns_in(file, run.stored_columns()))
+            run.reserve_columns(lake_object, file)
+            columns = compared_columns(run.dataset, columns_in_file(file, run.stored_columns()))
             fingerprint = fingerprint_file(run.dataset, parquet.read_parquet_batches(file, columns), columns)
     except errors.CorruptCopy as exc:
-        log.warning("not taken back location=%s cause=%s", one.location, exc.cause)
+        log.warning("not taken back location=%s cause=%s", lake_object.location, exc.cause)
         return None
     except errors.SchemaMismatch as exc:
         hint = "Give the hot table the columns that it had, in their order and with any that were dropped since."
-        raise errors.SchemaMismatch("take back", one.location, exc.cause, hint) from exc
-    return replace(as_record(one), row_count=fingerprint.row_count, fingerprint=fingerprint, sha256=sha256)
+        raise errors.SchemaMismatch("take back", lake_object.location, exc.cause, hint) from exc
+    return replace(as_record(lake_object), row_count=fingerprint.row_count, fingerprint=fingerprint, sha256=sha256)
 
 
-def extract(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> LakeObject | None:
+def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> LakeObject | None:
     """Write a unit's object again from the compacted file that has its rows; None if that is unreadable."""
     stores, dataset = run.stores, run.dataset
-    whole = UnitRecord(unit, Tier.COLD, compacted.location, False, 0, compacted.size_bytes, sha256=compacted.sha256)
+    record = UnitRecord(unit, Tier.COLD, compacted.location, False, 0, compacted.size_bytes, sha256=compacted.sha256)
 
     def rows(file: IO[bytes], columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
         for batch in parquet.read_parquet_batches(file, columns):
-            times = times_of(batch, dataset)
+            times = row_times(batch, dataset)
             begin, end = (pa.scalar(bound).cast(times.type) for bound in (unit.begin, unit.end))
             yield batch.filter(pc.and_(pc.greater_equal(times, begin), pc.less(times, end)))
 
-    with suppress(errors.CorruptCopy, errors.NotFound), fetched(stores, whole) as file:
-        columns = columns_in(file, run.stored_columns())
+    with suppress(errors.CorruptCopy, errors.NotFound), open_lake_file(stores, record) as file:
+        columns = columns_in_file(file, run.stored_columns())
         with write_lake_file(stores, dataset, rows(file, columns), columns) as part:
             written = part.upload(unit, lake_key(unit, dataset.unit, part.receipt.sha256))
         return LakeObject(unit, written.location, written.size_bytes, StorageClass.STANDARD, True)
@@ -113,14 +123,14 @@ def seed_columns(run: ReconcileRun, objects: Sequence[LakeObject]) -> None:
     objects = [lake_object for lake_object in objects if lake_object.columns]
     with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
         described, defaults = hot_columns(connection, dataset), column_defaults(connection, dataset.hot_table)
-        source = identity_of(connection, dataset.hot_table)
+        source = table_identity(connection, dataset.hot_table)
     if not objects or not described or count_dependent_units(stores, dataset.name, all_trash=True):
         return
-    filled = {name for _, name, _, is_not_null in described if is_not_null or name in defaults}
-    columns = columns_from_footers(dataset.name, objects, [column[:3] for column in described], filled)
+    defaulted = {name for _, name, _, is_not_null in described if is_not_null or name in defaults}
+    columns = columns_from_footers(dataset.name, objects, [column[:3] for column in described], defaulted)
     with run.transaction() as connection:
         drop_companions(stores, connection, dataset, is_child=bool(dataset.parent))  # their comments have the old ids
         replace_columns(connection, dataset.name, source, columns)
         for footer in sorted({lake_object.columns for lake_object in objects}):  # readers look up earlier names there
             field_ids = {str(field_id): f"{name} {pg_type}" for field_id, name, pg_type in footer}
-            audit(connection, run.actor, "columns", dataset.name, None, {"field_ids": field_ids, "problems": []})
+            append_audit(connection, run.actor, "columns", dataset.name, None, {"field_ids": field_ids, "problems": []})

@@ -10,7 +10,7 @@ from contextlib import suppress
 
 from tiering import errors
 from tiering.lifecycle.lake.lake_file import ensure_table
-from tiering.lifecycle.lake.readable import is_out_of_lake
+from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.model import Tier
 from tiering.model.text import plural
 from tiering.recovery.reconcile.lake import DatasetObjects
@@ -21,27 +21,29 @@ from tiering.stores.lake.compact import forget_compacted, list_compacted
 from tiering.stores.lake.file import LakeFile
 
 
-def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
+def repair_table(run: ReconcileRun, objects: DatasetObjects) -> None:
     """Publish and withdraw files in one commit. A lost unit's file stays listed, so that other engines fail on it."""
     stores, name = run.stores, run.dataset.name
-    cold = {r.location: r for r in run.units.values() if r.tier is Tier.COLD and not is_out_of_lake(r)}
-    wanted = {r.location: LakeFile(r.location, r.size_bytes, r.row_count) for r in cold.values()}
+    cold_units = {r.location: r for r in run.units.values() if r.tier is Tier.COLD and not is_deep_archived(r)}
+    expected = {r.location: LakeFile(r.location, r.size_bytes, r.row_count) for r in cold_units.values()}
     with stores.warm.transaction("list compacted files of", name, read_only=True) as connection:
         compacted = list_compacted(connection, name)
-    broken = [one for one in compacted if one.location not in objects.listed or not cold.keys() >= set(one.parts)]
-    for one in set(compacted) - set(broken):
-        for part in one.parts:
-            del wanted[part]
-        wanted[one.location] = LakeFile(one.location, one.size_bytes, one.row_count)
-    published = _published(run)
-    lost = {location for location, record in cold.items() if objects.is_missing(record)}
-    add = [file for location, file in wanted.items() if location not in (published or ()) and location not in lost]
-    remove = sorted((published or set()) - wanted.keys())
+    broken = [
+        file for file in compacted if file.location not in objects.listed or not cold_units.keys() >= set(file.parts)
+    ]
+    for file in set(compacted) - set(broken):
+        for part in file.parts:
+            del expected[part]
+        expected[file.location] = LakeFile(file.location, file.size_bytes, file.row_count)
+    published = _published_files(run)
+    lost = {location for location, record in cold_units.items() if objects.is_missing(record)}
+    add = [file for location, file in expected.items() if location not in (published or ()) and location not in lost]
+    remove = sorted((published or set()) - expected.keys())
     if published is None:
         text = f"created the Iceberg table again with {plural(len(add), 'file')}, because its metadata is missing"
     else:
         text = f"added {plural(len(add), 'file')} to the Iceberg table and removed {len(remove):,}"
-    if not (add or remove or broken or published is None) or not run.does(None, text):
+    if not (add or remove or broken or published is None) or not run.report_repair(None, text):
         return
     if published is None:
         with run.transaction() as connection:
@@ -51,11 +53,11 @@ def repair(run: ReconcileRun, objects: DatasetObjects) -> None:
         lock_publisher(connection, name)
         if add or remove:
             stores.lake.apply(connection, stores.lake.stage(name, add=add, remove=remove))
-        for one in broken:
-            forget_compacted(connection, one)
+        for file in broken:
+            forget_compacted(connection, file)
 
 
-def _published(run: ReconcileRun) -> set[str] | None:
+def _published_files(run: ReconcileRun) -> set[str] | None:
     """Return the table's files; None if metadata that a reader or the sweep needs is missing."""
     stores, name = run.stores, run.dataset.name
     if not stores.lake.exists(name):
@@ -63,9 +65,11 @@ def _published(run: ReconcileRun) -> set[str] | None:
     if not stores.lake.metadata_location(name).startswith(stores.location("")):
         return None  # it is in the bucket of another region
     with suppress(errors.NotFound):
-        needed = {stores.lake.metadata_location(name)}
-        needed |= {location for location in stores.lake.snapshot_files(name) if location.endswith(".avro")}
+        metadata_files = {stores.lake.metadata_location(name)}
+        metadata_files |= {location for location in stores.lake.snapshot_files(name) if location.endswith(".avro")}
         # Compare with a listing: this process may have the missing files in its cache.
-        if needed <= {stores.location(stat.key) for stat in stores.objects.list(stores.lake.metadata_prefix(name))}:
+        if metadata_files <= {
+            stores.location(stat.key) for stat in stores.objects.list(stores.lake.metadata_prefix(name))
+        }:
             return {file.location for file in stores.lake.files(name)}
     return None

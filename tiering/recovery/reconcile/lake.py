@@ -9,18 +9,18 @@ from datetime import datetime
 from functools import cached_property
 
 from tiering.backup.lake.repair import VAULT, ObjectRepair
-from tiering.lifecycle.compliance.erased import erased_objects
+from tiering.lifecycle.compliance.erased import read_erased_objects
 from tiering.lifecycle.integrity.damage import check_object, compare_listing
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
-from tiering.lifecycle.plan.storage_class import known_class
+from tiering.lifecycle.plan.storage_class import nearest_class
 from tiering.model import State, Tier
 from tiering.model.text import plural
 from tiering.recovery.plan.reconcile import (
     LakeObject,
     last_rewrite,
     latest_first,
-    successors,
+    successor_objects,
     unit_of_key,
 )
 from tiering.recovery.reconcile import files
@@ -55,18 +55,22 @@ class DatasetObjects:
         self._restore_missing()
         for location in self._damaged - {record.location for record in run.units.values()}:
             del self.listed[location]  # a compacted file, whose parts then take its place
-        known = {record.location for record in run.units.values()} | self._erased
-        known |= {location for store, location in run.trashed if store == "lake"}
-        known |= {move.target for move in stores.ledger.moves(name, [State.QUARANTINED])}  # it failed its verification
+        recorded = {record.location for record in run.units.values()} | self._erased
+        recorded |= {location for store, location in run.trashed if store == "lake"}
+        recorded |= {
+            move.target for move in stores.ledger.moves(name, [State.QUARANTINED])
+        }  # it failed its verification
         self._by_unit: dict[datetime, list[LakeObject]] = defaultdict(list)
         self._described: set[datetime] = set()
         for location, stat in self.listed.items():
             is_readable = location not in self._damaged and location not in self.assumed
             if is_readable and (unit := unit_of_key(run.dataset, stat.key)):
-                one = LakeObject(unit, location, stat.size, known_class(stat.storage_class), location not in known)
-                self._by_unit[unit.begin].append(one)
+                file = LakeObject(
+                    unit, location, stat.size, nearest_class(stat.storage_class), location not in recorded
+                )
+                self._by_unit[unit.begin].append(file)
         if not run.dry_run:  # request all restores from deep archive at once
-            unknown = (files.as_record(one) for some in self._by_unit.values() for one in some if one.is_unknown)
+            unknown = (files.as_record(file) for group in self._by_unit.values() for file in group if file.is_unknown)
             readable.require_all_readable(stores, unknown, run.now)
 
     def is_missing(self, record: UnitRecord) -> bool:
@@ -78,137 +82,147 @@ class DatasetObjects:
         text = f"{record.location} is {'damaged' if record.location in self._damaged else 'missing'}"
         return f"{text}, and the vault cannot be reached" if self._is_vault_unreachable else text
 
-    def unsettled(self) -> list[datetime]:
+    def units_to_repair(self) -> list[datetime]:
         """List the starts of the units whose object is missing, or that have an unknown one."""
         missing = {begin for begin, record in self._run.units.items() if self.is_missing(record)}
-        return sorted(missing | {begin for begin in list(self._by_unit) if self.unknown(begin)})
+        return sorted(missing | {begin for begin in list(self._by_unit) if self.unknown_objects(begin)})
 
-    def unknown(self, begin: datetime) -> list[LakeObject]:
+    def unknown_objects(self, begin: datetime) -> list[LakeObject]:
         """List a unit's unknown objects, latest first.
 
         The discarded attempts of a move that has published another object do not count: they may have deleted rows.
         Nor does the object that an open move is writing, unless the stores diverge.
         """
-        if not any(one.is_unknown for one in self._by_unit.get(begin, ())):
+        if not any(file.is_unknown for file in self._by_unit.get(begin, ())):
             return []
         if begin in self._run.moving and not self._run.found:
             return []
-        return [one for one in self.of(begin) if one.is_unknown and not self._is_discarded(one)]
+        return [file for file in self.of_unit(begin) if file.is_unknown and not self._is_discarded(file)]
 
-    def _is_discarded(self, one: LakeObject) -> bool:
-        published = self._targets.get(one.move_id, one.location)
+    def _is_discarded(self, file: LakeObject) -> bool:
+        published = self._targets.get(file.move_id, file.location)
         is_known = published in self.listed or published in self._erased or ("lake", published) in self._run.trashed
-        return published != one.location and is_known
+        return published != file.location and is_known
 
-    def of(self, begin: datetime) -> list[LakeObject]:
+    def of_unit(self, begin: datetime) -> list[LakeObject]:
         """List a unit's readable objects with their descriptions, latest first."""
         if begin not in self._described:
             self._described.add(begin)
             self._by_unit[begin] = latest_first(
-                filter(None, (files.describe(self._run, one) for one in self._by_unit[begin]))
+                filter(None, (files.describe_object(self._run, file) for file in self._by_unit[begin]))
             )
         return self._by_unit[begin]
 
-    def current(self, begin: datetime) -> LakeObject | None:
+    def current_object(self, begin: datetime) -> LakeObject | None:
         """Return the object of a cold unit, if it exists."""
         record = self._run.units.get(begin)
-        is_there = record is not None and not self.is_missing(record)
-        return next((one for one in self.of(begin) if is_there and record and one.location == record.location), None)
+        exists = record is not None and not self.is_missing(record)
+        return next(
+            (file for file in self.of_unit(begin) if exists and record and file.location == record.location), None
+        )
 
     def take_successor(self, begin: datetime) -> LakeObject | None:
         """Continue a unit with the latest unknown object that came after its recorded copy, and return that object."""
-        record, unknown = self._run.units.get(begin), self.unknown(begin)
+        record, unknown = self._run.units.get(begin), self.unknown_objects(begin)
         if record and record.tier is Tier.EXPIRED and self._run.has_expired(record.unit):
             return None
-        later = successors(unknown, record.unit if record else None, self.current(begin))
+        candidates = successor_objects(unknown, record.unit if record else None, self.current_object(begin))
         if record is None or not self.is_missing(record):
-            return next((one for one in later if self.take(one)), None)
+            return next((file for file in candidates if self.take_object(file)), None)
         # An erasure's rewrite of the object, or its original, which the erasure will be applied to again.
-        origin = self._after_erasures(record.location)
-        later += [one for one in self.of(begin) if self._after_erasures(one.location) == origin]
+        origin = self._key_after_erasures(record.location)
+        candidates += [file for file in self.of_unit(begin) if self._key_after_erasures(file.location) == origin]
         if self._run.is_ahead(self._run.hot_store):
-            return next((one for one in later if self.take(one)), None)  # the application has seen the later state
-        rewrites = (one for one in later if self._is_rewrite_of(record, one.location))
-        return next((one for one in rewrites if self.take(one)), None) or self._substitute(record, later)
+            return next(
+                (file for file in candidates if self.take_object(file)), None
+            )  # the application has seen the later state
+        rewrites = (file for file in candidates if self._is_rewrite_of(record, file.location))
+        return next((file for file in rewrites if self.take_object(file)), None) or self._substitute_object(
+            record, candidates
+        )
 
-    def _substitute(self, record: UnitRecord, later: Sequence[LakeObject]) -> LakeObject | None:
+    def _substitute_object(self, record: UnitRecord, candidates: Sequence[LakeObject]) -> LakeObject | None:
         """Continue a unit with an object from after the restored point, and report that its rows differ."""
         if self._is_vault_unreachable and not self._run.accept_loss:
             return None  # a substitution is final, and the vault may have the right object
-        for candidate in later:
-            if (new := self.verified(candidate)) is None:
+        for candidate in candidates:
+            if (new_record := self.verified_record(candidate)) is None:
                 continue
-            if new.fingerprint is None or new.fingerprint != record.fingerprint:
-                counts = f"{plural(new.row_count, 'row')} instead of {record.row_count:,}"
+            if new_record.fingerprint is None or new_record.fingerprint != record.fingerprint:
+                counts = f"{plural(new_record.row_count, 'row')} instead of {record.row_count:,}"
                 text = f"{self.describe_missing(record)}; a later object has {counts}, and at least this many differ"
-                differing = max(1, abs(new.row_count - record.row_count))
-                self._run.lose(record.unit, differing, text, is_final=True, is_substitution=True)
-            self._continue_with(new)
+                differing = max(1, abs(new_record.row_count - record.row_count))
+                self._run.report_loss(record.unit, differing, text, is_final=True, is_substitution=True)
+            self._replace_record(new_record)
             return candidate
         return None
 
     def move_of(self, begin: datetime) -> int:
         """Return the move that wrote a cold unit's object, which has the rows of all earlier ones; 0 if unknown."""
-        current = self.current(begin)
+        current = self.current_object(begin)
         return current.move_id if current else 0
 
     def is_emptied(self, record: UnitRecord) -> bool:
         """Return whether erasures have removed all rows of a unit's object."""
-        return self._rewrites.get(self._after_erasures(record.location)) == ""
+        return self._rewrites.get(self._key_after_erasures(record.location)) == ""
 
-    def _after_erasures(self, location: str) -> str:
+    def _key_after_erasures(self, location: str) -> str:
         return last_rewrite(self._rewrites, self._run.stores.key(location))
 
     @cached_property
     def _rewrites(self) -> Mapping[str, str | None]:
-        return erased_objects(self._run.stores)
+        return read_erased_objects(self._run.stores)
 
-    def take(self, one: LakeObject) -> bool:
+    def take_object(self, file: LakeObject) -> bool:
         """Make an object its unit's copy, after reading it whole. Return False if it is damaged."""
-        if record := self.verified(one):
-            self._continue_with(record)
+        if record := self.verified_record(file):
+            self._replace_record(record)
         return record is not None
 
-    def _continue_with(self, record: UnitRecord) -> None:
-        self._run.replace(record.unit, record, f"continues with {record.location} ({plural(record.row_count, 'row')})")
+    def _replace_record(self, record: UnitRecord) -> None:
+        self._run.replace_unit(
+            record.unit, record, f"continues with {record.location} ({plural(record.row_count, 'row')})"
+        )
 
-    def verified(self, one: LakeObject) -> UnitRecord | None:
+    def verified_record(self, file: LakeObject) -> UnitRecord | None:
         """Return an object's record; None if it is damaged. A dry run assumes that it is not."""
         if self._run.dry_run:
-            return files.as_record(one)
-        readable.require_readable(self._run.stores, files.as_record(one), self._run.now)
-        return files.verify(self._run, one)
+            return files.as_record(file)
+        readable.require_readable(self._run.stores, files.as_record(file), self._run.now)
+        return files.verify_object(self._run, file)
 
     def take_from_compacted(self, record: UnitRecord) -> bool:
         """Write a unit's missing object again from a compacted file that has its rows, if there is one."""
-        whole = self._compacted.get(record.location) if self.is_missing(record) else None
-        if whole is None or whole.location not in self.listed:
+        compacted = self._compacted_by_part.get(record.location) if self.is_missing(record) else None
+        if compacted is None or compacted.location not in self.listed:
             return False
         if self._run.dry_run:
-            return not self._run.does(record.unit, f"would be written again from {whole.location}")
-        part = files.extract(self._run, whole, record.unit)
+            return not self._run.report_repair(record.unit, f"would be written again from {compacted.location}")
+        part = files.extract_unit(self._run, compacted, record.unit)
         if part:
             self.listed[part.location] = self._run.stores.objects.stat(self._run.stores.key(part.location))
-        return part is not None and self.take(part)
+        return part is not None and self.take_object(part)
 
     @cached_property
-    def _compacted(self) -> dict[str, CompactedFile]:
+    def _compacted_by_part(self) -> dict[str, CompactedFile]:
         with self._run.transaction() as connection:
-            return {part: one for one in list_compacted(connection, self._run.dataset.name) for part in one.parts}
+            return {part: file for file in list_compacted(connection, self._run.dataset.name) for part in file.parts}
 
     def finish(self) -> None:
         """Put the unknown objects that no unit uses in the trash, and record storage classes that have changed."""
         run = self._run
-        used = {record.location for record in run.units.values()} | set(run.moving.values())
-        for one in (one for begin in list(self._by_unit) for one in self.unknown(begin) if one.location not in used):
-            if run.does(one.unit, f"kept {one.location} in the trash for two weeks"):
+        in_use = {record.location for record in run.units.values()} | set(run.moving.values())
+        for file in (
+            file for begin in list(self._by_unit) for file in self.unknown_objects(begin) if file.location not in in_use
+        ):
+            if run.report_repair(file.unit, f"kept {file.location} in the trash for two weeks"):
                 with run.transaction() as connection:
-                    run.set_aside(connection, one.unit, "lake", one.location, one.size_bytes)
-        run.correct_trash("lake", lambda location: location in self.listed and location not in self._erased, used)
+                    run.put_in_trash(connection, file.unit, "lake", file.location, file.size_bytes)
+        run.correct_trash("lake", lambda location: location in self.listed and location not in self._erased, in_use)
         for record in list(run.units.values()) if run.found else ():
             stat = self.listed.get(record.location)
-            if stat and (kind := known_class(stat.storage_class)) is not record.storage_class:
-                run.replace(record.unit, replace(record, storage_class=kind), f"its object is in {kind}")
+            if stat and (kind := nearest_class(stat.storage_class)) is not record.storage_class:
+                run.replace_unit(record.unit, replace(record, storage_class=kind), f"its object is in {kind}")
 
     def _find_damaged(self) -> set[str]:
         """Read the objects that are recorded as damaged, and a few of those that were verified longest ago."""
@@ -218,7 +232,7 @@ class DatasetObjects:
             live
             for live in present
             if not live.problem and live.size_bytes <= SAMPLE_BYTES
-            if known_class(self.listed[live.location].storage_class) not in ARCHIVE_CLASSES
+            if nearest_class(self.listed[live.location].storage_class) not in ARCHIVE_CLASSES
         ][:SAMPLE_OBJECTS]
         sample = queue[: count_within_budget([live.size_bytes for live in queue], SAMPLE_BYTES)]
         damaged = {live.location for live in present if compare_listing(live, self.listed[live.location])}
@@ -241,7 +255,7 @@ class DatasetObjects:
             if source := repair.sources.get(record.location):
                 key = stores.key(record.location)
                 self._damaged.discard(record.location)
-                if run.does(record.unit, f"copied its object from {source}"):
+                if run.report_repair(record.unit, f"copied its object from {source}"):
                     self.listed[record.location] = stores.objects.stat(key)
                 else:
                     self.assumed.add(record.location)
@@ -253,7 +267,7 @@ class DatasetObjects:
 
     def _is_rewritten(self, record: UnitRecord) -> bool:
         """Return whether an erasure has emptied a unit's object, or the bucket has it without the erased rows."""
-        location = self._run.stores.location(self._after_erasures(record.location))
+        location = self._run.stores.location(self._key_after_erasures(record.location))
         is_listed = location != record.location and location in self.listed
         return self.is_emptied(record) or (is_listed and self._is_rewrite_of(record, location))
 
@@ -261,4 +275,4 @@ class DatasetObjects:
         """Return whether an object differs from a unit's recorded one only by erasures, which keep the generation."""
         unit = unit_of_key(self._run.dataset, self._run.stores.key(location))
         is_same_generation = unit is not None and unit.generation == record.unit.generation
-        return is_same_generation and self._after_erasures(location) == self._after_erasures(record.location)
+        return is_same_generation and self._key_after_erasures(location) == self._key_after_erasures(record.location)

@@ -22,31 +22,33 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
     """Put a unit back on its superseded copies, and report the rows that those lack. False if there are none."""
     unit = record.unit
     if run.dry_run:
-        return unit.begin in run.with_trash and not run.does(unit, "would return to its superseded copy")
+        return unit.begin in run.units_with_trash and not run.report_repair(unit, "would return to its superseded copy")
     try:
-        done = return_to_superseded(run.stores, run.dataset, unit.begin, run.now, run.actor)
+        result = return_to_superseded(run.stores, run.dataset, unit.begin, run.now, run.actor)
     except errors.CorruptCopy as exc:
         log.warning("superseded copy not used unit=%s cause=%s", unit.name, exc.cause)
         return False
-    if done is None:
+    if result is None:
         return False
-    row_count = done.recovered_count
-    run.reload(unit)
-    run.does(unit, f"returned to its superseded copy ({plural(row_count, 'row')})")
-    for number in done.way.revived_deletes(run.dataset.form):
-        run.does(unit, f"has the rows of delete {number} again, because that copy is older; run the delete again")
+    row_count = result.recovered_count
+    run.reload_unit(unit)
+    run.report_repair(unit, f"returned to its superseded copy ({plural(row_count, 'row')})")
+    for number in result.way.revived_deletes(run.dataset.form):
+        run.report_repair(
+            unit, f"has the rows of delete {number} again, because that copy is older; run the delete again"
+        )
     if row_count < record.row_count:
         text = "its copy is missing, and the superseded one has fewer rows"
-        run.lose(unit, record.row_count - row_count, text, is_final=True)
-    elif done.way.lacks_late or done.way.revived_deletes(run.dataset.form):
-        differing = max(1, done.row_count - record.row_count)
+        run.report_loss(unit, record.row_count - row_count, text, is_final=True)
+    elif result.way.lacks_late or result.way.revived_deletes(run.dataset.form):
+        differing = max(1, result.row_count - record.row_count)
         text = "its copy is missing, and the superseded one is older: at least this many rows differ"
-        run.lose(unit, differing, text, is_final=True, is_substitution=True)
+        run.report_loss(unit, differing, text, is_final=True, is_substitution=True)
     return True
 
 
-def give_up(
-    run: ReconcileRun, objects: DatasetObjects, record: UnitRecord, found: int, without_object: Callable[[], None]
+def handle_lost_object(
+    run: ReconcileRun, objects: DatasetObjects, record: UnitRecord, found_rows: int, without_object: Callable[[], None]
 ) -> None:
     """Continue a unit with what is left, if that is everything or the loss is accepted; otherwise only report it.
 
@@ -54,35 +56,39 @@ def give_up(
         run: the dataset's reconciliation.
         objects: an older one of the unit is used if there is any.
         record: the unit.
-        found: how many of its rows the databases have.
+        found_rows: how many of its rows the databases have.
         without_object: continues the unit with those rows alone.
     """
-    if found >= record.row_count:
+    if found_rows >= record.row_count:
         without_object()
         return
     if run.has_expired(record.unit):
-        run.expire(record)
+        run.expire_unit(record)
         return
     if objects.is_emptied(record):
         without_object()
         return
-    older = [one for one in objects.of(record.unit.begin) if one.location != record.location]
+    older_files = [file for file in objects.of_unit(record.unit.begin) if file.location != record.location]
     # An older object with as many rows still lacks the corrections that were merged since.
-    lost = max(1, abs(record.row_count - max([found, *(one.row_count for one in older[:1])])))
+    lost_rows = max(1, abs(record.row_count - max([found_rows, *(file.row_count for file in older_files[:1])])))
     cause = objects.describe_missing(record)
-    run.lose(record.unit, lost, cause if run.accept_loss else f"{cause}. {REMEDY}", is_final=run.accept_loss)
-    if run.accept_loss and not any(objects.take(one) for one in older):
+    run.report_loss(
+        record.unit, lost_rows, cause if run.accept_loss else f"{cause}. {REMEDY}", is_final=run.accept_loss
+    )
+    if run.accept_loss and not any(objects.take_object(file) for file in older_files):
         without_object()
 
 
-def count_unrecorded_loss(run: ReconcileRun, origin: str, found: int) -> None:
+def count_unrecorded_loss(run: ReconcileRun, origin: str, found_rows: int) -> None:
     """Report the rows that moves unknown to the ledger have taken from the hot tier, and that no store has now.
 
     Only the high-water mark in `origin`, the store that the rows were written to, still knows how many there were.
-    `found` is how many rows that had left the hot tier are accounted for. Rows that were found twice hide a loss.
+    `found_rows` is how many rows that had left the hot tier are accounted for. Rows that were found twice hide a loss.
     """
     mark = marks.abandoned_mark(run.stores, origin) if run.is_ahead(origin) else None
     own_losses = [loss for loss in run.losses if loss.dataset == run.dataset.name]
     reported = sum(loss.row_count for loss in own_losses if not loss.is_substitution)
-    if mark and (lost := mark.rows.get(run.dataset.name, 0) - found - reported) > 0:
-        run.lose(None, lost, "at least this many were moved after the ledger's point, to copies that are gone")
+    if mark and (lost_rows := mark.rows.get(run.dataset.name, 0) - found_rows - reported) > 0:
+        run.report_loss(
+            None, lost_rows, "at least this many were moved after the ledger's point, to copies that are gone"
+        )

@@ -23,14 +23,14 @@ from tiering.recovery.stores import ledger
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, MoveRecord, UnitRecord
 from tiering.stores.ledger.takeover import cancel_move, forget_unit, new_move_id
-from tiering.stores.ledger.units import audit
-from tiering.stores.objects.inventory import has
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.objects.inventory import object_exists
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 LOCK_WAIT_MS = 10 * LOCK_TIMEOUT_MS
-LOSS, GIVEN_BACK = "reconcile-loss", "reconcile-rows"
+LOSS_ACTION, RETURNED_ROWS_ACTION = "reconcile-loss", "reconcile-rows"
 """The audit rows from which a run takes over the counts of an interrupted one, whose repairs have hidden them."""
 
 
@@ -68,8 +68,10 @@ class ReconcileRun(ABC):
         self.units = {record.unit.begin: record for record in self.stores.ledger.units(name)}
         with self.stores.warm.transaction("list trash of", name, read_only=True) as connection:
             self.trashed = ledger.ever_trashed(connection, name)
-            self.losses += [Loss(name, **loss) for loss in ledger.unreported(connection, name, LOSS)]
-            self.given_back = sum(one["row_count"] for one in ledger.unreported(connection, name, GIVEN_BACK))
+            self.losses += [Loss(name, **loss) for loss in ledger.unreported_audit_rows(connection, name, LOSS_ACTION)]
+            self.given_back = sum(
+                row["row_count"] for row in ledger.unreported_audit_rows(connection, name, RETURNED_ROWS_ACTION)
+            )
 
     @abstractmethod
     def stored_columns(self) -> tuple[Column, ...]:
@@ -89,18 +91,20 @@ class ReconcileRun(ABC):
 
     def is_ahead(self, store: str) -> bool:
         """Return whether a store has seen changes that the ledger does not have."""
-        return any(one.store == store and one.kind is DivergenceKind.AHEAD for one in self.found)
+        return any(divergence.store == store and divergence.kind is DivergenceKind.AHEAD for divergence in self.found)
 
     def is_behind(self, store: str | None = None) -> bool:
         """Return whether a store, or any store, lacks changes that the ledger has."""
-        return any(store in (None, one.store) and one.kind is DivergenceKind.BEHIND for one in self.found)
+        return any(
+            store in (None, divergence.store) and divergence.kind is DivergenceKind.BEHIND for divergence in self.found
+        )
 
     def was_hot(self, store: str, unit: Unit) -> bool:
         """Return whether a store has gone back to a time at which the unit had not left the hot tier."""
         ends = [
-            (one.horizons or {}).get(self.dataset.name)
-            for one in self.found
-            if one.store == store and one.kind is DivergenceKind.BEHIND
+            (divergence.horizons or {}).get(self.dataset.name)
+            for divergence in self.found
+            if divergence.store == store and divergence.kind is DivergenceKind.BEHIND
         ]
         return any(end is None or end <= unit.begin for end in ends)
 
@@ -111,7 +115,7 @@ class ReconcileRun(ABC):
         return not any(hold.begin in (None, unit.begin) for hold in self.stores.ledger.holds(self.dataset.name))
 
     @cached_property
-    def with_trash(self) -> set[datetime]:
+    def units_with_trash(self) -> set[datetime]:
         """The starts of the units of which a move has left a superseded copy."""
         return {item.begin for item in self.stores.ledger.trash(self.dataset.name) if item.move_id}
 
@@ -122,7 +126,7 @@ class ReconcileRun(ABC):
             return ledger.first_sources(connection, self.dataset.name)
 
     @cached_property
-    def untiered(self) -> dict[datetime, MoveRecord]:
+    def untier_moves(self) -> dict[datetime, MoveRecord]:
         """The untier of each unit that has been hot since, by the unit's start."""
         moves = self.stores.ledger.moves(self.dataset.name, (State.COMMITTED, State.RECLAIMED))
         last = {
@@ -135,12 +139,12 @@ class ReconcileRun(ABC):
         with self.transaction() as connection:
             return ledger.undone_sources(connection, self.dataset.name) if self.is_behind(origin) else set()
 
-    def does(self, unit: Unit | None, text: str) -> bool:
+    def report_repair(self, unit: Unit | None, text: str) -> bool:
         """Report a repair, and return whether to carry it out."""
         self.repairs.append(Repair(self.dataset.name, unit.name if unit else "", text))
         return not self.dry_run
 
-    def lose(
+    def report_loss(
         self, unit: Unit | None, row_count: int, text: str, *, is_final: bool = False, is_substitution: bool = False
     ) -> None:
         """Report a loss. One that `is_final` is recorded, because the unit will no longer show it."""
@@ -151,21 +155,21 @@ class ReconcileRun(ABC):
         if is_final and not self.dry_run:
             with self.transaction() as connection:
                 details = {"unit": loss.unit, "row_count": row_count, "text": text, "is_substitution": is_substitution}
-                audit(connection, self.actor, LOSS, loss.dataset, unit.begin if unit else None, details)
+                append_audit(connection, self.actor, LOSS_ACTION, loss.dataset, unit.begin if unit else None, details)
 
     @contextmanager
     def transaction(self) -> Iterator[Connection]:
         """Open a transaction of the ledger."""
-        with self.stores.warm.transaction("reconcile", self.dataset.name, lock_timeout_ms=LOCK_WAIT_MS) as one:
-            yield one
+        with self.stores.warm.transaction("reconcile", self.dataset.name, lock_timeout_ms=LOCK_WAIT_MS) as connection:
+            yield connection
 
-    def replace(self, unit: Unit, new: UnitRecord | None, text: str) -> None:
+    def replace_unit(self, unit: Unit, new: UnitRecord | None, text: str) -> None:
         """Give a unit another authoritative copy, or make it hot. The table or object that it had goes to the trash."""
         old = self.units.pop(unit.begin, None)
         if new:
             self.units[unit.begin] = new
         self.moving.pop(unit.begin, None)
-        if not self.does(unit, text):
+        if not self.report_repair(unit, text):
             return
         with self.transaction() as connection:
             cancel_move(connection, unit)
@@ -173,17 +177,17 @@ class ReconcileRun(ABC):
             if old and old.tier is Tier.WARM:
                 self.set_aside_warm(connection, unit, old)
             is_object = old is not None and old.tier is Tier.COLD and old.location != (new and new.location)
-            if old and is_object and has(self.stores.objects, self.stores.key(old.location)):
-                self.set_aside(connection, unit, "lake", old.location, old.size_bytes)
+            if old and is_object and object_exists(self.stores.objects, self.stores.key(old.location)):
+                self.put_in_trash(connection, unit, "lake", old.location, old.size_bytes)
             if new:
                 self.stores.ledger.put_unit(connection, new)
                 trash.forget_trash(connection, "lake", new.location)
             else:
                 forget_unit(connection, unit)
             details = {"repair": text, "before": old and old.location, "after": new and new.location}
-            audit(connection, self.actor, "reconcile-unit", self.dataset.name, unit.begin, details)
+            append_audit(connection, self.actor, "reconcile-unit", self.dataset.name, unit.begin, details)
 
-    def reload(self, unit: Unit) -> None:
+    def reload_unit(self, unit: Unit) -> None:
         """Read a unit again, after an undo has changed it."""
         self.units.pop(unit.begin, None)
         self.moving.pop(unit.begin, None)
@@ -196,30 +200,30 @@ class ReconcileRun(ABC):
             with self.transaction() as connection:
                 cancel_move(connection, unit)
 
-    def expire(self, record: UnitRecord) -> None:
+    def expire_unit(self, record: UnitRecord) -> None:
         """Record a unit as expired whose copy was swept in the abandoned history."""
         last = UnitRecord(record.unit, Tier.EXPIRED, "", False, 0, 0, record.fingerprint, record.sha256)
-        self.replace(record.unit, last, "recorded as expired: its retention is over, and its copy is gone")
+        self.replace_unit(record.unit, last, "recorded as expired: its retention is over, and its copy is gone")
 
     def trash_name(self, connection: Connection, unit: Unit) -> str:
         """Return an unused name for a table of the unit in the trash."""
         return partitions.trash_table(unit, new_move_id(connection), "kept")
 
-    def set_aside(self, connection: Connection, unit: Unit, store: str, location: str, size_bytes: int = 0) -> None:
+    def put_in_trash(self, connection: Connection, unit: Unit, store: str, location: str, size_bytes: int = 0) -> None:
         """Put a copy in the trash for two weeks."""
-        trash.set_aside(connection, unit, store, location, size_bytes, self.now, UNUSUAL_KEEP)
+        trash.put_in_trash(connection, unit, store, location, size_bytes, self.now, UNUSUAL_KEEP)
 
-    def correct_trash(self, store: str, is_there: Callable[[str], bool], left_alone: Collection[str] = ()) -> None:
+    def correct_trash(self, store: str, exists: Callable[[str], bool], skipped: Collection[str] = ()) -> None:
         """Correct which superseded copies of a store still exist, so that `undo` and the sweep see the truth."""
         if not self.found:
             return
         with self.transaction() as connection:
-            now = ledger.ever_trashed(connection, self.dataset.name)
-            known = [
-                (at, is_gone) for (kind, at), is_gone in now.items() if (kind, at) in self.trashed and kind == store
+            trashed = ledger.ever_trashed(connection, self.dataset.name)
+            copies = [
+                (at, is_gone) for (kind, at), is_gone in trashed.items() if (kind, at) in self.trashed and kind == store
             ]
-            wrong = {at: not is_gone for at, is_gone in known if is_gone == is_there(at) and at not in left_alone}
-            counted = plural(len(wrong), "superseded copy", "superseded copies")
-            if wrong and self.does(None, f"corrected the state of {counted} in the trash"):
-                for location, is_gone in wrong.items():
+            fixes = {at: not is_gone for at, is_gone in copies if is_gone == exists(at) and at not in skipped}
+            count_text = plural(len(fixes), "superseded copy", "superseded copies")
+            if fixes and self.report_repair(None, f"corrected the state of {count_text} in the trash"):
+                for location, is_gone in fixes.items():
                     trash.set_reclaimed(connection, store, location, is_gone=is_gone)

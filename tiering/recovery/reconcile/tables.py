@@ -16,7 +16,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.move_context import MoveContext
-from tiering.lifecycle.plan.grid import overlapping
+from tiering.lifecycle.plan.grid import find_overlaps
 from tiering.lifecycle.plan.marks import HOT_POSTGRES, NEW_LEDGER
 from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.schema.columns import initial_defaults, read_layout, record_layout
@@ -25,20 +25,20 @@ from tiering.lifecycle.tables.stored_rows import copy_rows
 from tiering.lifecycle.tables.undo import TableUndo
 from tiering.model import Column, Dataset, LakeColumn, Tier, Unit
 from tiering.model.text import plural
-from tiering.policy.spans import EARLIEST, LATEST, unit_of
-from tiering.recovery.plan.reconcile import LakeObject, parse_hot_trash, renumbered
+from tiering.policy.spans import EARLIEST, LATEST, unit_bounds
+from tiering.recovery.plan.reconcile import LakeObject, find_renumbered_column, parse_hot_trash
 from tiering.recovery.reconcile import files, missing, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
-from tiering.recovery.reconcile.run import GIVEN_BACK, LOCK_WAIT_MS, ReconcileRun
+from tiering.recovery.reconcile.run import LOCK_WAIT_MS, RETURNED_ROWS_ACTION, ReconcileRun
 from tiering.recovery.stores import ledger
-from tiering.stores.arrow.types import fields_in
+from tiering.stores.arrow.types import read_file_fields
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.takeover import cancel_move
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import mapped
+from tiering.stores.postgres.connection import map_errors
 from tiering.stores.postgres.late_rows import return_rows
 from tiering.stores.postgres.rows.children import count_child_rows
 
@@ -56,7 +56,7 @@ class TableReconcileRun(ReconcileRun):
         """Return whether the hot table exists; NotFound if only its lake objects do."""
         table = partitions.hot_parent(dataset)
         with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
-            has_table = partitions.exists(connection, table)
+            has_table = partitions.relation_exists(connection, table)
         if not has_table and any(stores.objects.list(f"lake/{dataset.name}/")):
             hint = "Create the table and run `tiering install`, then reconcile again."
             raise errors.NotFound("reconcile", dataset.name, f"it has lake objects, but {table} does not exist", hint)
@@ -64,31 +64,36 @@ class TableReconcileRun(ReconcileRun):
 
     def repair(self, objects: DatasetObjects) -> None:
         """Repair the dataset's units."""
-        untiered.repair(self, objects)
+        untiered.repair_untiered_units(self, objects)
         retired = _retired_tables(self)
-        unsettled = objects.unsettled()
+        unsettled = objects.units_to_repair()
         if not self.dry_run and any(divergence.token == NEW_LEDGER.token for divergence in self.found):
-            files.seed_columns(self, [lake_object for begin in unsettled for lake_object in objects.unknown(begin)])
+            files.seed_columns(
+                self, [lake_object for begin in unsettled for lake_object in objects.unknown_objects(begin)]
+            )
         if (retired or unsettled) and not self.dry_run:
             install_dataset(self.stores, self.dataset)
-        _make_late(self, set(self.units) - set(self.moving))
-        _separate(self)
+        _convert_to_late_rows(self, set(self.units) - set(self.moving))
+        _resolve_overlaps(self)
         for begin in unsettled:
-            _repair_cold(self, objects, begin)
+            _repair_cold_unit(self, objects, begin)
         row_count = sum(record.row_count for record in self.units.values() if not objects.is_missing(record))
         if self.is_ahead(HOT_POSTGRES):
-            row_count += _count(self, partitions.sealed_parent(self.dataset.name))  # committed, but perhaps not retired
-        needed = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
+            row_count += _count_rows(
+                self, partitions.sealed_parent(self.dataset.name)
+            )  # committed, but perhaps not retired
+        needed_tables = {table for move_id, unit, table in retired if move_id > objects.move_of(unit.begin)}
         for _, unit, _ in retired:
             self.cancel_move(unit)  # it would retire its rows under the same name
         if not self.dry_run:
-            _make_late(
+            _convert_to_late_rows(
                 self,
-                (set(self.units) - set(self.moving)) | {unit.begin for _, unit, table in retired if table in needed},
+                (set(self.units) - set(self.moving))
+                | {unit.begin for _, unit, table in retired if table in needed_tables},
             )
         for _, unit, table in retired:
-            _give_back(self, unit, table, is_needed=table in needed)
-        _keep_deleted(self)
+            _restore_retired_rows(self, unit, table, is_needed=table in needed_tables)
+        _keep_delete_trash(self)
         missing.count_unrecorded_loss(self, HOT_POSTGRES, row_count + self.given_back)
         for store, database in (("hot", self.stores.hot), ("warm", self.stores.warm)) if self.found else ():
             with database.transaction("list", "trashed tables", read_only=True) as connection:
@@ -107,7 +112,9 @@ class TableReconcileRun(ReconcileRun):
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
         """Record the columns that only the object has as dropped."""
         ids = {column.name: column.field_id for column in self.stored_columns()}
-        if moved := renumbered({number: field.name for number, field in fields_in(file).items()}, ids):
+        if moved := find_renumbered_column(
+            {number: field.name for number, field in read_file_fields(file).items()}, ids
+        ):
             raise errors.SchemaMismatch(
                 "read", lake_object.location, f"the table has column {moved} under another field id"
             )
@@ -124,57 +131,59 @@ class TableReconcileRun(ReconcileRun):
     def set_aside_warm(self, connection: Connection, unit: Unit, old: UnitRecord) -> None:
         """Detach the table into the trash."""
         table = self.stores.warm_tables.take(connection, self.dataset, old, self.trash_name(connection, unit))
-        self.set_aside(connection, unit, "warm", table, old.size_bytes)
+        self.put_in_trash(connection, unit, "warm", table, old.size_bytes)
 
     def take_back_warm(self, untier: MoveRecord) -> bool:
         """Attach the trashed table again."""
         stores, unit = self.stores, untier.unit
         table = next((item for item in stores.ledger.trash(unit.dataset) if item.move_id == untier.move_id), None)
-        if table and self.does(unit, "is warm again, as it was before it was untiered"):
+        if table and self.report_repair(unit, "is warm again, as it was before it was untiered"):
             with self.transaction() as connection:
                 cancel_move(connection, unit)
                 work = MoveContext(stores, self.dataset, untier, self.now, self.actor)
                 plan = UndoPlan(UnitRecord(unit, Tier.HOT, "", False, 0, 0), copy=table)
                 stores.ledger.put_unit(connection, TableUndo().reinstate(work, connection, plan, unit))
-            self.reload(unit)
+            self.reload_unit(unit)
         return table is not None
 
 
-def _separate(run: ReconcileRun) -> None:
+def _resolve_overlaps(run: ReconcileRun) -> None:
     """Turn the partitions and units that overlap an older unit into late rows, which a merge gives to that unit.
 
     Earlier releases created them on the UTC grid, for late rows of units that have other bounds. One that is under a
     legal hold stays, because the hold would not cover its rows in another unit.
     """
     name = run.dataset.name
-    held = {hold.begin for hold in run.stores.ledger.holds(name)}
+    held_begins = {hold.begin for hold in run.stores.ledger.holds(name)}
 
-    def is_free(bounds: tuple[datetime, datetime]) -> bool:
-        if bounds[0] in held:
+    def is_unheld(bounds: tuple[datetime, datetime]) -> bool:
+        if bounds[0] in held_begins:
             remedy = "hold the dataset or the units that it overlaps instead, and reconcile again"
-            run.does(Unit(name, *bounds), f"still overlaps an older unit, because it is under legal hold; {remedy}")
-        return bounds[0] not in held
+            run.report_repair(
+                Unit(name, *bounds), f"still overlaps an older unit, because it is under legal hold; {remedy}"
+            )
+        return bounds[0] not in held_begins
 
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
-        parts = {(p.begin, p.end) for p in partitions.hot_and_sealed(connection, run.dataset) if p.begin and p.end}
+        parts = {(p.begin, p.end) for p in partitions.list_hot_and_sealed(connection, run.dataset) if p.begin and p.end}
     units = {(record.unit.begin, record.unit.end): record for record in run.units.values()}
-    strays = {bounds for pair in overlapping([*parts, *units]) for bounds in pair} - units.keys()
-    strays = set(filter(is_free, sorted(strays)))
+    strays = {bounds for pair in find_overlaps([*parts, *units]) for bounds in pair} - units.keys()
+    strays = set(filter(is_unheld, sorted(strays)))
     for bounds in strays:
         run.cancel_move(Unit(name, *bounds))
-    _make_late(run, {begin for begin, _ in strays})
-    for bounds in sorted({bounds for pair in overlapping(units) for bounds in pair}):
-        if bounds == unit_of(bounds[0], run.dataset.unit) and is_free(bounds):
+    _convert_to_late_rows(run, {begin for begin, _ in strays})
+    for bounds in sorted({bounds for pair in find_overlaps(units) for bounds in pair}):
+        if bounds == unit_bounds(bounds[0], run.dataset.unit) and is_unheld(bounds):
             record = units[bounds]
             if record.tier is not Tier.EXPIRED and not run.dry_run:
                 columns = read_layout(run.stores, run.dataset).live
-                with closing(run.stores.hot.connect("reconcile")) as hot, mapped("reconcile", record.unit.name):
+                with closing(run.stores.hot.connect("reconcile")) as hot, map_errors("reconcile", record.unit.name):
                     _return_rows(run, hot, copy_rows(run.stores, hot, run.dataset, record, run.now), columns)
                     hot.commit()
-            run.replace(record.unit, None, "its rows became late rows, because it overlapped an older unit")
+            run.replace_unit(record.unit, None, "its rows became late rows, because it overlapped an older unit")
 
 
-def _repair_cold(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> None:
+def _repair_cold_unit(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> None:
     """Repair a unit that has a missing or an unknown object."""
     record = run.units.get(begin)
     if record is None or not objects.is_missing(record):
@@ -187,50 +196,52 @@ def _repair_cold(run: ReconcileRun, objects: DatasetObjects, begin: datetime) ->
         or missing.return_to_trash(run, record)
     ):
         was_hot = run.was_hot(HOT_POSTGRES, record.unit)
-        found = _count(run, partitions.hot_parent(run.dataset), record.unit) if was_hot else 0
-        missing.give_up(run, objects, record, found, lambda: run.replace(record.unit, None, "is hot again"))
+        row_count = _count_rows(run, partitions.hot_parent(run.dataset), record.unit) if was_hot else 0
+        missing.handle_lost_object(
+            run, objects, record, row_count, lambda: run.replace_unit(record.unit, None, "is hot again")
+        )
 
 
 def _is_unknown_to_database(run: ReconcileRun, objects: DatasetObjects, begin: datetime) -> bool:
     """Return whether the database has no earlier state of an object's rows, which taking it back would override."""
-    latest = objects.of(begin)[0]
+    latest = objects.of_unit(begin)[0]
     with run.transaction() as connection:
         installed_at = ledger.installed_at(connection)
     if installed_at is None or installed_at > objects.listed[latest.location].modified_at + CLOCK_SKEW:
         return True  # a new database, not a restored one
     parents = partitions.hot_parent(run.dataset), partitions.sealed_parent(run.dataset.name)
-    return not any(_count(run, parent, latest.unit) for parent in parents)
+    return not any(_count_rows(run, parent, latest.unit) for parent in parents)
 
 
-def _count(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
+def _count_rows(run: ReconcileRun, table: str, unit: Unit | None = None) -> int:
     """Count the rows of a table of the hot database, or a unit's rows in it; 0 if there is no such table."""
     with run.stores.hot.transaction("count", table, read_only=True) as connection:
-        where = partitions.within(unit, run.dataset) if unit else None
+        where = partitions.unit_condition(unit, run.dataset) if unit else None
         if run.dataset.parent and table == run.dataset.table:
             return count_child_rows(connection, run.dataset, where)
-        return ledger.count_rows(connection, table, where) if partitions.exists(connection, table) else 0
+        return ledger.count_rows(connection, table, where) if partitions.relation_exists(connection, table) else 0
 
 
-def _make_late(run: ReconcileRun, begins: set[datetime]) -> None:
+def _convert_to_late_rows(run: ReconcileRun, begins: set[datetime]) -> None:
     """Turn the hot partitions of these units into late rows, which take precedence over the units' other copies."""
     name = run.dataset.name
     with run.stores.hot.transaction("survey", name, read_only=True) as connection:
-        parts = [part for part in partitions.hot_and_sealed(connection, run.dataset) if part.begin in begins]
+        parts = [part for part in partitions.list_hot_and_sealed(connection, run.dataset) if part.begin in begins]
     for part in parts:
         unit = Unit(name, part.begin or EARLIEST, part.end or LATEST)
-        if not run.does(unit, f"the rows of {part.name} became late rows"):
+        if not run.report_repair(unit, f"the rows of {part.name} became late rows"):
             continue
         with run.transaction() as connection:
             trash = run.trash_name(connection, unit)
-            run.set_aside(connection, unit, "hot", trash)
+            run.put_in_trash(connection, unit, "hot", trash)
         columns = read_layout(run.stores, run.dataset).live
         with run.stores.hot.transaction("reconcile", unit.name, lock_timeout_ms=LOCK_WAIT_MS) as hot:
-            parent = partitions.parent_of(hot, part.name) or ""
+            parent = partitions.parent_table(hot, part.name) or ""
             table_layout_of(hot, run.dataset).lock_for_detach(hot, parent)
             partitions.detach(hot, parent, part.name)
             partitions.drop_foreign_keys(hot, part.name)
             _return_rows(run, hot, part.name, columns)
-            partitions.rename(hot, part.name, trash)
+            partitions.rename_table(hot, part.name, trash)
 
 
 def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
@@ -239,40 +250,42 @@ def _retired_tables(run: ReconcileRun) -> list[tuple[int, Unit, str]]:
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
         names = [name for name in ledger.trash_tables(connection) if ("hot", name) not in run.trashed or name in undone]
     parsed = ((parse_hot_trash(run.dataset, name), name) for name in names)
-    return sorted(((*found, name) for found, name in parsed if found), reverse=True)
+    return sorted(((*origin, name) for origin, name in parsed if origin), reverse=True)
 
 
-def _keep_deleted(run: ReconcileRun) -> None:
+def _keep_delete_trash(run: ReconcileRun) -> None:
     """Hand the trash of unknown deletes to the sweep. Its rows stay deleted."""
     with run.stores.hot.transaction("list", "trashed tables", read_only=True) as connection:
         names = sorted(name for name in ledger.trash_tables(connection) if ("hot", name) not in run.trashed)
     for name in names:
-        if (found := parse_hot_trash(run.dataset, name, "deleted")) and run.does(
-            found[1], f"kept {name} for two weeks"
+        if (origin := parse_hot_trash(run.dataset, name, "deleted")) and run.report_repair(
+            origin[1], f"kept {name} for two weeks"
         ):
             with run.transaction() as connection:
-                run.set_aside(connection, found[1], "hot", name)
+                run.put_in_trash(connection, origin[1], "hot", name)
 
 
-def _give_back(run: ReconcileRun, unit: Unit, table: str, *, is_needed: bool) -> None:
+def _restore_retired_rows(run: ReconcileRun, unit: Unit, table: str, *, is_needed: bool) -> None:
     """Copy a retired table's rows back to the late partition if they are needed, and record it as trash."""
     record = run.units.get(unit.begin)
     is_needed = is_needed and not (record and record.tier is Tier.EXPIRED and run.has_expired(unit))
-    count = _count(run, table) if is_needed else 0
+    count = _count_rows(run, table) if is_needed else 0
     run.given_back += count
     text = f"took {plural(count, 'row')} back from {table}" if count else f"kept {table} for two weeks"
-    if not run.does(unit, text):
+    if not run.report_repair(unit, text):
         return
     if count:
         columns = read_layout(run.stores, run.dataset).live
         with run.stores.hot.transaction("reconcile", table, lock_timeout_ms=LOCK_WAIT_MS) as hot:
             _return_rows(run, hot, table, columns)
     with run.transaction() as connection:
-        run.set_aside(connection, unit, "hot", table)
-        audit(connection, run.actor, GIVEN_BACK, unit.dataset, unit.begin, {"table": table, "row_count": count})
+        run.put_in_trash(connection, unit, "hot", table)
+        append_audit(
+            connection, run.actor, RETURNED_ROWS_ACTION, unit.dataset, unit.begin, {"table": table, "row_count": count}
+        )
 
 
 def _return_rows(run: ReconcileRun, hot: Connection, table: str, columns: Sequence[Column]) -> None:
-    present = {name for name, _, _ in partitions.described_columns(hot, table)}
-    sources = {column.name: column.name for column in columns if column.name in present}
+    column_names = {name for name, _, _ in partitions.described_columns(hot, table)}
+    sources = {column.name: column.name for column in columns if column.name in column_names}
     return_rows(hot, table, run.dataset, sources, initial_defaults(columns))

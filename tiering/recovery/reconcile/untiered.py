@@ -13,7 +13,9 @@ from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.takeover import mark_undone
 
 
-def repair(run: ReconcileRun, objects: DatasetObjects, salvage: Callable[[Unit], int] = lambda unit: 0) -> None:
+def repair_untiered_units(
+    run: ReconcileRun, objects: DatasetObjects, salvage: Callable[[Unit], int] = lambda unit: 0
+) -> None:
     """Take back the untiers that the hot store has lost. Their ranges stay kept, for `tiering untier` to repeat.
 
     `salvage` takes back what older trash has of a unit whose copy is gone, and returns the row count.
@@ -21,23 +23,23 @@ def repair(run: ReconcileRun, objects: DatasetObjects, salvage: Callable[[Unit],
     store = run.hot_store
     if not run.is_behind(store):
         return
-    reached = marks.newest_number(run.stores, store)
-    for move in [move for move in run.untiered.values() if move.details.mark_number > reached]:
-        del run.untiered[move.unit.begin]
-        if not _take_back(run, objects, move) and not run.was_hot(store, move.unit):
+    newest_mark = marks.newest_mark_number(run.stores, store)
+    for move in [move for move in run.untier_moves.values() if move.details.mark_number > newest_mark]:
+        del run.untier_moves[move.unit.begin]
+        if not _revert_untier(run, objects, move) and not run.was_hot(store, move.unit):
             _report_loss(run, move, salvage(move.unit))
         if not run.dry_run:
             with run.transaction() as connection:
                 mark_undone(connection, [move.move_id], move.unit.generation)
 
 
-def _report_loss(run: ReconcileRun, untier: MoveRecord, found: int) -> None:
-    """Report a unit whose untiered copy is gone. `found` of its rows came back from the trash of earlier moves."""
+def _report_loss(run: ReconcileRun, untier: MoveRecord, found_rows: int) -> None:
+    """Report a unit whose untiered copy is gone. `found_rows` of its rows came back from the trash of earlier moves."""
     text = "it was untiered after the hot store's point in time, and its other copy has been swept"
-    missing = _superseded_by(untier).row_count - found
-    if found:
+    missing_rows = _superseded_by(untier).row_count - found_rows
+    if found_rows:
         text += "; it continues with an older copy, so at least this many rows differ"
-    run.lose(untier.unit, max(missing, 1), text, is_final=True, is_substitution=missing < 1)
+    run.report_loss(untier.unit, max(missing_rows, 1), text, is_final=True, is_substitution=missing_rows < 1)
 
 
 def _superseded_by(untier: MoveRecord) -> SupersededCopy:
@@ -45,7 +47,9 @@ def _superseded_by(untier: MoveRecord) -> SupersededCopy:
     return untier.details.superseded
 
 
-def _take_back(run: ReconcileRun, objects: DatasetObjects, move: MoveRecord) -> bool:
+def _revert_untier(run: ReconcileRun, objects: DatasetObjects, move: MoveRecord) -> bool:
     if _superseded_by(move).tier is Tier.COLD:
-        return any(objects.take(copy) for copy in objects.of(move.unit.begin) if copy.location == move.source)
+        return any(
+            objects.take_object(copy) for copy in objects.of_unit(move.unit.begin) if copy.location == move.source
+        )
     return run.take_back_warm(move)

@@ -25,7 +25,9 @@ def committed_targets(connection: Connection, dataset: str) -> dict[int, str]:
 def ever_trashed(connection: Connection, dataset: str) -> dict[tuple[str, str], bool]:
     """Return every (store, location) that was ever superseded, and whether it has been destroyed."""
     statement = "SELECT store, location, reclaimed_at IS NOT NULL FROM tiering.trash WHERE dataset = %s"
-    return {(store, location): is_gone for store, location, is_gone in fetch(connection, statement, (dataset,))}
+    return {
+        (store, location): is_reclaimed for store, location, is_reclaimed in fetch(connection, statement, (dataset,))
+    }
 
 
 def erased_objects(connection: Connection, dataset: str) -> set[str]:
@@ -51,8 +53,10 @@ def undone_sources(connection: Connection, dataset: str) -> set[str]:
                           WHERE (later.dataset, later.begin_at) = (m.dataset, m.begin_at) AND later.move_id > m.move_id
                             AND later.transition = ANY(%s) AND later.state <> ALL(%s)
                             AND (later.transition = 'untier' OR NOT later.details ? 'undone'))"""
-    taking = [str(one) for one in (Transition.HOT_TO_WARM, Transition.MERGE, Transition.EXPIRE, Transition.UNTIER)]
-    return {location for (location,) in fetch(connection, statement, (dataset, taking, _OPEN))}
+    transitions = [
+        str(kind) for kind in (Transition.HOT_TO_WARM, Transition.MERGE, Transition.EXPIRE, Transition.UNTIER)
+    ]
+    return {location for (location,) in fetch(connection, statement, (dataset, transitions, _OPEN))}
 
 
 def installed_at(connection: Connection) -> datetime | None:
@@ -61,7 +65,7 @@ def installed_at(connection: Connection) -> datetime | None:
     return first
 
 
-def unreported(connection: Connection, dataset: str, action: str) -> list[dict[str, Any]]:
+def unreported_audit_rows(connection: Connection, dataset: str, action: str) -> list[dict[str, Any]]:
     """Return the details of a dataset's audit rows of one action since the last complete reconciliation."""
     statement = """SELECT details FROM tiering.audit WHERE dataset = %s AND action = %s
                      AND audit_id > (SELECT coalesce(max(audit_id), 0) FROM tiering.audit WHERE action = 'reconcile')

@@ -10,9 +10,9 @@ from tiering import errors
 from tiering.model.hash_slots import SLOTS
 from tiering.model.text import plural
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.errors import map_errors
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one
-from tiering.stores.redis.errors import connect_redis, redis_mapped
+from tiering.stores.redis.errors import connect_redis, map_redis_errors
 from tiering.stores.servers.heartbeat import TAGS
 
 
@@ -39,7 +39,7 @@ def units_by_tier(database: Postgres) -> dict[str, int]:
 
 def write_to_mongo(database: MongoDatabase) -> str:
     """Write, read and drop one document, and list the collections."""
-    with mapped("write to", database.name):
+    with map_errors("write to", database.name):
         probe = database._collection("tiering_drill_probe")
         probe.insert_one({"_id": "probe"})
         count = probe.count_documents({})
@@ -56,18 +56,18 @@ def write_to_redis(url: SecretStr) -> str:
     Raises:
         VerificationError: a slot is not served, or a key could not be read back.
     """
-    with redis_mapped("probe", "Redis"), closing(connect_redis(url)) as client:
+    with map_redis_errors("probe", "Redis"), closing(connect_redis(url)) as client:
         for tag in TAGS:
             key = f"tiering:drill:{{{tag}}}"
             client.set(key, tag, ex=60)
             if client.get(key) != tag:
                 raise errors.VerificationError("probe", "Redis", f"{key} could not be read back")
             client.unlink(key)
-        where = {}
+        routing = {}
         if hasattr(client, "cluster_info"):
-            info, where = client.cluster_info(), {"target_nodes": client.PRIMARIES}
-            first = info if "cluster_state" in info else next(iter(info.values()))
-            served = int(first["cluster_slots_ok"])
-            if first["cluster_state"] != "ok" or served != SLOTS:
-                raise errors.VerificationError("probe", "Redis", f"{served} of {SLOTS} slots are served")
-        return f"{SLOTS} slots, {plural(int(client.dbsize(**where)), 'key')}"
+            info, routing = client.cluster_info(), {"target_nodes": client.PRIMARIES}
+            node_info = info if "cluster_state" in info else next(iter(info.values()))
+            slot_count = int(node_info["cluster_slots_ok"])
+            if node_info["cluster_state"] != "ok" or slot_count != SLOTS:
+                raise errors.VerificationError("probe", "Redis", f"{slot_count} of {SLOTS} slots are served")
+        return f"{SLOTS} slots, {plural(int(client.dbsize(**routing)), 'key')}"

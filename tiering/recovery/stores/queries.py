@@ -25,9 +25,9 @@ from redis.exceptions import TimeoutError as RedisTimeout
 
 from tiering import errors
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.errors import mapped, translate
+from tiering.stores.mongo.errors import map_errors, translate_error
 from tiering.stores.postgres.connection import READ_ONLY, Postgres, execute, fetch
-from tiering.stores.redis.errors import connect_redis, redis_mapped
+from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
 SUMMARY, SUMMARY_LENGTH_MAX = "summary", 200
 """The column or field whose value a report shows instead of the number of rows."""
@@ -55,22 +55,22 @@ class QueryAnswer:
     summary: str = ""
 
 
-def bad_probe(subject: str, cause: str) -> BadProbe:
+def bad_probe_error(subject: str, cause: str) -> BadProbe:
     """Build the error for a query that was rejected."""
     return BadProbe("probe", subject, cause, "Correct the probe under disaster_recovery.components in the policy file.")
 
 
-def timed_out(subject: str, limit: timedelta) -> errors.TimedOut:
+def timeout_error(subject: str, limit: timedelta) -> errors.TimedOut:
     """Build the error for a query that was stopped."""
     return errors.TimedOut("probe", subject, f"no answer within {limit.total_seconds():.0f} s")
 
 
-def ask_postgres(
+def query_postgres(
     database: Postgres, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False
 ) -> QueryAnswer:
     """Run a SELECT in a read-only transaction. Its rows are computed and counted on the server."""
     statement = f"""SELECT count(*), left(min(to_jsonb(tiering_probe.*) ->> '{SUMMARY}'), {SUMMARY_LENGTH_MAX})
-                    FROM ({limited(text, 0 if is_dry else rows_max)}) AS tiering_probe"""
+                    FROM ({limited_query(text, 0 if is_dry else rows_max)}) AS tiering_probe"""
     milliseconds = min(limit // timedelta(milliseconds=1), _MILLISECONDS_MAX)
     with database.transaction("probe", database.name, read_only=True) as connection:
         execute(connection, "SET LOCAL tiering.cold_rows = omit; SET LOCAL statement_timeout = %s", (milliseconds,))
@@ -78,27 +78,31 @@ def ask_postgres(
             [(rows, summary)] = fetch(connection, statement)
         except psycopg2.Error as exc:
             if exc.pgcode == _CANCELLED:
-                raise timed_out(database.name, limit) from exc
+                raise timeout_error(database.name, limit) from exc
             if (exc.pgcode or "").startswith(_REJECTED_STATES):
-                raise bad_probe(database.name, exc.diag.message_primary or "rejected") from exc
+                raise bad_probe_error(database.name, exc.diag.message_primary or "rejected") from exc
             raise
     return QueryAnswer(rows, summary or "")
 
 
-def limited(text: str, rows_max: int) -> str:
+def limited_query(text: str, rows_max: int) -> str:
     """Make a SELECT a subquery with a limit. Any other statement, or several, then become a syntax error."""
     return f"SELECT * FROM (\n{text.rstrip('; ')}\n) AS probe LIMIT {rows_max}"
 
 
-def ask_mongo(
+def query_mongo(
     database: MongoDatabase, text: str, rows_max: int, limit: timedelta, *, is_dry: bool = False
 ) -> QueryAnswer:
     """Run a `find` or `aggregate` command. MongoDB reads a missing collection as empty; only a dry run reports it."""
-    with mapped("probe", database.name), _rejections(database.name, limit), pymongo.timeout(limit.total_seconds()):
+    with (
+        map_errors("probe", database.name),
+        _translate_mongo_errors(database.name, limit),
+        pymongo.timeout(limit.total_seconds()),
+    ):
         try:
             command = json_util.loads(text)
         except (BSONError, ValueError, TypeError) as exc:
-            raise bad_probe(database.name, f"not Extended JSON: {exc}") from exc
+            raise bad_probe_error(database.name, f"not Extended JSON: {exc}") from exc
         verb = "find" if "find" in command else "aggregate"
         collection = command.pop(verb)
         command = {verb: collection, **command, **({"cursor": {}} if verb == "aggregate" else {})}
@@ -117,31 +121,31 @@ def ask_mongo(
 
 
 @contextmanager
-def _rejections(subject: str, limit: timedelta) -> Iterator[None]:
+def _translate_mongo_errors(subject: str, limit: timedelta) -> Iterator[None]:
     try:
         yield
     except PyMongoError as exc:
         if exc.timeout and not isinstance(exc, pymongo.errors.ServerSelectionTimeoutError):
-            raise timed_out(subject, limit) from exc
-        error = translate(exc, "probe", subject)
+            raise timeout_error(subject, limit) from exc
+        error = translate_error(exc, "probe", subject)
         if isinstance(exc, OperationFailure) and type(error) is errors.PermanentError:
-            raise bad_probe(subject, error.cause) from exc
+            raise bad_probe_error(subject, error.cause) from exc
         raise
 
 
-def ask_redis(url: SecretStr, text: str, limit: timedelta) -> QueryAnswer:
+def query_redis(url: SecretStr, text: str, limit: timedelta) -> QueryAnswer:
     """Run a command that reads. Its rows are the elements of a list, the value of a count, or the one value."""
     command, *arguments = shlex.split(text)
     options = {"decode_responses": False}
-    with redis_mapped("probe", "Redis"), closing(connect_redis(url, limit.total_seconds(), **options)) as client:
+    with map_redis_errors("probe", "Redis"), closing(connect_redis(url, limit.total_seconds(), **options)) as client:
         try:
             reply: Any = client.execute_command(command.upper(), *arguments)
         except RedisTimeout as exc:
-            raise timed_out("Redis", limit) from exc
+            raise timeout_error("Redis", limit) from exc
         except ClusterError:
             raise
         except (ResponseError, RedisClusterException) as exc:
-            raise bad_probe("Redis", str(exc)) from exc
+            raise bad_probe_error("Redis", str(exc)) from exc
     if isinstance(reply, list | set | dict):
-        return QueryAnswer(sum(one is not None for one in reply))
+        return QueryAnswer(sum(value is not None for value in reply))
     return QueryAnswer(int(reply) if isinstance(reply, int) else int(reply is not None))

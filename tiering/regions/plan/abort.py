@@ -38,28 +38,28 @@ def is_aborted(entries: Sequence[JournalEntry]) -> bool:
     return any(entry.event is PromotionEvent.ABORTED for entry in entries)
 
 
-def plan_abort(entries: Sequence[JournalEntry], picture: Picture, to: str, old: str, epoch: int) -> AbortPlan:
+def plan_abort(entries: Sequence[JournalEntry], status: Picture, to: str, old: str, epoch: int) -> AbortPlan:
     """Plan an abort from the failover's journal, and a status that was collected after reading it."""
-    refused = {entry.run for entry in entries if entry.event is PromotionEvent.REFUSED}
-    pending = [
-        one
-        for one in entries
-        if one.event in (PromotionEvent.REQUESTED, PromotionEvent.ASKED) and one.run not in refused
+    refused_runs = {entry.run for entry in entries if entry.event is PromotionEvent.REFUSED}
+    open_requests = [
+        entry
+        for entry in entries
+        if entry.event in (PromotionEvent.REQUESTED, PromotionEvent.ASKED) and entry.run not in refused_runs
     ]
-    requested = {entry.store for entry in pending if entry.event is PromotionEvent.REQUESTED}
+    requested_stores = {entry.store for entry in open_requests if entry.event is PromotionEvent.REQUESTED}
     remedy = "stop that server" if is_aborted(entries) else "resume the failover"
     refusals = [
         f"{entry.store} in {to} was promoted: {remedy}" for entry in entries if entry.event is PromotionEvent.PROMOTED
     ]
-    for copy in (copy for region in picture.regions for copy in region.copies if copy.store.startswith(DATABASES)):
+    for copy in (copy for region in status.regions for copy in region.copies if copy.store.startswith(DATABASES)):
         subject = f"{copy.store} in {copy.region}"
         if copy.region == old:
             if copy.store.startswith("postgresql") and copy.role is Role.COPY and copy.why_not != FENCED:
                 refusals.append(f"{subject} is a standby: {remedy}")
         elif copy.role is Role.PRIMARY or (copy.region == to and copy.why_not == FENCED):
             refusals.append(f"{subject} was promoted: {remedy}")
-        elif copy.region == to and copy.store in requested and copy.role is not Role.SILENT:
+        elif copy.region == to and copy.store in requested_stores and copy.role is not Role.SILENT:
             refusals.append(f"{subject} may still be promoted by an earlier request: stop that server first")
-    stores = tuple(dict.fromkeys(entry.store for entry in pending))
-    phrase = f"{old} stays primary" + f" and {to} will not accept writes" * bool(pending)
+    stores = tuple(dict.fromkeys(entry.store for entry in open_requests))
+    phrase = f"{old} stays primary" + f" and {to} will not accept writes" * bool(open_requests)
     return AbortPlan(to, old, epoch, tuple(dict.fromkeys(refusals)), stores, phrase)

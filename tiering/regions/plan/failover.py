@@ -10,19 +10,19 @@ from tiering.regions.plan.status import DATABASES
 
 
 def plan_failover(
-    policy: RegionPolicy, picture: Picture, to: str, old: str, *, is_guarded: bool, is_begun: bool = False
+    policy: RegionPolicy, status: Picture, to: str, old: str, *, is_guarded: bool, is_begun: bool = False
 ) -> SwitchPlan:
     """Plan a failover from the status of all regions.
 
     Args:
         policy: the regions.
-        picture: their current status.
+        status: their current status.
         to: the region to promote.
         old: the current primary.
         is_guarded: a guard holds the old region's lease, and fences the region when the lease is revoked.
         is_begun: an earlier run has fenced the old region, so the state of the stores no longer prevents resuming.
     """
-    copies = _copies(picture, to)
+    copies = _region_copies(status, to)
     databases = [copy for copy in copies if copy.store.startswith(DATABASES)]
     refusals = []
     if to not in (policy.primary, *policy.backups):
@@ -34,18 +34,18 @@ def plan_failover(
     if not is_begun:
         refusals += [f"{copy.store}: {copy.why_not}" for copy in databases if copy.why_not]
     reached = tuple((copy.store, copy.reached) for copy in copies)
-    is_planned = _is_up(picture, old)
+    is_planned = _is_region_up(status, old)
     if not (is_planned or is_guarded or is_begun):
-        refusals += still_writing(picture, old)
-    lost = [copy for copy in _copies(picture, old) if copy.role is Role.SILENT]
-    silent = tuple(f"{copy.store}: {copy.why_not}" for copy in lost if not copy.is_cache)
-    caches = [copy for copy in (*copies, *(lost if is_planned else ())) if copy.is_cache and copy.why_not]
+        refusals += split_brain_refusals(status, old)
+    lost_copies = [copy for copy in _region_copies(status, old) if copy.role is Role.SILENT]
+    silent = tuple(f"{copy.store}: {copy.why_not}" for copy in lost_copies if not copy.is_cache)
+    caches = [copy for copy in (*copies, *(lost_copies if is_planned else ())) if copy.is_cache and copy.why_not]
     warnings = tuple(f"{copy.region}, {copy.store}: {copy.why_not}" for copy in caches)
     phrase = f"{to} replaces {old}"
     return SwitchPlan(to, old, reached, tuple(refusals), is_guarded, phrase, is_planned, "", silent, warnings)
 
 
-def without_loss(plan: SwitchPlan) -> SwitchPlan:
+def refuse_if_lossy(plan: SwitchPlan) -> SwitchPlan:
     """Add a refusal to a plan that may lose data, unless that failover has already started."""
     if plan.is_planned or plan.approved_by or plan.refusals:
         return plan
@@ -54,8 +54,8 @@ def without_loss(plan: SwitchPlan) -> SwitchPlan:
     return replace(plan, refusals=(refusal,))
 
 
-def _copies(picture: Picture, region: str) -> tuple[Copy, ...]:
-    return next((one.copies for one in picture.regions if one.name == region), ())
+def _region_copies(status: Picture, region: str) -> tuple[Copy, ...]:
+    return next((entry.copies for entry in status.regions if entry.name == region), ())
 
 
 def choose_successor(policy: RegionPolicy, old: str) -> str:
@@ -73,14 +73,14 @@ def automatic_refusals(policy: RegionPolicy, plan: SwitchPlan, silent_since: dat
     ]
 
 
-def _is_up(picture: Picture, region: str) -> bool:
+def _is_region_up(status: Picture, region: str) -> bool:
     """Return whether a region's databases and buckets are reachable, so that a switchover is possible."""
-    roles = {copy.role for copy in _copies(picture, region) if not copy.is_cache}
+    roles = {copy.role for copy in _region_copies(status, region) if not copy.is_cache}
     return bool(roles) and Role.SILENT not in roles
 
 
-def still_writing(picture: Picture, region: str) -> list[str]:
+def split_brain_refusals(status: Picture, region: str) -> list[str]:
     """Return a refusal if a database of the region accepts writes: promoting another would cause split-brain."""
-    copies = _copies(picture, region)
-    writing = [copy.store for copy in copies if copy.role is Role.PRIMARY and copy.store.startswith(DATABASES)]
-    return [f"{region} still accepts writes: {', '.join(writing)}: stop its servers first"] if writing else []
+    copies = _region_copies(status, region)
+    writers = [copy.store for copy in copies if copy.role is Role.PRIMARY and copy.store.startswith(DATABASES)]
+    return [f"{region} still accepts writes: {', '.join(writers)}: stop its servers first"] if writers else []

@@ -14,26 +14,26 @@ SECONDS_PER_LISTING = 90.0
 """At this rate, the comparisons of one bucket cost 0.14 USD a month."""
 
 _REST_TIMES = 10
-_UPLOAD = 2.0
+_UPLOAD_SECONDS = 2.0
 
 
-def rest_after(objects: int, took: float, interval: float) -> float:
+def comparison_pause(objects: int, duration: float, interval: float) -> float:
     """Return the pause after a comparison that listed this many objects in both buckets together."""
     listings = objects // PAGE_OBJECTS + 5  # two partial pages, the deletion records, and both erasure records
-    return max(min(interval, listings * SECONDS_PER_LISTING), min(_REST_TIMES * took, BILLED_INTERVAL))
+    return max(min(interval, listings * SECONDS_PER_LISTING), min(_REST_TIMES * duration, BILLED_INTERVAL))
 
 
-def poll_after(quiet: float, period: float, interval: float) -> float:
+def poll_pause(idle_seconds: float, period: float, interval: float) -> float:
     """Return the pause before a folder is polled again; infinite if it is left to the comparisons.
 
     Args:
-        quiet: the time since its last object.
+        idle_seconds: the time since its last object.
         period: the time between its objects if that is known, otherwise 0.
         interval: see above.
     """
-    if quiet > DORMANT_AFTER:
+    if idle_seconds > DORMANT_AFTER:
         return math.inf
-    if quiet < period:
-        return period - quiet + _UPLOAD
-    shortest = 0.5 if interval <= FREE_INTERVAL else 2.0
-    return min(max(shortest, (quiet - period) / 4), MINUTE)
+    if idle_seconds < period:
+        return period - idle_seconds + _UPLOAD_SECONDS
+    pause_min = 0.5 if interval <= FREE_INTERVAL else 2.0
+    return min(max(pause_min, (idle_seconds - period) / 4), MINUTE)

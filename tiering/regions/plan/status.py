@@ -14,11 +14,11 @@ from datetime import datetime, timedelta
 from tiering.model.recovery import Beat
 from tiering.model.regions import Copy, Picture, Region, RegionPolicy, Role
 
-STALE = timedelta(seconds=60)
+HEARTBEAT_AGE_MAX = timedelta(seconds=60)
 """If the primary's newest heartbeat is older than this, lag cannot be measured."""
 
 DATABASES = ("postgresql", "mongodb")
-NEEDED = (*DATABASES, "application_data")
+REQUIRED_STORES = (*DATABASES, "application_data")
 """The stores without which a region cannot take over. The cache is not among them."""
 
 
@@ -43,92 +43,98 @@ class StoreObservation:
     problem: str = ""
 
 
-def evaluate_regions(policy: RegionPolicy, seen: Mapping[str, Sequence[StoreObservation]], now: datetime) -> Picture:
+def evaluate_regions(
+    policy: RegionPolicy, observations: Mapping[str, Sequence[StoreObservation]], now: datetime
+) -> Picture:
     """Combine the observations of all regions into one status.
 
     Args:
         policy: the regions and the lag limit.
-        seen: observations by region; unconfigured regions are missing.
+        observations: observations by region; unconfigured regions are missing.
         now: the local time, used if no primary is reachable.
     """
-    writing = [name for name in policy.names if _takes_writes(seen.get(name, ()))]
-    primary = writing[0] if len(writing) == 1 else ""
-    home = {one.store: one for one in seen.get(primary or policy.primary, ())}
-    clock = next((one.clock for one in home.values() if one.clock and primary), now)
+    writers = [name for name in policy.names if _takes_writes(observations.get(name, ()))]
+    primary = writers[0] if len(writers) == 1 else ""
+    primary_stores = {store.store: store for store in observations.get(primary or policy.primary, ())}
+    clock = next((store.clock for store in primary_stores.values() if store.clock and primary), now)
     regions = [
-        Region(name, _copies(name, seen[name], home, clock, name == primary)) for name in policy.names if name in seen
+        Region(name, _evaluate_copies(name, observations[name], primary_stores, clock, name == primary))
+        for name in policy.names
+        if name in observations
     ]
-    regions = [replace(region, why_not=_lacks(region, home)) for region in regions]
-    problems = [*_primary_problems(policy, writing), *_heartbeat_problems(primary, home, clock)]
+    regions = [replace(region, why_not=_missing_stores_reason(region, primary_stores)) for region in regions]
+    problems = [*_primary_problems(policy, writers), *_heartbeat_problems(primary, primary_stores, clock)]
     for region in regions:
         is_witness_alone = region.name == policy.witness and not region.copies
         if region.name != primary and not is_witness_alone:
             problems += _replica_problems(region, policy)
-    problems += [f"{name}: its stores are not configured" for name in policy.names if name not in seen]
+    problems += [f"{name}: its stores are not configured" for name in policy.names if name not in observations]
     return Picture(now, primary, tuple(regions), tuple(problems))
 
 
-def lag_of(copy: Sequence[Beat], home: Sequence[Beat], clock: datetime) -> timedelta | None:
+def replica_lag(replica: Sequence[Beat], primary: Sequence[Beat], clock: datetime) -> timedelta | None:
     """Return the age of the oldest heartbeat that a replica lacks; None if either side has no heartbeat."""
-    if not copy or not home:
+    if not replica or not primary:
         return None
-    newest = copy[-1]
-    if home[-1].chain == newest.chain and newest.seq >= home[-1].seq:
+    last_beat = replica[-1]
+    if primary[-1].chain == last_beat.chain and last_beat.seq >= primary[-1].seq:
         return timedelta(0)
-    missing = [beat for beat in home if beat.chain != newest.chain or beat.seq > newest.seq]
-    is_next = missing[0].chain == newest.chain and missing[0].seq == newest.seq + 1
-    since = missing[0].at if is_next or len(missing) < len(home) else newest.at
+    gap = [beat for beat in primary if beat.chain != last_beat.chain or beat.seq > last_beat.seq]
+    is_next = gap[0].chain == last_beat.chain and gap[0].seq == last_beat.seq + 1
+    since = gap[0].at if is_next or len(gap) < len(primary) else last_beat.at
     return max(timedelta(0), clock - since)
 
 
 def _takes_writes(stores: Sequence[StoreObservation]) -> bool:
-    roles = {one.role for one in stores if one.store.startswith("postgresql")}
+    roles = {store.role for store in stores if store.store.startswith("postgresql")}
     return Role.PRIMARY in roles
 
 
-def _copies(
+def _evaluate_copies(
     name: str,
     stores: Sequence[StoreObservation],
-    home: Mapping[str, StoreObservation],
+    primary_stores: Mapping[str, StoreObservation],
     clock: datetime,
     is_primary: bool,
 ) -> tuple[Copy, ...]:
-    found = []
-    for one in stores:
-        role = one.role or (Role.PRIMARY if is_primary else Role.COPY)
-        reached = one.beats[-1].at if one.beats else None
-        lag, why_not = None, one.problem
+    copies = []
+    for store in stores:
+        role = store.role or (Role.PRIMARY if is_primary else Role.COPY)
+        reached = store.beats[-1].at if store.beats else None
+        lag, obstacle = None, store.problem
         if role is Role.COPY:
-            ours = home.get(one.store)
-            if ours is not None and ours.role is not Role.SILENT and ours.beats:
-                is_stale = clock - ours.beats[-1].at > STALE + ours.every
-                lag = None if is_stale else lag_of(one.beats, ours.beats, clock)
+            source = primary_stores.get(store.store)
+            if source is not None and source.role is not Role.SILENT and source.beats:
+                is_stale = clock - source.beats[-1].at > HEARTBEAT_AGE_MAX + source.every
+                lag = None if is_stale else replica_lag(store.beats, source.beats, clock)
             elif reached is not None:
                 lag = max(timedelta(0), clock - reached)
-            why_not = why_not or ("" if one.beats else "no heartbeat has arrived")
-        found.append(Copy(one.store, name, role, reached, lag, why_not))
-    return tuple(found)
+            obstacle = obstacle or ("" if store.beats else "no heartbeat has arrived")
+        copies.append(Copy(store.store, name, role, reached, lag, obstacle))
+    return tuple(copies)
 
 
-def _lacks(region: Region, home: Mapping[str, StoreObservation]) -> str:
-    there = {copy.store.partition("/")[0] for copy in region.copies}
-    wanted = {store.partition("/")[0] for store in home} or set(NEEDED)
-    missing = [store for store in NEEDED if store in wanted and store not in there]
-    return f"it has no {', '.join(missing)}" if missing else ""
+def _missing_stores_reason(region: Region, primary_stores: Mapping[str, StoreObservation]) -> str:
+    region_kinds = {copy.store.partition("/")[0] for copy in region.copies}
+    primary_kinds = {store.partition("/")[0] for store in primary_stores} or set(REQUIRED_STORES)
+    missing_kinds = [store for store in REQUIRED_STORES if store in primary_kinds and store not in region_kinds]
+    return f"it has no {', '.join(missing_kinds)}" if missing_kinds else ""
 
 
-def _primary_problems(policy: RegionPolicy, writing: Sequence[str]) -> list[str]:
-    if len(writing) > 1:
-        return [f"{' and '.join(writing)} both accept writes (split-brain): stop one of them now"]
-    if not writing:
+def _primary_problems(policy: RegionPolicy, writers: Sequence[str]) -> list[str]:
+    if len(writers) > 1:
+        return [f"{' and '.join(writers)} both accept writes (split-brain): stop one of them now"]
+    if not writers:
         return [f"no region accepts writes; the policy's primary is {policy.primary}"]
     return []
 
 
-def _heartbeat_problems(primary: str, home: Mapping[str, StoreObservation], clock: datetime) -> list[str]:
-    beating = [one.beats[-1].at for one in home.values() if one.beats and one.every <= timedelta(seconds=1)]
-    if primary and (not beating or clock - max(beating) > STALE):
-        since = f" since {max(beating):%Y-%m-%d %H:%M:%S}Z" if beating else ""
+def _heartbeat_problems(primary: str, primary_stores: Mapping[str, StoreObservation], clock: datetime) -> list[str]:
+    beat_times = [
+        store.beats[-1].at for store in primary_stores.values() if store.beats and store.every <= timedelta(seconds=1)
+    ]
+    if primary and (not beat_times or clock - max(beat_times) > HEARTBEAT_AGE_MAX):
+        since = f" since {max(beat_times):%Y-%m-%d %H:%M:%S}Z" if beat_times else ""
         return [f"{primary}: no heartbeat{since}, so lag cannot be measured: run `tiering heartbeat` there"]
     return []
 

@@ -17,11 +17,11 @@ from typing_extensions import override
 from tiering.errors import HeldError, StoreUnavailable, TieringError, Unsupported
 from tiering.regions.stores.redis import RegionRedis
 from tiering.stores.operators.port import PostgresOperator
-from tiering.stores.postgres.connection import execute, fetch, mapped
-from tiering.stores.redis.errors import connect_redis, redis_mapped
+from tiering.stores.postgres.connection import execute, fetch, map_errors
+from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
-ANSWER_SECONDS, AGAIN_SECONDS = 5, 0.02
-_OURS = "yes"
+TIMEOUT_SECONDS, POLL_SECONDS = 5, 0.02
+_FENCE_VALUE = "yes"
 """Our spelling of `on`, which distinguishes a fence from a server that an administrator made read-only."""
 
 _LIFTER = "tiering lifts a fence"
@@ -37,7 +37,7 @@ class WriteFence(Protocol):
 
     name: str
 
-    def why_not(self) -> str:
+    def fencing_obstacle(self) -> str:
         """Return why the store could not be fenced or unfenced, without doing either; empty if no reason is known."""
         return ""
 
@@ -66,28 +66,28 @@ class PostgresFence(WriteFence):
         self.name, self._url = name, url
 
     @override
-    def why_not(self) -> str:
-        with _connected(self.name, self._url) as connection:
-            [(allowed, is_superuser)] = fetch(connection, _MAY_ALTER)
-            if allowed == "off":
+    def fencing_obstacle(self) -> str:
+        with _open_connection(self.name, self._url) as connection:
+            [(alter_setting, is_superuser)] = fetch(connection, _MAY_ALTER)
+            if alter_setting == "off":
                 return "allow_alter_system is off: name its operator, or set TIERING_MANUAL_PROMOTION"
             if is_superuser:
                 return ""
             if connection.server_version < 150000 or fetch(connection, _SUPERUSER_SESSIONS):
                 return "only a superuser can fence it: use one, name its operator, or set TIERING_MANUAL_PROMOTION"
-            return _lacks(connection, _TO_TERMINATE | _TO_ALTER)
+            return _missing_privileges(connection, _TO_TERMINATE | _TO_ALTER)
 
     @override
     def block_writes(self) -> None:
-        with _connected(self.name, self._url) as connection:
-            lifting = "SELECT pg_terminate_backend(pid, %s) FROM pg_stat_activity WHERE application_name = %s"
-            execute(connection, lifting, (1000 * ANSWER_SECONDS, _LIFTER))
+        with _open_connection(self.name, self._url) as connection:
+            statement = "SELECT pg_terminate_backend(pid, %s) FROM pg_stat_activity WHERE application_name = %s"
+            execute(connection, statement, (1000 * TIMEOUT_SECONDS, _LIFTER))
             [(is_copy, is_fenced)] = fetch(connection, _STATE)
             if is_copy or is_fenced:
                 return
-            execute(connection, f"ALTER SYSTEM SET default_transaction_read_only = '{_OURS}'")
+            execute(connection, f"ALTER SYSTEM SET default_transaction_read_only = '{_FENCE_VALUE}'")
             execute(connection, "SELECT pg_reload_conf()")
-            _await_read_only(connection, self.name, ANSWER_SECONDS)
+            _await_read_only(connection, self.name, TIMEOUT_SECONDS)
             execute(
                 connection,
                 """SELECT pg_terminate_backend(pid) FROM pg_stat_activity
@@ -96,8 +96,8 @@ class PostgresFence(WriteFence):
 
     @override
     def allow_writes(self, confirm: Callable[[], None] = lambda: None) -> None:
-        with _connected(self.name, self._url, _LIFTER) as connection:
-            if fetch(connection, _IS_OURS):
+        with _open_connection(self.name, self._url, _LIFTER) as connection:
+            if fetch(connection, _HAS_OUR_FENCE):
                 confirm()
                 execute(connection, "ALTER SYSTEM RESET default_transaction_read_only")
                 execute(connection, "SELECT pg_reload_conf()")
@@ -110,13 +110,13 @@ class OperatedFence(WriteFence):
         self.name, self._url, self._operator = name, url, operator
 
     @override
-    def why_not(self) -> str:
-        with _connected(self.name, self._url) as connection:
-            return _lacks(connection, _TO_TERMINATE) or self._operator.why_not_fenced()
+    def fencing_obstacle(self) -> str:
+        with _open_connection(self.name, self._url) as connection:
+            return _missing_privileges(connection, _TO_TERMINATE) or self._operator.fencing_obstacle()
 
     @override
     def block_writes(self) -> None:
-        with _connected(self.name, self._url) as connection:
+        with _open_connection(self.name, self._url) as connection:
             if fetch(connection, "SELECT pg_is_in_recovery()")[0][0]:
                 return
             if not _is_read_only(connection):
@@ -138,46 +138,46 @@ class ManualFence(WriteFence):
         self.name, self._url = name, url
 
     @override
-    def why_not(self) -> str:
-        with _connected(self.name, self._url) as connection:
-            return _lacks(connection, _TO_TERMINATE)
+    def fencing_obstacle(self) -> str:
+        with _open_connection(self.name, self._url) as connection:
+            return _missing_privileges(connection, _TO_TERMINATE)
 
     def is_set(self) -> bool:
         """Return whether new sessions are read-only."""
-        with _connected(self.name, self._url) as connection:
+        with _open_connection(self.name, self._url) as connection:
             return fetch(connection, "SHOW transaction_read_only") == [("on",)]
 
     @override
     def block_writes(self) -> None:
         if not self.is_set():
             raise HeldError("fence", self.name, "a person has to", "Set default_transaction_read_only = on there.")
-        with _connected(self.name, self._url) as connection:
+        with _open_connection(self.name, self._url) as connection:
             if not fetch(connection, "SELECT pg_is_in_recovery()")[0][0]:
                 execute(connection, _END_OLDER_SESSIONS)
 
     @override
     def allow_writes(self, confirm: Callable[[], None]) -> None:
-        with _connected(self.name, self._url) as connection:
+        with _open_connection(self.name, self._url) as connection:
             if _is_read_only(connection):
                 confirm()
                 hint = "Set default_transaction_read_only = off there, then run this again."
                 raise HeldError("lift the fence of", self.name, "a person has to", hint)
 
 
-def _lacks(connection: Any, privileges: dict[str, str]) -> str:
-    [(user, *held)] = fetch(connection, f"SELECT quote_ident(current_user), {', '.join(privileges.values())}")
-    grants = [f"GRANT {name} TO {user}" for name, is_held in zip(privileges, held, strict=True) if not is_held]
+def _missing_privileges(connection: Any, privileges: dict[str, str]) -> str:
+    [(user, *flags)] = fetch(connection, f"SELECT quote_ident(current_user), {', '.join(privileges.values())}")
+    grants = [f"GRANT {name} TO {user}" for name, is_held in zip(privileges, flags, strict=True) if not is_held]
     return f"{user} may not fence it: {'; '.join(grants)}" if grants else ""
 
 
 @contextmanager
-def _connected(name: str, url: SecretStr, application_name: str = "tiering fence") -> Iterator[Any]:
-    with mapped("fence", name):
+def _open_connection(name: str, url: SecretStr, application_name: str = "tiering fence") -> Iterator[Any]:
+    with map_errors("fence", name):
         connection = psycopg2.connect(
             url.get_secret_value(),
             application_name=application_name,
-            connect_timeout=ANSWER_SECONDS,
-            options=f"-c statement_timeout={ANSWER_SECONDS}s",
+            connect_timeout=TIMEOUT_SECONDS,
+            options=f"-c statement_timeout={TIMEOUT_SECONDS}s",
         )
         with closing(connection):
             connection.autocommit = True
@@ -193,11 +193,11 @@ def _await_read_only(connection: Any, name: str, seconds: float) -> None:
 
     The postmaster reloads the setting before it signals this session, so seeing it here is enough.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     while not _is_read_only(connection):
-        if time.monotonic() - began > seconds:
+        if time.monotonic() - started_at > seconds:
             raise StoreUnavailable("fence", name, "sessions can still write", "Fencing will be retried.")
-        time.sleep(AGAIN_SECONDS)
+        time.sleep(POLL_SECONDS)
 
 
 _MAY_ALTER = "SELECT current_setting('allow_alter_system', true), current_setting('is_superuser')::boolean"
@@ -218,8 +218,8 @@ _END_OLDER_SESSIONS = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity
 WHERE datname IS NOT NULL AND pid <> pg_backend_pid() AND coalesce(backend_start < pg_conf_load_time(), true)
       AND usesysid IN (SELECT oid FROM pg_roles WHERE NOT rolsuper)"""
-_IS_OURS = f"""SELECT 1 FROM pg_file_settings
-               WHERE name = 'default_transaction_read_only' AND setting = '{_OURS}'"""
+_HAS_OUR_FENCE = f"""SELECT 1 FROM pg_file_settings
+               WHERE name = 'default_transaction_read_only' AND setting = '{_FENCE_VALUE}'"""
 _STATE = """SELECT pg_is_in_recovery(), current_setting('default_transaction_read_only') = 'on'
                     AND EXISTS (SELECT 1 FROM pg_file_settings WHERE name = 'default_transaction_read_only')
                     AND NOT EXISTS (SELECT 1 FROM pg_stat_activity a WHERE backend_type = 'client backend'
@@ -258,5 +258,5 @@ class RedisFence(WriteFence):
                 return
             except Unsupported:
                 pass  # a single server
-        with redis_mapped("fence", self.name), closing(connect_redis(self._url, ANSWER_SECONDS)) as client:
+        with map_redis_errors("fence", self.name), closing(connect_redis(self._url, TIMEOUT_SECONDS)) as client:
             client.execute_command(*command)

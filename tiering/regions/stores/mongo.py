@@ -18,17 +18,17 @@ from pydantic import SecretStr
 from pymongo.errors import OperationFailure
 
 from tiering import errors
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.server.connection import MongoServer, position_of
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.server.connection import MongoServer, to_oplog_position
 from tiering.stores.mongo.server.entries import OplogPosition
 
 CONNECT_SECONDS = 2.0
 """The driver retries a refused connection for this long, and a failover inspects the lost region three times."""
 
-ANSWER_SECONDS = 10
+TIMEOUT_SECONDS = 10
 """A member that hangs must not delay the guard's lease renewal."""
 
-ELECTIONS, AGAIN_SECONDS = 120, 0.25
+ELECTIONS, RETRY_SECONDS = 120, 0.25
 FENCE_SECONDS = 365 * 86_400
 VOTERS_MAX = 7  # MongoDB's own limit
 RIGHTS = frozenset({"replSetConfigure", "replSetGetConfig", "replSetStateChange"})
@@ -49,14 +49,14 @@ class ReplicaSetMember:
         return bool(self.hello.get("isWritablePrimary"))
 
     @property
-    def reached(self) -> OplogPosition:
+    def applied_position(self) -> OplogPosition:
         """The position of the last oplog entry that it has applied."""
-        written = self.hello.get("lastWrite")
-        return position_of(written["opTime"]["ts"]) if written else OplogPosition(0, 0)
+        last_write = self.hello.get("lastWrite")
+        return to_oplog_position(last_write["opTime"]["ts"]) if last_write else OplogPosition(0, 0)
 
     def command(self, name: str, value: object = 1, *, unless: int = 0, **options: Any) -> dict[str, Any]:
         """Run an admin command. The error code `unless` is ignored."""
-        with mapped(name, f"{self.server.name} at {self.hello.get('me')}"):
+        with map_errors(name, f"{self.server.name} at {self.hello.get('me')}"):
             try:
                 return self.server.client.admin.command(name, value, **options)
             except OperationFailure as exc:
@@ -83,22 +83,22 @@ class RegionMembers:
         Raises:
             TieringError: no member is reachable.
         """
-        return _foremost(self._answering())
+        return _most_advanced_member(self._reachable_members())
 
-    def has_others(self, member: ReplicaSetMember) -> bool:
+    def has_remote_members(self, member: ReplicaSetMember) -> bool:
         """Return whether a member's replica set extends beyond this region."""
-        everyone = [*member.hello.get("hosts", ()), *member.hello.get("passives", ())]
-        return self._url.get_secret_value().startswith("mongodb:") and len(everyone) > len(direct_urls(self._url))
+        hosts = [*member.hello.get("hosts", ()), *member.hello.get("passives", ())]
+        return self._url.get_secret_value().startswith("mongodb:") and len(hosts) > len(direct_urls(self._url))
 
-    def why_not(self) -> str:
+    def fencing_obstacle(self) -> str:
         """Return why our user could not fence the members; empty if it could."""
-        return why_denied(self.most_advanced(), {"replSetStateChange"}, "fence it: grant the role clusterManager")
+        return denial_reason(self.most_advanced(), {"replSetStateChange"}, "fence it: grant the role clusterManager")
 
     def block_writes(self) -> None:
         """Step down or freeze every member, until `allow_writes` or its restart. A single-region set is not fenced."""
-        members = self._answering()
+        members = self._reachable_members()
         # The primary goes last, or another member in this region would be elected.
-        for member in sorted(filter(self.has_others, members), key=lambda member: member.is_primary):
+        for member in sorted(filter(self.has_remote_members, members), key=lambda member: member.is_primary):
             if member.is_primary:
                 member.command("replSetStepDown", FENCE_SECONDS, secondaryCatchUpPeriodSecs=0, force=True)
             elif not member.hello.get("passive"):
@@ -107,7 +107,7 @@ class RegionMembers:
     def allow_writes(self, confirm: Callable[[], None] = lambda: None) -> None:
         """Make the members electable again. One that is down loses its fence; a user without privileges set none."""
         with suppress(errors.StoreUnavailable, errors.AccessDenied):
-            for member in filter(self.has_others, self._answering()):
+            for member in filter(self.has_remote_members, self._reachable_members()):
                 confirm()
                 member.command("replSetFreeze", 0, unless=_NOT_SECONDARY)
 
@@ -118,29 +118,29 @@ class RegionMembers:
             StoreUnavailable: no member was elected; call again.
         """
         for _ in range(ELECTIONS):
-            members = self._answering()
-            first = _foremost(members)
-            if first.is_primary:
+            members = self._reachable_members()
+            candidate = _most_advanced_member(members)
+            if candidate.is_primary:
                 return
-            before = first.command("replSetGetConfig")["config"]
+            config = candidate.command("replSetGetConfig")["config"]
             voters = [str(member.hello["me"]) for member in members if member.hello.get("secondary")]
-            if voters and (after := with_voters(before, voters)) != before:
-                first.command("replSetReconfig", after, force=True)
+            if voters and (new_config := with_voters(config, voters)) != config:
+                candidate.command("replSetReconfig", new_config, force=True)
             self.allow_writes()
-            first.command("replSetStepUp", unless=_NOT_ELECTED)
-            time.sleep(AGAIN_SECONDS)
+            candidate.command("replSetStepUp", unless=_NOT_ELECTED)
+            time.sleep(RETRY_SECONDS)
         hint = "Check `rs.status()` in that region, then run this again."
         raise errors.StoreUnavailable("promote", self.name, "no member was elected", hint)
 
-    def _answering(self) -> list[ReplicaSetMember]:
+    def _reachable_members(self) -> list[ReplicaSetMember]:
         urls = direct_urls(self._url)
         with ThreadPoolExecutor(len(urls), "members") as pool:
             hellos = [pool.submit(self._hello, url) for url in urls]
         return [hello.result() for hello in hellos if not hello.exception()] or [hellos[0].result()]
 
     def _hello(self, url: SecretStr) -> ReplicaSetMember:
-        server = self._servers.setdefault(url, MongoServer(url, self.name, CONNECT_SECONDS, ANSWER_SECONDS))
-        with mapped("inspect", self.name):
+        server = self._servers.setdefault(url, MongoServer(url, self.name, CONNECT_SECONDS, TIMEOUT_SECONDS))
+        with map_errors("inspect", self.name):
             return ReplicaSetMember(url, server, server.client.admin.command("hello"))
 
 
@@ -150,37 +150,39 @@ def direct_urls(url: SecretStr) -> list[SecretStr]:
     if parts.scheme != "mongodb":
         return [SecretStr(url.get_secret_value())]
     login, at, hosts = parts.netloc.rpartition("@")
-    kept = [
+    options = [
         option for option in parts.query.split("&") if option and not option.lower().startswith("directconnection=")
     ]
-    parts = parts._replace(path=parts.path or "/", query="&".join([*kept, "directConnection=true"]))
+    parts = parts._replace(path=parts.path or "/", query="&".join([*options, "directConnection=true"]))
     return [SecretStr(urlunsplit(parts._replace(netloc=login + at + host))) for host in hosts.split(",")]
 
 
 def with_voters(config: Mapping[str, Any], voters: Sequence[str]) -> dict[str, Any]:
     """Return a configuration in which only `voters` vote and are electable. Arbiters must vote, so they are removed."""
-    chosen, follows = {"votes": 1, "priority": 1, "hidden": False}, {"votes": 0, "priority": 0}
+    voter, non_voter = {"votes": 1, "priority": 1, "hidden": False}, {"votes": 0, "priority": 0}
     members = [
-        member | (chosen if member["host"] in voters[:VOTERS_MAX] else follows)
+        member | (voter if member["host"] in voters[:VOTERS_MAX] else non_voter)
         for member in config["members"]
         if not member.get("arbiterOnly")
     ]
     return {**config, "members": members}
 
 
-def why_not_elected(member: ReplicaSetMember) -> str:
+def election_obstacle(member: ReplicaSetMember) -> str:
     """Return why our user cannot promote a member; empty if it can."""
-    return why_denied(member, RIGHTS, "promote it: grant the role clusterManager")
+    return denial_reason(member, RIGHTS, "promote it: grant the role clusterManager")
 
 
-def why_denied(member: ReplicaSetMember, needed: Collection[str], purpose: str) -> str:
+def denial_reason(member: ReplicaSetMember, privileges: Collection[str], purpose: str) -> str:
     """Return that our user may not do something if it lacks one of these privilege actions; otherwise nothing."""
     login = member.command("connectionStatus", showPrivileges=True)["authInfo"]
     actions = {action for right in login.get("authenticatedUserPrivileges", ()) for action in right["actions"]}
-    if login["authenticatedUsers"] and not actions.issuperset(needed):
+    if login["authenticatedUsers"] and not actions.issuperset(privileges):
         return f"{login['authenticatedUsers'][0]['user']} may not {purpose}"
     return ""
 
 
-def _foremost(members: Sequence[ReplicaSetMember]) -> ReplicaSetMember:
-    return max(members, key=lambda member: (member.is_primary, bool(member.hello.get("secondary")), member.reached))
+def _most_advanced_member(members: Sequence[ReplicaSetMember]) -> ReplicaSetMember:
+    return max(
+        members, key=lambda member: (member.is_primary, bool(member.hello.get("secondary")), member.applied_position)
+    )

@@ -19,14 +19,14 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.model.regions import Role
-from tiering.stores.redis.errors import redis_mapped
+from tiering.stores.redis.errors import map_redis_errors
 from tiering.stores.redis.topology import ClusterNode, cluster_nodes, node_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
-STAY = ("cluster-migration-barrier", "99")
+NO_REPLICA_MIGRATION = ("cluster-migration-barrier", "99")
 """Prevents replica migration: a replica would move to a newly promoted master, and its region would lack a shard."""
 
-ANSWER_SECONDS, AGAIN_SECONDS = 5.0, 0.05
+TIMEOUT_SECONDS, POLL_SECONDS = 5.0, 0.05
 ATTEMPTS, FAILOVER_SECONDS = 5, 6.0
 """Slightly longer than a node's own timeout for a manual failover."""
 
@@ -47,30 +47,30 @@ class RegionRedis:
 
     def refresh(self) -> None:
         """Read the cluster topology from the node at the URL."""
-        with redis_mapped("inspect", "Redis"), closing(self._connect()) as client:
+        with map_redis_errors("inspect", "Redis"), closing(self._connect()) as client:
             try:
-                every = cluster_nodes(client, self._url)
+                all_nodes = cluster_nodes(client, self._url)
             except ResponseError as exc:
                 if "cluster support disabled" not in str(exc):
                     raise
                 hint = "Replication between regions needs Redis Cluster. Use one, or restore Redis from its backup."
                 raise errors.Unsupported("inspect", "Redis", "it is not a cluster", hint) from exc
-        myself = next(node for node in every if "myself" in node.flags)
-        alive = [node for node in every if "fail" not in node.flags]
-        self._nodes = [node for node in alive if node.is_passive is myself.is_passive]
-        self._others = [node for node in alive if node.is_passive is not myself.is_passive]
-        self._owners = [node for node in every if node.slots]
-        self._copied = {node.master_id for node in every if node.is_passive}
+        myself = next(node for node in all_nodes if "myself" in node.flags)
+        live_nodes = [node for node in all_nodes if "fail" not in node.flags]
+        self._nodes = [node for node in live_nodes if node.is_passive is myself.is_passive]
+        self._others = [node for node in live_nodes if node.is_passive is not myself.is_passive]
+        self._owners = [node for node in all_nodes if node.slots]
+        self._copied = {node.master_id for node in all_nodes if node.is_passive}
 
     def role(self) -> tuple[Role, str]:
         """Return the combined role of the region's nodes, and why they cannot take over."""
-        here = {node.node_id for node in self._nodes}
-        followed = {node.master_id for node in self._nodes}
-        elsewhere = [owner for owner in self._owners if owner.node_id not in here]
-        if not elsewhere:
+        local_ids = {node.node_id for node in self._nodes}
+        master_ids = {node.master_id for node in self._nodes}
+        remote_masters = [owner for owner in self._owners if owner.node_id not in local_ids]
+        if not remote_masters:
             return Role.PRIMARY, ""
-        lacking = [owner for owner in elsewhere if owner.node_id not in followed]
-        problem = f"no replica in this region for {len(lacking)} of {len(self._owners)} masters" if lacking else ""
+        uncovered = [owner for owner in remote_masters if owner.node_id not in master_ids]
+        problem = f"no replica in this region for {len(uncovered)} of {len(self._owners)} masters" if uncovered else ""
         return Role.COPY, problem
 
     def take_over(self, *, is_planned: bool = False) -> None:
@@ -80,58 +80,58 @@ class RegionRedis:
             is_planned: the masters are up, and each pauses writes until its replica has caught up. Otherwise they are
                 not consulted, and must be fenced.
         """
-        here = {node.node_id for node in self._nodes}
+        local_ids = {node.node_id for node in self._nodes}
         for node in [*self._nodes, *(self._others if is_planned else ())]:
-            self._configure(node, *STAY)
-        for owner in [owner for owner in self._owners if owner.node_id not in here]:
+            self._configure(node, *NO_REPLICA_MIGRATION)
+        for owner in [owner for owner in self._owners if owner.node_id not in local_ids]:
             copies = [node for node in self._nodes if node.master_id == owner.node_id]
             if copies:
-                self._promote(max(copies, key=self._reached), is_planned)
+                self._promote(max(copies, key=self._replication_offset), is_planned)
             elif is_planned:
                 cause, hint = "it has no replica here", f"On a spare node here, run CLUSTER REPLICATE {owner.node_id}."
                 raise errors.HeldError("take over from", f"Redis {owner.host}:{owner.port}", cause, hint)
 
     def stop_replicating(self) -> None:
         """Promote a single server, which is not part of a cluster, if it is a replica."""
-        with redis_mapped("promote", "Redis"), closing(self._connect()) as client:
+        with map_redis_errors("promote", "Redis"), closing(self._connect()) as client:
             if client.info("replication")["role"] != "master":
                 client.execute_command("REPLICAOF", "NO", "ONE")
 
-    def elect_here(self) -> None:
+    def restrict_failover_to_region(self) -> None:
         """Enable automatic failover for this region's nodes, and disable it for all others.
 
         Waits until gossip has spread the flags, because until then nodes would be assigned to the wrong region.
         """
-        here = {node.node_id for node in self._nodes}
+        local_ids = {node.node_id for node in self._nodes}
         for node, is_passive in [*((node, "yes") for node in self._others), *((node, "no") for node in self._nodes)]:
             self._configure(node, "cluster-replica-no-failover", is_passive)
-        began = time.monotonic()
-        while {node.node_id: node.is_passive for node in self._nodes} != dict.fromkeys(here, False):
-            if time.monotonic() - began > GOSSIP_SECONDS:
+        started_at = time.monotonic()
+        while {node.node_id: node.is_passive for node in self._nodes} != dict.fromkeys(local_ids, False):
+            if time.monotonic() - started_at > GOSSIP_SECONDS:
                 return
-            time.sleep(AGAIN_SECONDS)
+            time.sleep(POLL_SECONDS)
             self.refresh()
 
     def _configure(self, node: ClusterNode, name: str, value: str) -> None:
         """Change a setting and persist it, as far as the node permits."""
-        with suppress(errors.TieringError), redis_mapped("configure", f"{node.host}:{node.port}"):
+        with suppress(errors.TieringError), map_redis_errors("configure", f"{node.host}:{node.port}"):
             self._client(node).config_set(name, value)
             self._client(node).config_rewrite()
 
-    def _reached(self, node: ClusterNode) -> int:
-        with redis_mapped("inspect", f"{node.host}:{node.port}"):
+    def _replication_offset(self, node: ClusterNode) -> int:
+        with map_redis_errors("inspect", f"{node.host}:{node.port}"):
             return int(self._client(node).info("replication").get("slave_repl_offset", 0))
 
     def _promote(self, node: ClusterNode, is_planned: bool) -> None:
         """Promote a replica and wait until it reports itself as a master."""
-        with redis_mapped("promote", f"{node.host}:{node.port}"):
+        with map_redis_errors("promote", f"{node.host}:{node.port}"):
             for _ in range(ATTEMPTS):
                 self._client(node).execute_command("CLUSTER", "FAILOVER", *([] if is_planned else ["TAKEOVER"]))
-                began = time.monotonic()
-                while time.monotonic() - began < FAILOVER_SECONDS:
+                started_at = time.monotonic()
+                while time.monotonic() - started_at < FAILOVER_SECONDS:
                     if self._client(node).info("replication")["role"] == "master":
                         return
-                    time.sleep(AGAIN_SECONDS)
+                    time.sleep(POLL_SECONDS)
         cause = "the other masters did not authorize the failover"
         raise errors.StoreUnavailable("promote", f"{node.host}:{node.port}", cause, "Run this again.")
 
@@ -144,12 +144,12 @@ class RegionRedis:
         for node in self._nodes:
             is_copied = node.node_id in self._copied and not node.is_passive
             if node.slots and (is_copied or not only_copied):
-                with redis_mapped("send to", f"{node.host}:{node.port}"):
+                with map_redis_errors("send to", f"{node.host}:{node.port}"):
                     self._client(node).execute_command(*command)
 
     def xrevrange(self, key: str, count: int) -> Any:
         """Read the end of a stream from the node in this region that has it, master or replica."""
-        node = self._node_of(int(self._client(self._nodes[0]).execute_command("CLUSTER", "KEYSLOT", key)))
+        node = self._node_for_slot(int(self._client(self._nodes[0]).execute_command("CLUSTER", "KEYSLOT", key)))
         return self._client(node).xrevrange(key, count=count)
 
     def close(self) -> None:
@@ -157,12 +157,12 @@ class RegionRedis:
         while self._clients:
             self._clients.popitem()[1].close()
 
-    def _node_of(self, slot: int) -> ClusterNode:
+    def _node_for_slot(self, slot: int) -> ClusterNode:
         owner = next((o for o in self._owners if any(first <= slot <= last for first, last in o.slots)), None)
-        found = [node for node in self._nodes if owner and owner.node_id in (node.node_id, node.master_id)]
-        if not found:
+        nodes = [node for node in self._nodes if owner and owner.node_id in (node.node_id, node.master_id)]
+        if not nodes:
             raise errors.StoreUnavailable("read", "Redis", f"slot {slot} is on no node of this region")
-        return max(found, key=lambda node: node is owner)  # a replica may be loading
+        return max(nodes, key=lambda node: node is owner)  # a replica may be loading
 
     def _client(self, node: ClusterNode) -> Any:
         if node.node_id not in self._clients:
@@ -173,7 +173,7 @@ class RegionRedis:
 
     def _connect(self, node: ClusterNode | None = None) -> Any:
         url = self._url if node is None else node_url(self._url, node)
-        options: dict[str, Any] = {"socket_timeout": ANSWER_SECONDS, "socket_connect_timeout": ANSWER_SECONDS}
+        options: dict[str, Any] = {"socket_timeout": TIMEOUT_SECONDS, "socket_connect_timeout": TIMEOUT_SECONDS}
         options |= {"decode_responses": True, "retry": Retry(NoBackoff(), 0), "single_connection_client": True}
         return Redis.from_url(url.get_secret_value(), **options)
 
@@ -186,5 +186,5 @@ class RegionRedisBeats(RedisBeats):
         self._redis = redis
 
     @override
-    def _connected(self) -> Any:
+    def _get_client(self) -> Any:
         return self._redis

@@ -19,7 +19,7 @@ from tiering.stores.ports import ObjectStat, ObjectStore
 
 RECORD_BYTES_MAX = 1 << 20
 
-_AGAIN = Retrying(
+_RETRY_ON_CONFLICT = Retrying(
     retry=retry_if_exception_type(CommitConflict), wait=wait_random(0.05, 0.3), stop=stop_after_attempt(5), reraise=True
 )
 """S3 may answer both of two concurrent writers of a key with 409 Conflict."""
@@ -39,7 +39,7 @@ class PlainRecords:
         """
         sha256 = hashlib.sha256(data).hexdigest()
         try:
-            _AGAIN(self.objects.put_new, name, io.BytesIO(data), len(data), sha256)
+            _RETRY_ON_CONFLICT(self.objects.put_new, name, io.BytesIO(data), len(data), sha256)
         except AlreadyExists:
             with suppress(NotFound):  # our first attempt may have succeeded, with its response lost
                 if self.objects.stat(name).sha256 == sha256:
@@ -55,7 +55,7 @@ class PlainRecords:
         """
         return fetch_bytes(self.objects, name, RECORD_BYTES_MAX)
 
-    def names(self, prefix: str) -> Iterator[ObjectStat]:
+    def list_objects(self, prefix: str) -> Iterator[ObjectStat]:
         """List the records whose names begin with `prefix`."""
         return self.objects.list(prefix)
 

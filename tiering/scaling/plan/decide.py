@@ -19,26 +19,28 @@ HEADROOM = 0.75
 """A node is removed only if utilization then stays below this fraction of the scale-out threshold."""
 
 
-def decide(samples: Sequence[Sample], policy: ScalingPolicy, state: ScalingState, now: datetime) -> Decision:
+def decide_scaling(samples: Sequence[Sample], policy: ScalingPolicy, state: ScalingState, now: datetime) -> Decision:
     """Decide on one step. `samples` are oldest first; those from before the last resize are ignored."""
     since = state.changed_at
-    valid = [one for one in samples if one.nodes == state.nodes and (since or one.at) <= one.at <= now]
-    wanted = _by_load(valid, policy, state.nodes, now)
-    if wanted.action is Action.STAY:
-        return wanted
-    if wanted.action is Action.IN and not state.may_scale_in:
-        reason = f"{wanted.reason}; but this store is scaled in only by `tiering scale apply --to` or `--replicas`"
+    usable_samples = [
+        sample for sample in samples if sample.nodes == state.nodes and (since or sample.at) <= sample.at <= now
+    ]
+    decision = _decide_by_load(usable_samples, policy, state.nodes, now)
+    if decision.action is Action.STAY:
+        return decision
+    if decision.action is Action.IN and not state.may_scale_in:
+        reason = f"{decision.reason}; but this store is scaled in only by `tiering scale apply --to` or `--replicas`"
         return Decision(Action.STAY, state.nodes, reason)
     if state.busy:
-        return Decision(Action.STAY, state.nodes, f"{wanted.reason}; but {state.busy}", now + MINUTE)
-    cooldown = policy.out_rest if wanted.action is Action.OUT else policy.in_rest
+        return Decision(Action.STAY, state.nodes, f"{decision.reason}; but {state.busy}", now + MINUTE)
+    cooldown = policy.out_rest if decision.action is Action.OUT else policy.in_rest
     if since is not None and now < since + cooldown:
-        reason = f"{wanted.reason}; but the last change was less than {cooldown // MINUTE} minutes ago"
+        reason = f"{decision.reason}; but the last change was less than {cooldown // MINUTE} minutes ago"
         return Decision(Action.STAY, state.nodes, reason, since + cooldown)
-    return wanted
+    return decision
 
 
-def _by_load(samples: Sequence[Sample], policy: ScalingPolicy, nodes: int, now: datetime) -> Decision:
+def _decide_by_load(samples: Sequence[Sample], policy: ScalingPolicy, nodes: int, now: datetime) -> Decision:
     """Decide from load and limits, ignoring the cooldown."""
     if nodes < policy.nodes_min:
         return Decision(Action.OUT, nodes + 1, f"{plural(nodes, 'node')}, below the minimum of {policy.nodes_min}")
@@ -47,43 +49,47 @@ def _by_load(samples: Sequence[Sample], policy: ScalingPolicy, nodes: int, now: 
     use = f"{samples[-1].use:.0%} in use"
     if nodes > policy.nodes_max:
         return _scale_in(samples[-1:], policy, nodes, f"{nodes} nodes, above the maximum of {policy.nodes_max}")
-    if high := _minutes(samples, now, lambda share: share >= policy.scale_out):
+    if high := _consecutive_minutes(samples, now, lambda share: share >= policy.scale_out):
         if nodes == policy.nodes_max:
             return Decision(Action.STAY, nodes, f"{use}, but already at the maximum of {plural(nodes, 'node')}")
         if high < policy.out_after:
-            return _wait(nodes, f"{use}, high for {high} of {policy.out_after} minutes", now, policy.out_after - high)
+            return _wait_decision(
+                nodes, f"{use}, high for {high} of {policy.out_after} minutes", now, policy.out_after - high
+            )
         return Decision(Action.OUT, nodes + 1, f"{use}, at least {policy.scale_out:.0%} for {plural(high, 'minute')}")
-    if low := _minutes(samples, now, lambda share: share < policy.scale_in):
+    if low := _consecutive_minutes(samples, now, lambda share: share < policy.scale_in):
         if nodes == policy.nodes_min:
             return Decision(Action.STAY, nodes, f"{use}, but already at the minimum of {plural(nodes, 'node')}")
         if low < policy.in_after:
-            return _wait(nodes, f"{use}, low for {low} of {policy.in_after} minutes", now, policy.in_after - low)
+            return _wait_decision(
+                nodes, f"{use}, low for {low} of {policy.in_after} minutes", now, policy.in_after - low
+            )
         reason = f"{use}, below {policy.scale_in:.0%} for {plural(low, 'minute')}"
         window = policy.in_after * MINUTE + GAP_MAX
-        return _scale_in([one for one in samples if now - one.at <= window], policy, nodes, reason)
+        return _scale_in([sample for sample in samples if now - sample.at <= window], policy, nodes, reason)
     return Decision(Action.STAY, nodes, f"{use}, between {policy.scale_in:.0%} and {policy.scale_out:.0%}")
 
 
 def _scale_in(samples: Sequence[Sample], policy: ScalingPolicy, nodes: int, reason: str) -> Decision:
     """Remove a node unless the remaining ones would soon have to scale out again."""
-    after = max(one.use for one in samples) * nodes / (nodes - 1)
-    if after > HEADROOM * policy.scale_out:
-        cause = f"{reason}; but {after:.0%} would be in use with {plural(nodes - 1, 'node')}"
+    use_after = max(sample.use for sample in samples) * nodes / (nodes - 1)
+    if use_after > HEADROOM * policy.scale_out:
+        cause = f"{reason}; but {use_after:.0%} would be in use with {plural(nodes - 1, 'node')}"
         return Decision(Action.STAY, nodes, cause)
     return Decision(Action.IN, nodes - 1, reason)
 
 
-def _wait(nodes: int, reason: str, now: datetime, minutes: int) -> Decision:
+def _wait_decision(nodes: int, reason: str, now: datetime, minutes: int) -> Decision:
     return Decision(Action.STAY, nodes, reason, now + minutes * MINUTE)
 
 
-def _minutes(samples: Sequence[Sample], now: datetime, holds: Callable[[float], bool]) -> int:
+def _consecutive_minutes(samples: Sequence[Sample], now: datetime, condition: Callable[[float], bool]) -> int:
     """Count the consecutive minutes before `now` in which every sample meets a condition."""
-    minutes, later, counted = 0, now, None
-    for one in reversed(samples):
-        if later - one.at > GAP_MAX or not holds(one.use):
+    minutes, next_at, counted_at = 0, now, None
+    for sample in reversed(samples):
+        if next_at - sample.at > GAP_MAX or not condition(sample.use):
             break
-        if counted is None or counted - one.at >= SPACING:
-            minutes, counted = minutes + 1, one.at
-        later = one.at
+        if counted_at is None or counted_at - sample.at >= SPACING:
+            minutes, counted_at = minutes + 1, sample.at
+        next_at = sample.at
     return minutes

@@ -12,20 +12,20 @@ def plan_slots(owners: Sequence[str], masters: Sequence[str]) -> dict[int, str]:
     `owners` lists each slot's current master. Masters give away their highest slots, and a slot joins its predecessor
     where possible. Adjacent slots hold adjacent user ranges, and each master should have few, long runs of them.
     """
-    held = Counter(owners)
-    share, more = divmod(len(owners), len(masters))
-    by_size = sorted(masters, key=lambda name: (-held[name], name))
-    needed = {name: share + (place < more) - held[name] for place, name in enumerate(by_size)}
-    surplus = {name: max(0, -needed[name]) if name in needed else held[name] for name in held}
-    leaving = []
+    counts = Counter(owners)
+    share, remainder = divmod(len(owners), len(masters))
+    by_size = sorted(masters, key=lambda name: (-counts[name], name))
+    deficit = {name: share + (rank < remainder) - counts[name] for rank, name in enumerate(by_size)}
+    surplus = {name: max(0, -deficit[name]) if name in deficit else counts[name] for name in counts}
+    moved_slots = []
     for slot in range(len(owners) - 1, -1, -1):
         if surplus[owners[slot]]:
             surplus[owners[slot]] -= 1
-            leaving.append(slot)
+            moved_slots.append(slot)
     moves: dict[int, str] = {}
-    for slot in reversed(leaving):
-        before = moves.get(slot - 1, owners[slot - 1]) if slot else ""
-        target = before if needed.get(before, 0) > 0 else max(needed, key=lambda name: (needed[name], name))
+    for slot in reversed(moved_slots):
+        neighbour = moves.get(slot - 1, owners[slot - 1]) if slot else ""
+        target = neighbour if deficit.get(neighbour, 0) > 0 else max(deficit, key=lambda name: (deficit[name], name))
         moves[slot] = target
-        needed[target] -= 1
+        deficit[target] -= 1
     return moves

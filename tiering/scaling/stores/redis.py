@@ -16,8 +16,8 @@ from redis import Redis
 from redis.exceptions import ResponseError
 
 from tiering import errors
-from tiering.stores.redis.errors import connect_redis, redis_mapped
-from tiering.stores.redis.slots import connected_to, pipelined
+from tiering.stores.redis.errors import connect_redis, map_redis_errors
+from tiering.stores.redis.slots import connect_master, run_pipeline
 from tiering.stores.redis.topology import ClusterTopology
 
 KEYS_SAMPLED = 200
@@ -49,38 +49,38 @@ def measure_memory(url: SecretStr, topology: ClusterTopology) -> tuple[MemoryUse
         StoreUnavailable: a master does not respond.
         PermanentError: a master has no `maxmemory`.
     """
-    found = []
+    usages = []
     for master in topology.masters:
-        with connected_to(url, master) as node:
+        with connect_master(url, master) as node:
             info = node.info()
-            limit, taken = int(info["maxmemory"]), int(info["used_memory"])
+            limit, allocated = int(info["maxmemory"]), int(info["used_memory"])
             if not limit:
                 hint = "Set maxmemory: utilization is measured against it."
                 raise errors.PermanentError("measure", f"Redis {master.address}", "it has no memory limit", hint)
-            replicas = [one for key, one in info.items() if key.startswith("slave") and isinstance(one, dict)]
+            replicas = [value for key, value in info.items() if key.startswith("slave") and isinstance(value, dict)]
             is_syncing = any(replica.get("state") != "online" for replica in replicas)
-            used = round(taken * _used_fraction(node))
-            found.append(MemoryUse(master.address, master.slot_count, taken, used, limit, is_syncing))
-    return tuple(found)
+            used = round(allocated * _used_fraction(node))
+            usages.append(MemoryUse(master.address, master.slot_count, allocated, used, limit, is_syncing))
+    return tuple(usages)
 
 
 def _used_fraction(node: Any) -> float:
     """Estimate the fraction of the stored bytes that was used recently."""
-    keys = [key for key in pipelined(node, [("RANDOMKEY",)] * KEYS_SAMPLED) if isinstance(key, str)]
+    keys = [key for key in run_pipeline(node, [("RANDOMKEY",)] * KEYS_SAMPLED) if isinstance(key, str)]
     if not keys:
         return 0.0
-    idle = pipelined(node, [("OBJECT IDLETIME", key) for key in keys])
-    sizes = pipelined(node, [("MEMORY USAGE", key) for key in keys])
-    known = [(size, seconds) for size, seconds in zip(sizes, idle, strict=True) if isinstance(size, int)]
+    idle = run_pipeline(node, [("OBJECT IDLETIME", key) for key in keys])
+    sizes = run_pipeline(node, [("MEMORY USAGE", key) for key in keys])
+    samples = [(size, seconds) for size, seconds in zip(sizes, idle, strict=True) if isinstance(size, int)]
     # Under an LFU policy Redis has no idle times and returns an error. Every key then counts as used.
-    used = sum(size for size, seconds in known if not isinstance(seconds, int) or seconds <= IDLE_SECONDS_MAX)
-    return used / max(1, sum(size for size, _ in known))
+    used = sum(size for size, seconds in samples if not isinstance(seconds, int) or seconds <= IDLE_SECONDS_MAX)
+    return used / max(1, sum(size for size, _ in samples))
 
 
 def find_stack(url: SecretStr) -> Path:
     """Return the directory of the local embedded stack that runs a server, or raise Unsupported."""
     with (
-        redis_mapped("query", "Redis"),
+        map_redis_errors("query", "Redis"),
         closing(Redis.from_url(url.get_secret_value(), decode_responses=True)) as client,
         suppress(ResponseError),  # managed services disable CONFIG
     ):
@@ -93,11 +93,11 @@ def find_stack(url: SecretStr) -> Path:
 
 def read_key(url: SecretStr, key: str) -> str:
     """Return a string value, or an empty string if the key is missing or was evicted."""
-    with redis_mapped("read", key), closing(connect_redis(url)) as client:
+    with map_redis_errors("read", key), closing(connect_redis(url)) as client:
         return str(client.get(key) or "")
 
 
 def write_key(url: SecretStr, key: str, text: str) -> None:
     """Set a string value."""
-    with redis_mapped("write", key), closing(connect_redis(url)) as client:
+    with map_redis_errors("write", key), closing(connect_redis(url)) as client:
         client.set(key, text)

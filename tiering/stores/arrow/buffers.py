@@ -13,13 +13,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 
-def numbers(values: Any) -> pa.Array:
+def numeric_array(values: Any) -> pa.Array:
     """Wrap a NumPy array as an Arrow array without nulls; zero-copy if it is contiguous."""
     values = np.ascontiguousarray(values)
     return pa.Array.from_buffers(pa.from_numpy_dtype(values.dtype), values.size, [None, pa.py_buffer(values)])
 
 
-def texts(values: Sequence[str | None]) -> pa.Array:
+def string_array(values: Sequence[str | None]) -> pa.Array:
     """Build a string array; None becomes null.
 
     Raises:
@@ -30,17 +30,17 @@ def texts(values: Sequence[str | None]) -> pa.Array:
     np.cumsum([len(value) for value in encoded], out=ends[1:])
     if ends[-1] > np.iinfo(np.int32).max:
         raise OverflowError(f"{ends[-1]} bytes of text exceed the capacity of one array")
-    valid = bitmap(np.array([value is not None for value in values], np.uint8))
+    valid = validity_bitmap(np.array([value is not None for value in values], np.uint8))
     offsets = pa.py_buffer(ends.astype(np.int32))
     return pa.Array.from_buffers(pa.string(), len(values), [valid, offsets, pa.py_buffer(b"".join(encoded))])
 
 
-def bitmap(valid: Any) -> pa.Buffer | None:
+def validity_bitmap(valid: Any) -> pa.Buffer | None:
     """Convert one flag per value to a validity bitmap; None if no value is null."""
     return None if valid.all() else pa.py_buffer(np.packbits(valid, bitorder="little"))
 
 
-def values_of(array: pa.Array, dtype: Any = None) -> Any:
+def numpy_values(array: pa.Array, dtype: Any = None) -> Any:
     """View the values of a fixed-width array, including those masked as null. Unsigned values appear as signed."""
     width = array.type.bit_width // 8
     floats = {4: np.float32, 8: np.float64}
@@ -50,7 +50,7 @@ def values_of(array: pa.Array, dtype: Any = None) -> Any:
     return np.frombuffer(array.buffers()[1], kind)[array.offset : array.offset + len(array)]
 
 
-def truths(array: pa.BooleanArray) -> Any:
+def boolean_values(array: pa.BooleanArray) -> Any:
     """Copy the values of a boolean array, including those masked as null; TypeError for any other type."""
     if not pa.types.is_boolean(array.type):
         raise TypeError(f"{array.type} is not boolean")
@@ -62,9 +62,9 @@ def truths(array: pa.BooleanArray) -> Any:
     return bits[array.offset :].view(bool)
 
 
-def valid_of(array: pa.Array) -> Any:
+def validity_mask(array: pa.Array) -> Any:
     """Return a boolean mask of the values that are not null."""
-    return truths(array.is_valid())
+    return boolean_values(array.is_valid())
 
 
 def with_nulls(array: pa.Array, like: pa.Array) -> pa.Array:

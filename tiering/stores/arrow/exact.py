@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from tiering.model import Kind
-from tiering.stores.arrow.buffers import texts
+from tiering.stores.arrow.buffers import string_array
 
 INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)
@@ -21,7 +21,7 @@ _FIRST_DAY = np.datetime64("2000-01-01", "D")
 _TIMESTAMP = re.compile(r"(\d{4,6}-\d\d-\d\d) (\d\d):(\d\d):(\d\d)(?:\.(\d{1,6}))?(?:\+00)?")
 
 
-def exact_text(kind: Kind, raw: int) -> str:
+def format_exact_value(kind: Kind, raw: int) -> str:
     """Format a special value as PostgreSQL does. `raw` is its wire form: the sign word of a numeric, or the integer."""
     if kind is Kind.DECIMAL:
         return _NUMERIC[raw]
@@ -32,8 +32,8 @@ def exact_text(kind: Kind, raw: int) -> str:
     return _timestamp_text(raw) + ("+00" if kind is Kind.TIMESTAMPTZ else "")
 
 
-def exact_raw(kind: Kind, text: str) -> int:
-    """Parse a special value into its wire form; ValueError for text that `exact_text` does not produce."""
+def parse_exact_value(kind: Kind, text: str) -> int:
+    """Parse a special value into its wire form; ValueError for text that `format_exact_value` does not produce."""
     if kind is Kind.DECIMAL:
         return {name: code for code, name in _NUMERIC.items()}[text]
     if text in ("infinity", "-infinity"):
@@ -59,7 +59,7 @@ def exact_array(rows: dict[int, dict[str, str]], count: int) -> pa.Array:
     """Build the `_exact` column of a batch of `count` rows from row number → column name → text."""
     if not rows:
         return pa.nulls(count, pa.string())
-    return texts([exact_json(rows[row]) if row in rows else None for row in range(count)])
+    return string_array([exact_json(rows[row]) if row in rows else None for row in range(count)])
 
 
 def _timestamp_text(raw: int) -> str:

@@ -13,7 +13,7 @@ from typing import IO, Any
 import pyarrow.parquet as pq
 
 from tiering.errors import CorruptCopy
-from tiering.stores.limits import LOG_RATIO_MAX, over_limit, plain_limit
+from tiering.stores.limits import LOG_RATIO_MAX, decompressed_limit, over_limit_error
 
 CONTAINER_SIZE_MAX = 100_000
 """Maximum row groups or columns in a file. Arrow allocates memory for each before reading it."""
@@ -37,8 +37,8 @@ def open_parquet(source: Any, **options: Any) -> pq.ParquetFile:
 def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
     """Raise CorruptCopy unless the pages of a file (or path) with flat columns match its footer and the limits."""
     if isinstance(file, Path):
-        with file.open("rb") as opened:
-            check_pages(opened, metadata, subject)
+        with file.open("rb") as stream:
+            check_pages(stream, metadata, subject)
         return
     rows = sum(metadata.row_group(number).num_rows for number in range(metadata.num_row_groups))
     if rows != metadata.num_rows:
@@ -48,90 +48,90 @@ def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
     for number in range(metadata.num_row_groups):
         group = metadata.row_group(number)
         if not 0 <= group.num_rows <= GROUP_ROWS_MAX:
-            raise over_limit("read parquet", subject, "rows in a row group", group.num_rows, GROUP_ROWS_MAX)
-        for place in range(group.num_columns):
-            column = group.column(place)
+            raise over_limit_error("read parquet", subject, "rows in a row group", group.num_rows, GROUP_ROWS_MAX)
+        for index in range(group.num_columns):
+            column = group.column(index)
             if column.num_values != group.num_rows:
-                raise over_limit("read parquet", subject, "values in a column", column.num_values, group.num_rows)
-            begins = [at for at in (column.dictionary_page_offset, column.data_page_offset) if at]
-            _check_column(file, min(begins, default=0), column.total_compressed_size, group.num_rows, subject)
+                raise over_limit_error("read parquet", subject, "values in a column", column.num_values, group.num_rows)
+            offsets = [offset for offset in (column.dictionary_page_offset, column.data_page_offset) if offset]
+            _check_column(file, min(offsets, default=0), column.total_compressed_size, group.num_rows, subject)
 
 
-def _check_column(file: IO[bytes], at: int, size: int, rows: int, subject: str) -> None:
-    end, found = at + size, 0
-    while at < end and found < rows:
-        page, header_bytes = _header_at(file, at, subject)
-        stored, plain = _number(page, _STORED_BYTES), _number(page, _PLAIN_BYTES)
-        if stored < 0 or plain < 0 or at + header_bytes + stored > end:
-            raise CorruptCopy("read parquet", subject, f"a page of {stored:,} bytes does not fit its column")
-        if plain > (most := plain_limit(stored, LOG_RATIO_MAX, PAGE_BYTES_MAX)):
-            raise over_limit("read parquet", subject, "bytes in a page", plain, most)
-        values = _number(page.get(_DATA) or page.get(_DATA_2) or page.get(_DICTIONARY), _VALUES)
-        found += values if _DICTIONARY not in page else 0
-        if not 0 <= values <= rows or found > rows:
-            raise over_limit("read parquet", subject, "values in a column", max(values, found), rows)
-        at += header_bytes + stored
-    if found != rows:
-        raise CorruptCopy("read parquet", subject, f"a column has {found:,} of {rows:,} values")
+def _check_column(file: IO[bytes], offset: int, size: int, rows: int, subject: str) -> None:
+    end, values_seen = offset + size, 0
+    while offset < end and values_seen < rows:
+        page, header_bytes = _read_page_header(file, offset, subject)
+        stored_bytes, plain_bytes = _integer_field(page, _STORED_BYTES), _integer_field(page, _PLAIN_BYTES)
+        if stored_bytes < 0 or plain_bytes < 0 or offset + header_bytes + stored_bytes > end:
+            raise CorruptCopy("read parquet", subject, f"a page of {stored_bytes:,} bytes does not fit its column")
+        if plain_bytes > (limit := decompressed_limit(stored_bytes, LOG_RATIO_MAX, PAGE_BYTES_MAX)):
+            raise over_limit_error("read parquet", subject, "bytes in a page", plain_bytes, limit)
+        values = _integer_field(page.get(_DATA) or page.get(_DATA_2) or page.get(_DICTIONARY), _VALUES)
+        values_seen += values if _DICTIONARY not in page else 0
+        if not 0 <= values <= rows or values_seen > rows:
+            raise over_limit_error("read parquet", subject, "values in a column", max(values, values_seen), rows)
+        offset += header_bytes + stored_bytes
+    if values_seen != rows:
+        raise CorruptCopy("read parquet", subject, f"a column has {values_seen:,} of {rows:,} values")
 
 
-def _number(fields: Any, number: int) -> int:
+def _integer_field(fields: Any, number: int) -> int:
     """Return a required integer field of a page header, or -1 if it is missing."""
-    found = fields.get(number) if isinstance(fields, dict) else None
-    return found if isinstance(found, int) else -1
+    value = fields.get(number) if isinstance(fields, dict) else None
+    return value if isinstance(value, int) else -1
 
 
-def _header_at(file: IO[bytes], at: int, subject: str) -> tuple[dict[int, Any], int]:
+def _read_page_header(file: IO[bytes], offset: int, subject: str) -> tuple[dict[int, Any], int]:
     """Parse the page header at an offset; return its fields by number, and its length."""
     for size in _HEADER_BYTES:  # large headers hold the minimum and maximum of long strings
-        file.seek(at)
+        file.seek(offset)
         data = file.read(size)
         try:
-            return _struct(data, 0)
+            return _parse_struct(data, 0)
         except IndexError:
             if len(data) < size:
                 break
         except (ValueError, RecursionError):
             break
-    raise CorruptCopy("read parquet", subject, f"no valid page header at byte {at:,}")
+    raise CorruptCopy("read parquet", subject, f"no valid page header at byte {offset:,}")
 
 
-def _struct(data: bytes, at: int) -> tuple[dict[int, Any], int]:
+def _parse_struct(data: bytes, offset: int) -> tuple[dict[int, Any], int]:
     fields: dict[int, Any] = {}
     number = 0
-    while head := data[at]:
-        at += 1
+    while head := data[offset]:
+        offset += 1
         kind = head & 15
         if head >> 4:
             number += head >> 4
         else:
-            number, at = _integer(data, at)
+            number, offset = _parse_zigzag(data, offset)
         if kind in _INTEGERS:
-            fields[number], at = _integer(data, at)
+            fields[number], offset = _parse_zigzag(data, offset)
         elif kind == _STRUCT:
-            fields[number], at = _struct(data, at)
+            fields[number], offset = _parse_struct(data, offset)
         elif kind == _BINARY:
-            size, at = _varint(data, at)
-            at += size
+            size, offset = _parse_varint(data, offset)
+            offset += size
         elif kind in (_BYTE, _DOUBLE):
-            at += 1 if kind == _BYTE else 8
+            offset += 1 if kind == _BYTE else 8
         elif kind not in (_TRUE, _FALSE):
             raise ValueError("unexpected field type in a page header")
-    return fields, at + 1
+    return fields, offset + 1
 
 
-def _integer(data: bytes, at: int) -> tuple[int, int]:
-    number, at = _varint(data, at)
-    return (number >> 1) ^ -(number & 1), at
+def _parse_zigzag(data: bytes, offset: int) -> tuple[int, int]:
+    number, offset = _parse_varint(data, offset)
+    return (number >> 1) ^ -(number & 1), offset
 
 
-def _varint(data: bytes, at: int) -> tuple[int, int]:
+def _parse_varint(data: bytes, offset: int) -> tuple[int, int]:
     number = shift = 0
     while shift < 64:
-        byte = data[at]
-        at += 1
+        byte = data[offset]
+        offset += 1
         number |= (byte & 0x7F) << shift
         if byte < 0x80:
-            return number, at
+            return number, offset
         shift += 7
     raise ValueError("unterminated varint")

@@ -11,7 +11,7 @@ import struct
 import pyarrow as pa
 
 from tiering.errors import CorruptCopy
-from tiering.stores.limits import over_limit
+from tiering.stores.limits import over_limit_error
 
 _HEADER, _COMPRESSION, _BATCH = 2, 3, 1
 
@@ -30,26 +30,26 @@ def read_stream(data: bytes, subject: str) -> pa.Table:
         table.validate(full=True)
     except (pa.ArrowException, OSError, ValueError, struct.error, RecursionError) as exc:
         raise CorruptCopy("read", subject, f"not a valid Arrow stream: {exc}") from exc
-    if table.num_rows > (most := 8 * len(data)):  # a value takes at least one bit
-        raise over_limit("read", subject, "rows", table.num_rows, most)
+    if table.num_rows > (rows_max := 8 * len(data)):  # a value takes at least one bit
+        raise over_limit_error("read", subject, "rows", table.num_rows, rows_max)
     return table
 
 
 def _is_compressed(message: bytes, is_dictionary: bool) -> bool:
-    batch = _table(message, _field(message, _table(message, 0), _HEADER))
+    batch = _table_offset(message, _field_offset(message, _table_offset(message, 0), _HEADER))
     if is_dictionary:
-        batch = _table(message, _field(message, batch, _BATCH))
-    return bool(_field(message, batch, _COMPRESSION))
+        batch = _table_offset(message, _field_offset(message, batch, _BATCH))
+    return bool(_field_offset(message, batch, _COMPRESSION))
 
 
-def _table(message: bytes, at: int) -> int:
-    return at + int(struct.unpack_from("<I", message, at)[0])
+def _table_offset(message: bytes, offset: int) -> int:
+    return offset + int(struct.unpack_from("<I", message, offset)[0])
 
 
-def _field(message: bytes, table: int, number: int) -> int:
+def _field_offset(message: bytes, table: int, number: int) -> int:
     """Return the offset of a FlatBuffers table's field, or 0 if it is absent."""
     fields = table - int(struct.unpack_from("<i", message, table)[0])
     (size,) = struct.unpack_from("<H", message, fields)
-    place = 4 + 2 * number
-    offset = struct.unpack_from("<H", message, fields + place)[0] if place < size else 0
+    slot = 4 + 2 * number
+    offset = struct.unpack_from("<H", message, fields + slot)[0] if slot < size else 0
     return table + int(offset) if offset else 0

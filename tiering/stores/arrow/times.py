@@ -10,7 +10,7 @@ from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
 
 
-def times_of(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
+def row_times(batch: pa.RecordBatch, dataset: Dataset) -> pa.Array:
     """Return the times of a lake file's rows, as they compare with the bounds of units."""
     values = batch.column(dataset.time_column)
     if is_epoch(dataset):

@@ -52,15 +52,15 @@ def arrow_schema(columns: Sequence[Column]) -> pa.Schema:
 
     Every field is optional, even NOT NULL ones: a value that only `_exact` can hold leaves its column null.
     """
-    return _schema(columns, arrow_type)
+    return _build_schema(columns, arrow_type)
 
 
 def batch_schema(columns: Sequence[Column]) -> pa.Schema:
     """Return the schema of internal batches: `arrow_schema` with short decimals as 64-bit integers."""
-    return _schema(columns, batch_type)
+    return _build_schema(columns, batch_type)
 
 
-def _schema(columns: Sequence[Column], type_of: Callable[[Column], pa.DataType]) -> pa.Schema:
+def _build_schema(columns: Sequence[Column], type_of: Callable[[Column], pa.DataType]) -> pa.Schema:
     fields = [
         pa.field(c.name, type_of(c), nullable=True, metadata={"PARQUET:field_id": str(c.field_id)}) for c in columns
     ]
@@ -70,26 +70,26 @@ def _schema(columns: Sequence[Column], type_of: Callable[[Column], pa.DataType])
 
 def field_names(schema: pa.Schema) -> dict[int, str]:
     """Return field id → column name of a lake file. The names are those at the time it was written."""
-    return {number: field.name for number, field in _by_id(schema).items()}
+    return {number: field.name for number, field in _fields_by_id(schema).items()}
 
 
-def columns_in(file: IO[bytes], columns: Sequence[Column]) -> tuple[Column, ...]:
+def columns_in_file(file: IO[bytes], columns: Sequence[Column]) -> tuple[Column, ...]:
     """Return the columns that a lake file contains, by field id; a file may predate a column. Rewinds the file."""
-    present_ids = fields_in(file)
+    present_ids = read_file_fields(file)
     return tuple(column for column in columns if column.field_id in present_ids)
 
 
-def fields_in(file: IO[bytes]) -> dict[int, pa.Field]:
+def read_file_fields(file: IO[bytes]) -> dict[int, pa.Field]:
     """Return field id → field of an open lake file. Rewinds the file."""
     try:
         with open_parquet(file) as parquet:
-            fields = _by_id(parquet.schema_arrow)
+            fields = _fields_by_id(parquet.schema_arrow)
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("read parquet", "lake file", str(exc)) from exc
     file.seek(0)
     return fields
 
 
-def _by_id(schema: pa.Schema) -> dict[int, pa.Field]:
+def _fields_by_id(schema: pa.Schema) -> dict[int, pa.Field]:
     ids = {(field.metadata or {}).get(b"PARQUET:field_id"): field for field in schema}
     return {int(number): field for number, field in ids.items() if number is not None}

@@ -16,13 +16,13 @@ import numpy as np
 from tiering.errors import CorruptCopy
 from tiering.model import ColumnPrint, Fingerprint
 from tiering.model.text import plural
-from tiering.stores.bson.edit import join
+from tiering.stores.bson.edit import join_fields
 
 Array = np.ndarray[Any, np.dtype[Any]]
 DIGEST_BYTES = 16
 
 
-def _view(data: bytes | memoryview) -> Array:
+def _byte_view(data: bytes | memoryview) -> Array:
     """View bytes as an array. Always read-only, so that each kernel is compiled for one signature only."""
     view = np.frombuffer(data, np.uint8) if len(data) else np.empty(0, np.uint8)
     view.flags.writeable = False
@@ -47,7 +47,7 @@ class RawBatch:
     @property
     def bytes_view(self) -> Array:
         """The bytes as an array, without a copy."""
-        return _view(self.data)
+        return _byte_view(self.data)
 
     def document(self, index: int) -> bytes:
         """Return a copy of one document."""
@@ -75,13 +75,13 @@ class RawBatch:
         """Copy the chosen documents, in the order given."""
         from tiering.stores.bson import kernels
 
-        chosen = np.asarray(indices, np.int64)
-        if chosen.size and (chosen.min() < 0 or chosen.max() >= len(self)):
+        rows = np.asarray(indices, np.int64)
+        if rows.size and (rows.min() < 0 or rows.max() >= len(self)):
             raise IndexError(f"document index out of range for a batch of {len(self)}")
-        ends = np.zeros(chosen.size + 1, np.int64)
-        np.cumsum(self.offsets[chosen + 1] - self.offsets[chosen], out=ends[1:])
+        ends = np.zeros(rows.size + 1, np.int64)
+        np.cumsum(self.offsets[rows + 1] - self.offsets[rows], out=ends[1:])
         out = np.empty(int(ends[-1]), np.uint8)
-        kernels.gather_documents(self.bytes_view, self.offsets, chosen, out, ends)
+        kernels.gather_documents(self.bytes_view, self.offsets, rows, out, ends)
         return RawBatch(out.data, ends)
 
     @classmethod
@@ -89,7 +89,7 @@ class RawBatch:
         """Split concatenated documents; CorruptCopy if their lengths do not add up to the data."""
         from tiering.stores.bson import kernels
 
-        view = _view(data)
+        view = _byte_view(data)
         count = int(kernels.count_documents(view))
         if count < 0:
             raise CorruptCopy("read documents", f"{len(data)} bytes", "they are not a sequence of BSON documents")
@@ -126,7 +126,7 @@ class ValueLocations:
         return bytes([self.kinds[path, row]]) + bytes(batch.data[first : first + int(self.lengths[path, row])])
 
 
-def locate(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
+def locate_values(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
     """Locate the values at dotted paths, through sub-documents but not arrays. Of duplicate names the first counts.
 
     Raises:
@@ -134,15 +134,15 @@ def locate(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
     """
     from tiering.stores.bson import kernels
 
-    tree, names = _tree(paths)
+    tree, names = _encode_path_tree(paths)
     shape = (len(paths), len(batch))
     cells = ValueLocations(np.empty(shape, np.uint8), np.empty(shape, np.int64), np.empty(shape, np.int64))
     if len(batch):
-        bad = int(
-            kernels.locate(batch.bytes_view, batch.offsets, tree, names, cells.kinds, cells.starts, cells.lengths)
+        malformed_row = int(
+            kernels.locate_paths(batch.bytes_view, batch.offsets, tree, names, cells.kinds, cells.starts, cells.lengths)
         )
-        if bad >= 0:
-            raise CorruptCopy("read documents", f"document {bad} of {len(batch)}", "its bytes are not BSON")
+        if malformed_row >= 0:
+            raise CorruptCopy("read documents", f"document {malformed_row} of {len(batch)}", "its bytes are not BSON")
     for path in range(1, len(paths)):
         if (first := list(paths).index(paths[path])) < path:
             for rows in (cells.kinds, cells.starts, cells.lengths):
@@ -150,7 +150,7 @@ def locate(batch: RawBatch, paths: Sequence[str]) -> ValueLocations:
     return cells
 
 
-def _tree(paths: Sequence[str]) -> tuple[Array, Array]:
+def _encode_path_tree(paths: Sequence[str]) -> tuple[Array, Array]:
     """Encode the paths as a tree for the kernel: one row per node, and the concatenated names."""
     nodes: dict[tuple[bytes, ...], int] = {(): 0}
     rows, names = [[-1, -1, -1, 0, 0]], bytearray()
@@ -170,13 +170,13 @@ def _tree(paths: Sequence[str]) -> tuple[Array, Array]:
 
 
 def _locate_ids(batch: RawBatch) -> ValueLocations:
-    cells = locate(batch, ["_id"])
+    cells = locate_values(batch, ["_id"])
     if len(batch) and not cells.kinds.all():
         raise CorruptCopy("read documents", plural(len(batch), "document"), "one has no _id")
     return cells
 
 
-def ids(batch: RawBatch) -> list[bytes]:
+def document_ids(batch: RawBatch) -> list[bytes]:
     """Return each document's `_id` as its type byte followed by the BSON value.
 
     Raises:
@@ -188,12 +188,12 @@ def ids(batch: RawBatch) -> list[bytes]:
     return [kinds[i : i + 1] + data[a:b] for i, (a, b) in enumerate(zip(starts, ends, strict=True))]
 
 
-def only_ids(keys: Sequence[bytes]) -> RawBatch:
-    """Build documents that contain only these `_id`s, given in the format of `ids`."""
-    return RawBatch.from_documents([join({b"_id": key}) for key in keys])
+def id_only_batch(keys: Sequence[bytes]) -> RawBatch:
+    """Build documents that contain only these `_id`s, given in the format of `document_ids`."""
+    return RawBatch.from_documents([join_fields({b"_id": key}) for key in keys])
 
 
-def digests(batch: RawBatch) -> Array:
+def document_digests(batch: RawBatch) -> Array:
     """Return the 128-bit BLAKE2b digest of each document, as an (n, 16) byte array.
 
     The digest is this long because a document is deleted when its digest matches that of the copy.
@@ -203,7 +203,7 @@ def digests(batch: RawBatch) -> Array:
     return np.frombuffer(b"".join(hashes), np.uint8).reshape(len(batch), DIGEST_BYTES)
 
 
-def sum_of_ids(identities: Iterable[bytes]) -> int:
+def sum_id_hashes(identities: Iterable[bytes]) -> int:
     """Sum the 128-bit hashes of `_id`s. Sets with equal counts and sums are equal, in any order."""
     return sum(int.from_bytes(hashlib.blake2b(i, digest_size=DIGEST_BYTES).digest(), "little") for i in identities)
 

@@ -15,12 +15,12 @@ from bson.objectid import ObjectId
 from tiering.stores.bson.batches import RawBatch
 
 
-def _decimal(value: Any) -> Any:
+def _encode_decimal(value: Any) -> Any:
     return Decimal128(value) if isinstance(value, Decimal) else value
 
 
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
-    uuid_representation=UuidRepresentation.STANDARD, type_registry=TypeRegistry(fallback_encoder=_decimal)
+    uuid_representation=UuidRepresentation.STANDARD, type_registry=TypeRegistry(fallback_encoder=_encode_decimal)
 )
 
 

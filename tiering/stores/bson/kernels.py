@@ -10,7 +10,7 @@ from __future__ import annotations
 import numpy as np
 from numba import uint64
 
-from tiering.stores.native.compiled import allocating, compiled
+from tiering.stores.native.compiled import compiled, compiled_allocating
 from tiering.stores.native.lookup3 import hash_bytes
 from tiering.stores.native.memory import copy_memory, load_u8, load_u32, load_u64, store_u8
 
@@ -22,98 +22,98 @@ MISSING, FOUND, UNTYPED = range(3)
 """Cell states: missing or null, a value of the column's type, or a value that the type cannot hold."""
 
 _MALFORMED = np.int64(-1)
-_SMALLEST = 5
+_DOCUMENT_BYTES_MIN = 5
 MS_MAX = (2**63 - 1) // 1000
 
 
 @compiled
-def _load_i64(at):
-    return np.int64(load_u64(at))
+def _load_i64(address):
+    return np.int64(load_u64(address))
 
 
 @compiled
-def _load_i32(at):
-    return np.int64(np.int32(load_u32(at)))
+def _load_i32(address):
+    return np.int64(np.int32(load_u32(address)))
 
 
 @compiled
-def _skip_cstring(at, end):
-    while at < end:
-        if load_u8(at) == 0:
-            return at + 1
-        at += 1
+def _skip_cstring(address, end):
+    while address < end:
+        if load_u8(address) == 0:
+            return address + 1
+        address += 1
     return _MALFORMED
 
 
 @compiled
-def _skip_string(at, end):
-    if at + 4 > end:
+def _skip_string(address, end):
+    if address + 4 > end:
         return _MALFORMED
-    length = _load_i32(at)
-    if length < 1 or at + 4 + length > end or load_u8(at + 3 + length) != 0:
+    length = _load_i32(address)
+    if length < 1 or address + 4 + length > end or load_u8(address + 3 + length) != 0:
         return _MALFORMED
-    return at + 4 + length
+    return address + 4 + length
 
 
 @compiled
-def _skip_document(at, end):
-    if at + _SMALLEST > end:
+def _skip_document(address, end):
+    if address + _DOCUMENT_BYTES_MIN > end:
         return _MALFORMED
-    length = _load_i32(at)
-    if length < _SMALLEST or at + length > end or load_u8(at + length - 1) != 0:
+    length = _load_i32(address)
+    if length < _DOCUMENT_BYTES_MIN or address + length > end or load_u8(address + length - 1) != 0:
         return _MALFORMED
-    return at + length
+    return address + length
 
 
 @compiled
-def _skip_fixed(at, end, size):
-    return at + size if at + size <= end else _MALFORMED
+def _skip_fixed(address, end, size):
+    return address + size if address + size <= end else _MALFORMED
 
 
 @compiled
-def _skip_value(kind, at, end):
-    """Return the address after the value that starts at `at`, or -1 if it extends beyond `end`."""
+def _skip_value(kind, address, end):
+    """Return the address after the value that starts at `address`, or -1 if it extends beyond `end`."""
     if kind in (STRING, CODE, SYMBOL):
-        return _skip_string(at, end)
+        return _skip_string(address, end)
     if kind in (DOUBLE, DATE, TIMESTAMP, INT64):
-        return _skip_fixed(at, end, 8)
+        return _skip_fixed(address, end, 8)
     if kind == INT32:
-        return _skip_fixed(at, end, 4)
+        return _skip_fixed(address, end, 4)
     if kind in (DOCUMENT, ARRAY):
-        return _skip_document(at, end)
+        return _skip_document(address, end)
     if kind == OBJECT_ID:
-        return _skip_fixed(at, end, 12)
+        return _skip_fixed(address, end, 12)
     if kind == BOOL:
-        return _skip_fixed(at, end, 1)
+        return _skip_fixed(address, end, 1)
     if kind in (NULL, UNDEFINED, MIN_KEY, MAX_KEY):
-        return at
+        return address
     if kind == DECIMAL:
-        return _skip_fixed(at, end, 16)
+        return _skip_fixed(address, end, 16)
     if kind == BINARY:
-        if at + 5 > end or _load_i32(at) < 0:
+        if address + 5 > end or _load_i32(address) < 0:
             return _MALFORMED
-        return _skip_fixed(at + 5, end, _load_i32(at))
+        return _skip_fixed(address + 5, end, _load_i32(address))
     if kind == REGEX:
-        options = _skip_cstring(at, end)
+        options = _skip_cstring(address, end)
         return _skip_cstring(options, end) if options > 0 else _MALFORMED
     if kind == POINTER:
-        after = _skip_string(at, end)
-        return _skip_fixed(after, end, 12) if after > 0 else _MALFORMED
+        value_end = _skip_string(address, end)
+        return _skip_fixed(value_end, end, 12) if value_end > 0 else _MALFORMED
     if kind == SCOPED_CODE:
-        if at + 14 > end or _load_i32(at) < 14:
+        if address + 14 > end or _load_i32(address) < 14:
             return _MALFORMED
-        return _skip_fixed(at, end, _load_i32(at))
+        return _skip_fixed(address, end, _load_i32(address))
     return _MALFORMED
 
 
 @compiled
 def count_documents(data):
     """Count the concatenated documents; -1 if they do not fill the data exactly."""
-    at, count = np.int64(data.ctypes.data), 0
-    end = at + data.size
-    while at < end:
-        at = _skip_document(at, end)
-        if at < 0:
+    address, count = np.int64(data.ctypes.data), 0
+    end = address + data.size
+    while address < end:
+        address = _skip_document(address, end)
+        if address < 0:
             return _MALFORMED
         count += 1
     return np.int64(count)
@@ -132,7 +132,7 @@ def check_documents(data, offsets):
     """Return whether every document's declared length matches its offsets."""
     base = np.int64(data.ctypes.data)
     for i in range(offsets.size - 1):
-        if offsets[i] < 0 or offsets[i + 1] > data.size or offsets[i] + _SMALLEST > offsets[i + 1]:
+        if offsets[i] < 0 or offsets[i + 1] > data.size or offsets[i] + _DOCUMENT_BYTES_MIN > offsets[i + 1]:
             return False
         if _skip_document(base + offsets[i], base + offsets[i + 1]) != base + offsets[i + 1]:
             return False
@@ -149,59 +149,59 @@ def gather_documents(data, offsets, indices, out, ends):
 
 
 @compiled
-def _same_name(at, length, names, first, last):
+def _name_matches(address, length, names, first, last):
     if length != last - first:
         return False
     for i in range(length):  # noqa: SIM110 - numba cannot compile a generator here
-        if load_u8(at + i) != names[first + i]:
+        if load_u8(address + i) != names[first + i]:
             return False
     return True
 
 
 @compiled
-def _locate_one(base, at, end, row, tree, names, seen, kinds, starts, lengths, stack):
+def _locate_in_document(base, address, end, row, tree, names, seen, kinds, starts, lengths, stack):
     """Scan one document and the sub-documents that a path leads into; return False if it is malformed.
 
     Of fields with the same name only the first counts, as in MongoDB's queries.
     """
     seen[:] = 0
     depth, node = 0, np.int64(0)
-    at, end = at + 4, end - 1
+    address, end = address + 4, end - 1
     while True:
-        if at == end:
+        if address == end:
             if depth == 0:
                 return True
             depth -= 1
-            node, at, end = stack[depth, 0], stack[depth, 1], stack[depth, 2]
+            node, address, end = stack[depth, 0], stack[depth, 1], stack[depth, 2]
             continue
-        kind = np.int64(load_u8(at))
-        name = at + 1
+        kind = np.int64(load_u8(address))
+        name = address + 1
         value = _skip_cstring(name, end)
         if value < 0:
             return False
-        after = _skip_value(kind, value, end)
-        if after < 0:
+        value_end = _skip_value(kind, value, end)
+        if value_end < 0:
             return False
         child = tree[node, 0]
-        while child >= 0 and not _same_name(name, value - 1 - name, names, tree[child, 3], tree[child, 4]):
+        while child >= 0 and not _name_matches(name, value - 1 - name, names, tree[child, 3], tree[child, 4]):
             child = tree[child, 1]
-        at_next = after
+        next_address = value_end
         if child >= 0 and seen[child] == 0:
             seen[child] = 1
             field = tree[child, 2]
             if field >= 0:
                 kinds[field, row] = kind
                 starts[field, row] = value - base
-                lengths[field, row] = after - value
+                lengths[field, row] = value_end - value
             if tree[child, 0] >= 0 and kind == DOCUMENT:
-                stack[depth, 0], stack[depth, 1], stack[depth, 2] = node, after, end
+                stack[depth, 0], stack[depth, 1], stack[depth, 2] = node, value_end, end
                 depth += 1
-                node, at_next, end = child, value + 4, after - 1
-        at = at_next
+                node, next_address, end = child, value + 4, value_end - 1
+        address = next_address
 
 
-@allocating
-def locate(data, offsets, tree, names, kinds, starts, lengths):
+@compiled_allocating
+def locate_paths(data, offsets, tree, names, kinds, starts, lengths):
     """Locate the values at a tree of paths in every document; return the first malformed document, or -1.
 
     `tree` has one row per node: first child, next sibling, field (-1 for none), and the start and end of its name in
@@ -216,7 +216,7 @@ def locate(data, offsets, tree, names, kinds, starts, lengths):
             starts[field, row] = 0
             lengths[field, row] = 0
         first, last = base + offsets[row], base + offsets[row + 1]
-        if not _locate_one(base, first, last, row, tree, names, seen, kinds, starts, lengths, stack):
+        if not _locate_in_document(base, first, last, row, tree, names, seen, kinds, starts, lengths, stack):
             return np.int64(row)
     return np.int64(-1)
 
@@ -232,7 +232,7 @@ def hash_documents(data, offsets, id_kinds, id_starts, id_lengths):
 
 
 @compiled
-def _is_empty(kind):
+def _is_null_kind(kind):
     return kind in (0, NULL, UNDEFINED)
 
 
@@ -242,43 +242,43 @@ def to_float8(data, kinds, starts, values, states):
     base = np.int64(data.ctypes.data)
     bits = values.view(np.int64)
     for row in range(kinds.size):
-        kind, at = kinds[row], base + starts[row]
+        kind, address = kinds[row], base + starts[row]
         bits[row] = 0
-        states[row] = MISSING if _is_empty(kind) else UNTYPED
+        states[row] = MISSING if _is_null_kind(kind) else UNTYPED
         if kind == DOUBLE:
-            bits[row] = _load_i64(at)
+            bits[row] = _load_i64(address)
             states[row] = FOUND
         elif kind == INT32:
-            values[row] = _load_i32(at)
+            values[row] = _load_i32(address)
             states[row] = FOUND
         elif kind == INT64:
-            whole = _load_i64(at)
-            near = np.float64(whole)
-            if near < 9223372036854775808.0 and np.int64(near) == whole:
-                values[row] = near
+            integer = _load_i64(address)
+            double = np.float64(integer)
+            if double < 9223372036854775808.0 and np.int64(double) == integer:
+                values[row] = double
                 states[row] = FOUND
 
 
-@allocating
+@compiled_allocating
 def to_int8(data, kinds, starts, values, states):
     """Convert integers, including doubles with an integer value."""
     base = np.int64(data.ctypes.data)
     number = np.zeros(1, np.int64)
     for row in range(kinds.size):
-        kind, at = kinds[row], base + starts[row]
+        kind, address = kinds[row], base + starts[row]
         values[row] = 0
-        states[row] = MISSING if _is_empty(kind) else UNTYPED
+        states[row] = MISSING if _is_null_kind(kind) else UNTYPED
         if kind == INT64:
-            values[row] = _load_i64(at)
+            values[row] = _load_i64(address)
             states[row] = FOUND
         elif kind == INT32:
-            values[row] = _load_i32(at)
+            values[row] = _load_i32(address)
             states[row] = FOUND
         elif kind == DOUBLE:
-            number[0] = _load_i64(at)
-            near = number.view(np.float64)[0]
-            if near >= -9223372036854775808.0 and near < 9223372036854775808.0 and np.floor(near) == near:
-                values[row] = np.int64(near)
+            number[0] = _load_i64(address)
+            double = number.view(np.float64)[0]
+            if double >= -9223372036854775808.0 and double < 9223372036854775808.0 and np.floor(double) == double:
+                values[row] = np.int64(double)
                 states[row] = FOUND
 
 
@@ -288,7 +288,7 @@ def to_bool(data, kinds, starts, values, states):
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
         values[row] = 0
-        states[row] = MISSING if _is_empty(kinds[row]) else UNTYPED
+        states[row] = MISSING if _is_null_kind(kinds[row]) else UNTYPED
         if kinds[row] == BOOL and load_u8(base + starts[row]) <= 1:
             values[row] = load_u8(base + starts[row])
             states[row] = FOUND
@@ -300,7 +300,7 @@ def to_timestamp(data, kinds, starts, values, states):
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
         values[row] = 0
-        states[row] = MISSING if _is_empty(kinds[row]) else UNTYPED
+        states[row] = MISSING if _is_null_kind(kinds[row]) else UNTYPED
         if kinds[row] == DATE:
             instant = _load_i64(base + starts[row])
             if -MS_MAX <= instant <= MS_MAX:
@@ -314,36 +314,36 @@ def to_uuid(data, kinds, starts, lengths, values, states):
     base, target = np.int64(data.ctypes.data), np.int64(values.ctypes.data)
     values[:] = 0
     for row in range(kinds.size):
-        at = base + starts[row]
-        states[row] = MISSING if _is_empty(kinds[row]) else UNTYPED
-        if kinds[row] == BINARY and lengths[row] == 21 and load_u8(at + 4) == 4:
-            copy_memory(target + 16 * row, at + 5, 16)
+        address = base + starts[row]
+        states[row] = MISSING if _is_null_kind(kinds[row]) else UNTYPED
+        if kinds[row] == BINARY and lengths[row] == 21 and load_u8(address + 4) == 4:
+            copy_memory(target + 16 * row, address + 5, 16)
             states[row] = FOUND
 
 
 @compiled
-def _is_utf8(at, end):
+def _is_utf8(address, end):
     """Return whether bytes are valid UTF-8: no overlong forms, no surrogates, nothing above U+10FFFF."""
-    while at < end:
-        if at + 8 <= end and (load_u64(at) & uint64(0x8080808080808080)) == 0:
-            at += 8
+    while address < end:
+        if address + 8 <= end and (load_u64(address) & uint64(0x8080808080808080)) == 0:
+            address += 8
             continue
-        lead = np.int64(load_u8(at))
+        lead = np.int64(load_u8(address))
         if lead < 0x80:
-            at += 1
+            address += 1
             continue
-        more = 1 if 0xC2 <= lead <= 0xDF else 2 if 0xE0 <= lead <= 0xEF else 3 if 0xF0 <= lead <= 0xF4 else 0
-        if more == 0 or at + more >= end:
+        tail_bytes = 1 if 0xC2 <= lead <= 0xDF else 2 if 0xE0 <= lead <= 0xEF else 3 if 0xF0 <= lead <= 0xF4 else 0
+        if tail_bytes == 0 or address + tail_bytes >= end:
             return False
-        second = np.int64(load_u8(at + 1))
+        second = np.int64(load_u8(address + 1))
         low = 0xA0 if lead == 0xE0 else 0x90 if lead == 0xF0 else 0x80
         high = 0x9F if lead == 0xED else 0x8F if lead == 0xF4 else 0xBF
         if second < low or second > high:
             return False
-        for i in range(2, more + 1):
-            if load_u8(at + i) & 0xC0 != 0x80:
+        for i in range(2, tail_bytes + 1):
+            if load_u8(address + i) & 0xC0 != 0x80:
                 return False
-        at += more + 1
+        address += tail_bytes + 1
     return True
 
 
@@ -352,12 +352,12 @@ def measure_text(data, kinds, starts, lengths, ends, states):
     """Find the text cells and their lengths: valid UTF-8 strings, and ObjectIds as 24 hex digits."""
     base, total = np.int64(data.ctypes.data), np.int64(0)
     for row in range(kinds.size):
-        kind, at = kinds[row], base + starts[row]
-        states[row] = MISSING if _is_empty(kind) else UNTYPED
+        kind, address = kinds[row], base + starts[row]
+        states[row] = MISSING if _is_null_kind(kind) else UNTYPED
         if kind == OBJECT_ID:
             states[row] = FOUND
             total += 24
-        elif kind == STRING and _is_utf8(at + 4, at + lengths[row] - 1):
+        elif kind == STRING and _is_utf8(address + 4, address + lengths[row] - 1):
             states[row] = FOUND
             total += lengths[row] - 5
         ends[row + 1] = total
@@ -369,33 +369,33 @@ def write_text(data, kinds, starts, ends, out):
     """Write the text that `measure_text` measured."""
     base, target = np.int64(data.ctypes.data), np.int64(out.ctypes.data)
     for row in range(kinds.size):
-        at, to = base + starts[row], target + ends[row]
+        address, destination = base + starts[row], target + ends[row]
         if ends[row + 1] == ends[row]:
             continue
         if kinds[row] == OBJECT_ID:
             for i in range(12):
-                byte = np.int64(load_u8(at + i))
+                byte = np.int64(load_u8(address + i))
                 for half in range(2):
                     digit = (byte >> 4) if half == 0 else (byte & 15)
-                    store_u8(to + 2 * i + half, np.uint8(digit + (48 if digit < 10 else 87)))
+                    store_u8(destination + 2 * i + half, np.uint8(digit + (48 if digit < 10 else 87)))
         else:
-            copy_memory(to, at + 4, ends[row + 1] - ends[row])
+            copy_memory(destination, address + 4, ends[row + 1] - ends[row])
 
 
 @compiled
-def mark_quoted(data, kinds, starts, lengths, states):
+def mark_quoted_ids(data, kinds, starts, lengths, states):
     """Mark as untyped the string `_id`s that need quoting: 24 hex digits, or a leading brace or quote."""
     base = np.int64(data.ctypes.data)
     for row in range(kinds.size):
-        at, length = base + starts[row] + 4, lengths[row] - 5
+        address, length = base + starts[row] + 4, lengths[row] - 5
         if kinds[row] != STRING or length == 0:
             continue
-        if load_u8(at) in (34, 123):
+        if load_u8(address) in (34, 123):
             states[row] = UNTYPED
         if length == 24:
             digits = 0
             for i in range(24):
-                byte = load_u8(at + i)
+                byte = load_u8(address + i)
                 digits += 48 <= byte <= 57 or 97 <= (byte | 32) <= 102
             if digits == 24:
                 states[row] = UNTYPED

@@ -13,12 +13,12 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.decimal128 import Decimal128
 from bson.errors import BSONError
 
-from tiering.stores.bson.edit import join
+from tiering.stores.bson.edit import join_fields
 
 _OBJECT_ID, _STRING = 7, 2
 _HEX24 = re.compile(r"[0-9a-fA-F]{24}")
-_MARKS = ("{", '"')
-_BSON = '{"$bson": "'
+_JSON_STARTS = ("{", '"')
+_RAW_BSON_PREFIX = '{"$bson": "'
 _CANONICAL = json_util.JSONOptions(
     json_mode=json_util.JSONMode.CANONICAL,
     uuid_representation=UuidRepresentation.UNSPECIFIED,
@@ -35,14 +35,14 @@ _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
 _LENIENT = _CODEC.with_options(unicode_decode_error_handler="backslashreplace")
 
 
-def _decoded(element: bytes, codec: CodecOptions[dict[str, Any]]) -> Any:
-    return bson.decode(join({b"": element}), codec)[""]
+def _decode_element(element: bytes, codec: CodecOptions[dict[str, Any]]) -> Any:
+    return bson.decode(join_fields({b"": element}), codec)[""]
 
 
 def canonical_text(element: bytes) -> str | None:
     """Format a value as canonical extended JSON, or a Decimal128 as its digits; None if it is not valid Unicode."""
     try:
-        value = _decoded(element, _CODEC)
+        value = _decode_element(element, _CODEC)
     except (BSONError, UnicodeError, ValueError):
         return None
     return str(value) if isinstance(value, Decimal128) else json_util.dumps(value, json_options=_CANONICAL)
@@ -54,13 +54,13 @@ def relaxed_text(element: bytes) -> str:
     A value that drivers cannot decode (a boolean of 2) is shown in hex, so that it never stops a move.
     """
     try:
-        return str(json_util.dumps(_decoded(element, _LENIENT), json_options=_RELAXED))
+        return str(json_util.dumps(_decode_element(element, _LENIENT), json_options=_RELAXED))
     except (BSONError, UnicodeError, ValueError):
-        return f'{_BSON}{element.hex()}"}}'
+        return f'{_RAW_BSON_PREFIX}{element.hex()}"}}'
 
 
-def id_text(element: bytes) -> str:
-    """Format an `_id` so that different `_id`s give different strings. `id_element` is the inverse.
+def format_id(element: bytes) -> str:
+    """Format an `_id` so that different `_id`s give different strings. `parse_id` is the inverse.
 
     An ObjectId is 24 hex digits and a string is itself, quoted if it would be ambiguous. Everything else is canonical
     extended JSON. Values that JSON does not round-trip (NaN payloads, symbols, invalid Unicode) or writes without
@@ -69,21 +69,21 @@ def id_text(element: bytes) -> str:
     if element[0] == _OBJECT_ID:
         return element[1:].hex()
     with contextlib.suppress(BSONError, UnicodeError, ValueError, TypeError):
-        value = _decoded(element, _CODEC)
-        if element[0] == _STRING and not (_HEX24.fullmatch(value) or value.startswith(_MARKS)):
+        value = _decode_element(element, _CODEC)
+        if element[0] == _STRING and not (_HEX24.fullmatch(value) or value.startswith(_JSON_STARTS)):
             return str(value)
         text = str(json_util.dumps(value, json_options=_CANONICAL))
-        if text.startswith(_MARKS) and id_element(text) == element:
+        if text.startswith(_JSON_STARTS) and parse_id(text) == element:
             return text
-    return f'{_BSON}{element.hex()}"}}'
+    return f'{_RAW_BSON_PREFIX}{element.hex()}"}}'
 
 
-def id_element(text: str) -> bytes:
-    """Parse the output of `id_text` into type byte and value; ValueError for any other text."""
+def parse_id(text: str) -> bytes:
+    """Parse the output of `format_id` into type byte and value; ValueError for any other text."""
     if _HEX24.fullmatch(text):
         return bytes([_OBJECT_ID]) + bytes.fromhex(text)
-    if text.startswith(_BSON):
-        return bytes.fromhex(text.removeprefix(_BSON).removesuffix('"}'))
-    value = json_util.loads(text, json_options=_CANONICAL) if text.startswith(_MARKS) else text
+    if text.startswith(_RAW_BSON_PREFIX):
+        return bytes.fromhex(text.removeprefix(_RAW_BSON_PREFIX).removesuffix('"}'))
+    value = json_util.loads(text, json_options=_CANONICAL) if text.startswith(_JSON_STARTS) else text
     document = bson.encode({"": value}, codec_options=_CODEC)
     return document[4:5] + document[6:-1]

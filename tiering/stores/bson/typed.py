@@ -19,36 +19,36 @@ from tiering.errors import CorruptCopy
 from tiering.model import Dataset, Kind, TimeFormat
 from tiering.model.document_time import END, FIRST, TimeField, time_field
 from tiering.model.text import plural
-from tiering.stores.arrow.buffers import bitmap, texts
+from tiering.stores.arrow.buffers import string_array, validity_bitmap
 from tiering.stores.arrow.exact import exact_array
 from tiering.stores.arrow.types import batch_schema, batch_type
 from tiering.stores.bson import kernels
-from tiering.stores.bson.batches import Array, RawBatch, ValueLocations, locate
+from tiering.stores.bson.batches import Array, RawBatch, ValueLocations, locate_values
 from tiering.stores.bson.columns import ID_COLUMN, document_columns
-from tiering.stores.bson.text import canonical_text, id_text, relaxed_text
+from tiering.stores.bson.text import canonical_text, format_id, relaxed_text
 
-_TIME = 1
+_TIME_PATH_INDEX = 1
 """The index of the time field among the located paths."""
 
 
-def typed(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, dict[str, int]]:
+def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, dict[str, int]]:
     """Convert documents to a batch for `write_parquet`, and count the values of the wrong type per column.
 
     Raises:
         CorruptCopy: a document is malformed or has no `_id`.
     """
     columns = document_columns(dataset)
-    cells = locate(batch, [ID_COLUMN, dataset.time_column, *(field.path for field in dataset.fields)])
+    cells = locate_values(batch, [ID_COLUMN, dataset.time_column, *(field.path for field in dataset.fields)])
     arrays = [_id_array(batch, cells), _raw_array(batch)]
     exact: dict[int, dict[str, str]] = {}
     untyped: dict[str, int] = {}
     for path, column in enumerate(columns[2:], start=1):
-        if path == _TIME:
-            micros, states = _times(batch, cells, _TIME, time_field(dataset))
-            buffers = [bitmap(states == kernels.FOUND), pa.py_buffer(micros)]
+        if path == _TIME_PATH_INDEX:
+            micros, states = _convert_times(batch, cells, _TIME_PATH_INDEX, time_field(dataset))
+            buffers = [validity_bitmap(states == kernels.FOUND), pa.py_buffer(micros)]
             array = pa.Array.from_buffers(batch_type(column), len(batch), buffers)
         else:
-            array, states = _CONVERT[column.kind](batch, cells, path, batch_type(column))
+            array, states = _CONVERTERS[column.kind](batch, cells, path, batch_type(column))
         arrays.append(array)
         rows = np.flatnonzero(states == kernels.UNTYPED).tolist()
         if rows:
@@ -61,39 +61,39 @@ def typed(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, dict[str, 
 
 def narrowest_field(batch: RawBatch, field: TimeField) -> TimeField:
     """Return the field without the zone, or without the format, if none of these dated documents needs it."""
-    cells, zoneless = locate(batch, [field.name]), replace(field, zone="")
+    cells, zoneless = locate_values(batch, [field.name]), replace(field, zone="")
     if (cells.kinds[0] == kernels.DATE).all():
         return TimeField(field.name)
-    return field if field.zone and (_times(batch, cells, 0, zoneless)[1] != kernels.FOUND).any() else zoneless
+    return field if field.zone and (_convert_times(batch, cells, 0, zoneless)[1] != kernels.FOUND).any() else zoneless
 
 
-def _times(batch: RawBatch, cells: ValueLocations, path: int, field: TimeField) -> tuple[Array, Array]:
+def _convert_times(batch: RawBatch, cells: ValueLocations, path: int, field: TimeField) -> tuple[Array, Array]:
     """Return the documents' times in microseconds since 1970, and the state of each cell. Dates need no Python."""
     micros, states, kinds = np.empty(len(batch), np.int64), np.empty(len(batch), np.uint8), cells.kinds[path]
     kernels.to_timestamp(batch.bytes_view, kinds, cells.starts[path], micros, states)
     states[(micros < FIRST) | (micros >= END)] = kernels.UNTYPED
     if field.format is not TimeFormat.DATE:
-        rows = np.flatnonzero(np.isin(kinds, list(_DECODE)))
+        rows = np.flatnonzero(np.isin(kinds, list(_TIME_DECODERS)))
         data, starts = bytes(batch.data), cells.starts[path][rows]
-        places = zip(kinds[rows].tolist(), starts.tolist(), (starts + cells.lengths[path][rows]).tolist(), strict=True)
-        found = [field.micros(_DECODE[kind](data[begin:end])) for kind, begin, end in places]
-        micros[rows] = [at or 0 for at in found]
-        states[rows] = [kernels.UNTYPED if at is None else kernels.FOUND for at in found]
+        spans = zip(kinds[rows].tolist(), starts.tolist(), (starts + cells.lengths[path][rows]).tolist(), strict=True)
+        times = [field.micros(_TIME_DECODERS[kind](data[begin:end])) for kind, begin, end in spans]
+        micros[rows] = [time or 0 for time in times]
+        states[rows] = [kernels.UNTYPED if time is None else kernels.FOUND for time in times]
     return micros, states
 
 
 def _id_array(batch: RawBatch, cells: ValueLocations) -> pa.Array:
     if not cells.kinds[0].all():
         raise CorruptCopy("read documents", plural(len(batch), "document"), "one has no _id")
-    array, states = _text(batch, cells, 0, pa.string())
-    kernels.mark_quoted(batch.bytes_view, cells.kinds[0], cells.starts[0], cells.lengths[0], states)
-    others = np.flatnonzero(states != kernels.FOUND).tolist()
-    if not others:
+    array, states = _convert_text(batch, cells, 0, pa.string())
+    kernels.mark_quoted_ids(batch.bytes_view, cells.kinds[0], cells.starts[0], cells.lengths[0], states)
+    special_rows = np.flatnonzero(states != kernels.FOUND).tolist()
+    if not special_rows:
         return array
     values = array.to_pylist()
-    for row in others:
-        values[row] = id_text(cells.element(batch, 0, row))
-    return texts(values)
+    for row in special_rows:
+        values[row] = format_id(cells.element(batch, 0, row))
+    return string_array(values)
 
 
 def _raw_array(batch: RawBatch) -> pa.Array:
@@ -104,31 +104,35 @@ def _raw_array(batch: RawBatch) -> pa.Array:
     )
 
 
-def _fixed(
-    convert: Callable[..., object], item: str
+def _fixed_width_converter(
+    convert: Callable[..., object], dtype: str
 ) -> Callable[[RawBatch, ValueLocations, int, pa.DataType], tuple[pa.Array, Array]]:
     """Return the converter for a fixed-width type."""
 
-    def run(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
+    def convert_column(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
         count = len(batch)
-        values, states = np.empty(count, item), np.empty(count, np.uint8)
+        values, states = np.empty(count, dtype), np.empty(count, np.uint8)
         convert(batch.bytes_view, cells.kinds[path], cells.starts[path], values, states)
         if pa.types.is_boolean(arrow):
             values = np.packbits(values, bitorder="little")
-        return pa.Array.from_buffers(arrow, count, [bitmap(states == kernels.FOUND), pa.py_buffer(values)]), states
+        return pa.Array.from_buffers(
+            arrow, count, [validity_bitmap(states == kernels.FOUND), pa.py_buffer(values)]
+        ), states
 
-    return run
+    return convert_column
 
 
-def _uuid(batch: RawBatch, cells: ValueLocations, path: int, arrow: Any) -> tuple[pa.Array, Array]:
+def _convert_uuid(batch: RawBatch, cells: ValueLocations, path: int, arrow: Any) -> tuple[pa.Array, Array]:
     count = len(batch)
     values, states = np.empty(16 * count, np.uint8), np.empty(count, np.uint8)
     kernels.to_uuid(batch.bytes_view, cells.kinds[path], cells.starts[path], cells.lengths[path], values, states)
-    stored = pa.Array.from_buffers(arrow.storage_type, count, [bitmap(states == kernels.FOUND), pa.py_buffer(values)])
-    return pa.ExtensionArray.from_storage(arrow, stored), states
+    storage = pa.Array.from_buffers(
+        arrow.storage_type, count, [validity_bitmap(states == kernels.FOUND), pa.py_buffer(values)]
+    )
+    return pa.ExtensionArray.from_storage(arrow, storage), states
 
 
-def _text(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
+def _convert_text(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
     count = len(batch)
     ends, states = np.zeros(count + 1, np.int32), np.empty(count, np.uint8)
     view, kinds, starts = batch.bytes_view, cells.kinds[path], cells.starts[path]
@@ -136,20 +140,22 @@ def _text(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType)
     out = np.empty(total, np.uint8)
     kernels.write_text(view, kinds, starts, ends, out)
     return pa.Array.from_buffers(
-        arrow, count, [bitmap(states == kernels.FOUND), pa.py_buffer(ends), pa.py_buffer(out)]
+        arrow, count, [validity_bitmap(states == kernels.FOUND), pa.py_buffer(ends), pa.py_buffer(out)]
     ), states
 
 
-def _exact_text(batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType) -> tuple[pa.Array, Array]:
+def _convert_exact_text(
+    batch: RawBatch, cells: ValueLocations, path: int, arrow: pa.DataType
+) -> tuple[pa.Array, Array]:
     states = np.zeros(len(batch), np.uint8)
     values: list[str | None] = [None] * len(batch)
     for row in np.flatnonzero(~np.isin(cells.kinds[path], (0, kernels.NULL, kernels.UNDEFINED))).tolist():
         values[row] = canonical_text(cells.element(batch, path, row))
         states[row] = kernels.UNTYPED if values[row] is None else kernels.FOUND
-    return texts(values), states
+    return string_array(values), states
 
 
-_DECODE: dict[int, Callable[[bytes], object]] = {
+_TIME_DECODERS: dict[int, Callable[[bytes], object]] = {
     **dict.fromkeys((kernels.STRING, kernels.SYMBOL), lambda value: value[4:-1].decode("latin-1")),
     **dict.fromkeys((kernels.INT32, kernels.INT64), lambda value: int.from_bytes(value, "little", signed=True)),
     kernels.DOUBLE: lambda value: struct.unpack("<d", value)[0],
@@ -157,12 +163,12 @@ _DECODE: dict[int, Callable[[bytes], object]] = {
 }
 """The types that a format can make a time. ISO text is ASCII, so any other bytes need only be decoded without error."""
 
-_CONVERT: dict[Kind, Callable[[RawBatch, ValueLocations, int, Any], tuple[pa.Array, Array]]] = {
-    Kind.TEXT: _text,
-    Kind.FLOAT8: _fixed(kernels.to_float8, "f8"),
-    Kind.INT8: _fixed(kernels.to_int8, "i8"),
-    Kind.BOOL: _fixed(kernels.to_bool, "u1"),
-    Kind.TIMESTAMPTZ: _fixed(kernels.to_timestamp, "i8"),
-    Kind.UUID: _uuid,
-    Kind.EXACT_TEXT: _exact_text,
+_CONVERTERS: dict[Kind, Callable[[RawBatch, ValueLocations, int, Any], tuple[pa.Array, Array]]] = {
+    Kind.TEXT: _convert_text,
+    Kind.FLOAT8: _fixed_width_converter(kernels.to_float8, "f8"),
+    Kind.INT8: _fixed_width_converter(kernels.to_int8, "i8"),
+    Kind.BOOL: _fixed_width_converter(kernels.to_bool, "u1"),
+    Kind.TIMESTAMPTZ: _fixed_width_converter(kernels.to_timestamp, "i8"),
+    Kind.UUID: _convert_uuid,
+    Kind.EXACT_TEXT: _convert_exact_text,
 }

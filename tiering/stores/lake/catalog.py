@@ -37,7 +37,7 @@ from sqlalchemy.orm import Session
 from tiering.errors import AlreadyExists, NotFound, NotReconciled
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import BeforeWrite
-from tiering.stores.postgres.sessions import track
+from tiering.stores.postgres.sessions import track_session
 
 CATALOG = "tiering"
 """The catalog name that external readers pass to `SqlCatalog(name, …)`."""
@@ -48,15 +48,15 @@ CATALOG_SCHEMA = "tiering"
 MANIFEST_FILES_MAX = 250
 """A manifest with this many files is no longer merged, which bounds the entries rewritten per added or removed file."""
 
-_ENTRIES_KEPT = 200_000
-_OF_SNAPSHOTS = ("snapshots", "snapshot_log")
+_CACHED_ENTRIES_MAX = 200_000
+_SNAPSHOT_FIELDS = ("snapshots", "snapshot_log")
 
 
 def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
     """Connect to the catalog, creating its two tables if they do not exist."""
-    url = _parsed(database_url.get_secret_value()).set(drivername="postgresql+psycopg2")
-    existing = url.query.get("options", "")
-    options = f"{existing if isinstance(existing, str) else ' '.join(existing)} -csearch_path={CATALOG_SCHEMA}".strip()
+    url = _parse_database_url(database_url.get_secret_value()).set(drivername="postgresql+psycopg2")
+    url_options = url.query.get("options", "")
+    options = f"{url_options if isinstance(url_options, str) else ' '.join(url_options)} -csearch_path={CATALOG_SCHEMA}".strip()
     url = url.update_query_dict({"options": options, "application_name": "tiering", "connect_timeout": "5"})
     catalog = StagingCatalog(
         CATALOG,
@@ -72,20 +72,20 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
         },
     )
     catalog.guard = objects.guard
-    listen(catalog.engine, "checkout", lambda connection, *_: track(connection, database_url))
+    listen(catalog.engine, "checkout", lambda connection, *_: track_session(connection, database_url))
     return catalog
 
 
-def _parsed(text: str) -> URL:
+def _parse_database_url(text: str) -> URL:
     """Parse a URL, converting a multi-host URL to SQLAlchemy's notation."""
     parts = parse_dsn(text)
     hosts, ports = parts.pop("host", "").split(","), parts.pop("port", "5432").split(",")
     if len(hosts) == 1:
         return make_url(text)
     ports = ports * len(hosts) if len(ports) == 1 else ports
-    places = tuple(f"{host}:{port}" for host, port in zip(hosts, ports, strict=True))
+    addresses = tuple(f"{host}:{port}" for host, port in zip(hosts, ports, strict=True))
     user, password, database = (parts.pop(name, None) for name in ("user", "password", "dbname"))
-    return URL.create("postgresql", user, password, database=database, query={"host": places, **parts})
+    return URL.create("postgresql", user, password, database=database, query={"host": addresses, **parts})
 
 
 class StagingCatalog(SqlCatalog):
@@ -98,7 +98,9 @@ class StagingCatalog(SqlCatalog):
     def __init__(self, name: str, **properties: str) -> None:
         super().__init__(name, **properties)
         self._metadata: LRUCache[str, TableMetadata] = LRUCache(16)
-        self._data_files: LRUCache[str, tuple[DataFile, ...]] = LRUCache(_ENTRIES_KEPT, lambda files: 1 + len(files))
+        self._data_files: LRUCache[str, tuple[DataFile, ...]] = LRUCache(
+            _CACHED_ENTRIES_MAX, lambda files: 1 + len(files)
+        )
         self._lock = threading.Lock()
         self.guard: BeforeWrite | None = None
 
@@ -113,15 +115,15 @@ class StagingCatalog(SqlCatalog):
         """Write the new metadata file. Unlike the inherited method, do not swap the pointer."""
         staged = self._update_and_stage_table(table, table.name(), requirements, updates)
         if staged.metadata == table.metadata:
-            return _response(table.metadata, table.metadata_location)
+            return _commit_response(table.metadata, table.metadata_location)
         self._write_metadata(staged.metadata, staged.io, staged.metadata_location)
         with self._lock:
             self._metadata[staged.metadata_location] = staged.metadata
-        return _response(staged.metadata, staged.metadata_location)
+        return _commit_response(staged.metadata, staged.metadata_location)
 
     def load_table(self, identifier: str | Identifier) -> Table:
         """Load the table's current metadata."""
-        location = self.pointer(identifier)
+        location = self.read_metadata_location(identifier)
         files = self._load_file_io(location=location)
         with self._lock:
             metadata = self._metadata.get(location)
@@ -133,7 +135,7 @@ class StagingCatalog(SqlCatalog):
                 self._metadata[location] = metadata
         return Table(Catalog.identifier_to_tuple(identifier), metadata, location, files, self)
 
-    def pointer(self, identifier: str | Identifier) -> str:
+    def read_metadata_location(self, identifier: str | Identifier) -> str:
         """Return the table's current metadata location; NoSuchTableError if there is no such table."""
         namespace = Catalog.namespace_to_string(Catalog.namespace_from(identifier))
         with Session(self.engine) as session:
@@ -159,7 +161,7 @@ class StagingCatalog(SqlCatalog):
         return data_files
 
 
-def may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> bool:
+def manifest_may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> bool:
     """Return whether a manifest's partition range includes a new file's partition; True if the range is unknown."""
     summaries = manifest.partitions or []
     if manifest.partition_spec_id != table.metadata.default_spec_id or len(summaries) != 1:
@@ -171,24 +173,33 @@ def may_hold(table: Table, manifest: ManifestFile, file: DataFile) -> bool:
     return low <= value <= high
 
 
-def expire(table: Table, older_than: datetime) -> None:
+def expire_old_snapshots(table: Table, older_than: datetime) -> None:
     """Expire the snapshots older than an instant, except the heads of branches and tags.
 
     pyiceberg scans all snapshots for each one that it removes, so most are removed here first. It only gets those that
     are still referenced, and the last one, so that there is a change to commit.
     """
-    metadata, before = table.metadata, datetime_to_millis(older_than)
+    metadata, cutoff_ms = table.metadata, datetime_to_millis(older_than)
     heads = {ref.snapshot_id for ref in metadata.refs.values()}
-    old = [one.snapshot_id for one in metadata.snapshots if one.timestamp_ms < before and one.snapshot_id not in heads]
-    gone = set(old[:-1])
-    gone -= {one.parent_snapshot_id for one in metadata.snapshots if one.snapshot_id not in gone}
-    gone -= {file.snapshot_id for file in metadata.statistics}
-    kept = {name: [one for one in getattr(metadata, name) if one.snapshot_id not in gone] for name in _OF_SNAPSHOTS}
-    table.metadata = metadata.model_copy(update=kept)
+    old_ids = [
+        snapshot.snapshot_id
+        for snapshot in metadata.snapshots
+        if snapshot.timestamp_ms < cutoff_ms and snapshot.snapshot_id not in heads
+    ]
+    expired_ids = set(old_ids[:-1])
+    expired_ids -= {
+        snapshot.parent_snapshot_id for snapshot in metadata.snapshots if snapshot.snapshot_id not in expired_ids
+    }
+    expired_ids -= {file.snapshot_id for file in metadata.statistics}
+    kept_entries = {
+        name: [entry for entry in getattr(metadata, name) if entry.snapshot_id not in expired_ids]
+        for name in _SNAPSHOT_FIELDS
+    }
+    table.metadata = metadata.model_copy(update=kept_entries)
     table.maintenance.expire_snapshots().older_than(older_than).commit()
 
 
-def _response(metadata: TableMetadata, location: str) -> CommitTableResponse:
+def _commit_response(metadata: TableMetadata, location: str) -> CommitTableResponse:
     return CommitTableResponse.model_validate({"metadata": metadata, "metadata-location": location})
 
 
@@ -200,7 +211,7 @@ class _SharingMetadata(TableMetadataV2):
     """
 
     def __deepcopy__(self, memo: dict[int, Any] | None = None) -> Self:
-        shared = {name: list(getattr(self, name)) for name in (*_OF_SNAPSHOTS, "metadata_log")}
+        shared = {name: list(getattr(self, name)) for name in (*_SNAPSHOT_FIELDS, "metadata_log")}
         rest = self.model_copy(update={name: [] for name in shared})
         return TableMetadataV2.__deepcopy__(rest, memo).model_copy(update=shared)
 
@@ -234,12 +245,15 @@ class AppendSnapshot(_MergeAppendFiles):
         super().__init__(Operation.APPEND, transaction, io)
 
     def _process_manifests(self, manifests: list[ManifestFile]) -> list[ManifestFile]:
-        full = [
-            one
-            for one in manifests
-            if (one.added_files_count or 0) + (one.existing_files_count or 0) >= MANIFEST_FILES_MAX
+        full_manifests = [
+            manifest
+            for manifest in manifests
+            if (manifest.added_files_count or 0) + (manifest.existing_files_count or 0) >= MANIFEST_FILES_MAX
         ]
-        return super()._process_manifests([one for one in manifests if one not in full]) + full
+        return (
+            super()._process_manifests([manifest for manifest in manifests if manifest not in full_manifests])
+            + full_manifests
+        )
 
 
 class OverwriteSnapshot(_OverwriteFiles):
@@ -262,7 +276,7 @@ class ObjectFiles(FileIO):
 
     guard: BeforeWrite | None = None
 
-    def _objects(self, location: str) -> S3Objects:
+    def _open_bucket(self, location: str) -> S3Objects:
         bucket = location.removeprefix("s3://").split("/", 1)[0]
         properties = self.properties
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
@@ -270,11 +284,11 @@ class ObjectFiles(FileIO):
 
     def new_input(self, location: str) -> InputFile:
         """Return an object to read."""
-        return _File(location, self._objects(location))
+        return _File(location, self._open_bucket(location))
 
     def new_output(self, location: str) -> OutputFile:
         """Return an object to write. The guard covers only the configured bucket, so any other is refused."""
-        objects, configured = self._objects(location), self._objects(self.properties["warehouse"])
+        objects, configured = self._open_bucket(location), self._open_bucket(self.properties["warehouse"])
         if objects.bucket != configured.bucket:
             hint = "Correct TIERING_LAKE_BUCKET. If you have moved the lake to that bucket, run `tiering reconcile`."
             raise NotReconciled("write", location, f"it is not in the configured bucket {configured.bucket}", hint)
@@ -330,13 +344,13 @@ class _File(InputFile, OutputFile):
             return file
         data = _object_cache.get(self._objects, self._key)
         if data is None:
-            whole = io.BytesIO()
+            buffer = io.BytesIO()
             try:
-                self._objects.fetch(self._key, whole)
+                self._objects.fetch(self._key, buffer)
             except NotFound as exc:
                 hint = "After a restore or failover, run `tiering reconcile`. `tiering fsck` lists what is missing."
                 raise NotFound("read", self.location, "this Iceberg metadata file is missing", hint) from exc
-            data = whole.getvalue()
+            data = buffer.getvalue()
             _object_cache.put(self._objects, self._key, data)
         return io.BytesIO(data)
 

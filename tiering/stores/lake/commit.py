@@ -9,7 +9,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.stores.lake.compact import forget_compacted, list_compacted
 from tiering.stores.lake.file import LakeFile
-from tiering.stores.postgres.connection import fetch, lock_name
+from tiering.stores.postgres.connection import fetch, take_advisory_lock
 
 if TYPE_CHECKING:
     from tiering.stores.lake.tables import IcebergLake
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 def lock_publisher(connection: Connection, dataset: str) -> None:
     """Serialise the publishers of a lake table; the loser of a race would have to write its metadata again."""
-    lock_name(connection, f"tiering.publish.{dataset}")
+    take_advisory_lock(connection, f"tiering.publish.{dataset}")
 
 
 def change_files(

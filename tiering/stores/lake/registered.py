@@ -33,18 +33,18 @@ def register_tables(name: str, namespace: str, locations: Mapping[str, str]) -> 
         raise errors.SettingsError("open catalog", name, " ".join(str(exc).split()), _HINT) from exc
     try:
         catalog.create_namespace_if_not_exists(namespace)
-        return {table: _register(catalog, (namespace, table), location) for table, location in locations.items()}
+        return {table: _register_table(catalog, (namespace, table), location) for table, location in locations.items()}
     except Exception as exc:  # each catalog type raises its own driver's exceptions
         raise errors.StoreUnavailable("register tables in", name, f"{type(exc).__name__}: {exc}", _HINT) from exc
 
 
-def _register(catalog: Catalog, table: tuple[str, str], location: str) -> str:
+def _register_table(catalog: Catalog, table: tuple[str, str], location: str) -> str:
     try:
         if catalog.load_table(table).metadata_location == location:
             return "unchanged"
         catalog.drop_table(table)  # drops only the catalog entry, not files or metadata
-        done = "refreshed"
+        outcome = "refreshed"
     except NoSuchTableError:
-        done = "registered"
+        outcome = "registered"
     catalog.register_table(table, location)
-    return done
+    return outcome

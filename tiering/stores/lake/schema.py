@@ -63,7 +63,7 @@ def lake_schema(dataset: str, columns: tuple[Column, ...]) -> Schema:
     ids = [column.field_id for column in columns]
     if len(set(ids)) != len(ids) or not all(0 < number < EXACT_FIELD_ID for number in ids):
         raise SchemaMismatch("build lake schema", dataset, f"field ids {ids} are not distinct numbers in 1…999")
-    return _schema([_field(column) for column in columns])
+    return _build_schema([_iceberg_field(column) for column in columns])
 
 
 def evolve_schema(dataset: str, current: Schema, columns: tuple[Column, ...], schema_id: int) -> Schema:
@@ -74,20 +74,20 @@ def evolve_schema(dataset: str, current: Schema, columns: tuple[Column, ...], sc
     Raises:
         SchemaMismatch: a column's type changed incompatibly, or its name reappeared with another field id.
     """
-    wanted = {field.field_id: field for field in lake_schema(dataset, columns).fields}
+    new_fields = {field.field_id: field for field in lake_schema(dataset, columns).fields}
     fields = []
     for old in current.fields:
-        new = wanted.pop(old.field_id, old)
+        new = new_fields.pop(old.field_id, old)
         if not _is_widening(old.field_type, new.field_type):
             change = f"column {new.name} changed from {old.field_type} to {new.field_type}"
             hint = "Give the column a new name; the old files stay as they are."
             raise IncompatibleColumns("evolve lake table", dataset, change, hint)
         fields.append(new)
-    fields = [field for field in fields if field.field_id != EXACT_FIELD_ID] + list(wanted.values())
+    fields = [field for field in fields if field.field_id != EXACT_FIELD_ID] + list(new_fields.values())
     names = [field.name for field in fields]
-    if doubled := sorted({name for name in names if names.count(name) > 1}):
-        raise SchemaMismatch("evolve lake table", dataset, f"column {doubled[0]} reappeared with another field id")
-    return _schema(fields, schema_id)
+    if duplicates := sorted({name for name in names if names.count(name) > 1}):
+        raise SchemaMismatch("evolve lake table", dataset, f"column {duplicates[0]} reappeared with another field id")
+    return _build_schema(fields, schema_id)
 
 
 def partition_spec(unit: Span, schema: Schema, time_column: str) -> PartitionSpec:
@@ -105,12 +105,12 @@ def partition_spec(unit: Span, schema: Schema, time_column: str) -> PartitionSpe
 
 def next_partition_spec(unit: Span, metadata: TableMetadata, time_column: str) -> PartitionSpec:
     """Return the spec for another time column of a table: an earlier one that fits, or one with unused ids."""
-    wanted = partition_spec(unit, metadata.schema(), time_column).fields
+    new_fields = partition_spec(unit, metadata.schema(), time_column).fields
     for spec in metadata.partition_specs:
-        if [(f.source_id, f.transform) for f in spec.fields] == [(f.source_id, f.transform) for f in wanted]:
+        if [(f.source_id, f.transform) for f in spec.fields] == [(f.source_id, f.transform) for f in new_fields]:
             return spec
     field_id = (metadata.last_partition_id or _PARTITION_FIELD_ID) + 1
-    fields = [PartitionField(f.source_id, field_id, f.transform, f"{f.name}_{field_id}") for f in wanted]
+    fields = [PartitionField(f.source_id, field_id, f.transform, f"{f.name}_{field_id}") for f in new_fields]
     return PartitionSpec(*fields, spec_id=max(metadata.specs()) + 1)
 
 
@@ -137,12 +137,12 @@ def table_properties(schema: Schema) -> dict[str, str]:
     }
 
 
-def _schema(fields: list[NestedField], schema_id: int = 0) -> Schema:
+def _build_schema(fields: list[NestedField], schema_id: int = 0) -> Schema:
     exact = NestedField(EXACT_FIELD_ID, EXACT_COLUMN, StringType(), required=False)
     return Schema(*(field for field in fields if field.field_id != EXACT_FIELD_ID), exact, schema_id=schema_id)
 
 
-def _field(column: Column) -> NestedField:
+def _iceberg_field(column: Column) -> NestedField:
     if column.kind is Kind.DECIMAL:
         return NestedField(column.field_id, column.name, DecimalType(column.precision, column.scale), required=False)
     return NestedField(column.field_id, column.name, _TYPES[column.kind], required=False)
@@ -152,8 +152,8 @@ def _is_widening(old: IcebergType, new: IcebergType) -> bool:
     """Check for a safe type promotion. Source: https://iceberg.apache.org/spec/#schema-evolution"""
     if isinstance(old, DecimalType) and isinstance(new, DecimalType):
         return old.scale == new.scale and old.precision <= new.precision
-    wider = {(IntegerType(), LongType()), (FloatType(), DoubleType())}
-    return old == new or (old, new) in wider
+    promotions = {(IntegerType(), LongType()), (FloatType(), DoubleType())}
+    return old == new or (old, new) in promotions
 
 
 def _partition_transform(unit: Span) -> Transform[int, int] | None:

@@ -42,7 +42,7 @@ from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, NotFound, SchemaMismatch, SettingsError
 from tiering.model import Column, Span
-from tiering.stores.arrow.types import EXACT_FIELD_ID, fields_in
+from tiering.stores.arrow.types import EXACT_FIELD_ID, read_file_fields
 from tiering.stores.lake.catalog import (
     CATALOG,
     NAMESPACE,
@@ -50,8 +50,8 @@ from tiering.stores.lake.catalog import (
     OverwriteSnapshot,
     QuickTransaction,
     StagingCatalog,
-    expire,
-    may_hold,
+    expire_old_snapshots,
+    manifest_may_hold,
     open_catalog,
 )
 from tiering.stores.lake.file import LakeFile
@@ -110,7 +110,7 @@ class IcebergLake:
         """
         try:
             self.evolve(dataset, columns)
-            self._follow_time_column(dataset, unit, time_column)
+            self._update_partition_spec(dataset, unit, time_column)
             return
         except NotFound:
             schema = lake_schema(dataset, columns)
@@ -133,7 +133,7 @@ class IcebergLake:
             }
         )
         metadata_location = f"{location}/metadata/00000-{uuid.uuid4()}.metadata.json"
-        with _mapped("create lake table", dataset):
+        with _map_errors("create lake table", dataset):
             files = self._catalog._load_file_io(location=metadata_location)
             ToOutputFile.table_metadata(metadata, files.new_output(metadata_location))
             try:
@@ -141,16 +141,16 @@ class IcebergLake:
             except TableAlreadyExistsError:
                 self.evolve(dataset, columns)
 
-    def _follow_time_column(self, dataset: str, unit: Span, time_column: str) -> None:
+    def _update_partition_spec(self, dataset: str, unit: Span, time_column: str) -> None:
         """Partition new files by the time column. The dataset can get another one while the table has no files."""
-        table = self._table(dataset)
+        table = self._load_table(dataset)
         source_id = table.schema().find_field(time_column).field_id
         if all(field.source_id == source_id for field in table.spec().fields):
             return
         spec = next_partition_spec(unit, table.metadata, time_column)
         updates: list[TableUpdate] = [] if spec.spec_id in table.specs() else [AddPartitionSpecUpdate(spec=spec)]
         updates.append(SetDefaultSpecUpdate.model_validate({"spec-id": spec.spec_id}))
-        with _mapped("evolve lake table", dataset):
+        with _map_errors("evolve lake table", dataset):
             staged = self._catalog.commit_table(table, (), tuple(updates))
         self.publish(StagedCommit(dataset, table.metadata_location, staged.metadata_location))
 
@@ -163,29 +163,29 @@ class IcebergLake:
         """
         for _ in range(_EVOLVE_ATTEMPTS - 1):
             try:
-                return self._evolve(dataset, columns)
+                return self._evolve_schema_once(dataset, columns)
             except CommitConflict:
                 continue  # most likely another run just made the same change
-        return self._evolve(dataset, columns)
+        return self._evolve_schema_once(dataset, columns)
 
     def forbid_purge(self, dataset: str) -> None:
         """Give `NO_PURGE` to a table that an earlier release has created."""
-        table = self._table(dataset)
+        table = self._load_table(dataset)
         if not NO_PURGE.items() <= table.properties.items():
-            with _mapped("protect lake table", dataset):
+            with _map_errors("protect lake table", dataset):
                 staged = self._catalog.commit_table(table, (), (SetPropertiesUpdate(updates=NO_PURGE),))
             self.publish(StagedCommit(dataset, table.metadata_location, staged.metadata_location))
 
     def field_ids(self, dataset: str) -> dict[str, int]:
         """Return the field id of every column that the table has ever had, by its latest name."""
         ids: dict[str, int] = {}
-        for schema in sorted(self._table(dataset).metadata.schemas, key=lambda schema: schema.schema_id):
+        for schema in sorted(self._load_table(dataset).metadata.schemas, key=lambda schema: schema.schema_id):
             ids |= {field.name: field.field_id for field in schema.fields if field.field_id != EXACT_FIELD_ID}
         return ids
 
-    def partition(self, dataset: str) -> str:
+    def partition_transform(self, dataset: str) -> str:
         """Return the partition transform: "day", "month", "year", or "" for an unpartitioned table."""
-        names = [str(field.transform) for field in self._table(dataset).spec().fields]
+        names = [str(field.transform) for field in self._load_table(dataset).spec().fields]
         return names[0] if names else ""
 
     def stage(self, dataset: str, *, add: Iterable[LakeFile] = (), remove: Iterable[str] = ()) -> StagedCommit:
@@ -199,16 +199,18 @@ class IcebergLake:
             CorruptCopy: a file to add is not Parquet, or has a different size or row count than given.
             SchemaMismatch: a file to add has different columns than the table, or spans partitions.
         """
-        table = self._table(dataset)
-        added = [self._describe(table, file) for file in {file.location: file for file in add}.values()]
-        removed = self._find(table, list(remove))
+        table = self._load_table(dataset)
+        added = [self._build_data_file(table, file) for file in {file.location: file for file in add}.values()]
+        removed = self._find_data_files(table, list(remove))
         # A name identifies its content, and so one partition. Manifests of other partitions are not read.
-        there = self._live(table, lambda manifest: any(may_hold(table, manifest, file) for file in added))
-        if twice := {file.file_path for file in added} & {file.file_path for file in there}:
-            raise AlreadyExists("add to lake", min(twice), f"is already in lake table {dataset}")
+        live_files = self._live_data_files(
+            table, lambda manifest: any(manifest_may_hold(table, manifest, file) for file in added)
+        )
+        if duplicates := {file.file_path for file in added} & {file.file_path for file in live_files}:
+            raise AlreadyExists("add to lake", min(duplicates), f"is already in lake table {dataset}")
         old_location = table.metadata_location
         with (
-            _mapped("stage lake commit", dataset),
+            _map_errors("stage lake commit", dataset),
             QuickTransaction(table) as transaction,
             OverwriteSnapshot(transaction, table.io, self._catalog)
             if removed
@@ -232,9 +234,9 @@ class IcebergLake:
         """
         arguments = {"catalog": CATALOG, "namespace": NAMESPACE, "dataset": staged.dataset}
         arguments |= {"old": staged.old_location, "new": staged.new_location}
-        with postgres.mapped("commit to lake", staged.dataset):
-            swapped = postgres.execute(connection, _SWAP_POINTER, arguments)
-        if swapped != 1:
+        with postgres.map_errors("commit to lake", staged.dataset):
+            row_count = postgres.execute(connection, _SWAP_POINTER, arguments)
+        if row_count != 1:
             raise CommitConflict("commit to lake", staged.dataset, "the pointer moved since staging", "Stage it again.")
 
     def publish(self, staged: StagedCommit) -> None:
@@ -244,18 +246,18 @@ class IcebergLake:
 
     def files(self, dataset: str) -> tuple[LakeFile, ...]:
         """List the data files of the current snapshot."""
-        table = self._table(dataset)
-        return tuple(LakeFile(f.file_path, f.file_size_in_bytes, f.record_count) for f in self._live(table))
+        table = self._load_table(dataset)
+        return tuple(LakeFile(f.file_path, f.file_size_in_bytes, f.record_count) for f in self._live_data_files(table))
 
-    def files_without(self, dataset: str, field_ids: set[int]) -> set[str]:
+    def files_without_columns(self, dataset: str, field_ids: set[int]) -> set[str]:
         """Return the locations of the current snapshot's data files that lack any of these columns."""
-        files = self._live(self._table(dataset))
+        files = self._live_data_files(self._load_table(dataset))
         return {file.file_path for file in files if not field_ids <= set(file.column_sizes or ())}
 
     def metadata_location(self, dataset: str) -> str:
         """Return the location of the table's current metadata, as passed to DuckDB's `iceberg_scan`."""
-        with _mapped("locate lake table", dataset):
-            return self._catalog.pointer((NAMESPACE, dataset))
+        with _map_errors("locate lake table", dataset):
+            return self._catalog.read_metadata_location((NAMESPACE, dataset))
 
     def metadata_prefix(self, dataset: str) -> str:
         """Return the key prefix of the table's metadata, manifests and manifest lists, including staged ones."""
@@ -271,15 +273,15 @@ class IcebergLake:
 
     def datasets(self) -> tuple[str, ...]:
         """List the datasets that have a lake table."""
-        with _mapped("list lake tables", NAMESPACE):
+        with _map_errors("list lake tables", NAMESPACE):
             return tuple(sorted(name for _, name in self._catalog.list_tables(NAMESPACE)))
 
     def current_metadata(self, dataset: str) -> list[str]:
         """List the metadata file, manifest list and manifests that a reader of the current snapshot opens."""
-        table = self._table(dataset)
+        table = self._load_table(dataset)
         if (snapshot := table.current_snapshot()) is None:
             return [table.metadata_location]
-        with _mapped("read manifests", dataset):
+        with _map_errors("read manifests", dataset):
             manifests = [manifest.manifest_path for manifest in snapshot.manifests(table.io)]
         return [table.metadata_location, snapshot.manifest_list, *manifests]
 
@@ -289,10 +291,10 @@ class IcebergLake:
         These are the data files, manifests and manifest lists of every snapshot, the metadata file, and the earlier
         ones in the metadata log. Staged commits are not included: only their age protects them.
         """
-        table = self._table(dataset)
+        table = self._load_table(dataset)
         locations = {table.metadata_location, *(entry.metadata_file for entry in table.metadata.metadata_log)}
         locations |= {statistics.statistics_path for statistics in table.metadata.statistics}
-        with _mapped("list lake objects", dataset):
+        with _map_errors("list lake objects", dataset):
             manifests = dict[str, ManifestFile]()  # mostly shared between snapshots, so decode each once
             for snapshot in table.metadata.snapshots:
                 locations.add(snapshot.manifest_list)
@@ -312,10 +314,10 @@ class IcebergLake:
         """
         if older_than.tzinfo is None:
             raise ValueError("older_than needs a time zone: pyiceberg would take local time for UTC")
-        table = self._table(dataset)
+        table = self._load_table(dataset)
         old_location, count = table.metadata_location, len(table.metadata.snapshots)
-        with _mapped("expire snapshots", dataset):
-            expire(table, older_than)
+        with _map_errors("expire snapshots", dataset):
+            expire_old_snapshots(table, older_than)
         if table.metadata_location == old_location:
             return 0
         self.publish(StagedCommit(dataset, old_location, table.metadata_location))
@@ -349,9 +351,9 @@ class IcebergLake:
                 catalog.create_namespace(NAMESPACE)
             return catalog
 
-    def _evolve(self, dataset: str, columns: tuple[Column, ...]) -> bool:
-        table = self._table(dataset)
-        next_id = 1 + max(known.schema_id for known in table.metadata.schemas)
+    def _evolve_schema_once(self, dataset: str, columns: tuple[Column, ...]) -> bool:
+        table = self._load_table(dataset)
+        next_id = 1 + max(old_schema.schema_id for old_schema in table.metadata.schemas)
         schema = evolve_schema(dataset, table.schema(), columns, next_id)
         if schema.fields == table.schema().fields:
             return False
@@ -360,42 +362,44 @@ class IcebergLake:
             SetCurrentSchemaUpdate(),  # the one just added
             SetPropertiesUpdate(updates=table_properties(schema)),
         )
-        with _mapped("evolve lake table", dataset):
+        with _map_errors("evolve lake table", dataset):
             staged = self._catalog.commit_table(table, (), updates)
         self.publish(StagedCommit(dataset, table.metadata_location, staged.metadata_location))
         return True
 
-    def _table(self, dataset: str) -> Table:
-        with _mapped("open lake table", dataset):
+    def _load_table(self, dataset: str) -> Table:
+        with _map_errors("open lake table", dataset):
             return self._catalog.load_table((NAMESPACE, dataset))
 
-    def _live(self, table: Table, is_wanted: Callable[[ManifestFile], bool] = lambda _: True) -> Iterator[DataFile]:
+    def _live_data_files(
+        self, table: Table, is_wanted: Callable[[ManifestFile], bool] = lambda _: True
+    ) -> Iterator[DataFile]:
         """Yield the current snapshot's data files, from the manifests that `is_wanted` accepts."""
         snapshot = table.current_snapshot()
-        with _mapped("read manifests", table.name()[-1]):
+        with _map_errors("read manifests", table.name()[-1]):
             for manifest in snapshot.manifests(table.io) if snapshot else ():
                 if manifest.content == ManifestContent.DATA and is_wanted(manifest):
                     yield from self._catalog.data_files(manifest, table.io)
 
-    def _find(self, table: Table, locations: Sequence[str]) -> list[DataFile]:
+    def _find_data_files(self, table: Table, locations: Sequence[str]) -> list[DataFile]:
         """Return the manifest entries of the files to remove."""
-        live = {data_file.file_path: data_file for data_file in self._live(table)} if locations else {}
+        live_files = {data_file.file_path: data_file for data_file in self._live_data_files(table)} if locations else {}
         for location in locations:
-            if location not in live:
+            if location not in live_files:
                 raise NotFound("remove from lake", location, f"is not in lake table {table.name()[-1]}")
-        return [live[location] for location in locations]
+        return [live_files[location] for location in locations]
 
-    def _describe(self, table: Table, file: LakeFile) -> DataFile:
+    def _build_data_file(self, table: Table, file: LakeFile) -> DataFile:
         """Read a new file's footer and check its size and row count."""
         # Imported here because it imports pandas (50 MB), which a process that only copies rows does not need.
         from pyiceberg.io.pyarrow import parquet_file_to_data_file
 
         try:
-            metadata = _with_columns_of(table, file.location)
+            metadata = _metadata_for_file(table, file.location)
             try:
                 data_file = parquet_file_to_data_file(table.io, metadata, file.location)
             except OverflowError:
-                data_file = parquet_file_to_data_file(table.io, _without_far_bounds(metadata), file.location)
+                data_file = parquet_file_to_data_file(table.io, _without_time_bounds(metadata), file.location)
             _drop_partial_bounds(table, metadata, data_file)
         except ArrowException as exc:
             raise CorruptCopy("add to lake", file.location, f"not readable as Parquet: {exc}") from exc
@@ -407,7 +411,7 @@ class IcebergLake:
         return data_file
 
 
-def _with_columns_of(table: Table, location: str) -> TableMetadata:
+def _metadata_for_file(table: Table, location: str) -> TableMetadata:
     """Return the metadata with the names and decimal types that a file has, by which pyiceberg reads its statistics.
 
     They differ if the file is older than a column change, as when a compacted file is replaced by its units' own files.
@@ -417,25 +421,27 @@ def _with_columns_of(table: Table, location: str) -> TableMetadata:
     if len(variants) == len(dict(variants)):
         return metadata
     with table.io.new_input(location).open() as file:
-        own = fields_in(file)  # type: ignore[arg-type]
+        file_fields = read_file_fields(file)  # type: ignore[arg-type]
     fields = []
-    for field in (field for field in table.schema().fields if field.field_id in own):
-        name, kind = own[field.field_id].name, own[field.field_id].type
-        stored = DecimalType(kind.precision, kind.scale) if pa.types.is_decimal(kind) else field.field_type
-        fields.append(field.model_copy(update={"name": name, "field_type": stored}))
+    for field in (field for field in table.schema().fields if field.field_id in file_fields):
+        name, kind = file_fields[field.field_id].name, file_fields[field.field_id].type
+        stored_type = DecimalType(kind.precision, kind.scale) if pa.types.is_decimal(kind) else field.field_type
+        fields.append(field.model_copy(update={"name": name, "field_type": stored_type}))
     return metadata.model_copy(update={"schemas": [Schema(*fields, schema_id=metadata.current_schema_id)]})
 
 
-def _without_far_bounds(table: TableMetadata) -> TableMetadata:
+def _without_time_bounds(table: TableMetadata) -> TableMetadata:
     """Return a copy of the metadata that disables bounds for date and time columns, except the partition column.
 
     pyiceberg reads bounds as Python dates, which end at year 9999; PostgreSQL's do not. The statistics inside the file
     are unaffected, so readers can still use those.
     """
     sources = {field.source_id for field in table.spec().fields}
-    is_time = (DateType, TimestampType, TimestamptzType)
-    far = [f.name for f in table.schema().fields if isinstance(f.field_type, is_time) and f.field_id not in sources]
-    properties = {f"write.metadata.metrics.column.{name}": "counts" for name in far}
+    time_types = (DateType, TimestampType, TimestamptzType)
+    time_columns = [
+        f.name for f in table.schema().fields if isinstance(f.field_type, time_types) and f.field_id not in sources
+    ]
+    properties = {f"write.metadata.metrics.column.{name}": "counts" for name in time_columns}
     return table.model_copy(update={"properties": {**table.properties, **properties}})
 
 
@@ -461,15 +467,15 @@ def _drop_partial_bounds(table: Table, metadata: TableMetadata, data_file: DataF
 
 
 @contextmanager
-def _mapped(operation: str, dataset: str) -> Iterator[None]:
+def _map_errors(operation: str, dataset: str) -> Iterator[None]:
     """Map the exceptions of pyiceberg and the catalog database. The object store's are already mapped."""
     try:
-        with postgres.mapped(operation, dataset):
+        with postgres.map_errors(operation, dataset):
             yield
     except NoSuchTableError as exc:
         raise NotFound(operation, dataset, "has no lake table", "Run `tiering install` to create it.") from exc
     except DBAPIError as exc:  # SQLAlchemy wraps the driver's exceptions
         cause = exc.orig if isinstance(exc.orig, psycopg2.Error) else psycopg2.OperationalError(str(exc.orig))
-        raise postgres.translate(cause, operation, dataset) from exc
+        raise postgres.translate_error(cause, operation, dataset) from exc
     except SQLAlchemyError as exc:
         raise SettingsError(operation, dataset, type(exc).__name__, "Check TIERING_WARM_PG_URL.") from exc

@@ -1,4 +1,4 @@
-"""Read the audit trail with its hash chain. `units.audit` writes the rows, and PostgreSQL itself adds the links."""
+"""Read the audit trail with its hash chain. `units.append_audit` writes the rows, and PostgreSQL itself adds the links."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _LINKS = """
 """
 
 
-def links(database: Postgres) -> Iterator[tuple[int | None, int, str | None, bytes]]:
+def read_chain_links(database: Postgres) -> Iterator[tuple[int | None, int, str | None, bytes]]:
     """Yield (position, audit id, the row's canonical text, hash) in chain order, in bounded memory.
 
     Rows without a link come last, with position None. A link without a row has the text None.
@@ -37,7 +37,7 @@ def links(database: Postgres) -> Iterator[tuple[int | None, int, str | None, byt
             yield position, audit_id, content, bytes(digest)
 
 
-def head(database: Postgres) -> tuple[int, str, datetime] | None:
+def read_chain_head(database: Postgres) -> tuple[int, str, datetime] | None:
     """Return the chain's last position, its hash and the server's time; None if the chain is empty."""
     with database.transaction("read", "the audit chain's head", read_only=True) as connection:
         row = fetch_one(

@@ -14,9 +14,9 @@ from tiering.stores.postgres.connection import Postgres, execute, fetch
 _COLUMNS = """backup_id, store, source, kind, parent_id, incarnation, began_at, ended_at, begins, ends, state,
     proven_at, problem, objects, size_bytes, stored_bytes, facts"""
 
-_REMOVE = "DELETE FROM tiering.backup WHERE NOT backup_id = ANY(%s)"
+_DELETE_OTHERS = "DELETE FROM tiering.backup WHERE NOT backup_id = ANY(%s)"
 
-_WRITE = f"""
+_UPSERT_BACKUP = f"""
     INSERT INTO tiering.backup ({_COLUMNS})
     VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s)
     ON CONFLICT (backup_id) DO UPDATE SET state = excluded.state, proven_at = excluded.proven_at,
@@ -26,15 +26,15 @@ _WRITE = f"""
 """
 
 
-def mirror(database: Postgres, entries: Sequence[CatalogueEntry]) -> None:
+def mirror_catalogue(database: Postgres, entries: Sequence[CatalogueEntry]) -> None:
     """Synchronise the table with the catalogue, in one transaction."""
     with database.transaction("mirror", "the backup catalogue") as connection:
-        execute(connection, _REMOVE, ([entry.backup.backup_id for entry in entries],))
+        execute(connection, _DELETE_OTHERS, ([entry.backup.backup_id for entry in entries],))
         for entry in entries:
-            execute(connection, _WRITE, _row(entry))
+            execute(connection, _UPSERT_BACKUP, _entry_to_row(entry))
 
 
-def newest(connection: Connection, *, proven: bool = False) -> dict[tuple[str, str], datetime]:
+def newest_backup_times(connection: Connection, *, proven: bool = False) -> dict[tuple[str, str], datetime]:
     """Return (store, source) → start time of the newest backup that did not fail, or of the newest PROVEN one.
 
     A backup that is dated in the future is left out: it would hide that no backup is taken any more.
@@ -49,7 +49,7 @@ def newest(connection: Connection, *, proven: bool = False) -> dict[tuple[str, s
     return {(store, source): began for store, source, began in rows}
 
 
-def _row(entry: CatalogueEntry) -> tuple[object, ...]:
+def _entry_to_row(entry: CatalogueEntry) -> tuple[object, ...]:
     backup = entry.backup
     return (
         backup.backup_id, str(backup.store), backup.source, str(backup.kind), backup.parent_id, backup.incarnation,

@@ -32,7 +32,7 @@ class WantedColumn:
     default: str | None = None
 
 
-def identity_of(connection: Connection, table: str) -> str:
+def table_identity(connection: Connection, table: str) -> str:
     """Return an identity that distinguishes a table from earlier ones of the same name.
 
     While it is unchanged, attnums identify the same columns. It ends with the timeline, because a server may reuse an
@@ -58,12 +58,12 @@ def without_timeline(identity: str) -> str:
     return ".".join(identity.split(".")[:3])
 
 
-def table_with(connection: Connection, identity: str) -> str:
+def find_table_by_identity(connection: Connection, identity: str) -> str:
     """Return the present `schema.name` of the table with an identity; empty if this database has none."""
     statement = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                    WHERE c.oid::text = split_part(%s, '.', 2) AND relkind IN ('r', 'p')"""
     table: str = fetch_value(connection, statement, (identity,)) or ""
-    return table if table and without_timeline(identity_of(connection, table)) == without_timeline(identity) else ""
+    return table if table and without_timeline(table_identity(connection, table)) == without_timeline(identity) else ""
 
 
 def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeColumn]]:
@@ -79,7 +79,7 @@ def known_columns(connection: Connection, dataset: str) -> tuple[str, list[LakeC
     return (rows[0][0] if rows else ""), [LakeColumn(*row[1:]) for row in rows]
 
 
-def were_named_otherwise(connection: Connection, dataset: str, names: Mapping[int, str]) -> bool:
+def were_columns_renamed(connection: Connection, dataset: str, names: Mapping[int, str]) -> bool:
     """Return whether one of these field ids ever had another name, or its name another field id. It may err to True.
 
     The audit trail has every recorded state of the columns, as field id → name and type.
@@ -88,11 +88,11 @@ def were_named_otherwise(connection: Connection, dataset: str, names: Mapping[in
         return True  # an application's role may read only some columns of the audit trail
     statement = """SELECT DISTINCT c.key::integer, c.value FROM tiering.audit, jsonb_each_text(details -> 'field_ids') c
                    WHERE action = 'columns' AND dataset = %s"""
-    recorded = fetch(connection, statement, (dataset,))
+    history = fetch(connection, statement, (dataset,))
     return any(
         (field_id == old_id) != text.startswith(f"{name} ")
         for field_id, name in names.items()
-        for old_id, text in recorded
+        for old_id, text in history
     )
 
 
@@ -120,7 +120,7 @@ def replace_columns(connection: Connection, dataset: str, source: str, columns: 
     put_columns(connection, dataset, source, columns)
 
 
-def moved_without(connection: Connection, dataset: str, field_id: int, *, is_new: bool) -> datetime | None:
+def moved_without_column_until(connection: Connection, dataset: str, field_id: int, *, is_new: bool) -> datetime | None:
     """Return the end of the newest unit that began to move before a column was recorded; None if there is none."""
     until: datetime | None = fetch_value(
         connection,
@@ -148,50 +148,51 @@ def tagged_columns(connection: Connection, table: str) -> dict[int, str]:
     return dict(rows)
 
 
-def changes_types(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
-    """Return whether `follow` would change a column's type, which fails while a view depends on the column."""
+def would_change_types(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
+    """Return whether `sync_columns` would change a column's type, which fails while a view depends on the column."""
     types = {name: kind for _, name, kind, _ in numbered_columns(connection, table)}
-    ids = _existing(connection, table, wanted)
+    ids = _match_columns(connection, table, wanted)
     return any(c.field_id in ids and types[ids[c.field_id]] != c.pg_type for c in wanted)
 
 
-def has_followed(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
-    """Return whether a companion exists and `follow` would leave it as it is."""
-    present = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
-    tagged = tagged_columns(connection, table)
+def are_columns_synced(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> bool:
+    """Return whether a companion exists and `sync_columns` would leave it as it is."""
+    current_columns = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
+    tagged_names = tagged_columns(connection, table)
     return all(
-        tagged.get(c.field_id) == c.name and present[c.name] in ((c.pg_type, False), (c.pg_type, not c.is_nullable))
+        tagged_names.get(c.field_id) == c.name
+        and current_columns[c.name] in ((c.pg_type, False), (c.pg_type, not c.is_nullable))
         for c in wanted
     )
 
 
-def follow(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
+def sync_columns(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
     """Update a companion's columns by field id: rename, add, widen, allow NULL. Idempotent.
 
     Renames go through temporary names, because two columns may have swapped names. Widening rewrites the table.
     """
-    existing = _existing(connection, table, wanted)
-    moved = [c for c in wanted if c.field_id in existing and existing[c.field_id] != c.name]
-    for column in moved:
-        _rename(connection, table, existing[column.field_id], f"tiering_f{column.field_id}")
-    for column in moved:
-        _rename(connection, table, f"tiering_f{column.field_id}", column.name)
-    present = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
-    tagged = tagged_columns(connection, table)
+    current_names = _match_columns(connection, table, wanted)
+    renamed_columns = [c for c in wanted if c.field_id in current_names and current_names[c.field_id] != c.name]
+    for column in renamed_columns:
+        _rename_column(connection, table, current_names[column.field_id], f"tiering_f{column.field_id}")
+    for column in renamed_columns:
+        _rename_column(connection, table, f"tiering_f{column.field_id}", column.name)
+    current_columns = {name: (kind, not_null) for _, name, kind, not_null in numbered_columns(connection, table)}
+    tagged_names = tagged_columns(connection, table)
     for column in wanted:
-        if column.name not in present:
+        if column.name not in current_columns:
             add_column(connection, table, column)
         else:
-            kind, not_null = present[column.name]
+            kind, not_null = current_columns[column.name]
             if kind != column.pg_type:
-                _alter(connection, table, "ALTER COLUMN {} TYPE {}", column.name, sql.SQL(column.pg_type))
-            if not_null and column.is_nullable and not _is_in_key(connection, table, column.name):
-                _alter(connection, table, "ALTER COLUMN {} DROP NOT NULL", column.name)
-        if tagged.get(column.field_id) != column.name:
+                _alter_table(connection, table, "ALTER COLUMN {} TYPE {}", column.name, sql.SQL(column.pg_type))
+            if not_null and column.is_nullable and not _is_in_primary_key(connection, table, column.name):
+                _alter_table(connection, table, "ALTER COLUMN {} DROP NOT NULL", column.name)
+        if tagged_names.get(column.field_id) != column.name:
             tag_columns(connection, table, {column.name: column.field_id})
 
 
-def _is_in_key(connection: Connection, table: str, column: str) -> bool:
+def _is_in_primary_key(connection: Connection, table: str, column: str) -> bool:
     """Return whether a primary key has the column. The owner's time may be nullable, but no row leaves without one."""
     statement = """SELECT FROM pg_index JOIN pg_attribute ON attrelid = indrelid AND attnum = ANY(indkey)
                    WHERE indisprimary AND attname = %(column)s AND indrelid IN (
@@ -202,39 +203,39 @@ def _is_in_key(connection: Connection, table: str, column: str) -> bool:
 def add_column(connection: Connection, table: str, column: WantedColumn) -> None:
     """Add a column. The default is always stated, so that a domain's own does not apply."""
     default = sql.Literal(column.default)  # without a cast, which TimescaleDB's columnstore does not accept
-    _alter(connection, table, "ADD COLUMN {} {} DEFAULT {}", column.name, sql.SQL(column.pg_type), default)
+    _alter_table(connection, table, "ADD COLUMN {} {} DEFAULT {}", column.name, sql.SQL(column.pg_type), default)
 
 
-def follow_defaults(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
+def sync_defaults(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> None:
     """Give a table's columns the wanted defaults, for rows that are loaded from a lake file that lacks the column."""
-    present = {
+    with_default = {
         name for name, text in column_defaults(connection, table).items() if not text.startswith(("NULL", "(NULL"))
     }
     for column in wanted:
-        if column.default is not None and column.name not in present:
-            _alter(connection, table, "ALTER COLUMN {} SET DEFAULT {}", column.name, sql.Literal(column.default))
-        elif column.default is None and column.name in present:
-            _alter(connection, table, "ALTER COLUMN {} SET DEFAULT NULL", column.name)
+        if column.default is not None and column.name not in with_default:
+            _alter_table(connection, table, "ALTER COLUMN {} SET DEFAULT {}", column.name, sql.Literal(column.default))
+        elif column.default is None and column.name in with_default:
+            _alter_table(connection, table, "ALTER COLUMN {} SET DEFAULT NULL", column.name)
 
 
 def tag_columns(connection: Connection, table: str, field_ids: Mapping[str, int]) -> None:
     """Store the field ids of a table's columns, given by name."""
     for name, field_id in field_ids.items():
-        qualified = sql.Identifier(*table.split(".", 1), name)
-        execute_format(connection, "COMMENT ON COLUMN {} IS {}", qualified, sql.Literal(f"{_TAG}{field_id}"))
+        column_name = sql.Identifier(*table.split(".", 1), name)
+        execute_format(connection, "COMMENT ON COLUMN {} IS {}", column_name, sql.Literal(f"{_TAG}{field_id}"))
 
 
-def _existing(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> dict[int, str]:
+def _match_columns(connection: Connection, table: str, wanted: Sequence[WantedColumn]) -> dict[int, str]:
     """Match a companion's columns to the wanted ones by field id, or by name if they predate field id comments."""
-    tagged = tagged_columns(connection, table)
-    untagged = {name for _, name, _, _ in numbered_columns(connection, table)} - set(tagged.values())
-    by_name = {c.field_id: c.name for c in wanted if c.name in untagged and c.field_id not in tagged}
-    return tagged | by_name
+    tagged_names = tagged_columns(connection, table)
+    untagged = {name for _, name, _, _ in numbered_columns(connection, table)} - set(tagged_names.values())
+    by_name = {c.field_id: c.name for c in wanted if c.name in untagged and c.field_id not in tagged_names}
+    return tagged_names | by_name
 
 
-def _rename(connection: Connection, table: str, old: str, new: str) -> None:
-    _alter(connection, table, "RENAME COLUMN {} TO {}", old, sql.Identifier(new))
+def _rename_column(connection: Connection, table: str, old: str, new: str) -> None:
+    _alter_table(connection, table, "RENAME COLUMN {} TO {}", old, sql.Identifier(new))
 
 
-def _alter(connection: Connection, table: str, clause: str, column: str, *parts: sql.Composable) -> None:
+def _alter_table(connection: Connection, table: str, clause: str, column: str, *parts: sql.Composable) -> None:
     execute_format(connection, "ALTER TABLE {} " + clause, table, sql.Identifier(column), *parts)

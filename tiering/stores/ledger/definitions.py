@@ -6,7 +6,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model.definition import Definition
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
-from tiering.stores.postgres.partitions import existing
+from tiering.stores.postgres.partitions import existing_relations
 
 DEFINITIONS = "SELECT dataset, definition::text FROM tiering.dataset_definition"
 
@@ -27,11 +27,11 @@ def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dic
 
     A standby's or a restored ledger may be of an earlier version, and have no definitions.
     """
-    present = existing(connection, ["tiering.dataset_definition", "tiering.lake_column"])
+    tables = existing_relations(connection, ["tiering.dataset_definition", "tiering.lake_column"])
     definitions: dict[str, Definition] = {}
-    if "tiering.dataset_definition" in present:
+    if "tiering.dataset_definition" in tables:
         definitions = {name: Definition.from_json(text) for name, text in fetch(connection, DEFINITIONS)}
-    if "tiering.lake_column" not in present:
+    if "tiering.lake_column" not in tables:
         return definitions, {}
     statement = """SELECT dataset, max(source) FROM tiering.lake_column
                    WHERE dataset <> ALL(%s::text[]) GROUP BY dataset"""
@@ -55,15 +55,15 @@ def count_dependent_units(connection: Connection, dataset: str, *, in_lake: bool
 
     `in_lake` counts only those with lake files. `all_trash` also counts trash that is merely waiting for the sweep.
     """
-    if not existing(connection, ["tiering.unit"]):
+    if not existing_relations(connection, ["tiering.unit"]):
         return 0
     arguments = {"dataset": dataset, "in_lake": in_lake, "all_trash": all_trash}
     return int(fetch_value(connection, _DEPENDENT_UNITS, arguments))
 
 
-def count_stored(connection: Connection) -> list[tuple[str, int, int]]:
+def count_stored_units(connection: Connection) -> list[tuple[str, int, int]]:
     """List each dataset that has warm or cold units, with the number of those units and of their rows."""
-    if not existing(connection, ["tiering.unit"]):
+    if not existing_relations(connection, ["tiering.unit"]):
         return []
     statement = """SELECT dataset, count(*), sum(row_count)::bigint FROM tiering.unit
                    WHERE tier <> 'expired' GROUP BY 1 ORDER BY 1"""

@@ -12,22 +12,22 @@ from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.postgres.connection import execute, fetch
 
 _EXPIRIES = "dataset = %(dataset)s AND transition = 'expire' AND NOT details ?| array['undone', 'accepted']"
-_AT = "coalesce((details->>'expired_at')::timestamptz, planned_at)"
+_EXPIRED_AT = "coalesce((details->>'expired_at')::timestamptz, planned_at)"
 _IS_OPEN = "state NOT IN ('COMMITTED', 'RECLAIMED')"
 
 
-def recent(connection: Connection, dataset: str, since: datetime) -> list[tuple[datetime, int, int]]:
+def list_recent_runs(connection: Connection, dataset: str, since: datetime) -> list[tuple[datetime, int, int]]:
     """List (time, units, rows) of each run, oldest first. Late rows, and accepted or undone expiries, do not count."""
     return fetch(
         connection,
-        f"""SELECT {_AT}, count(*), sum(row_count)::bigint FROM tiering.move
-            WHERE {_EXPIRIES} AND NOT {_IS_OPEN} AND {_AT} >= %(since)s
+        f"""SELECT {_EXPIRED_AT}, count(*), sum(row_count)::bigint FROM tiering.move
+            WHERE {_EXPIRIES} AND NOT {_IS_OPEN} AND {_EXPIRED_AT} >= %(since)s
               AND details->'before'->>'tier' IS DISTINCT FROM 'expired' GROUP BY 1 ORDER BY 1""",
         {"dataset": dataset, "since": since},
     )
 
 
-def note_open(connection: Connection, dataset: str, details: MoveDetails) -> None:
+def update_open_expiries(connection: Connection, dataset: str, details: MoveDetails) -> None:
     """Add details to the dataset's open expiries."""
     statement = f"UPDATE tiering.move SET details = details || %(details)s::jsonb WHERE {_EXPIRIES} AND {_IS_OPEN}"
     execute(connection, statement, {"dataset": dataset, "details": json.dumps(details.to_json())})
@@ -52,12 +52,12 @@ def keep_trash(connection: Connection, dataset: str, since: datetime, until: dat
     execute(
         connection,
         f"""UPDATE tiering.trash SET keep_until = %(until)s WHERE reclaimed_at IS NULL AND keep_until IS NULL
-              AND move_id IN (SELECT move_id FROM tiering.move WHERE {_EXPIRIES} AND {_AT} >= %(since)s)""",
+              AND move_id IN (SELECT move_id FROM tiering.move WHERE {_EXPIRIES} AND {_EXPIRED_AT} >= %(since)s)""",
         {"dataset": dataset, "since": since, "until": until},
     )
 
 
-def accept(connection: Connection, dataset: str) -> int:
+def accept_expiries(connection: Connection, dataset: str) -> int:
     """Declare the dataset's expiries so far as intended, and return the number of units whose trash was being kept."""
     statement = f"""UPDATE tiering.move SET details = details - 'keep_until' - 'unusual' || '{{"accepted": true}}'
                     WHERE {_EXPIRIES}"""
@@ -68,7 +68,7 @@ def accept(connection: Connection, dataset: str) -> int:
     return len(set(fetch(connection, statement, (dataset,))))
 
 
-def kept_units(connection: Connection) -> dict[str, int]:
+def count_kept_units(connection: Connection) -> dict[str, int]:
     """Count each dataset's units whose trash is being kept after an unusual expiry."""
     statement = """SELECT dataset, count(DISTINCT begin_at) FROM tiering.trash
                    WHERE reclaimed_at IS NULL AND move_id > 0 AND keep_until > clock_timestamp() GROUP BY 1"""

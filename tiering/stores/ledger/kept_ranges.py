@@ -8,8 +8,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Plan
-from tiering.policy.spans import overlaps
-from tiering.stores.postgres.connection import execute, fetch, fetch_value, lock_name
+from tiering.policy.spans import overlaps_any
+from tiering.stores.postgres.connection import execute, fetch, fetch_value, take_advisory_lock
 
 
 def kept_ranges(connection: Connection, dataset: str) -> list[tuple[datetime, datetime]]:
@@ -20,9 +20,9 @@ def kept_ranges(connection: Connection, dataset: str) -> list[tuple[datetime, da
     return fetch(connection, statement, (dataset,))
 
 
-def set_kept(connection: Connection, dataset: str, begin: datetime, end: datetime, *, is_kept: bool) -> None:
+def set_range_kept(connection: Connection, dataset: str, begin: datetime, end: datetime, *, is_kept: bool) -> None:
     """Add a range to the kept ones, or subtract it. Waits for schedulers that are recording moves."""
-    lock_name(connection, f"tiering.kept.{dataset}")
+    take_advisory_lock(connection, f"tiering.kept.{dataset}")
     execute(connection, "INSERT INTO tiering.kept_hot VALUES (%s, '{}') ON CONFLICT DO NOTHING", (dataset,))
     change = f"ranges {'+' if is_kept else '-'} tstzmultirange(tstzrange(%s, %s))"
     execute(connection, f"UPDATE tiering.kept_hot SET ranges = {change} WHERE dataset = %s", (begin, end, dataset))
@@ -30,7 +30,7 @@ def set_kept(connection: Connection, dataset: str, begin: datetime, end: datetim
 
 def require_not_kept(connection: Connection, plan: Plan) -> None:
     """Refuse a plan that would move a kept unit, and let no range be kept until the transaction ends."""
-    lock_name(connection, f"tiering.kept.{plan.dataset}", shared=True)
-    kept = kept_ranges(connection, plan.dataset)
-    for unit in (move.unit for move in plan.moves if overlaps(move.unit.begin, move.unit.end, kept)):
+    take_advisory_lock(connection, f"tiering.kept.{plan.dataset}", shared=True)
+    ranges = kept_ranges(connection, plan.dataset)
+    for unit in (move.unit for move in plan.moves if overlaps_any(move.unit.begin, move.unit.end, ranges)):
         raise errors.PermanentError("move", unit.name, "it was untiered after this run was planned", "Run it again.")

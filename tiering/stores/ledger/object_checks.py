@@ -14,7 +14,7 @@ from tiering.model import Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
-_LIVE = """(SELECT dataset, begin_at, end_at, generation, location, size_bytes, sha256, changed_at
+_LIVE_OBJECTS = """(SELECT dataset, begin_at, end_at, generation, location, size_bytes, sha256, changed_at
             FROM tiering.unit WHERE tier = 'cold' AND location ~ '^s3://[^/]+/lake/.+[.]parquet$'
             UNION ALL
             SELECT dataset, begin_at, end_at, NULL, location, size_bytes, sha256, NULL FROM tiering.joined) AS live"""
@@ -56,7 +56,7 @@ def list_live_objects(connection: Connection, dataset: str | None = None) -> lis
         connection,
         f"""SELECT dataset, begin_at, end_at, generation, location, size_bytes, coalesce(sha256, ''), changed_at,
                    coalesce(problem, '')
-            FROM {_LIVE} LEFT JOIN tiering.object_check USING (location)
+            FROM {_LIVE_OBJECTS} LEFT JOIN tiering.object_check USING (location)
             WHERE %(dataset)s::text IS NULL OR dataset = %(dataset)s
             ORDER BY coalesce(checked_at, changed_at) NULLS FIRST, location""",
         {"dataset": dataset},
@@ -72,22 +72,24 @@ def list_damaged(connection: Connection) -> dict[str, str]:
 
     The result is empty for a ledger that has not been migrated, and for a reader's role that lacks the privilege.
     """
-    if not _is_readable(connection):
+    if not _can_read_checks(connection):
         return {}
-    statement = f"SELECT location, dataset FROM tiering.object_check JOIN {_LIVE} USING (location) WHERE problem <> ''"
+    statement = (
+        f"SELECT location, dataset FROM tiering.object_check JOIN {_LIVE_OBJECTS} USING (location) WHERE problem <> ''"
+    )
     return dict(fetch(connection, statement))
 
 
 def list_repaired(connection: Connection, within: timedelta) -> dict[str, str]:
     """Like `list_damaged`, for the objects that were repaired recently, by the server's clock."""
-    if not _is_readable(connection):
+    if not _can_read_checks(connection):
         return {}
-    statement = f"""SELECT location, dataset FROM tiering.object_check JOIN {_LIVE} USING (location)
+    statement = f"""SELECT location, dataset FROM tiering.object_check JOIN {_LIVE_OBJECTS} USING (location)
                     WHERE repaired_at > clock_timestamp() - %s"""
     return dict(fetch(connection, statement, (within,)))
 
 
-def _is_readable(connection: Connection) -> bool:
+def _can_read_checks(connection: Connection) -> bool:
     return bool(fetch_value(connection, "SELECT has_table_privilege(to_regclass('tiering.object_check'), 'SELECT')"))
 
 
@@ -110,10 +112,12 @@ def put_check(connection: Connection, location: str, problem: str) -> None:
 def prune_checks(connection: Connection) -> None:
     """Forget the checks of objects that are no longer live."""
     statement = f"""DELETE FROM tiering.object_check AS checked
-                    WHERE NOT EXISTS (SELECT FROM {_LIVE} WHERE live.location = checked.location)"""
+                    WHERE NOT EXISTS (SELECT FROM {_LIVE_OBJECTS} WHERE live.location = checked.location)"""
     execute(connection, statement)
 
 
-def is_live(connection: Connection, location: str) -> bool:
+def is_live_object(connection: Connection, location: str) -> bool:
     """Return whether a cold unit or a compacted file has this location."""
-    return bool(fetch_value(connection, f"SELECT EXISTS (SELECT FROM {_LIVE} WHERE location = %s)", (location,)))
+    return bool(
+        fetch_value(connection, f"SELECT EXISTS (SELECT FROM {_LIVE_OBJECTS} WHERE location = %s)", (location,))
+    )

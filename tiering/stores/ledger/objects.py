@@ -103,7 +103,7 @@ def put_objects(connection: Connection, records: Sequence[ObjectRecord]) -> None
     )
 
 
-def note_restore(
+def record_restore_state(
     connection: Connection,
     record: ObjectRecord,
     state: RestoreState,
@@ -133,7 +133,7 @@ def forget_objects(connection: Connection, bucket: str, keys: Iterable[str]) -> 
     execute(connection, statement, (bucket, list(keys)))
 
 
-def relocate(connection: Connection, old: str, new: str) -> None:
+def relocate_lake(connection: Connection, old: str, new: str) -> None:
     """Rewrite every location of a lake object from one bucket to another."""
     names = {"old": f"s3://{old}/lake/", "new": f"s3://{new}/lake/", "old_bucket": old, "new_bucket": new}
     statement = sql.SQL("UPDATE {0} SET {1} = replace({1}, %(old)s, %(new)s) WHERE starts_with({1}, %(old)s)")

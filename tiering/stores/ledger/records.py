@@ -120,7 +120,7 @@ def fingerprint_from_json(value: Mapping[str, Any] | None) -> Fingerprint | None
     return Fingerprint(value["rows"], columns, value.get("version", 2 if is_of_documents else 1))
 
 
-def superseding(record: UnitRecord) -> MoveDetails:
+def superseding_details(record: UnitRecord) -> MoveDetails:
     """Return the details of a move that supersedes this copy."""
     fingerprint = fingerprint_to_json(record.fingerprint) if record.fingerprint else None
     copy = SupersededCopy(tier=record.tier, row_count=record.row_count, sha256=record.sha256, fingerprint=fingerprint)

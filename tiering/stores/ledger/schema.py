@@ -17,7 +17,7 @@ from typing_extensions import override
 
 from tiering import errors
 from tiering.sql import LEDGER_VERSION
-from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known
+from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
 from tiering.stores.postgres.connection import Postgres, fetch_value
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,11 @@ MIGRATE_HINT = "Run `tiering install` against the primary, as the role that owns
 _MAY_MIGRATE = """SELECT current_setting('transaction_read_only') = 'off' AND pg_has_role(c.relowner, 'USAGE')
                       AND has_database_privilege(current_database(), 'CREATE')
                   FROM pg_class c WHERE oid = to_regclass('tiering.unit')"""
-_MISSING = (psycopg2.errors.UndefinedTable, psycopg2.errors.UndefinedColumn, psycopg2.errors.UndefinedFunction)
+_MISSING_OBJECT_ERRORS = (
+    psycopg2.errors.UndefinedTable,
+    psycopg2.errors.UndefinedColumn,
+    psycopg2.errors.UndefinedFunction,
+)
 
 
 class LedgerDatabase(Postgres):
@@ -50,7 +54,7 @@ class LedgerDatabase(Postgres):
         connection = super()._connect()
         try:
             version = read_version(connection)
-            require_known(version)
+            require_known_version(version)
             if self._migrates and NOT_INSTALLED < version < LEDGER_VERSION and fetch_value(connection, _MAY_MIGRATE):
                 log.info("migrating the ledger from version %d to %d", version, LEDGER_VERSION)
                 connection.rollback()
@@ -69,10 +73,12 @@ class LedgerDatabase(Postgres):
         self, operation: str, subject: str, *, lock_timeout_ms: int | None = None, read_only: bool = False
     ) -> Iterator[Connection]:
         try:
-            with super().transaction(operation, subject, lock_timeout_ms=lock_timeout_ms, read_only=read_only) as one:
-                yield one
+            with super().transaction(
+                operation, subject, lock_timeout_ms=lock_timeout_ms, read_only=read_only
+            ) as connection:
+                yield connection
         except errors.PermanentError as exc:
-            if NOT_INSTALLED < self._version < LEDGER_VERSION and isinstance(exc.__cause__, _MISSING):
+            if NOT_INSTALLED < self._version < LEDGER_VERSION and isinstance(exc.__cause__, _MISSING_OBJECT_ERRORS):
                 cause = f"the ledger has schema version {self._version}, and this program needs {LEDGER_VERSION}"
                 raise errors.LedgerVersionMismatch(operation, subject, f"{cause}: {exc.cause}", MIGRATE_HINT) from exc
             raise

@@ -18,7 +18,7 @@ from tiering.stores.postgres.connection import execute, fetch
 
 @dataclass(frozen=True, slots=True)
 class SupersededDocument:
-    """One row of tiering.superseded: a unit's time range, and an `_id` in the format of `bson.batches.ids`."""
+    """One row of tiering.superseded: a unit's time range, and an `_id` in the format of `bson.batches.document_ids`."""
 
     begin: datetime
     end: datetime

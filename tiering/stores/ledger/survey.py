@@ -14,10 +14,10 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Dataset, Unit
 from tiering.model.table_time import time_of
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import LEASE_SPACE, unit_record
+from tiering.stores.ledger.units import LEASE_SPACE, unit_from_row
 from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
-from tiering.stores.postgres.partitions import is_dated, regclass
-from tiering.stores.postgres.times import is_undated
+from tiering.stores.postgres.partitions import dated_condition, regclass
+from tiering.stores.postgres.times import undated_condition
 
 PROBES_MAX = 100
 """Tables probed per statement. Longer statements cost more in planning than they save in round trips."""
@@ -38,7 +38,7 @@ class PastMove:
     stage_seconds: Mapping[str, float]
 
 
-def paged(connection: Connection, tables: Sequence[str]) -> list[str]:
+def tables_with_pages(connection: Connection, tables: Sequence[str]) -> list[str]:
     """Filter out tables without pages, which are empty. A table that has since been renamed stays in the list."""
     by_quoted = {regclass(table): table for table in tables}
     rows = fetch(
@@ -51,7 +51,7 @@ def paged(connection: Connection, tables: Sequence[str]) -> list[str]:
     return [by_quoted[quoted] for (quoted,) in rows]
 
 
-def filled(connection: Connection, tables: Sequence[str]) -> set[str]:
+def tables_with_rows(connection: Connection, tables: Sequence[str]) -> set[str]:
     """Return the tables that contain at least one row.
 
     Raises:
@@ -61,13 +61,13 @@ def filled(connection: Connection, tables: Sequence[str]) -> set[str]:
     for start in range(0, len(tables), PROBES_MAX):
         chunk = tables[start : start + PROBES_MAX]
         probes = sql.SQL("), EXISTS (SELECT FROM ").join(map(identifier, chunk))
-        [(found,)] = fetch(connection, sql.SQL("SELECT ARRAY[EXISTS (SELECT FROM {})]").format(probes))
-        filled_tables.update(compress(chunk, found))
+        [(has_rows,)] = fetch(connection, sql.SQL("SELECT ARRAY[EXISTS (SELECT FROM {})]").format(probes))
+        filled_tables.update(compress(chunk, has_rows))
     return filled_tables
 
 
-def sampled_rows(connection: Connection, tables: Sequence[str]) -> dict[str, int]:
-    """Estimate the rows of tables that have no statistics yet. Exact up to SAMPLE_PAGES. Raises like `filled`."""
+def estimate_row_counts(connection: Connection, tables: Sequence[str]) -> dict[str, int]:
+    """Estimate the rows of tables that have no statistics yet. Exact up to SAMPLE_PAGES. Raises like `tables_with_rows`."""
     pages = """SELECT greatest(pg_relation_size(to_regclass(name)) / current_setting('block_size')::integer, 1)
                FROM unnest(%s::text[]) WITH ORDINALITY AS listed(name, place) ORDER BY place"""
     count = sql.SQL("(SELECT (count(*) / {1})::bigint FROM {0} TABLESAMPLE SYSTEM (100 * {1}) REPEATABLE (0))")
@@ -76,30 +76,30 @@ def sampled_rows(connection: Connection, tables: Sequence[str]) -> dict[str, int
         chunk = tables[start : start + PROBES_MAX]
         shares = [min(1.0, SAMPLE_PAGES / size) for (size,) in fetch(connection, pages, (list(map(regclass, chunk)),))]
         counts = (count.format(identifier(name), sql.Literal(share)) for name, share in zip(chunk, shares, strict=True))
-        [(found,)] = fetch(connection, sql.SQL("SELECT ARRAY[{}]").format(sql.SQL(", ").join(counts)))
-        estimates.update(zip(chunk, found, strict=True))
+        [(row_counts,)] = fetch(connection, sql.SQL("SELECT ARRAY[{}]").format(sql.SQL(", ").join(counts)))
+        estimates.update(zip(chunk, row_counts, strict=True))
     return estimates
 
 
-def newest_in(connection: Connection, table: str, dataset: Dataset) -> datetime | None:
+def newest_row_time(connection: Connection, table: str, dataset: Dataset) -> datetime | None:
     """Return the newest time in a table, ignoring times outside the supported range of years."""
     statement = sql.SQL("SELECT max({}) FROM {} WHERE {}")
     row = fetch_one(
-        connection, statement.format(sql.Identifier(dataset.time_column), identifier(table), is_dated(dataset))
+        connection, statement.format(sql.Identifier(dataset.time_column), identifier(table), dated_condition(dataset))
     )
     return time_of(dataset, row[0]) if row else None
 
 
-def undated_rows(connection: Connection, table: str, dataset: Dataset) -> int:
+def count_undated_rows(connection: Connection, table: str, dataset: Dataset) -> int:
     """Count the rows whose time is outside the supported range of years. They belong to no unit and never move."""
-    statement = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(identifier(table), is_undated(dataset))
+    statement = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(identifier(table), undated_condition(dataset))
     return int(fetch_value(connection, statement))
 
 
-def homes(
+def list_unit_records(
     connection: Connection, dataset: str, within: tuple[datetime | None, datetime | None] = (None, None)
 ) -> list[UnitRecord]:
-    """List a dataset's units like `units.units`, but without the fingerprints, which are slow to read.
+    """List a dataset's units like `units.read_units`, but without the fingerprints, which are slow to read.
 
     `within` limits the result to units that start in that range.
     """
@@ -111,16 +111,16 @@ def homes(
              AND begin_at < coalesce(%s, 'infinity'::timestamptz) ORDER BY begin_at""",
         (dataset, *within),
     )
-    return [unit_record(dataset, row) for row in rows]
+    return [unit_from_row(dataset, row) for row in rows]
 
 
-def overlapping_units(connection: Connection, unit: Unit) -> int:
+def count_overlapping_units(connection: Connection, unit: Unit) -> int:
     """Count the ledger's units that overlap a unit's range."""
     statement = "SELECT count(*) FROM tiering.unit WHERE dataset = %s AND begin_at < %s AND end_at > %s"
     return int(fetch_value(connection, statement, (unit.dataset, unit.end, unit.begin)))
 
 
-def rows_before(connection: Connection, unit: Unit) -> int | None:
+def previous_unit_rows(connection: Connection, unit: Unit) -> int | None:
     """Return the row count of the unit preceding a hot one, if it has moved or has passed its move's checkpoint."""
     row = fetch_one(
         connection,
@@ -146,29 +146,29 @@ def lease_owners(connection: Connection, dataset: str) -> dict[int, str]:
     return {move_id: owner or "another run" for move_id, owner in rows}
 
 
-def read_copies(connection: Connection, dataset: str) -> dict[datetime, datetime]:
+def read_copy_expiries(connection: Connection, dataset: str) -> dict[datetime, datetime]:
     """Return unit start → expiry of its read copy in the warm tier."""
     return dict(fetch(connection, "SELECT begin_at, until_at FROM tiering.rehydrated WHERE dataset = %s", (dataset,)))
 
 
-def past_moves(connection: Connection, most: int) -> list[PastMove]:
+def past_moves(connection: Connection, limit: int) -> list[PastMove]:
     """List the most recent finished moves of all datasets, newest first. Estimates are based on them."""
     rows = fetch(
         connection,
         """SELECT dataset, transition, row_count, bytes_before, bytes_after, stage_seconds
            FROM (SELECT * FROM tiering.move ORDER BY move_id DESC LIMIT %s) recent
            WHERE state IN ('COMMITTED', 'RECLAIMED') ORDER BY move_id DESC""",
-        (most,),
+        (limit,),
     )
     return [PastMove(*row) for row in rows]
 
 
-def position(connection: Connection) -> int:
+def latest_move_id(connection: Connection) -> int:
     """Return the highest move id, or 0 if there are no moves."""
     return int(fetch_value(connection, "SELECT coalesce(max(move_id), 0) FROM tiering.move"))
 
 
-def moves_of(connection: Connection, dataset: str, begins: Sequence[datetime]) -> list[tuple[Any, ...]]:
+def list_unit_moves(connection: Connection, dataset: str, begins: Sequence[datetime]) -> list[tuple[Any, ...]]:
     """List (move id, begin, generation, transition, state) for some of a dataset's units, oldest move first."""
     return fetch(
         connection,

@@ -151,21 +151,21 @@ def mark_undone(connection: Connection, move_ids: Sequence[int], generation: int
     execute(connection, "UPDATE tiering.trash SET keep_until = NULL WHERE move_id = ANY(%s)", (list(move_ids),))
 
 
-def end_history(connection: Connection, unit: Unit) -> None:
+def mark_moves_undone(connection: Connection, unit: Unit) -> None:
     """Mark the moves that took a unit away as undone. If it leaves again, its tables get the same names again."""
     statement = """SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s
                    AND transition NOT IN ('delete', 'untier') AND NOT details ? 'undone'"""
     mark_undone(connection, [move_id for (move_id,) in fetch(connection, statement, (unit.dataset, unit.begin))], 1)
 
 
-def mark_given_back(connection: Connection, move: MoveRecord) -> None:
+def mark_rows_restored(connection: Connection, move: MoveRecord) -> None:
     """Record that the rows which a delete took from a unit have been given back."""
     statement = """UPDATE tiering.move SET details = details || '{"given_back": true}'
                    WHERE dataset = %s AND begin_at = %s AND details->'delete' = to_jsonb(%s::bigint)"""
     execute(connection, statement, (move.unit.dataset, move.unit.begin, move.details.delete_number))
 
 
-def has_unsettled(connection: Connection, unit: Unit) -> bool:
+def has_unretired_source(connection: Connection, unit: Unit) -> bool:
     """Return whether a committed move of the unit has yet to remove its source documents."""
     statement = """SELECT EXISTS (SELECT FROM tiering.move WHERE dataset = %s AND begin_at = %s
                                   AND state = 'COMMITTED' AND details->>'unsettled' IS NOT NULL)"""

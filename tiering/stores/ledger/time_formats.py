@@ -9,7 +9,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Unit
 from tiering.model.document_time import TimeField
 from tiering.stores.postgres.connection import execute, fetch_one
-from tiering.stores.postgres.partitions import exists
+from tiering.stores.postgres.partitions import relation_exists
 
 _HAS_COPY = """(
     EXISTS (SELECT FROM tiering.unit u WHERE (u.dataset, u.begin_at) = (f.dataset, f.begin_at) AND tier <> 'expired')
@@ -33,7 +33,7 @@ def put_format(connection: Connection, unit: Unit, field: TimeField) -> None:
 
 def find_conflict(connection: Connection, dataset: str, field: TimeField) -> tuple[Any, ...] | None:
     """Return the row of `CONFLICT` for a dataset whose policy has this field; None if the field dates every copy."""
-    if not exists(connection, "tiering.time_format"):  # a standby's or restored ledger of an earlier version
+    if not relation_exists(connection, "tiering.time_format"):  # a standby's or restored ledger of an earlier version
         return None
     return fetch_one(connection, CONFLICT.format("%s", "%s", "%s"), (dataset, str(field.format), field.zone))
 

@@ -13,7 +13,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Unit
 from tiering.stores.ledger.records import TrashRecord
-from tiering.stores.ledger.units import TRASH_COLUMNS, audit
+from tiering.stores.ledger.units import TRASH_COLUMNS, append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
 
 NO_MOVE = 0
@@ -37,11 +37,11 @@ def lock_items(connection: Connection, items: Sequence[TrashRecord]) -> list[Tra
             ORDER BY trash_id FOR UPDATE""",
         ([item.trash_id for item in items],),
     )
-    wanted = set(items)
-    return [item for row in rows if (item := TrashRecord(*row)) in wanted]
+    expected_items = set(items)
+    return [item for row in rows if (item := TrashRecord(*row)) in expected_items]
 
 
-def lock_unit(connection: Connection, unit: Unit) -> list[TrashRecord]:
+def lock_unit_trash(connection: Connection, unit: Unit) -> list[TrashRecord]:
     """Lock and return the waiting trash of a unit."""
     rows = fetch(
         connection,
@@ -58,12 +58,12 @@ def field_ids(connection: Connection, item: TrashRecord) -> dict[str, int]:
     return dict(fetch_value(connection, statement, (item.trash_id,)) or {})
 
 
-def reclaim(connection: Connection, item: TrashRecord, actor: str) -> None:
+def mark_reclaimed(connection: Connection, item: TrashRecord, actor: str) -> None:
     """Record that a locked copy has been destroyed."""
     statement = "UPDATE tiering.trash SET reclaimed_at = clock_timestamp() WHERE trash_id = %s"
     execute(connection, statement, (item.trash_id,))
     details = {"store": item.store, "location": item.location, "bytes": item.size_bytes}
-    audit(connection, actor, "reclaim", item.dataset, item.begin, details)
+    append_audit(connection, actor, "reclaim", item.dataset, item.begin, details)
 
 
 def set_reclaimed(connection: Connection, store: str, location: str, *, is_gone: bool) -> None:
@@ -73,7 +73,7 @@ def set_reclaimed(connection: Connection, store: str, location: str, *, is_gone:
     execute(connection, statement, (is_gone, store, location, is_gone))
 
 
-def set_aside(
+def put_in_trash(
     connection: Connection, unit: Unit, store: str, location: str, size_bytes: int, now: datetime, kept: timedelta
 ) -> None:
     """Record a copy as trash that the sweep keeps for a given time, even if the ledger had it as destroyed."""
@@ -91,12 +91,12 @@ def forget_trash(connection: Connection, store: str, location: str) -> None:
     execute(connection, "DELETE FROM tiering.trash WHERE store = %s AND location = %s", (store, location))
 
 
-def take_back(connection: Connection, items: Sequence[TrashRecord]) -> None:
+def remove_from_trash(connection: Connection, items: Sequence[TrashRecord]) -> None:
     """Remove copies from the trash, because they are in use again."""
     execute(connection, "DELETE FROM tiering.trash WHERE trash_id = ANY(%s)", ([item.trash_id for item in items],))
 
 
-def newest_like(connection: Connection, dataset: str, pattern: str, since: datetime) -> str | None:
+def lock_newest_matching(connection: Connection, dataset: str, pattern: str, since: datetime) -> str | None:
     """Return the location of the newest waiting documents that match a regular expression, and lock out the sweep."""
     location: str | None = fetch_value(
         connection,
@@ -108,7 +108,7 @@ def newest_like(connection: Connection, dataset: str, pattern: str, since: datet
     return location
 
 
-def is_waiting(connection: Connection, store: str, location: str) -> bool:
+def is_in_trash(connection: Connection, store: str, location: str) -> bool:
     """Return whether a move has put a location in the trash, and it is still there."""
     statement = (
         "SELECT 1 FROM tiering.trash WHERE store = %s AND location = %s AND move_id > 0 AND reclaimed_at IS NULL"
@@ -116,7 +116,7 @@ def is_waiting(connection: Connection, store: str, location: str) -> bool:
     return fetch_one(connection, statement, (store, location)) is not None
 
 
-def count_in(connection: Connection, collection: str) -> int:
+def count_collection_items(connection: Connection, collection: str) -> int:
     """Count the waiting rows that name a collection (as `side:name`) or a range of it."""
     statement = """SELECT count(*) FROM tiering.trash
                    WHERE reclaimed_at IS NULL AND store = 'documents' AND split_part(location, '@', 1) = %s"""

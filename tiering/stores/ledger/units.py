@@ -30,7 +30,7 @@ from tiering.stores.ledger.records import (
     fingerprint_from_json,
     fingerprint_to_json,
 )
-from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value, mapped
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_one, fetch_value, map_errors
 
 LEASE_SPACE = 0x7 << 28
 """The first of our two advisory lock keys, chosen to avoid collisions with applications' locks."""
@@ -46,7 +46,7 @@ TRASH_COLUMNS = "trash_id, move_id, dataset, begin_at, store, location, size_byt
 _TIERS, _CLASSES = {str(tier): tier for tier in Tier}, {str(name): name for name in StorageClass}
 
 
-def _move(row: Sequence[Any]) -> MoveRecord:
+def _move_from_row(row: Sequence[Any]) -> MoveRecord:
     unit, details = Unit(row[1], row[2], row[3], row[4]), MoveDetails.from_json(row[9])
     return MoveRecord(row[0], unit, Transition(row[5]), State(row[6]), row[7], row[8], details, *row[10:])
 
@@ -72,7 +72,7 @@ class Ledger:
 
     def _open_move(self, connection: Connection, move: Move, policy_version: str) -> int:
         unit = move.unit
-        inserted = fetch_one(
+        new_row = fetch_one(
             connection,
             """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, row_count,
                                          bytes_before, policy_version)
@@ -84,8 +84,8 @@ class Ledger:
         )
         # Check the unit only now, in a snapshot newer than the insert: a move whose commit has just made the insert
         # possible has also changed the unit.
-        if inserted and not _fits(move, read_unit(connection, unit)):
-            execute(connection, "DELETE FROM tiering.move WHERE move_id = %s", inserted)
+        if new_row and not _move_still_applies(move, read_unit(connection, unit)):
+            execute(connection, "DELETE FROM tiering.move WHERE move_id = %s", new_row)
         move_id = fetch_value(
             connection,
             """SELECT move_id FROM tiering.move WHERE dataset = %s AND begin_at = %s AND state = ANY(%s)
@@ -93,19 +93,19 @@ class Ledger:
             (unit.dataset, unit.begin, [str(state) for state in OPEN_STATES]),
         )
         if move_id is None:  # another scheduler has committed it since we planned
-            latest = "SELECT max(move_id) FROM tiering.move WHERE dataset = %s AND begin_at = %s"
-            move_id = fetch_value(connection, latest, (unit.dataset, unit.begin))
+            statement = "SELECT max(move_id) FROM tiering.move WHERE dataset = %s AND begin_at = %s"
+            move_id = fetch_value(connection, statement, (unit.dataset, unit.begin))
         return int(move_id)
 
-    def move(self, move_id: int) -> MoveRecord:
+    def read_move(self, move_id: int) -> MoveRecord:
         """Read one move; NotFound if there is none."""
-        return self.moves_of([move_id])[0]
+        return self.read_moves([move_id])[0]
 
-    def moves_of(self, move_ids: Sequence[int]) -> list[MoveRecord]:
+    def read_moves(self, move_ids: Sequence[int]) -> list[MoveRecord]:
         """Read moves in the given order; NotFound if one is missing."""
         statement = f"SELECT {_MOVE_COLUMNS} FROM tiering.move WHERE move_id = ANY(%s)"
         with self.database.transaction("read moves", f"{move_ids[:1]}") as connection:
-            records = {row[0]: _move(row) for row in fetch(connection, statement, (list(move_ids),))}
+            records = {row[0]: _move_from_row(row) for row in fetch(connection, statement, (list(move_ids),))}
         for move_id in move_ids:
             if move_id not in records:
                 raise errors.NotFound("read move", str(move_id), "no such move", "List moves with `tiering explain`.")
@@ -122,7 +122,7 @@ class Ledger:
                     ORDER BY begin_at, move_id""",
                 {"dataset": dataset, "states": [str(state) for state in states], "begin": begin},
             )
-        return [_move(row) for row in rows]
+        return [_move_from_row(row) for row in rows]
 
     @contextlib.contextmanager
     def lease(self, move_id: int, owner: str) -> Iterator[MoveRecord]:
@@ -131,8 +131,8 @@ class Ledger:
         Raises:
             LeaseHeld: another run is working on the move.
         """
-        with self.leases([move_id], owner) as leased:
-            held_move = leased[move_id]
+        with self.leases([move_id], owner) as leases:
+            held_move = leases[move_id]
             if not isinstance(held_move, MoveRecord):
                 raise held_move
             yield held_move
@@ -147,10 +147,10 @@ class Ledger:
         subject = ", ".join(map(str, move_ids))
         connection = self.database.connect(f"lease move {subject}")
         try:
-            with mapped("lease move", subject):
+            with map_errors("lease move", subject):
                 connection.autocommit = True
-                leased = _lease(connection, move_ids, owner)
-            yield leased
+                leases = _acquire_leases(connection, move_ids, owner)
+            yield leases
         finally:
             with contextlib.suppress(psycopg2.Error):
                 # Unlock explicitly: the server notices a closed connection asynchronously, and our own next step could
@@ -174,11 +174,11 @@ class Ledger:
         """
         assert update.keys() <= MoveUpdate.__optional_keys__, f"not all are columns of a move: {list(update)}"
         details = update.pop("details", MoveDetails())
-        sets = "".join(f", {name} = %({name})s" for name in update)
+        assignments = "".join(f", {name} = %({name})s" for name in update)
         row = fetch_one(
             connection,
             f"""UPDATE tiering.move SET state = %(state)s, changed_at = clock_timestamp(),
-                       details = details || %(details)s::jsonb {sets}
+                       details = details || %(details)s::jsonb {assignments}
                 WHERE move_id = %(move_id)s AND state = %(previous)s AND lease_epoch = %(epoch)s
                 RETURNING {_MOVE_COLUMNS}""",
             {
@@ -191,8 +191,8 @@ class Ledger:
             },
         )
         if row is None:
-            raise _lost("advance", record)
-        return _move(row)
+            raise _lease_lost_error("advance", record)
+        return _move_from_row(row)
 
     def require_lease(self, connection: Connection, record: MoveRecord) -> None:
         """Check the lease and prevent a takeover until the caller's transaction ends.
@@ -205,21 +205,21 @@ class Ledger:
         """
         statement = "SELECT 1 FROM tiering.move WHERE move_id = %s AND lease_epoch = %s FOR SHARE"
         if fetch_one(connection, statement, (record.move_id, record.lease_epoch)) is None:
-            raise _lost("hold lease", record)
+            raise _lease_lost_error("hold lease", record)
 
     def advance_and_commit(self, record: MoveRecord, state: State, **update: Unpack[MoveUpdate]) -> MoveRecord:
         """Call `advance` in its own transaction."""
         with self.database.transaction("advance", str(record)) as connection:
             return self.advance(connection, record, state, **update)
 
-    def note_seconds(self, stage: str, seconds: Mapping[int, float]) -> None:
+    def record_stage_seconds(self, stage: str, seconds: Mapping[int, float]) -> None:
         """Record how long a stage took for each move. Only used in reports, so it needs no lease."""
         with self.database.transaction("note", stage) as connection:
             execute(
                 connection,
                 """UPDATE tiering.move SET stage_seconds = stage_seconds || jsonb_build_object(%s::text, took)
                    FROM unnest(%s::bigint[], %s::numeric[]) AS noted (id, took) WHERE move_id = id""",
-                (stage, list(seconds), [round(took, 4) for took in seconds.values()]),
+                (stage, list(seconds), [round(duration, 4) for duration in seconds.values()]),
             )
 
     def release(self, unit_name: str, dataset: str, begin: datetime, actor: str, force_reason: str) -> MoveRecord:
@@ -242,17 +242,17 @@ class Ledger:
             )
             if row is None:
                 raise errors.NotFound("release", unit_name, "not quarantined", "See `tiering explain` for its state.")
-            audit(connection, actor, "release", dataset, begin, {"forced_because": force_reason})
-        return _move(row)
+            append_audit(connection, actor, "release", dataset, begin, {"forced_because": force_reason})
+        return _move_from_row(row)
 
     # -- units ---------------------------------------------------------------------------------------------
 
     def units(self, dataset: str, *, fingerprints: bool = True) -> list[UnitRecord]:
         """List a dataset's units that have left the hot tier, oldest first. Fingerprints take most of the time."""
         with self.database.transaction("list units of", dataset) as connection:
-            return units(connection, dataset, fingerprints=fingerprints)
+            return read_units(connection, dataset, fingerprints=fingerprints)
 
-    def bounds(self, dataset: str) -> list[tuple[datetime, datetime]]:
+    def unit_bounds(self, dataset: str) -> list[tuple[datetime, datetime]]:
         """List the time ranges of a dataset's units that have left the hot tier, oldest first."""
         statement = "SELECT begin_at, end_at FROM tiering.unit WHERE dataset = %s ORDER BY 1"
         with self.database.transaction("list units of", dataset) as connection:
@@ -261,13 +261,13 @@ class Ledger:
     def unit(self, dataset: str, begin: datetime) -> UnitRecord | None:
         """Read one unit; None while it is hot."""
         with self.database.transaction("read unit of", dataset) as connection:
-            records = units(connection, dataset, begin)
+            records = read_units(connection, dataset, begin)
         return records[0] if records else None
 
     def put_unit(self, connection: Connection, record: UnitRecord) -> None:
         """Insert or update a unit's record in the caller's transaction."""
         copy = (record.tier, record.location, record.is_compressed, record.row_count, record.size_bytes)
-        proof = json.dumps(fingerprint_to_json(record.fingerprint)) if record.fingerprint else None
+        fingerprint = json.dumps(fingerprint_to_json(record.fingerprint)) if record.fingerprint else None
         execute(
             connection,
             """INSERT INTO tiering.unit (dataset, begin_at, end_at, generation, tier, location, is_compressed,
@@ -279,10 +279,10 @@ class Ledger:
                    size_bytes = excluded.size_bytes, fingerprint = excluded.fingerprint,
                    sha256 = excluded.sha256, storage_class = excluded.storage_class,
                    changed_at = clock_timestamp()""",
-            (*astuple(record.unit), *copy, proof, record.sha256 or None, record.storage_class),
+            (*astuple(record.unit), *copy, fingerprint, record.sha256 or None, record.storage_class),
         )
 
-    def knows(self, dataset: str) -> bool:
+    def has_moves(self, dataset: str) -> bool:
         """Return whether any move of a dataset was ever recorded."""
         statement = "SELECT EXISTS (SELECT 1 FROM tiering.move WHERE dataset = %s)"
         with self.database.transaction("find moves of", dataset) as connection:
@@ -293,7 +293,7 @@ class Ledger:
     def put_trash(
         self,
         connection: Connection,
-        of: MoveRecord | Unit,
+        origin: MoveRecord | Unit,
         store: str,
         location: str,
         size_bytes: int,
@@ -304,7 +304,7 @@ class Ledger:
 
         A location that another move trashes again starts a new undo window.
         """
-        move_id, unit = (0, of) if isinstance(of, Unit) else (of.move_id, of.unit)
+        move_id, unit = (0, origin) if isinstance(origin, Unit) else (origin.move_id, origin.unit)
         execute(
             connection,
             """INSERT INTO tiering.trash AS t (move_id, dataset, begin_at, store, location, size_bytes, trashed_at,
@@ -333,7 +333,7 @@ class Ledger:
     def place_hold(
         self, dataset: str, begin: datetime | None, reason: str, actor: str, placed_at: datetime | None = None
     ) -> None:
-        """Insert or replace a hold in the ledger alone. `lifecycle.holds.place` also records it outside."""
+        """Insert or replace a hold in the ledger alone. `lifecycle.holds.place_hold` also records it outside."""
         with self.database.transaction("hold", dataset) as connection:
             execute(
                 connection,
@@ -344,20 +344,20 @@ class Ledger:
                                  placed_at = coalesce(%(at)s, hold.placed_at)""",
                 {"dataset": dataset, "begin": begin, "reason": reason, "actor": actor, "at": placed_at},
             )
-            audit(connection, actor, "hold", dataset, begin, {"reason": reason})
+            append_audit(connection, actor, "hold", dataset, begin, {"reason": reason})
 
     def lift_hold(self, dataset: str, begin: datetime | None, reason: str, actor: str) -> None:
         """Lift a hold in the ledger alone; NotFound if there is none."""
         with self.database.transaction("lift hold on", dataset) as connection:
-            lifted = execute(
+            lifted_count = execute(
                 connection,
                 """UPDATE tiering.hold SET released_at = clock_timestamp() WHERE dataset = %s
                    AND begin_at IS NOT DISTINCT FROM %s AND released_at IS NULL""",
                 (dataset, begin),
             )
-            if not lifted:
+            if not lifted_count:
                 raise errors.NotFound("lift hold on", dataset, "no such hold", "List holds with `tiering hold list`.")
-            audit(connection, actor, "lift-hold", dataset, begin, {"reason": reason})
+            append_audit(connection, actor, "lift-hold", dataset, begin, {"reason": reason})
 
     def holds(self, dataset: str | None = None) -> list[HoldRecord]:
         """List the active holds."""
@@ -372,33 +372,33 @@ class Ledger:
         return [HoldRecord(*row) for row in rows]
 
 
-def _lease(connection: Connection, move_ids: Sequence[int], owner: str) -> Leases:
+def _acquire_leases(connection: Connection, move_ids: Sequence[int], owner: str) -> Leases:
     try_locks = "SELECT id FROM unnest(%s::int[]) AS id WHERE pg_try_advisory_lock(%s, id)"
-    locked = fetch(connection, try_locks, (list(move_ids), LEASE_SPACE))
+    locked_ids = fetch(connection, try_locks, (list(move_ids), LEASE_SPACE))
     rows = fetch(
         connection,
         f"""UPDATE tiering.move SET lease_epoch = lease_epoch + 1, lease_owner = %s
             WHERE move_id = ANY(%s) RETURNING {_MOVE_COLUMNS}""",
-        (owner, [move_id for (move_id,) in locked]),
+        (owner, [move_id for (move_id,) in locked_ids]),
     )
-    leased: Leases = {row[0]: _move(row) for row in rows}
-    if len(leased) < len(move_ids):
-        known = "SELECT move_id, lease_owner FROM tiering.move WHERE move_id = ANY(%s)"
-        holders = dict(fetch(connection, known, (list(move_ids),)))
+    leases: Leases = {row[0]: _move_from_row(row) for row in rows}
+    if len(leases) < len(move_ids):
+        statement = "SELECT move_id, lease_owner FROM tiering.move WHERE move_id = ANY(%s)"
+        holders = dict(fetch(connection, statement, (list(move_ids),)))
         for move_id in move_ids:
             if move_id not in holders:
-                leased[move_id] = errors.NotFound("lease move", str(move_id), "no such move")
-            elif move_id not in leased:
-                leased[move_id] = errors.LeaseHeld("lease move", str(move_id), f"held by {holders[move_id]}")
-    return leased
+                leases[move_id] = errors.NotFound("lease move", str(move_id), "no such move")
+            elif move_id not in leases:
+                leases[move_id] = errors.LeaseHeld("lease move", str(move_id), f"held by {holders[move_id]}")
+    return leases
 
 
-def _lost(operation: str, record: MoveRecord) -> errors.LeaseHeld:
+def _lease_lost_error(operation: str, record: MoveRecord) -> errors.LeaseHeld:
     hint = "Nothing was changed; run it again."
     return errors.LeaseHeld(operation, str(record), "the lease was lost to another run", hint)
 
 
-def _fits(move: Move, unit: UnitRecord | None) -> bool:
+def _move_still_applies(move: Move, unit: UnitRecord | None) -> bool:
     """Return whether a planned move still applies to its unit's current state (None: hot)."""
     if move.transition is Transition.DELETE:  # the plan meant to wait for one that has ended since
         return False
@@ -418,7 +418,7 @@ def _fits(move: Move, unit: UnitRecord | None) -> bool:
     return is_same and unit.tier is Tier.WARM and not (move.transition is Transition.COMPRESS and unit.is_compressed)
 
 
-def units(
+def read_units(
     connection: Connection, dataset: str, begin: datetime | None = None, *, fingerprints: bool = True
 ) -> list[UnitRecord]:
     """Read a dataset's units in the caller's snapshot, oldest first."""
@@ -430,22 +430,22 @@ def units(
              AND (%(begin)s::timestamptz IS NULL OR begin_at = %(begin)s) ORDER BY begin_at""",
         {"dataset": dataset, "begin": begin, "fingerprints": fingerprints},
     )
-    return [unit_record(dataset, row) for row in rows]
+    return [unit_from_row(dataset, row) for row in rows]
 
 
 def read_unit(connection: Connection, unit: Unit) -> UnitRecord | None:
     """Read a unit's record, of any generation, in the caller's snapshot; None while it is hot."""
-    return next(iter(units(connection, unit.dataset, unit.begin)), None)
+    return next(iter(read_units(connection, unit.dataset, unit.begin)), None)
 
 
-def unit_record(dataset: str, row: Sequence[Any]) -> UnitRecord:
+def unit_from_row(dataset: str, row: Sequence[Any]) -> UnitRecord:
     """Convert a row of tiering.unit whose columns are in the order of `UnitRecord`'s fields."""
     begin, end, generation, tier, location, is_compressed, rows, size, fingerprint, sha256, kind, at = row
     unit, parsed = Unit(dataset, begin, end, generation), fingerprint_from_json(fingerprint)
     return UnitRecord(unit, _TIERS[tier], location, is_compressed, rows, size, parsed, sha256, _CLASSES[kind], at)
 
 
-def held(connection: Connection, unit: Unit) -> str:
+def lock_hold_reason(connection: Connection, unit: Unit) -> str:
     """Return the reason for the hold on a unit, or "", and block changes to holds until the transaction ends.
 
     The SHARE lock ensures that a hold placed while an expiry commits either stops the expiry or follows it.
@@ -460,7 +460,7 @@ def held(connection: Connection, unit: Unit) -> str:
     return str(row[0]) if row else ""
 
 
-def audit(
+def append_audit(
     connection: Connection, actor: str, action: str, dataset: str, begin: datetime | None, details: Mapping[str, Any]
 ) -> None:
     """Append one row to the audit trail, in the caller's transaction."""

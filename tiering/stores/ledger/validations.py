@@ -53,8 +53,8 @@ def put_result(
     `summary` has the suite's name, the numbers of expectations and failures, and the verdict. `result` and `samples`
     are JSON.
     """
-    given = dict(zip(("suite", "expectations", "failures", "success"), summary, strict=True))
-    given |= {"dataset": move.unit.dataset, "begin": move.unit.begin, "transition": move.transition}
+    arguments = dict(zip(("suite", "expectations", "failures", "success"), summary, strict=True))
+    arguments |= {"dataset": move.unit.dataset, "begin": move.unit.begin, "transition": move.transition}
     execute(
         connection,
         f"""DELETE FROM tiering.validation_result WHERE {_KEY};
@@ -64,13 +64,13 @@ def put_result(
                     %(failures)s, %(success)s, %(result)s);
             INSERT INTO {SAMPLES} (dataset, begin_at, transition, samples)
             SELECT %(dataset)s, %(begin)s, %(transition)s, %(samples)s::json WHERE %(has_samples)s""",
-        given
+        arguments
         | {"unit": move.unit.name, "move_id": move.move_id}
         | {"result": result, "samples": samples, "has_samples": samples is not None},
     )
 
 
-def is_readable(connection: Connection, table: str = "tiering.validation_result") -> bool:
+def can_read_table(connection: Connection, table: str = "tiering.validation_result") -> bool:
     """Return whether this role can read the table. A standby's or restored ledger of an earlier version lacks it."""
     return bool(fetch_value(connection, "SELECT has_table_privilege(to_regclass(%s), 'SELECT')", (table,)))
 
@@ -108,15 +108,15 @@ def count_results(connection: Connection) -> dict[str, tuple[int, int]]:
 
 def read_result(connection: Connection, record: ResultRecord) -> Any:
     """Read a result without its samples; None if it is gone."""
-    return fetch_value(connection, f"SELECT result FROM tiering.validation_result WHERE {_KEY}", _key_of(record))
+    return fetch_value(connection, f"SELECT result FROM tiering.validation_result WHERE {_KEY}", _result_key(record))
 
 
 def read_samples(connection: Connection, record: ResultRecord) -> Any:
     """Read a result's samples; None if it has none."""
-    return fetch_value(connection, f"SELECT samples FROM {SAMPLES} WHERE {_KEY}", _key_of(record))
+    return fetch_value(connection, f"SELECT samples FROM {SAMPLES} WHERE {_KEY}", _result_key(record))
 
 
-def _key_of(record: ResultRecord) -> dict[str, object]:
+def _result_key(record: ResultRecord) -> dict[str, object]:
     return {"dataset": record.dataset, "begin": record.begin, "transition": record.transition}
 
 
@@ -135,8 +135,8 @@ def erase_samples(
     connection: Connection, datasets: Collection[str], until: datetime | None = None, *, dry_run: bool = False
 ) -> int:
     """Delete these datasets' samples, or those taken up to an instant, and return how many results had some."""
-    chosen = f"FROM {SAMPLES} WHERE dataset = ANY(%s) AND checked_at <= coalesce(%s::timestamptz, 'infinity')"
-    return execute(connection, f"{'SELECT' if dry_run else 'DELETE'} {chosen}", (list(datasets), until))
+    from_clause = f"FROM {SAMPLES} WHERE dataset = ANY(%s) AND checked_at <= coalesce(%s::timestamptz, 'infinity')"
+    return execute(connection, f"{'SELECT' if dry_run else 'DELETE'} {from_clause}", (list(datasets), until))
 
 
 def prune_results(connection: Connection, kept: int) -> int:

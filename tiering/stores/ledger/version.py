@@ -28,7 +28,7 @@ def read_version(connection: Connection) -> int:
     return UNVERSIONED if fetch(connection, _HAS_LEDGER) else NOT_INSTALLED
 
 
-def require_known(version: int) -> None:
+def require_known_version(version: int) -> None:
     """Raise LedgerVersionMismatch if a ledger of this version is newer than the program."""
     if version > LEDGER_VERSION:
         cause = f"it has schema version {version}, but this program supports only versions up to {LEDGER_VERSION}"

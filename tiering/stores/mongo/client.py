@@ -14,7 +14,7 @@ from pymongo.errors import OperationFailure, PyMongoError
 
 from tiering.model.secret import LiveSecret
 from tiering.stores.login import log_in
-from tiering.stores.mongo.errors import bad_url, is_refused, no_url
+from tiering.stores.mongo.errors import bad_url_error, is_login_refused, missing_url_error
 
 LOGIN_SECONDS = 1.0
 
@@ -46,7 +46,7 @@ class LazyClient:
         with self._lock:
             url = self._url.get_secret_value()
             if not url:
-                raise no_url(self._name)
+                raise missing_url_error(self._name)
             if self._opened is None or self._opened[0] != url:
                 self._opened = self._open()
             return self._opened[1]
@@ -61,11 +61,11 @@ class LazyClient:
     def _open(self) -> tuple[str, MongoClient[dict[str, Any]]]:
         if isinstance(self._url, LiveSecret):
             with suppress(OperationFailure):  # raised again on first use
-                return log_in(self._url, self._log_in, is_refused)
-        return self._make()
+                return log_in(self._url, self._log_in, is_login_refused)
+        return self._create_client()
 
     def _log_in(self) -> tuple[str, MongoClient[dict[str, Any]]]:
-        url, client = self._make()
+        url, client = self._create_client()
         try:
             with pymongo.timeout(LOGIN_SECONDS):
                 client.admin.command("ping")
@@ -76,9 +76,9 @@ class LazyClient:
             pass  # the server is unreachable; raised again on first use
         return url, client
 
-    def _make(self) -> tuple[str, MongoClient[dict[str, Any]]]:
+    def _create_client(self) -> tuple[str, MongoClient[dict[str, Any]]]:
         url = self._url.get_secret_value()
         try:
             return url, MongoClient(url, connect=False, **self._options)
         except (PyMongoError, ValueError):
-            raise bad_url(self._name) from None
+            raise bad_url_error(self._name) from None

@@ -27,7 +27,7 @@ from tiering.model import TimeFormat
 from tiering.model.document_time import Filter, TimeField
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
-from tiering.stores.mongo.errors import bad_url, is_known_id, mapped
+from tiering.stores.mongo.errors import bad_url_error, is_duplicate_id, map_errors
 from tiering.stores.ports import BeforeWrite
 
 if TYPE_CHECKING:
@@ -44,10 +44,10 @@ _ASSUMED_BYTES = 1536
 """Document size assumed until one is read, if the server reports none. A batch never exceeds 16 MiB anyway."""
 _INSERT_DOCUMENTS, _INSERT_BYTES = 4000, 8 << 20
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS)
-_NOT_COPIED = ("v", "ns", "unique", "prepareUnique", "expireAfterSeconds")
+_SKIPPED_INDEX_OPTIONS = ("v", "ns", "unique", "prepareUnique", "expireAfterSeconds")
 _INDEX_CONFLICTS = (85, 86)
 """The error codes for an index that exists with another name or other options."""
-_WRITE = WriteConcern("majority", wtimeout=60_000)
+_WRITE_CONCERN = WriteConcern("majority", wtimeout=60_000)
 
 
 class MongoDatabase:
@@ -68,7 +68,7 @@ class MongoDatabase:
         )
 
     @property
-    def is_named(self) -> bool:
+    def is_configured(self) -> bool:
         """Whether a server is configured."""
         return bool(self.url.get_secret_value())
 
@@ -81,31 +81,33 @@ class MongoDatabase:
         client = self._client.get()
         try:
             return client.get_default_database(
-                codec_options=_CODEC, read_preference=ReadPreference.PRIMARY, write_concern=_WRITE
+                codec_options=_CODEC, read_preference=ReadPreference.PRIMARY, write_concern=_WRITE_CONCERN
             )
         except PyMongoError:
-            raise bad_url(self.name) from None
+            raise bad_url_error(self.name) from None
 
     def _collection(self, collection: str) -> Collection[dict[str, Any]]:
         return self.database[collection]
 
-    def writable(self, collection: str, *, is_deletion: bool = False) -> Collection[dict[str, Any]]:
+    def writable_collection(self, collection: str, *, is_deletion: bool = False) -> Collection[dict[str, Any]]:
         """Return the driver's collection for a change, if the guard allows one."""
         if self.guard:
             self.guard(is_deletion)
         return self._collection(collection)
 
     @contextmanager
-    def using(self, collection: str, operation: str, seconds: float | None) -> Iterator[Collection[dict[str, Any]]]:
+    def open_collection(
+        self, collection: str, operation: str, seconds: float | None
+    ) -> Iterator[Collection[dict[str, Any]]]:
         """Yield the driver's collection, with its errors mapped and a timeout for the whole block."""
-        opened = self._collection(collection)
-        with mapped(operation, self.name), timeout(seconds):
-            yield opened
+        handle = self._collection(collection)
+        with map_errors(operation, self.name), timeout(seconds):
+            yield handle
 
     @cached_property
     def has_transactions(self) -> bool:
         """Whether the server is a replica set or a sharded cluster."""
-        with mapped("query", self.name):
+        with map_errors("query", self.name):
             hello = self._client.get().admin.command("hello")
         return "setName" in hello or hello.get("msg") == "isdbgrid"
 
@@ -119,44 +121,44 @@ class MongoDatabase:
         Raises:
             StoreUnavailable, AccessDenied: the server is unreachable, or rejects the credentials.
         """
-        with mapped("ping", self.name):
+        with map_errors("ping", self.name):
             self.database.list_collection_names(filter={"name": ""})
 
     def collections(self) -> list[str]:
         """List the user collections, excluding views and system collections."""
-        with mapped("list collections", self.name):
+        with map_errors("list collections", self.name):
             names = self.database.list_collection_names(filter={"type": {"$ne": "view"}})
         return sorted(name for name in names if not name.startswith("system."))
 
     def exists(self, collection: str) -> bool:
         """Return whether the collection exists."""
-        with mapped("query", collection):
+        with map_errors("query", collection):
             return bool(self.database.list_collection_names(filter={"name": collection}))
 
-    def identity(self, collection: str) -> str:
+    def collection_uuid(self, collection: str) -> str:
         """Return a collection's UUID, which a rename keeps; empty if there is no such collection."""
-        with mapped("query", collection):
-            found = next(self.database.list_collections(filter={"name": collection}), {})
-        return str(found.get("info", {}).get("uuid", b"").hex())
+        with map_errors("query", collection):
+            listing = next(self.database.list_collections(filter={"name": collection}), {})
+        return str(listing.get("info", {}).get("uuid", b"").hex())
 
-    def prepare(self, collection: str, time_field: TimeField, lookup_fields: Sequence[str] = ()) -> None:
+    def prepare_collection(self, collection: str, time_field: TimeField, lookup_fields: Sequence[str] = ()) -> None:
         """Create the collection and the time index that all reads here use, if they do not exist.
 
         Each field in `lookup_fields` gets an index on (field, time), for reading one symbol over a time range.
         """
         time = time_field.name
-        wanted = {f"tiering_{time}": (time, "_id")}
-        wanted |= {f"tiering_{field}_{time}": (field, time) for field in lookup_fields}
-        with mapped("prepare", collection):
-            target = self.writable(collection)
-            existing = [list(index["key"].items()) for index in target.list_indexes()]
-            for name, fields in wanted.items():
-                if (keys := [(field, ASCENDING) for field in fields]) not in existing:
+        wanted_indexes = {f"tiering_{time}": (time, "_id")}
+        wanted_indexes |= {f"tiering_{field}_{time}": (field, time) for field in lookup_fields}
+        with map_errors("prepare", collection):
+            target = self.writable_collection(collection)
+            existing_keys = [list(index["key"].items()) for index in target.list_indexes()]
+            for name, fields in wanted_indexes.items():
+                if (keys := [(field, ASCENDING) for field in fields]) not in existing_keys:
                     target.create_index(keys, name=name)
 
     def indexes(self, collection: str) -> list[dict[str, Any]]:
         """List the specifications of a collection's indexes."""
-        with mapped("list indexes of", collection):
+        with map_errors("list indexes of", collection):
             return [dict(index) for index in self._collection(collection).list_indexes()]
 
     def copy_indexes(self, collection: str, indexes: Sequence[dict[str, Any]]) -> None:
@@ -165,85 +167,90 @@ class MongoDatabase:
         A TTL would delete documents behind the ledger's back. Uniqueness would stop a move as soon as an application
         has reused the value of a document that had left.
         """
-        present = {index["name"] for index in self.indexes(collection)}
-        for index in (one for one in indexes if one["name"] not in present and list(one["key"]) != ["_id"]):
-            plain = {name: value for name, value in index.items() if name not in _NOT_COPIED}
-            with mapped("prepare", collection):
-                self.writable(collection).database.command(
-                    {"createIndexes": collection, "indexes": [plain]}, allowable_errors=_INDEX_CONFLICTS
+        existing_names = {index["name"] for index in self.indexes(collection)}
+        for index in (spec for spec in indexes if spec["name"] not in existing_names and list(spec["key"]) != ["_id"]):
+            lookup_index = {name: value for name, value in index.items() if name not in _SKIPPED_INDEX_OPTIONS}
+            with map_errors("prepare", collection):
+                self.writable_collection(collection).database.command(
+                    {"createIndexes": collection, "indexes": [lookup_index]}, allowable_errors=_INDEX_CONFLICTS
                 )
 
-    def prepare_undated(self, collection: str, time_field: TimeField) -> None:
+    def index_undated(self, collection: str, time_field: TimeField) -> None:
         """Index the documents whose time is an array, the only undated ones that the time index cannot tell apart."""
         time, name = time_field.name, f"tiering_{time_field.name}_arrays"
-        with mapped("prepare", collection):
-            target = self.writable(collection)
+        with map_errors("prepare", collection):
+            target = self.writable_collection(collection)
             if name not in target.index_information():
                 target.create_index(time, name=name, partialFilterExpression={time: {"$type": "array"}})
 
-    def newest(self, collection: str, time_field: TimeField) -> datetime | None:
+    def newest_time(self, collection: str, time_field: TimeField) -> datetime | None:
         """Return the newest time of a document. Undated ones are ignored."""
-        return self._edge(collection, time_field, EARLIEST, DESCENDING)
+        return self._boundary_time(collection, time_field, EARLIEST, DESCENDING)
 
     def first_at_or_after(self, collection: str, time_field: TimeField, instant: datetime | None) -> datetime | None:
         """Return the oldest time at or after an instant (None: the oldest of all)."""
-        return self._edge(collection, time_field, instant or EARLIEST, ASCENDING)
+        return self._boundary_time(collection, time_field, instant or EARLIEST, ASCENDING)
 
-    def _edge(self, collection: str, time_field: TimeField, begin: datetime, direction: int) -> datetime | None:
+    def _boundary_time(
+        self, collection: str, time_field: TimeField, begin: datetime, direction: int
+    ) -> datetime | None:
         filters = time_field.filters(begin, LATEST)
-        values = [self.first_value(collection, time_field, matching, direction) for matching in filters]
+        values = [self.first_value(collection, time_field, query, direction) for query in filters]
         times = [at for at in map(time_field.instant, values) if at]
         if time_field.format is TimeFormat.ISO and (at := time_field.instant(values[-1])):
             # Text with another offset can sort after this one and still be earlier, or the reverse.
-            beyond = (begin, at) if direction == ASCENDING else (at + _TICK, LATEST)
-            times += (_EPOCH + n * _TICK for n in self._times(collection, time_field, time_field.filters(*beyond)[-1]))
+            outer_range = (begin, at) if direction == ASCENDING else (at + _TICK, LATEST)
+            times += (
+                _EPOCH + n * _TICK
+                for n in self._read_times(collection, time_field, time_field.filters(*outer_range)[-1])
+            )
         return (min if direction == ASCENDING else max)(times, default=None)
 
-    def first_value(self, collection: str, time_field: TimeField, matching: Filter, direction: int = ASCENDING) -> Any:
+    def first_value(self, collection: str, time_field: TimeField, query: Filter, direction: int = ASCENDING) -> Any:
         """Return the first value of the time field, in the server's sort order, that matches a filter; else None."""
         fields, order = {"_id": 0, time_field.name: 1}, [(time_field.name, direction)]
-        with mapped("query", collection):
-            found = self._collection(collection).find_one(matching, fields, sort=order)
-        return None if found is None else _value_at(found, time_field)
+        with map_errors("query", collection):
+            document = self._collection(collection).find_one(query, fields, sort=order)
+        return None if document is None else _time_value(document, time_field)
 
-    def _times(self, collection: str, time_field: TimeField, matching: Filter) -> Iterator[int]:
+    def _read_times(self, collection: str, time_field: TimeField, query: Filter) -> Iterator[int]:
         """Read the times of the matching documents, in microseconds since 1970."""
         fields = {"_id": 0, time_field.name: 1}
-        with mapped("query", collection), closing(self._collection(collection).find(matching, fields)) as cursor:
+        with map_errors("query", collection), closing(self._collection(collection).find(query, fields)) as cursor:
             for document in cursor:
-                if (micros := time_field.micros(_value_at(document, time_field))) is not None:
+                if (micros := time_field.micros(_time_value(document, time_field))) is not None:
                     yield micros
 
     def count(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
         """Count the documents of `[begin, end)`."""
-        with mapped("count", collection):
+        with map_errors("count", collection):
             return self._collection(collection).count_documents(time_field.filter(begin, end))
 
     def estimated_count(self, collection: str) -> int:
         """Return the number of documents according to the collection's metadata, without a scan."""
-        with mapped("count", collection):
+        with map_errors("count", collection):
             return self._collection(collection).estimated_document_count()
 
     def count_by_hour(
         self, collection: str, time_field: TimeField, begin: datetime, end: datetime
     ) -> dict[datetime, int]:
         """Count the documents of `[begin, end)` per hour, omitting empty hours."""
-        dates, *declared = time_field.filters(begin, end)
+        dates, *other_filters = time_field.filters(begin, end)
         since_1970 = {"$subtract": [f"${time_field.name}", DatetimeMS(0)]}
         pipeline: list[_Document] = [
             {"$match": dates},
             {"$group": {"_id": {"$floor": {"$divide": [since_1970, _HOUR // _MS]}}, "count": {"$sum": 1}}},
         ]
-        with mapped("count", collection):
+        with map_errors("count", collection):
             hours = Counter({int(h["_id"]): h["count"] for h in self._collection(collection).aggregate(pipeline)})
         length = _HOUR // _TICK
-        for matching in declared:
-            hours.update(micros // length for micros in self._times(collection, time_field, matching))
+        for query in other_filters:
+            hours.update(micros // length for micros in self._read_times(collection, time_field, query))
         return {_EPOCH + hour * _HOUR: count for hour, count in hours.items()}
 
-    def undated(self, collection: str, time_field: TimeField) -> int:
+    def count_undated(self, collection: str, time_field: TimeField) -> int:
         """Count the documents that belong to no unit, because their field has no time."""
-        with mapped("count", collection):
+        with map_errors("count", collection):
             return self._collection(collection).count_documents(time_field.undated_filter())
 
     def read(
@@ -257,15 +264,15 @@ class MongoDatabase:
 
     def read_ids(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> Iterator[list[bytes]]:
         """Read the `_id`s of the documents of `[begin, end)`, each as type byte and value."""
-        from tiering.stores.bson.batches import ids
+        from tiering.stores.bson.batches import document_ids
 
         time = time_field.name
-        return map(ids, self.read_matching(collection, time_field.filter(begin, end), time, ("_id", time)))
+        return map(document_ids, self.read_matching(collection, time_field.filter(begin, end), time, ("_id", time)))
 
     def read_matching(
         self,
         collection: str,
-        matching: _Document,
+        query: _Document,
         order: str = "",
         fields: Sequence[str] = (),
         *,
@@ -273,20 +280,20 @@ class MongoDatabase:
     ) -> Iterator[RawBatch]:
         """Read the documents that match a filter: sorted by the field `order`, and only with `fields`, if given."""
         from tiering.stores.bson.batches import RawBatch
-        from tiering.stores.mongo.remove import raw
+        from tiering.stores.mongo.remove import iter_raw_batches
 
-        with mapped("read", collection):
+        with map_errors("read", collection):
             if collection not in self._mean_bytes:
                 self._mean_bytes[collection] = mean_document_bytes(self._collection(collection)) or _ASSUMED_BYTES
             size = batch_bytes // self._mean_bytes[collection]
             cursor = self._collection(collection).find_raw_batches(
-                matching,
+                query,
                 dict.fromkeys(fields, 1) or None,
                 sort=[(order, ASCENDING)] if order else None,
                 batch_size=min(max(size, 16), 10_000),
             )
             with closing(cursor):
-                for data in raw(cursor):
+                for data in iter_raw_batches(cursor):
                     batch = RawBatch.from_bytes(data)
                     if len(batch):
                         if not fields:
@@ -296,14 +303,14 @@ class MongoDatabase:
     def find(self, collection: str, ids: Sequence[bytes]) -> RawBatch:
         """Read the documents with these `_id`s, whatever their date. Missing ones are skipped."""
         from tiering.stores.bson.batches import RawBatch
-        from tiering.stores.mongo.remove import id_groups, raw, with_ids
+        from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
 
         pieces: list[bytes] = []
-        with mapped("read", collection):
+        with map_errors("read", collection):
             source = self._collection(collection)
             for group in id_groups(ids):
-                with closing(source.find_raw_batches(with_ids(group))) as cursor:
-                    pieces += list(raw(cursor))
+                with closing(source.find_raw_batches(ids_filter(group))) as cursor:
+                    pieces += list(iter_raw_batches(cursor))
         return RawBatch.from_bytes(b"".join(pieces))
 
     def insert_missing(self, collection: str, batch: RawBatch) -> int:
@@ -315,14 +322,14 @@ class MongoDatabase:
             AlreadyExists: another unique index rejects a document.
         """
         inserted = 0
-        with mapped("insert", collection):
-            target = self.writable(collection)
+        with map_errors("insert", collection):
+            target = self.writable_collection(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 try:
                     target.insert_many([RawBSONDocument(d) for d in part.documents()], ordered=False)
                     inserted += len(part)
                 except BulkWriteError as exc:
-                    inserted += _inserted(exc)
+                    inserted += _inserted_count(exc)
         return inserted
 
     def put(self, collection: str, batch: RawBatch) -> None:
@@ -331,13 +338,13 @@ class MongoDatabase:
         Raises:
             AlreadyExists: another unique index rejects a document.
         """
-        from tiering.stores.bson.batches import ids
-        from tiering.stores.mongo.remove import Replacement, with_id
+        from tiering.stores.bson.batches import document_ids
+        from tiering.stores.mongo.remove import Replacement, id_filter
 
-        with mapped("write", collection):
-            target = self.writable(collection)
+        with map_errors("write", collection):
+            target = self.writable_collection(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
-                pairs = zip(map(with_id, ids(part)), map(Replacement, part.documents()), strict=True)
+                pairs = zip(map(id_filter, document_ids(part)), map(Replacement, part.documents()), strict=True)
                 target.bulk_write([ReplaceOne(key, body, upsert=True) for key, body in pairs], ordered=False)
 
     def copy_range(self, collection: str, into: str, time_field: TimeField, begin: datetime, end: datetime) -> None:
@@ -345,8 +352,8 @@ class MongoDatabase:
 
         Replacing takes four times as long as inserting, so it is used only after an `_id` turned out to exist.
         """
-        source, match = self.writable(collection), {"$match": time_field.filter(begin, end)}
-        with mapped("copy", collection):
+        source, match = self.writable_collection(collection), {"$match": time_field.filter(begin, end)}
+        with map_errors("copy", collection):
             try:
                 source.aggregate([match, {"$merge": {"into": into, "whenMatched": "fail"}}])
             except DuplicateKeyError:
@@ -363,21 +370,23 @@ class MongoDatabase:
         """
         from tiering.stores.mongo.remove import ConditionalRemoval
 
-        with mapped("remove", collection):
+        with map_errors("remove", collection):
             removal = ConditionalRemoval(
-                self._client.get(), self.writable(collection, is_deletion=True), time_field.name if time_field else None
+                self._client.get(),
+                self.writable_collection(collection, is_deletion=True),
+                time_field.name if time_field else None,
             )
-            return removal.in_transactions(batch) if self.has_transactions else removal.by_filter(batch)
+            return removal.delete_in_transactions(batch) if self.has_transactions else removal.delete_by_filter(batch)
 
     def remove_range(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
         """Delete every document of `[begin, end)`; return how many. Used for leftovers and by the sweep."""
-        with mapped("remove", collection):
-            result = self.writable(collection, is_deletion=True).delete_many(time_field.filter(begin, end))
+        with map_errors("remove", collection):
+            result = self.writable_collection(collection, is_deletion=True).delete_many(time_field.filter(begin, end))
             return result.deleted_count
 
     def size_bytes(self, collection: str, count: int | None = None) -> int:
         """Estimate the uncompressed size of `count` documents (None: all) from their mean size."""
-        with mapped("measure", collection):
+        with map_errors("measure", collection):
             source = self._collection(collection)
             if count is None:
                 count = source.estimated_document_count()
@@ -385,24 +394,24 @@ class MongoDatabase:
 
     def rename(self, old: str, new: str) -> None:
         """Rename a collection; NotFound if it does not exist, AlreadyExists if the new name is taken."""
-        with mapped("rename", old):
-            self.writable(old, is_deletion=True).rename(new)
+        with map_errors("rename", old):
+            self.writable_collection(old, is_deletion=True).rename(new)
 
     def drop(self, collection: str) -> None:
         """Drop a collection and its indexes, if it exists."""
-        with mapped("drop", collection):
-            self.writable(collection, is_deletion=True).drop()
+        with map_errors("drop", collection):
+            self.writable_collection(collection, is_deletion=True).drop()
 
 
-def _value_at(document: Any, time_field: TimeField) -> Any:
+def _time_value(document: Any, time_field: TimeField) -> Any:
     for name in time_field.name.split("."):
         document = document[name]
     return document
 
 
-def _inserted(exc: BulkWriteError) -> int:
+def _inserted_count(exc: BulkWriteError) -> int:
     """Return how many documents a bulk insert wrote if all its errors are duplicate `_id`s; otherwise re-raise."""
     details: dict[str, Any] = dict(exc.details or {})
-    if details.get("writeConcernErrors") or not all(is_known_id(e) for e in details.get("writeErrors", [])):
+    if details.get("writeConcernErrors") or not all(is_duplicate_id(e) for e in details.get("writeErrors", [])):
         raise exc
     return int(details.get("nInserted", 0))

@@ -21,31 +21,31 @@ from pymongo.errors import (
 )
 
 from tiering import errors
-from tiering.stores.activity import note_call
+from tiering.stores.activity import record_store_call
 
 _Family = type[errors.TieringError]
 
 DUPLICATE_KEY = 11000
-REFUSED = 18
-_RETRY = "The server was busy, stopping or in an election; it will be retried."
+AUTHENTICATION_FAILED = 18
+_RETRY_HINT = "The server was busy, stopping or in an election; it will be retried."
 _BY_CODE: dict[int, tuple[_Family, str]] = {
     13: (
         errors.AccessDenied,
         "Moves need readWrite on the database, and backups need the `backup` role. See docs/reference/servers.md.",
     ),
-    REFUSED: (errors.AccessDenied, "Check the user and password in the TIERING_*_MONGO_URL."),
+    AUTHENTICATION_FAILED: (errors.AccessDenied, "Check the user and password in the TIERING_*_MONGO_URL."),
     26: (errors.NotFound, "The collection does not exist. Run `tiering fsck`."),
     48: (errors.AlreadyExists, "The collection's new name is taken. Run `tiering fsck`."),
     DUPLICATE_KEY: (errors.AlreadyExists, "Change the document that has the value now, or drop that index."),
     14031: (errors.StoreFull, "Free space on the MongoDB server's disk."),
     10334: (errors.PermanentError, "A document exceeds the server's size limit."),
-    211: (errors.StoreUnavailable, _RETRY),  # a newly started member has not read its replica set's keys yet
+    211: (errors.StoreUnavailable, _RETRY_HINT),  # a newly started member has not read its replica set's keys yet
     136: (errors.StoreUnavailable, "The oplog or capped collection overwrote what was being read; it will be retried."),
     112: (errors.CommitConflict, "It conflicted with another transaction; it will be retried."),
-    **dict.fromkeys((24, 50, 239, 246, 251, 262), (errors.CommitConflict, _RETRY)),
+    **dict.fromkeys((24, 50, 239, 246, 251, 262), (errors.CommitConflict, _RETRY_HINT)),
     **dict.fromkeys(
         (6, 7, 43, 64, 89, 91, 133, 134, 189, 202, 290, 365, 402, 433, 449, 9001, 10107, 11600, 11602, 13435, 13436),
-        (errors.StoreUnavailable, _RETRY),
+        (errors.StoreUnavailable, _RETRY_HINT),
     ),
 }
 _COMMAND = re.compile(r"(?<=to execute command )\{ (\w+).*", re.DOTALL)
@@ -55,18 +55,18 @@ _CHECK_SERVER = "Check that the server is running: `tiering stack status`."
 
 
 @contextlib.contextmanager
-def mapped(operation: str, subject: str) -> Iterator[None]:
+def map_errors(operation: str, subject: str) -> Iterator[None]:
     """Map the driver's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
-        note_call()
+        record_store_call()
     except PyMongoError as exc:
-        raise translate(exc, operation, subject) from exc
+        raise translate_error(exc, operation, subject) from exc
     except BSONError as exc:
         raise errors.CorruptCopy(operation, subject, str(exc)) from exc
 
 
-def translate(exc: PyMongoError, operation: str, subject: str) -> errors.TieringError:
+def translate_error(exc: PyMongoError, operation: str, subject: str) -> errors.TieringError:
     """Return the `tiering.errors` exception for a pymongo exception.
 
     No document or password can leak: only the server's message is quoted, without its details.
@@ -81,57 +81,55 @@ def translate(exc: PyMongoError, operation: str, subject: str) -> errors.Tiering
         return errors.StoreUnavailable(operation, subject, str(exc).split(", Timeout:")[0], _CHECK_SERVER)
     if isinstance(exc, OperationFailure):
         text = _COMMAND.sub(r"\1", str(exc).split(", full error:")[0])
-        return _of_code(exc.code or 0, text, operation, subject, exc)
-    if isinstance(exc, ConfigurationError) and (needed := _TOO_OLD.search(str(exc))):
-        return errors.PermanentError(
-            operation, subject, "the server is too old", f"Upgrade it to {needed[1]} or later."
-        )
+        return _error_for_code(exc.code or 0, text, operation, subject, exc)
+    if isinstance(exc, ConfigurationError) and (match := _TOO_OLD.search(str(exc))):
+        return errors.PermanentError(operation, subject, "the server is too old", f"Upgrade it to {match[1]} or later.")
     if isinstance(exc, ConfigurationError):  # its message may quote the URL, including the password
-        return bad_url(subject)
+        return bad_url_error(subject)
     if isinstance(exc, InvalidOperation) and "after close" in str(exc):
         return errors.PermanentError(operation, subject, "the store was closed while it was in use")
     return errors.PermanentError(operation, subject, type(exc).__name__)
 
 
-def is_refused(exc: Exception) -> bool:
+def is_login_refused(exc: Exception) -> bool:
     """Return whether the server rejected the login."""
-    return isinstance(exc, OperationFailure) and exc.code == REFUSED
+    return isinstance(exc, OperationFailure) and exc.code == AUTHENTICATION_FAILED
 
 
-def no_url(subject: str) -> errors.SettingsError:
+def missing_url_error(subject: str) -> errors.SettingsError:
     """Return the error for a documents dataset without a configured server."""
     hint = "Set TIERING_HOT_MONGO_URL, remove these datasets from the policy, or select others (--class, --dataset)."
     return errors.SettingsError("read settings", subject, "no MongoDB server is configured", hint)
 
 
-def bad_url(subject: str) -> errors.SettingsError:
+def bad_url_error(subject: str) -> errors.SettingsError:
     """Return the error for a malformed URL, without quoting the URL."""
     hint = "Write mongodb://user:password@host:port/database; in a password write % / @ : as %25 %2F %40 %3A."
     return errors.SettingsError("read settings", subject, "its URL is malformed or names no database", hint)
 
 
-def _of_code(code: int, text: str, operation: str, subject: str, exc: PyMongoError) -> errors.TieringError:
+def _error_for_code(code: int, text: str, operation: str, subject: str, exc: PyMongoError) -> errors.TieringError:
     if code in _BY_CODE:
         family, hint = _BY_CODE[code]
         return family(operation, subject, text, hint)
     if exc.has_error_label("TransientTransactionError") or exc.has_error_label("RetryableWriteError"):
-        return errors.StoreUnavailable(operation, subject, text, _RETRY)
+        return errors.StoreUnavailable(operation, subject, text, _RETRY_HINT)
     return errors.PermanentError(operation, subject, text, "Read the server's message.")
 
 
 def _translate_bulk(exc: BulkWriteError, operation: str, subject: str) -> errors.TieringError:
     details: dict[str, Any] = dict(exc.details or {})
-    failed = details.get("writeErrors") or details.get("writeConcernErrors") or [{}]
-    first = next((e for e in failed if not is_known_id(e)), failed[0])
-    text = str(first.get("errmsg", exc))
-    if first.get("code") == DUPLICATE_KEY:  # the server's message quotes the values
-        text = f"a unique index rejects it, by {', '.join(first.get('keyPattern', ['its key']))}"
+    failures = details.get("writeErrors") or details.get("writeConcernErrors") or [{}]
+    failure = next((e for e in failures if not is_duplicate_id(e)), failures[0])
+    text = str(failure.get("errmsg", exc))
+    if failure.get("code") == DUPLICATE_KEY:  # the server's message quotes the values
+        text = f"a unique index rejects it, by {', '.join(failure.get('keyPattern', ['its key']))}"
     if not details.get("writeErrors"):
-        return errors.StoreUnavailable(operation, subject, text, _RETRY)
-    return _of_code(int(first.get("code") or 0), text, operation, subject, exc)
+        return errors.StoreUnavailable(operation, subject, text, _RETRY_HINT)
+    return _error_for_code(int(failure.get("code") or 0), text, operation, subject, exc)
 
 
-def is_known_id(error: dict[str, Any]) -> bool:
+def is_duplicate_id(error: dict[str, Any]) -> bool:
     """Return whether a write error is only a duplicate `_id`."""
     if error.get("code") != DUPLICATE_KEY:
         return False

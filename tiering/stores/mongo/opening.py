@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
 
 
-def open_documents(settings: Settings, until_end: ExitStack) -> tuple[MongoDatabase, MongoDatabase]:
-    """Return the hot and the warm database, which are closed with `until_end`."""
+def open_documents(settings: Settings, exit_stack: ExitStack) -> tuple[MongoDatabase, MongoDatabase]:
+    """Return the hot and the warm database, which are closed with `exit_stack`."""
     from tiering.stores.mongo.documents import MongoDatabase
 
     url = settings.hot_mongo_url or SecretStr("")
-    both = MongoDatabase(url, "hot MongoDB"), MongoDatabase(settings.warm_mongo_url or url, "warm MongoDB")
-    for documents in both:
-        until_end.callback(documents.close)
-    return both
+    databases = MongoDatabase(url, "hot MongoDB"), MongoDatabase(settings.warm_mongo_url or url, "warm MongoDB")
+    for documents in databases:
+        exit_stack.callback(documents.close)
+    return databases

@@ -17,7 +17,7 @@ from pymongo.read_concern import ReadConcern
 
 from tiering.errors import CommitConflict
 from tiering.stores.bson import edit
-from tiering.stores.bson.batches import RawBatch, ids, locate
+from tiering.stores.bson.batches import RawBatch, document_ids, locate_values
 
 _DOCUMENTS_MAX, _BYTES_MAX = 500, 8 << 20
 _IDS_MAX, _IDS_BYTES_MAX = 1000, 4 << 20
@@ -42,22 +42,22 @@ class ConditionalRemoval:
         self._collection = collection
         self._time_field = time_field
 
-    def in_transactions(self, batch: RawBatch) -> int:
+    def delete_in_transactions(self, batch: RawBatch) -> int:
         """Delete in transactions of a few hundred documents. On conflict, bisect to isolate the changed document."""
-        ordered, times = self._by_time(batch)
+        sorted_batch, times = self._sort_by_time(batch)
         removed = 0
-        for part in ordered.parts(_DOCUMENTS_MAX, _BYTES_MAX):
-            removed += self._remove(part, times[: len(part)])
+        for part in sorted_batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
+            removed += self._delete_or_bisect(part, times[: len(part)])
             times = times[len(part) :]
         return removed
 
-    def _by_time(self, batch: RawBatch) -> tuple[RawBatch, list[int]]:
+    def _sort_by_time(self, batch: RawBatch) -> tuple[RawBatch, list[int]]:
         """Sort by time, so that each transaction covers a short range. Skipped unless every document has a date."""
         from tiering.stores.bson import kernels
 
         if self._time_field is None or not len(batch):
             return batch, []
-        cells = locate(batch, [self._time_field])
+        cells = locate_values(batch, [self._time_field])
         if not (cells.kinds[0] == kernels.DATE).all():
             return batch, []
         times, states = np.empty(len(batch), np.int64), np.empty(len(batch), np.uint8)
@@ -68,77 +68,81 @@ class ConditionalRemoval:
         is_sorted = bool((order[1:] > order[:-1]).all())
         return (batch if is_sorted else batch.take(order)), (times[order] // 1000).tolist()
 
-    def _remove(self, part: RawBatch, times: list[int], tries: int = _TRIES) -> int:
+    def _delete_or_bisect(self, part: RawBatch, times: list[int], tries: int = _TRIES) -> int:
         try:
-            return self._remove_at_once(part, times)
+            return self._compare_and_delete(part, times)
         except (PyMongoError, CommitConflict) as exc:
             is_conflict = isinstance(exc, CommitConflict) or exc.has_error_label("TransientTransactionError")
             if not is_conflict or isinstance(exc, ConnectionFailure):
                 raise
         if len(part) > 1:
             half = len(part) // 2
-            first = self._remove(part.part(0, half), times[:half])
-            return first + self._remove(part.part(half, len(part)), times[half:])
+            first = self._delete_or_bisect(part.part(0, half), times[:half])
+            return first + self._delete_or_bisect(part.part(half, len(part)), times[half:])
         # Persistent conflicts mean that the document is being modified, so it stays like any changed document.
-        return self._remove(part, times, tries - 1) if tries > 1 else 0
+        return self._delete_or_bisect(part, times, tries - 1) if tries > 1 else 0
 
-    def _remove_at_once(self, part: RawBatch, times: list[int]) -> int:
+    def _compare_and_delete(self, part: RawBatch, times: list[int]) -> int:
         """Read, compare and delete in one transaction.
 
         No changed document is deleted: the delete runs on the snapshot that was compared, and the server rejects it (or
         the commit) if one of the documents was written after that snapshot.
         """
-        expected = dict(zip(ids(part), part.documents(), strict=True))
+        expected = dict(zip(document_ids(part), part.documents(), strict=True))
         with (
             self._client.start_session() as session,
             session.start_transaction(
                 read_concern=ReadConcern("snapshot"), write_concern=self._collection.write_concern
             ),
         ):
-            removed = self._by_range(session, expected, times) if times else None
+            removed = self._delete_by_range(session, expected, times) if times else None
             if removed is None:
-                removed = self._by_ids(session, expected)
+                removed = self._delete_by_ids(session, expected)
             if removed == 0:
                 session.abort_transaction()
             return removed
 
-    def _by_range(self, session: ClientSession, expected: dict[bytes, bytes], times: list[int]) -> int | None:
+    def _delete_by_range(self, session: ClientSession, expected: dict[bytes, bytes], times: list[int]) -> int | None:
         """Delete by time range, excluding other documents in it; None if those outnumber the ones to delete.
 
         One scan of the time index takes little more than half the CPU time of a lookup per `_id`.
         """
         assert self._time_field is not None
-        between = {self._time_field: {"$gte": DatetimeMS(times[0]), "$lte": DatetimeMS(times[-1])}}
+        time_filter = {self._time_field: {"$gte": DatetimeMS(times[0]), "$lte": DatetimeMS(times[-1])}}
         unchanged: list[bytes] = []
-        others: list[bytes] = []
+        other_ids: list[bytes] = []
         with closing(
-            self._collection.find_raw_batches(between, session=session, batch_size=2 * len(expected))
+            self._collection.find_raw_batches(time_filter, session=session, batch_size=2 * len(expected))
         ) as cursor:
-            for data in raw(cursor):
-                present = RawBatch.from_bytes(data)
-                for key, document in zip(ids(present), present.documents(), strict=True):
-                    (unchanged if expected.get(key) == document else others).append(key)
-                if len(others) > len(expected) or sum(map(len, others)) > _IDS_BYTES_MAX:
+            for data in iter_raw_batches(cursor):
+                batch = RawBatch.from_bytes(data)
+                for key, document in zip(document_ids(batch), batch.documents(), strict=True):
+                    (unchanged if expected.get(key) == document else other_ids).append(key)
+                if len(other_ids) > len(expected) or sum(map(len, other_ids)) > _IDS_BYTES_MAX:
                     return None
         if not unchanged:
             return 0
-        spare = with_ids(others, "$nin")
-        filters = {"$and": [between, spare]} if others else between
-        return self._checked(self._collection.delete_many(filters, session=session).deleted_count, unchanged)
+        exclusion = ids_filter(other_ids, "$nin")
+        filters = {"$and": [time_filter, exclusion]} if other_ids else time_filter
+        return self._check_deleted_count(
+            self._collection.delete_many(filters, session=session).deleted_count, unchanged
+        )
 
-    def _by_ids(self, session: ClientSession, expected: dict[bytes, bytes]) -> int:
+    def _delete_by_ids(self, session: ClientSession, expected: dict[bytes, bytes]) -> int:
         keys, unchanged = list(expected), []
         for group in id_groups(keys):
-            with closing(self._collection.find_raw_batches(with_ids(group), session=session)) as cursor:
-                present = RawBatch.from_bytes(b"".join(raw(cursor)))
-            unchanged += [k for k, d in zip(ids(present), present.documents(), strict=True) if expected.get(k) == d]
+            with closing(self._collection.find_raw_batches(ids_filter(group), session=session)) as cursor:
+                batch = RawBatch.from_bytes(b"".join(iter_raw_batches(cursor)))
+            unchanged += [
+                k for k, d in zip(document_ids(batch), batch.documents(), strict=True) if expected.get(k) == d
+            ]
         if not unchanged:
             return 0
-        deletes = [DeleteMany(with_ids(group)) for group in id_groups(unchanged)]
-        done = self._collection.bulk_write(deletes, ordered=False, session=session)
-        return self._checked(done.deleted_count, unchanged)
+        deletes = [DeleteMany(ids_filter(group)) for group in id_groups(unchanged)]
+        result = self._collection.bulk_write(deletes, ordered=False, session=session)
+        return self._check_deleted_count(result.deleted_count, unchanged)
 
-    def _checked(self, deleted: int, unchanged: list[bytes]) -> int:
+    def _check_deleted_count(self, deleted: int, unchanged: list[bytes]) -> int:
         """Raise, which rolls back, if the server deleted a different number of documents than were compared."""
         if deleted != len(unchanged):
             raise CommitConflict(
@@ -146,29 +150,32 @@ class ConditionalRemoval:
             )
         return deleted
 
-    def by_filter(self, batch: RawBatch) -> int:
+    def delete_by_filter(self, batch: RawBatch) -> int:
         """Delete one by one with filters that compare the whole document, for servers without transactions."""
         removed = 0
         for part in batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
-            deletes = [DeleteOne(_equal(*pair)) for pair in zip(ids(part), part.documents(), strict=True)]
+            deletes = [
+                DeleteOne(_same_document_filter(*pair))
+                for pair in zip(document_ids(part), part.documents(), strict=True)
+            ]
             removed += self._collection.bulk_write(deletes, ordered=False).deleted_count
         return removed
 
 
-def raw(cursor: Any) -> Iterator[bytes]:
+def iter_raw_batches(cursor: Any) -> Iterator[bytes]:
     """Iterate over a raw cursor's batches as bytes; pymongo's annotations call them documents."""
     return iter(cursor)
 
 
-def with_ids(keys: Sequence[bytes], operator: str = "$in") -> RawBSONDocument:
+def ids_filter(keys: Sequence[bytes], operator: str = "$in") -> RawBSONDocument:
     """Return a filter on raw `_id`s, so that no type is lost by decoding them in Python."""
-    test = edit.join({operator.encode(): edit.array(keys)})
-    return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + test}))
+    condition = edit.join_fields({operator.encode(): edit.build_array(keys)})
+    return RawBSONDocument(edit.join_fields({b"_id": bytes([edit.DOCUMENT]) + condition}))
 
 
-def with_id(key: bytes) -> RawBSONDocument:
+def id_filter(key: bytes) -> RawBSONDocument:
     """Return a filter on one `_id`. Without $eq, an `_id` that is a regular expression would act as a pattern."""
-    return RawBSONDocument(edit.join({b"_id": bytes([edit.DOCUMENT]) + edit.join({b"$eq": key})}))
+    return RawBSONDocument(edit.join_fields({b"_id": bytes([edit.DOCUMENT]) + edit.join_fields({b"$eq": key})}))
 
 
 def id_groups(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
@@ -185,7 +192,7 @@ def id_groups(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
         yield group
 
 
-def _equal(key: bytes, document: bytes) -> dict[str, Any]:
+def _same_document_filter(key: bytes, document: bytes) -> dict[str, Any]:
     same_size = {"$eq": [{"$bsonSize": "$$ROOT"}, len(document)]}
     same_value = {"$eq": ["$$ROOT", {"$literal": RawBSONDocument(document)}]}
-    return {"$and": [with_ids([key]), {"$expr": {"$and": [same_size, same_value]}}]}
+    return {"$and": [ids_filter([key]), {"$expr": {"$and": [same_size, same_value]}}]}

@@ -22,11 +22,11 @@ from numba.core.runtime import nrt
 
 _config: Any = numba.config
 _runtime: Any = vars(nrt)["_nrt"]
-_missing = itertools.count()
+_cache_misses = itertools.count()
 log = logging.getLogger(__name__)
 
 
-_given: str = _config.CACHE_DIR
+_configured_cache_dir: str = _config.CACHE_DIR
 """The directory in NUMBA_CACHE_DIR; empty if it is not set."""
 
 
@@ -39,14 +39,14 @@ class _Cache(FunctionCache):
     def __init__(self, function: Callable[..., object]) -> None:
         super().__init__(function)  # type: ignore[no-untyped-call]
         source, locator = function.__code__.co_filename, self._impl.locator
-        places = [os.path.join(os.path.dirname(source), "__pycache__")]
-        if _given:
-            places.append(os.path.join(_given, locator.get_suitable_cache_subpath(source)))
+        directories = [os.path.join(os.path.dirname(source), "__pycache__")]
+        if _configured_cache_dir:
+            directories.append(os.path.join(_configured_cache_dir, locator.get_suitable_cache_subpath(source)))
         # These are as trusted as the source, or as whoever set the variable.
         self._read_only = [
-            IndexDataCacheFile(place, self._impl.filename_base, locator.get_source_stamp())  # type: ignore[no-untyped-call]
-            for place in places
-            if place != self.cache_path
+            IndexDataCacheFile(directory, self._impl.filename_base, locator.get_source_stamp())  # type: ignore[no-untyped-call]
+            for directory in directories
+            if directory != self.cache_path
         ]
 
     def load_overload(self, sig: Any, target_context: Any) -> Any:
@@ -56,7 +56,7 @@ class _Cache(FunctionCache):
             overload = self._load_overload(sig, target_context)  # type: ignore[no-untyped-call]
             if overload is None:
                 overload = self._load_read_only(sig, target_context)
-        if overload is None and next(_missing) == 0:
+        if overload is None and next(_cache_misses) == 0:
             log.warning("compiling functions for this CPU, once per installation; this takes up to half a minute")
         return overload
 
@@ -80,21 +80,21 @@ def compiled(function: Callable[..., object]) -> Any:
     This disables numba's atomic reference counting of arrays on calls between kernels, which took a quarter of the time
     of decoding rows. The Python callers keep the arrays alive.
     """
-    return _compiled(function, _nrt=False)
+    return _compile_cached(function, _nrt=False)
 
 
-def allocating(function: Callable[..., object]) -> Any:
+def compiled_allocating(function: Callable[..., object]) -> Any:
     """Like `compiled`, for a function that allocates arrays. Do not use it for functions that are called per row."""
-    return _compiled(function)
+    return _compile_cached(function)
 
 
-def _compiled(function: Callable[..., object], **options: Any) -> Any:
+def _compile_cached(function: Callable[..., object], **options: Any) -> Any:
     dispatcher: Any = numba.njit(nogil=True, **options)(function)
-    dispatcher._cache = _cache_of(function)
+    dispatcher._cache = _open_cache(function)
     return dispatcher
 
 
-def _cache_of(function: Callable[..., object]) -> _Cache:
+def _open_cache(function: Callable[..., object]) -> _Cache:
     try:
         return _Cache(function)
     except RuntimeError:  # numba found no writable directory

@@ -36,7 +36,7 @@ def _mix(a, b, c):
 
 
 @compiled
-def _finish(a, b, c):
+def _final_mix(a, b, c):
     c = uint32((c ^ b) - _rotate(b, 14))
     a = uint32((a ^ c) - _rotate(c, 11))
     b = uint32((b ^ a) - _rotate(a, 25))
@@ -48,7 +48,7 @@ def _finish(a, b, c):
 
 
 @compiled
-def _begin(length, seed):
+def _initial_state(length, seed):
     a = b = c = uint32(uint32(_START) + uint32(length))
     if seed != 0:
         a = uint32(a + uint32(seed >> uint64(32)))
@@ -64,28 +64,30 @@ def hash_words(length, first, second, third, seed):
     a, b, c = _mix(uint32(start + uint32(seed >> uint64(32))), uint32(start + uint32(seed & uint64(0xFFFFFFFF))), start)
     # A select instead of a branch, so that the compiler can vectorise the caller's loop.
     a, b, c = (a, b, c) if seed != 0 else (start, start, start)
-    return _finish(uint32(a + first), uint32(b + second), uint32(c + third))
+    return _final_mix(uint32(a + first), uint32(b + second), uint32(c + third))
 
 
 @compiled
-def _tail(at, length, first):
+def _load_tail_word(address, length, first):
     """Load up to four bytes from offset `first`, little-endian; bytes beyond `length` are zero."""
     word = uint32(0)
     for i in range(max(0, min(4, length - first))):
-        word |= uint32(uint32(load_u8(at + first + i)) << uint32(8 * i))
+        word |= uint32(uint32(load_u8(address + first + i)) << uint32(8 * i))
     return word
 
 
 @compiled
-def hash_bytes(at, length, seed):
+def hash_bytes(address, length, seed):
     """Hash `length` bytes at an address."""
-    a, b, c = _begin(length, seed)
+    a, b, c = _initial_state(length, seed)
     while length >= 12:
-        a, b, c = _mix(uint32(a + load_u32(at)), uint32(b + load_u32(at + 4)), uint32(c + load_u32(at + 8)))
-        at += 12
+        a, b, c = _mix(
+            uint32(a + load_u32(address)), uint32(b + load_u32(address + 4)), uint32(c + load_u32(address + 8))
+        )
+        address += 12
         length -= 12
     # The lowest byte of the last word is reserved for the length.
-    a = uint32(a + (load_u32(at) if length >= 4 else _tail(at, length, 0)))
-    b = uint32(b + (load_u32(at + 4) if length >= 8 else _tail(at, length, 4)))
-    c = uint32(c + uint32(_tail(at, length, 8) << uint32(8)))
-    return _finish(a, b, c)
+    a = uint32(a + (load_u32(address) if length >= 4 else _load_tail_word(address, length, 0)))
+    b = uint32(b + (load_u32(address + 4) if length >= 8 else _load_tail_word(address, length, 4)))
+    c = uint32(c + uint32(_load_tail_word(address, length, 8) << uint32(8)))
+    return _final_mix(a, b, c)

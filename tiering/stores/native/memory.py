@@ -15,7 +15,7 @@ from numba import extending, types
 intrinsic: Any = extending.intrinsic
 
 
-def _pointer(builder: Any, address: Any, bits: int) -> Any:
+def _to_pointer(builder: Any, address: Any, bits: int) -> Any:
     return builder.inttoptr(address, ir.IntType(bits).as_pointer())
 
 
@@ -23,7 +23,7 @@ def _make_load(bits: int, result: Any, is_big_endian: bool) -> Any:
     @intrinsic
     def load(typing_context: Any, address: Any) -> Any:
         def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-            value = builder.load(_pointer(builder, args[0], bits))
+            value = builder.load(_to_pointer(builder, args[0], bits))
             value.align = 1  # values in a row are unaligned
             return builder.bswap(value) if is_big_endian else value
 
@@ -32,15 +32,15 @@ def _make_load(bits: int, result: Any, is_big_endian: bool) -> Any:
     return load
 
 
-def _make_store(bits: int, stored: Any, is_big_endian: bool) -> Any:
+def _make_store(bits: int, value_type: Any, is_big_endian: bool) -> Any:
     @intrinsic
     def store(typing_context: Any, address: Any, value: Any) -> Any:
         def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
             value = builder.bswap(args[1]) if is_big_endian else args[1]
-            builder.store(value, _pointer(builder, args[0], bits)).align = 1
+            builder.store(value, _to_pointer(builder, args[0], bits)).align = 1
             return context.get_dummy_value()
 
-        return types.void(types.int64, stored), generate
+        return types.void(types.int64, value_type), generate
 
     return store
 
@@ -77,8 +77,8 @@ def call_function(typing_context: Any, function: Any, first: Any, second: Any, t
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
         i64, i32 = ir.IntType(64), ir.IntType(32)
-        shape = ir.FunctionType(i32, [i64, i64, i32]).as_pointer()
-        return builder.call(builder.inttoptr(args[0], shape), [args[1], args[2], builder.trunc(args[3], i32)])
+        function_type = ir.FunctionType(i32, [i64, i64, i32]).as_pointer()
+        return builder.call(builder.inttoptr(args[0], function_type), [args[1], args[2], builder.trunc(args[3], i32)])
 
     return types.int32(types.int64, types.int64, types.int64, types.int64), generate
 
@@ -88,8 +88,8 @@ def call_free(typing_context: Any, function: Any, pointer: Any) -> Any:
     """Call `PQfreemem(pointer)` at address `function`."""
 
     def generate(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        shape = ir.FunctionType(ir.VoidType(), [ir.IntType(64)]).as_pointer()
-        builder.call(builder.inttoptr(args[0], shape), [args[1]])
+        function_type = ir.FunctionType(ir.VoidType(), [ir.IntType(64)]).as_pointer()
+        builder.call(builder.inttoptr(args[0], function_type), [args[1]])
         return context.get_dummy_value()
 
     return types.void(types.int64, types.int64), generate

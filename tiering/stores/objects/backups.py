@@ -11,7 +11,7 @@ from tiering.stores.objects.s3 import S3Objects
 BackupObjects = S3Objects | BackupDirectory
 
 
-def backup_objects(
+def open_backup_location(
     settings: Settings | RecoverySettings | RegionSettings, timeout_seconds: int = TIMEOUT_SECONDS
 ) -> BackupObjects:
     """Open the backup location, without a network call.
@@ -35,11 +35,11 @@ def backup_objects(
     return S3Objects(url, settings.backup_bucket, *keys, region or "us-east-1", timeout_seconds, owner=owner)
 
 
-def is_same_location(one: BackupObjects, other: BackupObjects) -> bool:
+def is_same_location(left: BackupObjects, right: BackupObjects) -> bool:
     """Return whether two locations are the same bucket, or directories of which one contains the other."""
-    if isinstance(one, BackupDirectory) and isinstance(other, BackupDirectory):
-        roots = one.root.resolve(), other.root.resolve()
+    if isinstance(left, BackupDirectory) and isinstance(right, BackupDirectory):
+        roots = left.root.resolve(), right.root.resolve()
         return roots[0].is_relative_to(roots[1]) or roots[1].is_relative_to(roots[0])
-    if isinstance(one, S3Objects) and isinstance(other, S3Objects):
-        return (one.endpoint_url.rstrip("/"), one.bucket) == (other.endpoint_url.rstrip("/"), other.bucket)
+    if isinstance(left, S3Objects) and isinstance(right, S3Objects):
+        return (left.endpoint_url.rstrip("/"), left.bucket) == (right.endpoint_url.rstrip("/"), right.bucket)
     return False

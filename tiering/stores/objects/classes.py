@@ -18,9 +18,9 @@ from botocore.exceptions import ClientError, IncompleteReadError
 from typing_extensions import override
 
 from tiering.errors import AlreadyExists, CommitConflict, ObjectLocked
-from tiering.stores.objects.client import describe
-from tiering.stores.objects.errors import mapped
-from tiering.stores.objects.versions import VersionedBucket, lock_of
+from tiering.stores.objects.client import stat_from_head
+from tiering.stores.objects.errors import map_errors
+from tiering.stores.objects.versions import VersionedBucket, lock_expiry
 from tiering.stores.ports import ObjectStat, RestoreState, RestoreStatus
 
 WHOLE_COPY_MAX = 5 << 30  # S3's limit for CopyObject
@@ -34,7 +34,7 @@ COPIED_FROM = "tiering-from-version"
 # Headers that describe an object. A copy sends them all again, because SeaweedFS 4.48 rejects MetadataDirective COPY on
 # an unversioned bucket: it does not count a new storage class as a change.
 HEADERS = ("CacheControl", "ContentDisposition", "ContentEncoding", "ContentLanguage", "ContentType")
-_KEPT = (
+_PRESERVED_HEADERS = (
     *(*HEADERS, "Expires"),
     *("WebsiteRedirectLocation", "ServerSideEncryption", "SSEKMSKeyId", "BucketKeyEnabled"),
 )
@@ -77,25 +77,27 @@ class ClassedBucket(VersionedBucket):
             AccessDenied: also raised without permission to read the object's lock.
         """
         head = self._head_with_lock(key)
-        current = describe(key, head)
-        if current.storage_class == storage_class and (COPIED_FROM in head["Metadata"] or current.etag == if_etag):
+        current_stat = stat_from_head(key, head)
+        if current_stat.storage_class == storage_class and (
+            COPIED_FROM in head["Metadata"] or current_stat.etag == if_etag
+        ):
             if not keep_source:
-                self._finish(key, head.get("VersionId", ""), head["Metadata"].get(COPIED_FROM, ""))
-            return current
-        if current.etag != if_etag:
-            raise self._overwritten(key)
+                self._delete_source_version(key, head.get("VersionId", ""), head["Metadata"].get(COPIED_FROM, ""))
+            return current_stat
+        if current_stat.etag != if_etag:
+            raise self._abandon_copies(key)
         source = head.get("VersionId", "")
-        factor = _COPY_TIMEOUT_FACTOR if current.size > _QUICK_COPY_BYTES_MAX else 1
-        slow = replace(self, timeout_seconds=factor * self.timeout_seconds)
+        factor = _COPY_TIMEOUT_FACTOR if current_stat.size > _QUICK_COPY_BYTES_MAX else 1
+        slow_bucket = replace(self, timeout_seconds=factor * self.timeout_seconds)
         try:
-            with mapped("change class", self.location(key)):
-                copy = slow._copy_parts if current.size > self.whole_copy_max else slow._copy_whole
-                made, etag = copy(key, head, storage_class)
+            with map_errors("change class", self.location(key)):
+                copy = slow_bucket._copy_parts if current_stat.size > self.whole_copy_max else slow_bucket._copy_whole
+                new_version, etag = copy(key, head, storage_class)
         except AlreadyExists as exc:  # the precondition failed
-            raise self._overwritten(key) from exc
+            raise self._abandon_copies(key) from exc
         if keep_source:  # finish_change checks the result; this saves a round trip per object
-            return replace(current, etag=etag, storage_class=storage_class, modified_at=datetime.now(UTC))
-        self._finish(key, made, source)
+            return replace(current_stat, etag=etag, storage_class=storage_class, modified_at=datetime.now(UTC))
+        self._delete_source_version(key, new_version, source)
         return self._stat_copy(key, storage_class)
 
     def finish_change(self, key: str, if_etag: str = "") -> ObjectStat:
@@ -113,11 +115,11 @@ class ClassedBucket(VersionedBucket):
             NotFound: no such object.
         """
         head = self._head(key)
-        current = describe(key, head)
-        if if_etag and current.etag != if_etag:
-            raise self._overwritten(key)
-        self._finish(key, head.get("VersionId", ""), head["Metadata"].get(COPIED_FROM, ""))
-        return current
+        current_stat = stat_from_head(key, head)
+        if if_etag and current_stat.etag != if_etag:
+            raise self._abandon_copies(key)
+        self._delete_source_version(key, head.get("VersionId", ""), head["Metadata"].get(COPIED_FROM, ""))
+        return current_stat
 
     def request_restore(self, key: str, days: int, speed: str = "Bulk") -> RestoreStatus:
         """Request temporary access to an archived object. A repeated request can only extend it.
@@ -134,7 +136,7 @@ class ClassedBucket(VersionedBucket):
         if status.until and status.until > datetime.now(UTC) + timedelta(days=days):
             return status  # S3 would restart the period from now, shortening it
         request = {"Days": days, "GlacierJobParameters": {"Tier": speed}}
-        with mapped("request restore", self.location(key)):
+        with map_errors("request restore", self.location(key)):
             try:
                 self._client.restore_object(Bucket=self.bucket, Key=key, RestoreRequest=request)
             except ClientError as exc:
@@ -146,57 +148,57 @@ class ClassedBucket(VersionedBucket):
 
     def restore_status(self, key: str) -> RestoreStatus:
         """Return the restore status of an archived object; NotFound if there is no such object."""
-        return restore_of(self._head(key))
+        return parse_restore_status(self._head(key))
 
     def _copy_whole(self, key: str, head: Any, storage_class: str) -> tuple[str, str]:
         """Copy an object onto itself in one request; return the new version and ETag. Raises botocore's exceptions."""
         response = self._client.copy_object(
             Bucket=self.bucket,
             Key=key,
-            CopySource=self._source(key, head),
+            CopySource=self._copy_source(key, head),
             CopySourceIfMatch=head["ETag"],
             # Checked on the target when the copy ends; the source's condition is only checked when it starts.
             IfMatch=head["ETag"],
             MetadataDirective="REPLACE",
-            **_kept(head, storage_class),
-            **self._grants(key),
+            **_preserved_attributes(head, storage_class),
+            **self._acl_parameters(key),
         )
-        return str(response.get("VersionId", "")), _etag_of(response["CopyObjectResult"]).strip('"')
+        return str(response.get("VersionId", "")), _response_etag(response["CopyObjectResult"]).strip('"')
 
     def _copy_parts(self, key: str, head: Any, storage_class: str) -> tuple[str, str]:
         """Copy an object onto itself in parts; return the new version and ETag. Raises botocore's exceptions."""
-        where = {"Bucket": self.bucket, "Key": key}
-        tags = self._client.get_object_tagging(**where)["TagSet"]
+        address = {"Bucket": self.bucket, "Key": key}
+        tags = self._client.get_object_tagging(**address)["TagSet"]
         tagging = {"Tagging": urlencode([(tag["Key"], tag["Value"]) for tag in tags])} if tags else {}
         upload = self._client.create_multipart_upload(
-            **where, **tagging, **self._grants(key), **_kept(head, storage_class)
+            **address, **tagging, **self._acl_parameters(key), **_preserved_attributes(head, storage_class)
         )["UploadId"]
         try:
             parts, size = [], head["ContentLength"]
             for number, begin in enumerate(range(0, size, _COPY_PART_BYTES), start=1):
                 end = min(begin + _COPY_PART_BYTES, size) - 1
                 response = self._client.upload_part_copy(
-                    **where,
+                    **address,
                     UploadId=upload,
                     PartNumber=number,
-                    CopySource=self._source(key, head),
+                    CopySource=self._copy_source(key, head),
                     CopySourceRange=f"bytes={begin}-{end}",
                     CopySourceIfMatch=head["ETag"],
                 )
                 part = response["CopyPartResult"]
                 # An upload created with a checksum algorithm, as locked ones are, needs each part's checksum.
                 checksum = {name: value for name, value in part.items() if name == "ChecksumSHA256"}
-                parts.append({"PartNumber": number, "ETag": _etag_of(part), **checksum})
+                parts.append({"PartNumber": number, "ETag": _response_etag(part), **checksum})
             response = self._client.complete_multipart_upload(
-                **where, UploadId=upload, MultipartUpload={"Parts": parts}, IfMatch=head["ETag"]
+                **address, UploadId=upload, MultipartUpload={"Parts": parts}, IfMatch=head["ETag"]
             )
-            return str(response.get("VersionId", "")), _etag_of(response).strip('"')
+            return str(response.get("VersionId", "")), _response_etag(response).strip('"')
         except BaseException:
             with suppress(ClientError):  # the upload may have completed with only the response lost
-                self._client.abort_multipart_upload(**where, UploadId=upload)
+                self._client.abort_multipart_upload(**address, UploadId=upload)
             raise
 
-    def _grants(self, key: str) -> dict[str, str]:
+    def _acl_parameters(self, key: str) -> dict[str, str]:
         """Return the object's ACL as request parameters, since a copy drops it. Most buckets have no ACLs."""
         if not _has_grants(self):
             return {}
@@ -205,46 +207,46 @@ class ClassedBucket(VersionedBucket):
             if "Owner" not in response or "Grants" not in response:  # truncated response
                 raise IncompleteReadError(actual_bytes=0, expected_bytes=1)
             owner = response["Owner"].get("ID")
-            others = [grant for grant in response["Grants"] if grant["Grantee"].get("ID") != owner]
-            found: dict[str, list[str]] = {}
-            for grant in response["Grants"] if others else ():
+            foreign_grants = [grant for grant in response["Grants"] if grant["Grantee"].get("ID") != owner]
+            grantees: dict[str, list[str]] = {}
+            for grant in response["Grants"] if foreign_grants else ():
                 grantee = grant["Grantee"]
-                who = f'id="{grantee["ID"]}"' if "ID" in grantee else f'uri="{grantee.get("URI", "")}"'
-                found.setdefault(_GRANTS[grant["Permission"]], []).append(who)
-            return {name: ", ".join(who) for name, who in found.items()}
+                grantee_id = f'id="{grantee["ID"]}"' if "ID" in grantee else f'uri="{grantee.get("URI", "")}"'
+                grantees.setdefault(_GRANTS[grant["Permission"]], []).append(grantee_id)
+            return {name: ", ".join(ids) for name, ids in grantees.items()}
         return {}
 
-    def _source(self, key: str, head: Any) -> dict[str, str]:
+    def _copy_source(self, key: str, head: Any) -> dict[str, str]:
         version = head.get("VersionId", "")
         return {"Bucket": self.bucket, "Key": key} | ({"VersionId": version} if version else {})
 
-    def _finish(self, key: str, made: str, source: str) -> None:
+    def _delete_source_version(self, key: str, new_version: str, source: str) -> None:
         """Delete the source version of our copy, or the copy itself if it hides another writer's newer version.
 
         SeaweedFS 4.48 checks a copy's conditions without a lock and orders versions by when their write started: of 150
         concurrent overwrites, 60 ended up below our copy. Also, a request that is retried after a lost response leaves
         two copies.
         """
-        if not made or not source:
+        if not new_version or not source:
             return
-        names = self._names_of(key)
-        if made not in names or source not in names:
+        names = self._version_ids(key)
+        if new_version not in names or source not in names:
             return  # finished by another run, or overwritten and cleaned up by another writer
-        others = [name for name in names[: names.index(source)] if name != made]
-        if any(self.source_version(key, other) != source for other in others):
-            raise self._overwritten(key)
+        other_versions = [name for name in names[: names.index(source)] if name != new_version]
+        if any(self.source_version(key, version) != source for version in other_versions):
+            raise self._abandon_copies(key)
         with suppress(ObjectLocked):  # deleted once its lock expires
-            self.delete_versions((key, name) for name in (*others, source))
+            self.delete_versions((key, name) for name in (*other_versions, source))
 
-    def _overwritten(self, key: str) -> CommitConflict:
+    def _abandon_copies(self, key: str) -> CommitConflict:
         """Delete our copies of versions that still exist, so that the other writer's object is current."""
-        names = self._names_of(key)
+        names = self._version_ids(key)
         copies = [name for name in names if self.source_version(key, name) in names] if len(names) > 1 else []
         with suppress(ObjectLocked):
             self.delete_versions((key, name) for name in copies)
         return CommitConflict("change class", self.location(key), "another writer replaced the object")
 
-    def _names_of(self, key: str) -> list[str]:
+    def _version_ids(self, key: str) -> list[str]:
         """List the version ids, newest first, without delete markers."""
         return [version.version_id for version in self.versions_of(key) if not version.is_delete_marker]
 
@@ -253,10 +255,10 @@ class ClassedBucket(VersionedBucket):
         return str(self._head(key, version_id)["Metadata"].get(COPIED_FROM, ""))
 
     def _stat_copy(self, key: str, storage_class: str) -> ObjectStat:
-        now = describe(key, self._head(key))
-        if now.storage_class != storage_class:
-            raise self._overwritten(key)
-        return now
+        stat = stat_from_head(key, self._head(key))
+        if stat.storage_class != storage_class:
+            raise self._abandon_copies(key)
+        return stat
 
 
 @lru_cache(maxsize=64)
@@ -270,22 +272,22 @@ def _has_grants(bucket: ClassedBucket) -> bool:
     return any(rule.get("ObjectOwnership") != "BucketOwnerEnforced" for rule in rules)
 
 
-def _kept(head: Any, storage_class: str) -> dict[str, Any]:
+def _preserved_attributes(head: Any, storage_class: str) -> dict[str, Any]:
     """Return the request parameters that preserve an object's attributes in a copy."""
-    kept: dict[str, Any] = {name: head[name] for name in _KEPT if head.get(name)}
+    attributes: dict[str, Any] = {name: head[name] for name in _PRESERVED_HEADERS if head.get(name)}
     source = {COPIED_FROM: head["VersionId"]} if head.get("VersionId") else {}
-    kept |= {"StorageClass": storage_class, "Metadata": {**head["Metadata"], **source}}
-    if lock_of(head) and head.get("ObjectLockMode"):
+    attributes |= {"StorageClass": storage_class, "Metadata": {**head["Metadata"], **source}}
+    if lock_expiry(head) and head.get("ObjectLockMode"):
         until = head["ObjectLockRetainUntilDate"]
         if until > datetime.now(UTC):
-            kept |= {"ObjectLockMode": head["ObjectLockMode"], "ObjectLockRetainUntilDate": until}
-            kept |= {"ChecksumAlgorithm": "SHA256"}  # S3 requires a checksum with a lock
+            attributes |= {"ObjectLockMode": head["ObjectLockMode"], "ObjectLockRetainUntilDate": until}
+            attributes |= {"ChecksumAlgorithm": "SHA256"}  # S3 requires a checksum with a lock
     if head.get("ObjectLockLegalHoldStatus") == "ON":
-        kept["ObjectLockLegalHoldStatus"] = "ON"
-    return kept
+        attributes["ObjectLockLegalHoldStatus"] = "ON"
+    return attributes
 
 
-def restore_of(head: Any) -> RestoreStatus:
+def parse_restore_status(head: Any) -> RestoreStatus:
     """Parse the restore status from a HEAD response."""
     text = head.get("Restore", "")
     if not text:
@@ -296,7 +298,7 @@ def restore_of(head: Any) -> RestoreStatus:
     return RestoreStatus(RestoreState.AVAILABLE, parsedate_to_datetime(expiry[1]) if expiry else None)
 
 
-def _etag_of(response: Any) -> str:
+def _response_etag(response: Any) -> str:
     """Return the ETag in a response body. botocore parses a truncated body as empty instead of raising."""
     if "ETag" not in response:
         raise IncompleteReadError(actual_bytes=0, expected_bytes=1)

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, AlreadyExists, NotFound, TieringError
-from tiering.stores.objects.errors import mapped
+from tiering.stores.objects.errors import map_errors
 from tiering.stores.ports import BeforeWrite, ObjectStat
 
 TIMEOUT_SECONDS = 30
@@ -71,10 +71,10 @@ class S3Bucket:
     def _client(self) -> Any:
         from tiering.stores.objects.connection import make_client
 
-        where = self.endpoint_url, self.access_key, self.secret_key, self.region
+        endpoint = self.endpoint_url, self.access_key, self.secret_key, self.region
         attempts = 3 if self.timeout_seconds >= TIMEOUT_SECONDS else 1
         with _client_lock:
-            client = make_client(*where, self.timeout_seconds, attempts, self.owner)
+            client = make_client(*endpoint, self.timeout_seconds, attempts, self.owner)
         return _GuardedClient(client, self.guard) if self.guard else client
 
     def credentials(self) -> S3Credentials:
@@ -84,8 +84,8 @@ class S3Bucket:
         from tiering.stores.objects.connection import find_credentials
 
         with _client_lock:
-            found = find_credentials(self.access_key, self.secret_key).get_frozen_credentials()
-        return S3Credentials(found.access_key, found.secret_key, found.token)
+            frozen_keys = find_credentials(self.access_key, self.secret_key).get_frozen_credentials()
+        return S3Credentials(frozen_keys.access_key, frozen_keys.secret_key, frozen_keys.token)
 
     def with_timeout(self, seconds: int) -> Self:
         """Return the same bucket with another read timeout."""
@@ -112,73 +112,73 @@ class S3Bucket:
         try:
             self.require_bucket()
         except NotFound:
-            self._create(lockable)
+            self._create_bucket(lockable)
         if versioned:
-            with mapped("enable versioning on", self.bucket):
-                on = {"Status": "Enabled"}
-                self._client.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration=on)
+            with map_errors("enable versioning on", self.bucket):
+                configuration = {"Status": "Enabled"}
+                self._client.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration=configuration)
 
     def enable_object_lock(self) -> None:
         """Enable versioning and Object Lock on a bucket that has no Object Lock. Neither can be disabled afterwards."""
         self.require_bucket()
         self.ensure_bucket(versioned=True)
-        with mapped("enable Object Lock on", self.bucket):
-            on = {"ObjectLockEnabled": "Enabled"}
-            self._client.put_object_lock_configuration(Bucket=self.bucket, ObjectLockConfiguration=on)
+        with map_errors("enable Object Lock on", self.bucket):
+            configuration = {"ObjectLockEnabled": "Enabled"}
+            self._client.put_object_lock_configuration(Bucket=self.bucket, ObjectLockConfiguration=configuration)
 
-    def is_own(self) -> bool | None:
+    def is_in_account(self) -> bool | None:
         """Return whether the account of the credentials has this bucket; None if they may not list its buckets."""
-        with contextlib.suppress(AccessDenied), mapped("find the owner of", self.bucket):
+        with contextlib.suppress(AccessDenied), map_errors("find the owner of", self.bucket):
             return any(bucket["Name"] == self.bucket for bucket in self._client.list_buckets()["Buckets"])
         return None
 
     def require_bucket(self) -> None:
         """Raise NotFound if the bucket does not exist."""
-        with mapped("inspect bucket", self.bucket):
+        with map_errors("inspect bucket", self.bucket):
             self._client.head_bucket(Bucket=self.bucket)
 
     def describe_bucket(self) -> tuple[bool, bool, str]:
         """Return whether the bucket exists, whether it is versioned, and its default Object Lock retention."""
         try:
-            with mapped("inspect bucket", self.bucket):
+            with map_errors("inspect bucket", self.bucket):
                 self._client.head_bucket(Bucket=self.bucket)
                 versioning = self._client.get_bucket_versioning(Bucket=self.bucket).get("Status")
         except NotFound:
             return False, False, ""
         rule: dict[str, Any] = {}
-        with contextlib.suppress(TieringError), mapped("inspect bucket", self.bucket):
+        with contextlib.suppress(TieringError), map_errors("inspect bucket", self.bucket):
             lock = self._client.get_object_lock_configuration(Bucket=self.bucket)["ObjectLockConfiguration"]
             rule = lock.get("Rule", {}).get("DefaultRetention", {})
-        kept = next((f"{rule[unit]} {unit.lower()}" for unit in ("Days", "Years") if rule.get(unit)), "")
-        return True, versioning == "Enabled", kept
+        retention = next((f"{rule[unit]} {unit.lower()}" for unit in ("Days", "Years") if rule.get(unit)), "")
+        return True, versioning == "Enabled", retention
 
-    def _create(self, lockable: bool) -> None:
+    def _create_bucket(self, lockable: bool) -> None:
         options: dict[str, Any] = {"ObjectLockEnabledForBucket": True} if lockable else {}
         if self.region != "us-east-1":
             options["CreateBucketConfiguration"] = {"LocationConstraint": self.region}
         try:
-            with mapped("create bucket", self.bucket):
+            with map_errors("create bucket", self.bucket):
                 self._client.create_bucket(Bucket=self.bucket, **options)
         except AlreadyExists:
             return
 
-    def _put(self, key: str, body: Any, sha256: str, **more: Any) -> None:
+    def _put(self, key: str, body: Any, sha256: str, **options: Any) -> None:
         """Upload an object and its checksum in one request."""
-        with mapped("put", self.location(key)):
+        with map_errors("put", self.location(key)):
             self._client.put_object(
                 Bucket=self.bucket,
                 Key=key,
                 Body=body,
                 ChecksumAlgorithm="SHA256",  # a bucket with default retention requires this too
                 ChecksumSHA256=base64.b64encode(bytes.fromhex(sha256)).decode(),
-                **{"Metadata": {"sha256": sha256}} | more,
+                **{"Metadata": {"sha256": sha256}} | options,
             )
 
-    def _pages(self, operation: str, request: str, prefix: str, **more: Any) -> Iterator[Any]:
+    def _list_pages(self, operation: str, request: str, prefix: str, **options: Any) -> Iterator[Any]:
         """Yield the pages of a listing, requesting each one on demand."""
-        pages = iter(self._client.get_paginator(request).paginate(Bucket=self.bucket, Prefix=prefix, **more))
+        pages = iter(self._client.get_paginator(request).paginate(Bucket=self.bucket, Prefix=prefix, **options))
         while True:
-            with mapped(operation, self.location(prefix)):
+            with map_errors(operation, self.location(prefix)):
                 page = next(pages, None)
             if page is None:
                 return
@@ -187,11 +187,11 @@ class S3Bucket:
     def _head(self, key: str, version_id: str = "") -> Any:
         """Send a HEAD request for an object, with exceptions mapped."""
         version = {"VersionId": version_id} if version_id else {}
-        with mapped("stat", self.location(key)):
+        with map_errors("stat", self.location(key)):
             return self._client.head_object(Bucket=self.bucket, Key=key, **version)
 
 
-def describe(key: str, head: Any) -> ObjectStat:
+def stat_from_head(key: str, head: Any) -> ObjectStat:
     """Convert a HEAD response to an ObjectStat."""
     return ObjectStat(
         key,

@@ -15,7 +15,7 @@ from botocore.utils import determine_content_length
 from pydantic import SecretStr
 
 from tiering.errors import AccessDenied
-from tiering.stores.objects.errors import mapped
+from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.headers import reject_truncated_headers
 from tiering.stores.objects.listing import install_parser, parse_time
 
@@ -54,12 +54,12 @@ def find_credentials(access_key: SecretStr, secret_key: SecretStr) -> Credential
     """
     if access_key.get_secret_value():
         return _RotatingCredentials(access_key, secret_key)
-    with mapped("find credentials for", "object store"):
-        found = botocore.session.get_session().get_credentials()
-    if found is None:
+    with map_errors("find credentials for", "object store"):
+        credentials = botocore.session.get_session().get_credentials()
+    if credentials is None:
         hint = "Set TIERING_S3_ACCESS_KEY and TIERING_S3_SECRET_KEY, or give this machine an AWS profile or role."
         raise AccessDenied("find credentials for", "object store", "none were found", hint)
-    return found
+    return credentials
 
 
 @dataclass(frozen=True)
@@ -88,7 +88,7 @@ def make_client(
     Three attempts with short timeouts cover outages of seconds (a lost packet, a restarting gateway). Prefect's retries
     cover minutes, and need to see a failure in time to report it.
     """
-    with mapped("open object store", endpoint_url):
+    with map_errors("open object store", endpoint_url):
         session = botocore.session.get_session()
         session.register_component("data_loader", load_models())
         session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)

@@ -46,23 +46,23 @@ class BackupDirectory(ObjectStore):
 
     def initialize(self) -> None:
         """Write the marker, and create the directory if its parent exists. Idempotent."""
-        with self._mapped("initialize", "", is_marked=False):
+        with self._map_errors("initialize", "", is_marked=False):
             if not self.root.parent.is_dir():
                 hint = "Mount the disk, or correct the path."
                 raise errors.NotFound("initialize", str(self.root), f"{self.root.parent} does not exist", hint)
             self.root.mkdir(0o700, exist_ok=True)
-            with suppress(FileExistsError), self._create(self.root / MARKER) as marker:
+            with suppress(FileExistsError), self._create_file(self.root / MARKER) as marker:
                 marker.write(b"This directory holds backups of tiering. Do not delete this file.\n")
-            _sync(self.root)
+            _fsync_directory(self.root)
 
     def require_bucket(self) -> None:
         """Raise StoreUnavailable if the directory is missing or unmounted. The name is that of `S3Objects`."""
-        with self._mapped("inspect", ""):
+        with self._map_errors("inspect", ""):
             return
 
     def set_modified_at(self, key: str, at: datetime) -> None:
         """Give a copied object the time of its original."""
-        with self._mapped("set the time of", key):
+        with self._map_errors("set the time of", key):
             os.utime(self._path(key), (at.timestamp(), at.timestamp()))
 
     def digest(self, key: str) -> str:
@@ -82,30 +82,30 @@ class BackupDirectory(ObjectStore):
             hint = "Use a bucket with Object Lock."
             raise errors.PermanentError("lock", str(target), "a directory cannot lock a file", hint)
         self._before_write(is_deletion=False)
-        with self._mapped("put", key):
+        with self._map_errors("put", key):
             self._make_folder(incoming.parent)
             try:
                 if self._write(incoming, file) != (size, sha256):
                     raise errors.CorruptCopy("put", str(target), "the file does not have the given hash and size")
-                self._link(incoming, target)
+                self._link_into_place(incoming, target)
             finally:
                 incoming.unlink(missing_ok=True)
 
     @override
     def open(self, key: str) -> BinaryIO:
-        with self._mapped("open", key):
+        with self._map_errors("open", key):
             return self._path(key).open("rb")
 
     @override
     def fetch(self, key: str, file: IO[bytes], version_id: str = "") -> None:
-        with self.open(key) as source, self._mapped("fetch", key):
+        with self.open(key) as source, self._map_errors("fetch", key):
             shutil.copyfileobj(source, file, _CHUNK_BYTES)
 
     @override
     def stat(self, key: str) -> ObjectStat:
         """The hash is computed, which reads the whole file."""
-        with self._mapped("stat", key), self._path(key).open("rb") as file:
-            return _describe(key, os.fstat(file.fileno()), hashlib.file_digest(file, "sha256").hexdigest())
+        with self._map_errors("stat", key), self._path(key).open("rb") as file:
+            return _to_object_stat(key, os.fstat(file.fileno()), hashlib.file_digest(file, "sha256").hexdigest())
 
     @override
     def list(self, prefix: str = "", *, after: str = "") -> Iterator[ObjectStat]:
@@ -113,7 +113,7 @@ class BackupDirectory(ObjectStore):
         folder = prefix.rpartition("/")[0]
         if folder:
             self._path(folder)
-        with self._mapped("list", prefix):
+        with self._map_errors("list", prefix):
             yield from self._walk(folder and f"{folder}/", prefix, after)
         self._require_marker("list")  # unmounted meanwhile, so the listing is short
 
@@ -123,7 +123,7 @@ class BackupDirectory(ObjectStore):
         for key in keys:
             path = self._path(key)
             self._before_write(is_deletion=True)
-            with suppress(errors.NotFound), self._mapped("delete", key):
+            with suppress(errors.NotFound), self._map_errors("delete", key):
                 path.unlink()
             with suppress(OSError):  # not empty
                 for folder in path.parents[: key.count("/")]:
@@ -135,8 +135,8 @@ class BackupDirectory(ObjectStore):
 
     @override
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
-        for found in self.list(prefix):
-            yield ObjectVersion(found.key, "", found.size, True, False, found.modified_at, found.etag)
+        for stat in self.list(prefix):
+            yield ObjectVersion(stat.key, "", stat.size, True, False, stat.modified_at, stat.etag)
 
     @override
     def locked_until(self, key: str, version_id: str = "") -> datetime | None:
@@ -152,7 +152,7 @@ class BackupDirectory(ObjectStore):
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
         self._before_write(is_deletion=True)
         count = 0
-        with self._mapped("drop unfinished", INCOMING):
+        with self._map_errors("drop unfinished", INCOMING):
             for path in (self.root / INCOMING).glob("*"):
                 with suppress(FileNotFoundError):  # its writer has just finished
                     if path.stat().st_mtime < older_than.timestamp():
@@ -187,48 +187,48 @@ class BackupDirectory(ObjectStore):
                     yield from self._walk(key, prefix, after)
             elif key > after:
                 with suppress(FileNotFoundError):  # deleted meanwhile
-                    yield _describe(key, os.stat(f"{self.root}/{key}"))
+                    yield _to_object_stat(key, os.stat(f"{self.root}/{key}"))
 
     def _write(self, path: Path, file: IO[bytes]) -> tuple[int, str]:
         """Write a new file durably; return its size and hash."""
         digest = hashlib.sha256()
         file.seek(0)
-        with self._create(path) as target:
+        with self._create_file(path) as target:
             while chunk := file.read(_CHUNK_BYTES):
                 digest.update(chunk)
                 target.write(chunk)
             return target.tell(), digest.hexdigest()
 
     @contextmanager
-    def _create(self, path: Path) -> Iterator[BinaryIO]:
+    def _create_file(self, path: Path) -> Iterator[BinaryIO]:
         with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-            self._inherit(path, 0o660)
+            self._inherit_permissions(path, 0o660)
             yield file
             file.flush()
             os.fsync(file.fileno())
 
-    def _link(self, incoming: Path, target: Path) -> None:
+    def _link_into_place(self, incoming: Path, target: Path) -> None:
         """Give a finished file its name, durably. `delete` may remove the folder at any time while it is empty."""
         folders = target.parents[: len(target.relative_to(self.root).parts)]
         for attempts_left in reversed(range(_LINK_ATTEMPTS)):
             try:
                 for folder in reversed(folders[:-1]):
                     self._make_folder(folder)
-                _link_new(incoming, target)
+                _create_hard_link(incoming, target)
                 break
             except FileNotFoundError as exc:
                 if not attempts_left:
                     cause = "its folder or its temporary file was removed"
                     raise errors.StoreUnavailable("put", str(target), cause, "It will be retried.") from exc
         for folder in folders:
-            _sync(folder)
+            _fsync_directory(folder)
 
     def _make_folder(self, folder: Path) -> None:
         with suppress(FileExistsError):
             folder.mkdir(0o700)
-            self._inherit(folder, 0o2770)
+            self._inherit_permissions(folder, 0o2770)
 
-    def _inherit(self, path: Path, mask: int) -> None:
+    def _inherit_permissions(self, path: Path, mask: int) -> None:
         root = self.root.stat()
         with suppress(PermissionError):  # a network file system may fix owner and mode
             os.chown(path, root.st_uid if os.geteuid() == 0 else -1, root.st_gid)
@@ -244,7 +244,7 @@ class BackupDirectory(ObjectStore):
             raise errors.StoreUnavailable(operation, str(self.root), cause, hint) from exc
 
     @contextmanager
-    def _mapped(self, operation: str, key: str, *, is_marked: bool = True) -> Iterator[None]:
+    def _map_errors(self, operation: str, key: str, *, is_marked: bool = True) -> Iterator[None]:
         """Require the marker, and map the exceptions of the operating system."""
         try:
             if is_marked:
@@ -254,10 +254,10 @@ class BackupDirectory(ObjectStore):
             self._require_marker(operation)
             raise errors.NotFound(operation, self.location(key), "no such object") from exc
         except OSError as exc:
-            raise _translate(exc, operation, self.location(key)) from exc
+            raise _translate_error(exc, operation, self.location(key)) from exc
 
 
-def _translate(exc: OSError, operation: str, subject: str) -> errors.TieringError:
+def _translate_error(exc: OSError, operation: str, subject: str) -> errors.TieringError:
     cause = (exc.strerror or str(exc)).lower()
     if isinstance(exc, FileExistsError):
         return errors.AlreadyExists(operation, subject, "the name is taken")
@@ -269,7 +269,7 @@ def _translate(exc: OSError, operation: str, subject: str) -> errors.TieringErro
     return errors.StoreUnavailable(operation, subject, cause, "Check the disk of TIERING_BACKUP_DIR and its mount.")
 
 
-def _link_new(source: Path, target: Path) -> None:
+def _create_hard_link(source: Path, target: Path) -> None:
     try:
         os.link(source, target)
     except OSError as exc:
@@ -279,7 +279,7 @@ def _link_new(source: Path, target: Path) -> None:
         raise errors.Unsupported("put", str(target), "the file system has no hard links", hint) from exc
 
 
-def _sync(folder: Path) -> None:
+def _fsync_directory(folder: Path) -> None:
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -290,6 +290,6 @@ def _sync(folder: Path) -> None:
         os.close(descriptor)
 
 
-def _describe(key: str, facts: os.stat_result, sha256: str = "") -> ObjectStat:
-    modified_at = datetime.fromtimestamp(facts.st_mtime, UTC)
-    return ObjectStat(key, facts.st_size, f"{facts.st_mtime_ns:x}-{facts.st_size:x}", modified_at, sha256)
+def _to_object_stat(key: str, stat: os.stat_result, sha256: str = "") -> ObjectStat:
+    modified_at = datetime.fromtimestamp(stat.st_mtime, UTC)
+    return ObjectStat(key, stat.st_size, f"{stat.st_mtime_ns:x}-{stat.st_size:x}", modified_at, sha256)

@@ -9,7 +9,7 @@ from botocore import exceptions as boto
 
 from tiering import errors
 from tiering.errors import TieringError
-from tiering.stores.activity import note_call
+from tiering.stores.activity import record_store_call
 
 _FULL_WORDS = ("no writable volumes", "no space left", "no free volumes", "not enough space", "disk full")
 
@@ -84,16 +84,16 @@ _HINTS: dict[type[TieringError], str] = {
 
 
 @contextmanager
-def mapped(operation: str, subject: str) -> Iterator[None]:
+def map_errors(operation: str, subject: str) -> Iterator[None]:
     """Map botocore's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
-        note_call()
+        record_store_call()
     except (boto.ClientError, boto.BotoCoreError, boto.UndefinedModelAttributeError) as exc:
-        raise translate(exc, operation, subject) from exc
+        raise translate_error(exc, operation, subject) from exc
 
 
-def translate(exc: Exception, operation: str, subject: str) -> TieringError:
+def translate_error(exc: Exception, operation: str, subject: str) -> TieringError:
     """Return the `tiering.errors` exception for a botocore exception.
 
     No secret can leak: S3's messages contain at most the access key id, and botocore's the endpoint.
@@ -101,7 +101,7 @@ def translate(exc: Exception, operation: str, subject: str) -> TieringError:
     if isinstance(exc, boto.ClientError):
         family, cause = _classify_response(exc)
     else:
-        family = next((ours for theirs, ours in BY_CLASS if isinstance(exc, theirs)), errors.PermanentError)
+        family = next((error for boto_error, error in BY_CLASS if isinstance(exc, boto_error)), errors.PermanentError)
         cause = " ".join(str(exc).split())
     hint = _HINTS.get(family, "")
     if "TIERING_S3_" in hint:

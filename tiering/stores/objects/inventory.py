@@ -23,7 +23,7 @@ LANES = 8
 _UNMATCHED_MAX = 5_000
 _BATCH_SIZE = 1_000
 
-Both = tuple[ObjectStat | None, ObjectStat | None]
+StatPair = tuple[ObjectStat | None, ObjectStat | None]
 
 
 class DifferenceKind(StrEnum):
@@ -43,36 +43,36 @@ class MirrorDifference:
     is_archived: bool = False
 
 
-def paired(here: Iterable[ObjectStat], there: Iterable[ObjectStat]) -> Iterator[Both]:
+def pair_listings(source: Iterable[ObjectStat], target: Iterable[ObjectStat]) -> Iterator[StatPair]:
     """Join two listings by key, in bounded memory.
 
     An unmatched entry is paired with None, and the caller must check it again. Servers list in different orders
     (SeaweedFS by directory, S3 by the bytes of the whole key), so its match may come much later.
     """
-    sides = iter(here), iter(there)
+    sides = iter(source), iter(target)
     heads = [next(side, None) for side in sides]
     unmatched: tuple[dict[str, ObjectStat], dict[str, ObjectStat]] = {}, {}
     while heads[0] or heads[1]:
-        which = int(heads[0] is None or (heads[1] is not None and _sort_key(heads[1]) < _sort_key(heads[0])))
-        stat, heads[which] = heads[which], next(sides[which], None)
+        index = int(heads[0] is None or (heads[1] is not None and _sort_key(heads[1]) < _sort_key(heads[0])))
+        stat, heads[index] = heads[index], next(sides[index], None)
         assert stat is not None
-        if other := unmatched[1 - which].pop(stat.key, None):
-            yield (other, stat) if which else (stat, other)
-        elif heads[1 - which] is None:
-            yield (None, stat) if which else (stat, None)
+        if match := unmatched[1 - index].pop(stat.key, None):
+            yield (match, stat) if index else (stat, match)
+        elif heads[1 - index] is None:
+            yield (None, stat) if index else (stat, None)
         else:
-            unmatched[which][stat.key] = stat
-            if len(unmatched[which]) > _UNMATCHED_MAX:
-                oldest = unmatched[which].pop(next(iter(unmatched[which])))
-                yield (None, oldest) if which else (oldest, None)
+            unmatched[index][stat.key] = stat
+            if len(unmatched[index]) > _UNMATCHED_MAX:
+                oldest = unmatched[index].pop(next(iter(unmatched[index])))
+                yield (None, oldest) if index else (oldest, None)
     yield from ((stat, None) for stat in unmatched[0].values())
     yield from ((None, stat) for stat in unmatched[1].values())
 
 
-def compare(
+def compare_objects(
     source: S3Objects | BackupDirectory,
     target: S3Objects,
-    both: Iterable[Both],
+    pairs: Iterable[StatPair],
     settled_before: datetime,
     *,
     read: bool = False,
@@ -82,47 +82,55 @@ def compare(
     Args:
         source: the region's bucket.
         target: its mirror.
-        both: the output of `paired`.
+        pairs: the output of `pair_listings`.
         settled_before: objects written to the source after this may still be in transit.
         read: hash every object in the mirror, not only those whose listings differ.
     """
 
-    def compare_pair(pair: Both) -> MirrorDifference | None:
-        here, there = pair
-        if here is None:
+    def compare_pair(pair: StatPair) -> MirrorDifference | None:
+        original, copy = pair
+        if original is None:
             return None
-        if there is None:
-            is_missing = here.modified_at < settled_before and not has(target, here.key) and has(source, here.key)
-            is_archived = here.storage_class in ("GLACIER", "DEEP_ARCHIVE")
-            return MirrorDifference(here.key, DifferenceKind.MISSING, here.size, is_archived) if is_missing else None
-        if here.size == there.size and (here.etag == there.etag) and not read:
+        if copy is None:
+            is_missing = (
+                original.modified_at < settled_before
+                and not object_exists(target, original.key)
+                and object_exists(source, original.key)
+            )
+            is_archived = original.storage_class in ("GLACIER", "DEEP_ARCHIVE")
+            return (
+                MirrorDifference(original.key, DifferenceKind.MISSING, original.size, is_archived)
+                if is_missing
+                else None
+            )
+        if original.size == copy.size and (original.etag == copy.etag) and not read:
             return None
         return (
             None
-            if here.size == there.size and is_equal(here.key)
-            else MirrorDifference(here.key, DifferenceKind.DIFFERS, here.size)
+            if original.size == copy.size and has_same_content(original.key)
+            else MirrorDifference(original.key, DifferenceKind.DIFFERS, original.size)
         )
 
-    def is_equal(key: str) -> bool:
-        recorded = source.stat(key).sha256
+    def has_same_content(key: str) -> bool:
+        sha256 = source.stat(key).sha256
         try:
-            return target.digest(key) == (recorded or source.digest(key))
+            return target.digest(key) == (sha256 or source.digest(key))
         except InDeepArchive:  # only the hash that was verified at the upload is available
-            return recorded in ("", target.stat(key).sha256)
+            return sha256 in ("", target.stat(key).sha256)
 
-    rest = iter(both)
-    with ThreadPoolExecutor(LANES, "compare") as lanes:
-        while some := list(islice(rest, _BATCH_SIZE)):
-            yield from lanes.map(compare_pair, some)
+    pending_pairs = iter(pairs)
+    with ThreadPoolExecutor(LANES, "compare") as pool:
+        while batch := list(islice(pending_pairs, _BATCH_SIZE)):
+            yield from pool.map(compare_pair, batch)
 
 
 def has_same_hash(source: ObjectStore, target: ObjectStore, key: str) -> bool:
     """Return whether both stores recorded the same hash for an object. Its ETag can change with its storage class."""
-    recorded = source.stat(key).sha256
-    return bool(recorded) and recorded == target.stat(key).sha256
+    sha256 = source.stat(key).sha256
+    return bool(sha256) and sha256 == target.stat(key).sha256
 
 
-def has(objects: ObjectStore, key: str) -> bool:
+def object_exists(objects: ObjectStore, key: str) -> bool:
     """Return whether an object exists."""
     try:
         objects.stat(key)

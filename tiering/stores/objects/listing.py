@@ -37,12 +37,12 @@ def parse_time(text: Any) -> datetime:
 
 def _parse_page(response_dict: _Response, customized_response_dict: _Response, **_: Any) -> None:
     try:
-        entries, rest = _read(response_dict["body"])
+        entries, page_fields = _parse_listing_xml(response_dict["body"])
     except expat.ExpatError:
         return
-    if "ListBucketResult" not in rest:
+    if "ListBucketResult" not in page_fields:
         return
-    unquote = _unquoted if rest.get("EncodingType") == "url" else str
+    unquote = _unquote_key if page_fields.get("EncodingType") == "url" else str
     customized_response_dict[STATS] = [
         ObjectStat(
             unquote(entry["Key"]),
@@ -53,36 +53,40 @@ def _parse_page(response_dict: _Response, customized_response_dict: _Response, *
         )
         for entry in entries
     ]
-    if token := rest.get("NextContinuationToken"):
+    if token := page_fields.get("NextContinuationToken"):
         customized_response_dict["NextContinuationToken"] = token
-    customized_response_dict["IsTruncated"] = rest.get("IsTruncated") == "true"
+    customized_response_dict["IsTruncated"] = page_fields.get("IsTruncated") == "true"
     response_dict["body"] = b"<ListBucketResult/>"
 
 
-def _read(body: bytes) -> tuple[list[dict[str, str]], dict[str, str]]:
+def _parse_listing_xml(body: bytes) -> tuple[list[dict[str, str]], dict[str, str]]:
     """Return element name → text for each entry, and for the elements outside the entries."""
     entries: list[dict[str, str]] = []
-    fields = rest = dict[str, str]()
+    fields = page_fields = dict[str, str]()
     texts: list[str] = []
 
-    def begin(name: str, _: object) -> None:
+    def start_element(name: str, _: object) -> None:
         nonlocal fields
         texts.clear()
         if name == "Contents":
             entries.append(fields := {})
 
-    def end(name: str) -> None:
+    def end_element(name: str) -> None:
         nonlocal fields
         fields[name] = "".join(texts)
         if name == "Contents":
-            fields = rest
+            fields = page_fields
 
     parser = expat.ParserCreate()
-    parser.StartElementHandler, parser.CharacterDataHandler, parser.EndElementHandler = begin, texts.append, end
+    parser.StartElementHandler, parser.CharacterDataHandler, parser.EndElementHandler = (
+        start_element,
+        texts.append,
+        end_element,
+    )
     parser.buffer_text = True
     parser.Parse(body, True)
-    return entries, rest
+    return entries, page_fields
 
 
-def _unquoted(key: str) -> str:
+def _unquote_key(key: str) -> str:
     return unquote_plus(key.replace("%2F", "/"))  # most keys then need no further decoding, which is fast

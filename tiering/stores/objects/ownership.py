@@ -11,7 +11,7 @@ from tiering.stores.objects.client import S3Bucket, is_aws
 UNKNOWN_OWNER = "it has a default name and an unknown owner"
 
 
-def require_ours(bucket: S3Bucket, setting: str, *, is_named: bool) -> str:
+def require_own_bucket(bucket: S3Bucket, setting: str, *, is_named: bool) -> str:
     """Check that a bucket exists and may receive our data; return a warning if its owner could not be checked.
 
     Args:
@@ -25,10 +25,10 @@ def require_ours(bucket: S3Bucket, setting: str, *, is_named: bool) -> str:
     """
     on_aws = is_aws(bucket.endpoint_url)
     owner = "TIERING_BACKUP_S3_OWNER" if setting == "backup_bucket" else "TIERING_S3_OWNER"
-    wanted = [f"TIERING_{setting.upper()}"] * (not is_named) + [owner] * (on_aws and not bucket.owner)
-    hint = f"Set {' and '.join(wanted)} in the region's file."
-    is_own = bucket.is_own() if wanted else True
-    if cause := why_refused(is_own, is_named=is_named, on_aws=on_aws):
+    missing_settings = [f"TIERING_{setting.upper()}"] * (not is_named) + [owner] * (on_aws and not bucket.owner)
+    hint = f"Set {' and '.join(missing_settings)} in the region's file."
+    is_own = bucket.is_in_account() if missing_settings else True
+    if cause := refusal_reason(is_own, is_named=is_named, on_aws=on_aws):
         raise errors.NotFound("use bucket", bucket.bucket, cause, hint)
     try:
         bucket.require_bucket()
@@ -42,8 +42,8 @@ def require_ours(bucket: S3Bucket, setting: str, *, is_named: bool) -> str:
     return "" if is_own else f"the owner of the bucket {bucket.bucket} is not checked. {hint}"
 
 
-def why_refused(is_own: bool | None, *, is_named: bool, on_aws: bool) -> str:
-    """Return why a bucket must not be used, given the result of `S3Bucket.is_own`; empty if it may."""
+def refusal_reason(is_own: bool | None, *, is_named: bool, on_aws: bool) -> str:
+    """Return why a bucket must not be used, given the result of `S3Bucket.is_in_account`; empty if it may."""
     if is_own is False:
         return "the account of the region's credentials has no such bucket"
     return UNKNOWN_OWNER if is_own is None and on_aws and not is_named else ""

@@ -22,8 +22,8 @@ from typing_extensions import override
 
 from tiering.errors import CorruptCopy, InDeepArchive, NotFound, PermanentError, StoreUnavailable, Unsupported
 from tiering.stores.objects.classes import COPIED_FROM, HEADERS, ClassedBucket
-from tiering.stores.objects.client import describe
-from tiering.stores.objects.errors import mapped
+from tiering.stores.objects.client import stat_from_head
+from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.listing import STATS
 from tiering.stores.ports import ObjectStat, ObjectStore, RestoreState
 
@@ -40,7 +40,7 @@ _PARTS_AT_ONCE = 4
 _READ_AHEAD_BYTES = 1 << 20
 _READ_ATTEMPTS = 3
 
-_NEW = {"IfNoneMatch": "*"}
+_IF_ABSENT = {"IfNoneMatch": "*"}
 _MIRRORED = "tiering-mirrored"
 """Metadata key that marks objects written by `copy_to`. Only these may be deleted when deletions are mirrored."""
 
@@ -58,10 +58,10 @@ _Parts = list[dict[str, Any]]
 
 def has_lock(attributes: Mapping[str, str] | None) -> bool:
     """Return whether attributes from `read_attributes` include a legal hold, or a retention that has not ended."""
-    return bool(_lock_of(attributes or {}))
+    return bool(_lock_parameters(attributes or {}))
 
 
-def _lock_of(attributes: Mapping[str, str]) -> dict[str, Any]:
+def _lock_parameters(attributes: Mapping[str, str]) -> dict[str, Any]:
     mode, date, hold = _LOCK_HEADERS
     lock: dict[str, Any] = {hold: "ON"} if attributes.get(hold) == "ON" else {}
     if date in attributes and (until := datetime.fromisoformat(attributes[date])) > datetime.now(UTC) + _LOCK_MARGIN:
@@ -83,7 +83,7 @@ class S3Objects(ClassedBucket):
         lock: dict[str, Any] = {}
         if locked_until:
             lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": locked_until}
-        self._put_new(key, file, size, sha256, {"Metadata": {"sha256": sha256}} | lock, _NEW)
+        self._put_new(key, file, size, sha256, {"Metadata": {"sha256": sha256}} | lock, _IF_ABSENT)
 
     def copy_to(self, target: S3Objects, key: str, file: IO[bytes], *, over: bool = False) -> int:
         """Copy an object to another bucket with its headers, metadata, lock and, if the target has it, storage class.
@@ -113,7 +113,7 @@ class S3Objects(ClassedBucket):
         size = file.tell()
         attributes["Metadata"] = {k: v for k, v in head["Metadata"].items() if k != COPIED_FROM}
         attributes["Metadata"] |= {"sha256": sha256, _MIRRORED: "yes"}
-        target._put_in_class(head.get("StorageClass"), key, file, size, sha256, attributes, {} if over else _NEW)
+        target._put_in_class(head.get("StorageClass"), key, file, size, sha256, attributes, {} if over else _IF_ABSENT)
         return size
 
     def copy_from(self, source: ObjectStore, key: str) -> int:
@@ -121,7 +121,7 @@ class S3Objects(ClassedBucket):
         stat = source.stat(key)
         with source.open(key) as file:
             self._put_new(
-                key, file, stat.size, stat.sha256, {"Metadata": {"sha256": stat.sha256, _MIRRORED: "yes"}}, _NEW
+                key, file, stat.size, stat.sha256, {"Metadata": {"sha256": stat.sha256, _MIRRORED: "yes"}}, _IF_ABSENT
             )
         return stat.size
 
@@ -134,8 +134,8 @@ class S3Objects(ClassedBucket):
         """
         head = self._head_with_lock(key, version_id)
         values = {name: head[name] for name in (*HEADERS, "StorageClass", *_LOCK_HEADERS) if head.get(name)}
-        ours = ("sha256", COPIED_FROM, _MIRRORED)
-        values |= {_METADATA + name: value for name, value in head["Metadata"].items() if name not in ours}
+        internal_keys = ("sha256", COPIED_FROM, _MIRRORED)
+        values |= {_METADATA + name: value for name, value in head["Metadata"].items() if name not in internal_keys}
         return {name: value.isoformat() if isinstance(value, datetime) else value for name, value in values.items()}
 
     def put_restored(
@@ -159,35 +159,39 @@ class S3Objects(ClassedBucket):
         if over and not self.is_versioned():
             hint = "Restore into an empty bucket, or enable versioning."
             raise PermanentError("put over", self.location(key), "the bucket is not versioned", hint)
-        self._put_with(attributes or {}, may_lock, key, file, size, sha256, {} if over else _NEW)
+        self._put_with_attributes(attributes or {}, may_lock, key, file, size, sha256, {} if over else _IF_ABSENT)
 
     def put_intact(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: Mapping[str, str] | None
     ) -> None:
         """Write the bytes that a key is known to stand for, over a damaged object if there is one."""
-        self._put_with(attributes or {}, has_lock(attributes) and self.is_lockable(), key, file, size, sha256, {})
+        self._put_with_attributes(
+            attributes or {}, has_lock(attributes) and self.is_lockable(), key, file, size, sha256, {}
+        )
 
-    def _put_with(
-        self, given: Mapping[str, str], may_lock: bool, key: str, file: IO[bytes], size: int, sha256: str,
+    def _put_with_attributes(
+        self, attributes: Mapping[str, str], may_lock: bool, key: str, file: IO[bytes], size: int, sha256: str,
         condition: dict[str, str],
     ) -> None:  # fmt: skip
-        metadata = {name.removeprefix(_METADATA): value for name, value in given.items() if name.startswith(_METADATA)}
-        sent: dict[str, Any] = {name: given[name] for name in HEADERS if name in given}
-        sent |= {"Metadata": metadata | {"sha256": sha256}} | (_lock_of(given) if may_lock else {})
-        self._put_in_class(given.get("StorageClass"), key, file, size, sha256, sent, condition)
+        metadata = {
+            name.removeprefix(_METADATA): value for name, value in attributes.items() if name.startswith(_METADATA)
+        }
+        headers: dict[str, Any] = {name: attributes[name] for name in HEADERS if name in attributes}
+        headers |= {"Metadata": metadata | {"sha256": sha256}} | (_lock_parameters(attributes) if may_lock else {})
+        self._put_in_class(attributes.get("StorageClass"), key, file, size, sha256, headers, condition)
 
     def _put_in_class(
-        self, storage_class: str | None, key: str, file: IO[bytes], size: int, sha256: str, sent: dict[str, Any],
+        self, storage_class: str | None, key: str, file: IO[bytes], size: int, sha256: str, headers: dict[str, Any],
         condition: dict[str, str],
     ) -> None:  # fmt: skip
         if storage_class not in (None, "STANDARD"):
             with suppress(Unsupported):
-                return self._put_new(key, file, size, sha256, sent | {"StorageClass": storage_class}, condition)
-        return self._put_new(key, file, size, sha256, sent, condition)
+                return self._put_new(key, file, size, sha256, headers | {"StorageClass": storage_class}, condition)
+        return self._put_new(key, file, size, sha256, headers, condition)
 
     def lock(self, key: str, until: datetime) -> None:
         """Put the latest version of an existing object under a compliance lock."""
-        with mapped("lock", self.location(key)):
+        with map_errors("lock", self.location(key)):
             retention = {"Mode": "COMPLIANCE", "RetainUntilDate": until}
             self._client.put_object_retention(Bucket=self.bucket, Key=key, Retention=retention)
 
@@ -201,8 +205,8 @@ class S3Objects(ClassedBucket):
         Raises:
             NotFound: no such object.
         """
-        with open(os.devnull, "wb") as nowhere:
-            return self._fetch(key, nowhere, must_match=False)[1]
+        with open(os.devnull, "wb") as devnull:
+            return self._fetch(key, devnull, must_match=False)[1]
 
     def _put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: dict[str, Any], condition: dict[str, str]
@@ -225,15 +229,15 @@ class S3Objects(ClassedBucket):
 
     def _fetch(self, key: str, file: IO[bytes], version_id: str = "", *, must_match: bool = True) -> tuple[Any, str]:
         """Download an object to `file`; return the server's response and the hash of the bytes read."""
-        digest, done = hashlib.sha256(), 0
+        digest, bytes_read = hashlib.sha256(), 0
         for attempt in itertools.count(1):
             try:
-                with self._reading("fetch", key):
-                    response = self._get(key, done, version_id=version_id)
+                with self._map_read_errors("fetch", key):
+                    response = self._get_range(key, bytes_read, version_id=version_id)
                     for chunk in response["Body"].iter_chunks(_READ_AHEAD_BYTES):
                         file.write(chunk)
                         digest.update(chunk)
-                        done += len(chunk)
+                        bytes_read += len(chunk)
                     break
             except StoreUnavailable:
                 if attempt == _READ_ATTEMPTS:
@@ -246,11 +250,11 @@ class S3Objects(ClassedBucket):
 
     @override
     def stat(self, key: str) -> ObjectStat:
-        return describe(key, self._head(key))
+        return stat_from_head(key, self._head(key))
 
     @override
     def list(self, prefix: str = "", *, after: str = "") -> Iterator[ObjectStat]:
-        for page in self._pages("list", "list_objects_v2", prefix, **({"StartAfter": after} if after else {})):
+        for page in self._list_pages("list", "list_objects_v2", prefix, **({"StartAfter": after} if after else {})):
             if STATS not in page:
                 hint = "Check that TIERING_S3_URL points to an object store. It will be retried."
                 raise StoreUnavailable("list", self.location(prefix), "the response is not a listing", hint)
@@ -260,21 +264,21 @@ class S3Objects(ClassedBucket):
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
         """Abort incomplete multipart uploads."""
         count = 0
-        with mapped("drop unfinished", self.location(prefix)):
+        with map_errors("drop unfinished", self.location(prefix)):
             pages = self._client.get_paginator("list_multipart_uploads").paginate(Bucket=self.bucket, Prefix=prefix)
             for page in pages:
                 for upload in page.get("Uploads", ()):
                     # Check the prefix again: aborting someone else's upload cannot be undone.
                     if upload["Initiated"] < older_than and upload["Key"].startswith(prefix):
-                        self._abort(upload["Key"], upload["UploadId"])
+                        self._abort_upload(upload["Key"], upload["UploadId"])
                         count += 1
         return count
 
     @contextmanager
-    def _reading(self, operation: str, key: str) -> Iterator[None]:
+    def _map_read_errors(self, operation: str, key: str) -> Iterator[None]:
         """Map exceptions, adding the restore status to the error for an archived object."""
         try:
-            with mapped(operation, self.location(key)):
+            with map_errors(operation, self.location(key)):
                 yield
         except InDeepArchive as exc:
             is_requested = self.restore_status(key).state is RestoreState.REQUESTED
@@ -283,41 +287,43 @@ class S3Objects(ClassedBucket):
                 operation, exc.subject, f"in deep archive; {status}", exc.hint, key=key, is_requested=is_requested
             ) from exc
 
-    def _get(self, key: str, begin: int, length: int | None = None, *, version_id: str = "") -> Any:
+    def _get_range(self, key: str, begin: int, length: int | None = None, *, version_id: str = "") -> Any:
         """Start a GET of `[begin, begin + length)`, or to the end without a length. Raises botocore's exceptions."""
         end = "" if length is None else str(begin + length - 1)
-        ranged = {} if begin == 0 and length is None else {"Range": f"bytes={begin}-{end}"}
+        byte_range = {} if begin == 0 and length is None else {"Range": f"bytes={begin}-{end}"}
         version = {"VersionId": version_id} if version_id else {}
-        return self._client.get_object(Bucket=self.bucket, Key=key, **ranged, **version)
+        return self._client.get_object(Bucket=self.bucket, Key=key, **byte_range, **version)
 
     def _put_parts(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: dict[str, Any], condition: dict[str, str]
     ) -> None:
         """Upload parts in parallel. The write-once condition is on the completion, which makes the object visible."""
-        where = {"Bucket": self.bucket, "Key": key}
-        with mapped("put", self.location(key)):
-            upload = self._client.create_multipart_upload(**where, ChecksumAlgorithm="SHA256", **attributes)["UploadId"]
+        address = {"Bucket": self.bucket, "Key": key}
+        with map_errors("put", self.location(key)):
+            upload = self._client.create_multipart_upload(**address, ChecksumAlgorithm="SHA256", **attributes)[
+                "UploadId"
+            ]
         try:
-            with mapped("put", self.location(key)):
-                parts, read_sha256, read_size = self._send_parts(where | {"UploadId": upload}, file, size)
+            with map_errors("put", self.location(key)):
+                parts, read_sha256, read_size = self._send_parts(address | {"UploadId": upload}, file, size)
             if (read_sha256, read_size) != (sha256, size):
                 raise CorruptCopy("put", self.location(key), "the file does not have the given hash and size")
-            with mapped("put", self.location(key)):
+            with map_errors("put", self.location(key)):
                 self._client.complete_multipart_upload(
-                    **where, UploadId=upload, MultipartUpload={"Parts": parts}, **condition
+                    **address, UploadId=upload, MultipartUpload={"Parts": parts}, **condition
                 )
         except NotFound as exc:
             # If the completion was retried after a lost response, the upload is gone because it succeeded.
             if not self._is_stored(key, size, sha256):
                 raise StoreUnavailable("put", self.location(key), exc.cause, "It will be retried.") from exc
         except BaseException:
-            self._abort(key, upload)
+            self._abort_upload(key, upload)
             raise
 
     def _send_parts(self, upload: dict[str, str], file: IO[bytes], size: int) -> tuple[_Parts, str, int]:
         """Upload the parts with bounded read-ahead; return them with the hash and size of the bytes read."""
         part_bytes = max(PART_BYTES, -(-size // _PART_COUNT_MAX))
-        digest, done = hashlib.sha256(), 0
+        digest, bytes_read = hashlib.sha256(), 0
         parts: _Parts = []
         pending: set[Future[dict[str, Any]]] = set()
         with ThreadPoolExecutor(_PARTS_AT_ONCE, "s3-part") as senders:
@@ -326,15 +332,15 @@ class S3Objects(ClassedBucket):
                     if not (data := file.read(part_bytes)):
                         break
                     digest.update(data)
-                    done += len(data)
+                    bytes_read += len(data)
                     pending.add(senders.submit(self._send_part, upload, number, data))
                     if len(pending) >= _PARTS_AT_ONCE:
-                        sent, pending = wait(pending, return_when=FIRST_COMPLETED)
-                        parts += [future.result() for future in sent]
+                        finished_parts, pending = wait(pending, return_when=FIRST_COMPLETED)
+                        parts += [future.result() for future in finished_parts]
                 parts += [future.result() for future in pending]
             finally:
                 senders.shutdown(cancel_futures=True)
-        return sorted(parts, key=lambda part: int(part["PartNumber"])), digest.hexdigest(), done
+        return sorted(parts, key=lambda part: int(part["PartNumber"])), digest.hexdigest(), bytes_read
 
     def _send_part(self, upload: dict[str, str], number: int, data: bytes) -> dict[str, Any]:
         checksum = base64.b64encode(hashlib.sha256(data).digest()).decode()
@@ -343,15 +349,15 @@ class S3Objects(ClassedBucket):
 
     def _is_stored(self, key: str, size: int, sha256: str) -> bool:
         try:
-            existing = self.stat(key)
+            stat = self.stat(key)
         except NotFound:
             return False
-        return (existing.size, existing.sha256) == (size, sha256)
+        return (stat.size, stat.sha256) == (size, sha256)
 
-    def _abort(self, key: str, upload: str) -> None:
+    def _abort_upload(self, key: str, upload: str) -> None:
         """Abort a multipart upload. If that fails too, `drop_unfinished` cleans up later."""
         try:
-            with mapped("abort upload", self.location(key)):
+            with map_errors("abort upload", self.location(key)):
                 self._client.abort_multipart_upload(Bucket=self.bucket, Key=key, UploadId=upload)
         except (NotFound, StoreUnavailable):
             return
@@ -390,12 +396,12 @@ class _RangedReader(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         view = memoryview(buffer).cast("B")
         length = max(0, min(len(view), self._size - self._position))
-        done = 0
+        bytes_read = 0
         for attempt in itertools.count(1):
             try:
-                with self._objects._reading("read", self._key):
-                    while done < length:
-                        done += self._read_some(view[done:length], self._position + done)
+                with self._objects._map_read_errors("read", self._key):
+                    while bytes_read < length:
+                        bytes_read += self._read_range(view[bytes_read:length], self._position + bytes_read)
                 break
             except StoreUnavailable:
                 if attempt == _READ_ATTEMPTS:
@@ -404,11 +410,11 @@ class _RangedReader(io.RawIOBase):
         self._position += length
         return length
 
-    def _read_some(self, view: memoryview, begin: int) -> int:
+    def _read_range(self, view: memoryview, begin: int) -> int:
         """Read until the view is full or the connection breaks; return the number of bytes received."""
-        body = self._objects._get(self._key, begin, len(view))["Body"]
+        body = self._objects._get_range(self._key, begin, len(view))["Body"]
         count = int(body.readinto(view))
-        while 0 < count < len(view) and (more := int(body.readinto(view[count:]))):
-            count += more
+        while 0 < count < len(view) and (chunk_bytes := int(body.readinto(view[count:]))):
+            count += chunk_bytes
         body.close()
         return count

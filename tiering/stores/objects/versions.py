@@ -12,8 +12,8 @@ from botocore.exceptions import ClientError
 from typing_extensions import override
 
 from tiering.errors import AccessDenied, ObjectLocked, PermanentError
-from tiering.stores.objects.client import S3Bucket, describe
-from tiering.stores.objects.errors import mapped
+from tiering.stores.objects.client import S3Bucket, stat_from_head
+from tiering.stores.objects.errors import map_errors
 from tiering.stores.ports import ObjectStore, ObjectVersion
 
 _DELETE_BATCH = 1000  # S3's limit
@@ -31,13 +31,13 @@ class VersionedBucket(S3Bucket, ObjectStore):
     @override
     def is_versioned(self) -> bool:
         """Also true when versioning is suspended: the bucket still holds its earlier versions."""
-        with mapped("inspect", self.bucket):
+        with map_errors("inspect", self.bucket):
             response = self._client.get_bucket_versioning(Bucket=self.bucket)
         return bool(response.get("Status"))
 
     def is_lockable(self) -> bool:
         """Return whether Object Lock is enabled on the bucket."""
-        with mapped("inspect", self.bucket):
+        with map_errors("inspect", self.bucket):
             try:
                 response = self._client.get_object_lock_configuration(Bucket=self.bucket)
             except ClientError as exc:
@@ -48,18 +48,20 @@ class VersionedBucket(S3Bucket, ObjectStore):
 
     @override
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
-        for page in self._pages("list versions", "list_object_versions", prefix):
-            versions = [_version(entry, False) for entry in page.get("Versions", ())]
-            versions += [_version(entry, True) for entry in page.get("DeleteMarkers", ())]
+        for page in self._list_pages("list versions", "list_object_versions", prefix):
+            versions = [_parse_version(entry, False) for entry in page.get("Versions", ())]
+            versions += [_parse_version(entry, True) for entry in page.get("DeleteMarkers", ())]
             # A page lists versions and delete markers separately, each in order. The sort is stable.
-            yield from sorted(versions, key=lambda version: (version.key, not version.is_latest, -_time(version)))
+            yield from sorted(
+                versions, key=lambda version: (version.key, not version.is_latest, -_modified_time(version))
+            )
 
     def versions_of(self, key: str) -> Iterator[ObjectVersion]:
         """Yield the versions of one object, newest first."""
         # The key sorts before all other keys that start with it.
         return itertools.takewhile(lambda version: version.key == key, self.versions(key))
 
-    def put_over(self, key: str, data: bytes) -> None:
+    def put_new_version(self, key: str, data: bytes) -> None:
         """Write a new version over a damaged object, which is kept as an older version.
 
         Raises:
@@ -72,7 +74,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
 
     @override
     def locked_until(self, key: str, version_id: str = "") -> datetime | None:
-        return lock_of(self._head_with_lock(key, version_id))
+        return lock_expiry(self._head_with_lock(key, version_id))
 
     def _head_with_lock(self, key: str, version_id: str = "") -> Any:
         """Send a HEAD request and ensure that it would show a lock: without permission, S3 omits locks silently.
@@ -82,10 +84,10 @@ class VersionedBucket(S3Bucket, ObjectStore):
         """
         head = self._head(key, version_id)
         if self not in _lock_readers and self._may_have_locks():
-            where = {"Bucket": self.bucket, "Key": key} | ({"VersionId": version_id} if version_id else {})
+            address = {"Bucket": self.bucket, "Key": key} | ({"VersionId": version_id} if version_id else {})
             for request in (self._client.get_object_retention, self._client.get_object_legal_hold):
                 try:
-                    request(**where)
+                    request(**address)
                 except ClientError as exc:
                     if exc.response["Error"].get("Code") in _DENIED:
                         hint = "Grant s3:GetObjectRetention and s3:GetObjectLegalHold; otherwise a lock could be lost."
@@ -103,27 +105,27 @@ class VersionedBucket(S3Bucket, ObjectStore):
     @override
     def delete(self, keys: Iterable[str]) -> None:
         """In a versioned bucket, one extra request per key lists its versions."""
-        rest = iter(keys)
+        pending_keys = iter(keys)
         with_versions: bool | None = None
-        refused: list[tuple[str, str]] = []
-        while batch := list(itertools.islice(rest, _DELETE_BATCH)):
+        refusals: list[tuple[str, str]] = []
+        while batch := list(itertools.islice(pending_keys, _DELETE_BATCH)):
             with_versions = self.is_versioned() if with_versions is None else with_versions
             if with_versions:
-                named = [(key, version.version_id) for key in batch for version in self.versions_of(key)]
+                versions = [(key, version.version_id) for key in batch for version in self.versions_of(key)]
             else:
-                named = [(key, "") for key in batch]
-            refused += self._delete(named)
-        if refused:
-            raise self._locked("delete", *refused[0])
+                versions = [(key, "") for key in batch]
+            refusals += self._try_delete_versions(versions)
+        if refusals:
+            raise self._refusal_error("delete", *refusals[0])
 
-    def delete_versions(self, named: Iterable[tuple[str, str]]) -> None:
+    def delete_versions(self, versions: Iterable[tuple[str, str]]) -> None:
         """Delete object versions by key and version id. Missing versions are ignored.
 
         Raises:
             ObjectLocked: a version is locked; the others are deleted.
         """
-        if refused := self._delete(list(named)):
-            raise self._locked("delete", *refused[0])
+        if refusals := self._try_delete_versions(list(versions)):
+            raise self._refusal_error("delete", *refusals[0])
 
     def delete_expired(self, key: str, etag: str, before: datetime) -> None:
         """Delete all versions of an expired object or, if it has been overwritten, only those below the new one.
@@ -142,28 +144,30 @@ class VersionedBucket(S3Bucket, ObjectStore):
         if not versions:
             return
         newest = versions[0]
-        is_expired = newest.is_delete_marker or describe(key, self._head(key, newest.version_id)).etag == etag
+        is_expired = newest.is_delete_marker or stat_from_head(key, self._head(key, newest.version_id)).etag == etag
         obsolete = versions if is_expired else [v for v in versions[1:] if v.etag == etag or v.modified_at < before]
         self.delete_versions((key, version.version_id) for version in obsolete)
 
-    def _delete(self, named: list[tuple[str, str]]) -> list[tuple[str, str]]:
+    def _try_delete_versions(self, versions: list[tuple[str, str]]) -> list[tuple[str, str]]:
         """Delete the versions and return those that the server refused to delete."""
-        refused = []
-        for start in range(0, len(named), _DELETE_BATCH):
-            batch = [{"Key": k, "VersionId": v} if v else {"Key": k} for k, v in named[start : start + _DELETE_BATCH]]
-            with mapped("delete", self.location(batch[0]["Key"])):
+        refusals = []
+        for start in range(0, len(versions), _DELETE_BATCH):
+            batch = [
+                {"Key": k, "VersionId": v} if v else {"Key": k} for k, v in versions[start : start + _DELETE_BATCH]
+            ]
+            with map_errors("delete", self.location(batch[0]["Key"])):
                 response = self._client.delete_objects(Bucket=self.bucket, Delete={"Objects": batch, "Quiet": True})
                 for failure in response.get("Errors", ()):
                     # MinIO reports a lock as "Object is WORM protected and cannot be overwritten".
                     if failure.get("Code") != "AccessDenied" and "WORM" not in failure.get("Message", ""):
                         raise ClientError({"Error": failure}, "DeleteObjects")
-                    refused.append((failure["Key"], failure.get("VersionId", "")))
-        return refused
+                    refusals.append((failure["Key"], failure.get("VersionId", "")))
+        return refusals
 
-    def _locked(self, operation: str, key: str, version_id: str) -> ObjectLocked | AccessDenied:
+    def _refusal_error(self, operation: str, key: str, version_id: str) -> ObjectLocked | AccessDenied:
         """Distinguish a lock from missing permissions; the server returns AccessDenied for both."""
         head = self._head_with_lock(key, version_id)
-        until, subject = lock_of(head), self.location(key)
+        until, subject = lock_expiry(head), self.location(key)
         if until is None:
             return AccessDenied(operation, subject, "access denied", "Check the permissions of TIERING_S3_ACCESS_KEY.")
         if head.get("ObjectLockLegalHoldStatus") == "ON":
@@ -173,7 +177,7 @@ class VersionedBucket(S3Bucket, ObjectStore):
         return ObjectLocked(operation, subject, f"under object lock until {until:%Y-%m-%d %H:%M}Z", hint, until=until)
 
 
-def lock_of(head: Any) -> datetime | None:
+def lock_expiry(head: Any) -> datetime | None:
     """Return the end of the lock in a HEAD response; None if it reports no lock."""
     if head.get("ObjectLockLegalHoldStatus") == "ON":
         return _FOREVER
@@ -181,12 +185,12 @@ def lock_of(head: Any) -> datetime | None:
     return until
 
 
-def _version(entry: Any, is_marker: bool) -> ObjectVersion:
+def _parse_version(entry: Any, is_marker: bool) -> ObjectVersion:
     size = 0 if is_marker else entry["Size"]
-    latest, at = bool(entry.get("IsLatest")), entry["LastModified"]
+    is_latest, modified_at = bool(entry.get("IsLatest")), entry["LastModified"]
     etag = entry.get("ETag", "").strip('"')
-    return ObjectVersion(entry["Key"], entry["VersionId"], size, latest, is_marker, at, etag)
+    return ObjectVersion(entry["Key"], entry["VersionId"], size, is_latest, is_marker, modified_at, etag)
 
 
-def _time(version: ObjectVersion) -> float:
+def _modified_time(version: ObjectVersion) -> float:
     return version.modified_at.timestamp()

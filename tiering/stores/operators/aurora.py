@@ -16,17 +16,17 @@ from typing_extensions import override
 from tiering import errors
 from tiering.model.operators import OperatorName, parse_operator
 from tiering.model.text import plural
-from tiering.stores.operators.aws import AwsRequest, AwsService, why_denied
+from tiering.stores.operators.aws import AwsRequest, AwsService, denial_reason
 from tiering.stores.operators.port import NotPromoted, PostgresOperator, not_promoted_on
 
-FENCED = "tiering-fenced"
+FENCE_TAG = "tiering-fenced"
 """A cluster tag that distinguishes our fence from a cluster that an administrator made read-only."""
 
 FENCE_SECONDS = 45.0
-MEASURED_WITHIN = timedelta(minutes=5)
+METRICS_WINDOW = timedelta(minutes=5)
 _READ_ONLY = {"ParameterName": "default_transaction_read_only", "ApplyMethod": "immediate"}
 _LAST_TO_BE_PROMOTED = 15
-_SERVING = ("available", "backing-up", "storage-optimization")
+_SERVING_STATES = ("available", "backing-up", "storage-optimization")
 
 
 class Aurora(PostgresOperator):
@@ -38,14 +38,14 @@ class Aurora(PostgresOperator):
         self._name, self._ours = name, f"{name.name}-tiering-"
         self._rds, self._cloudwatch = AwsService("rds", name), AwsService("cloudwatch", name)
 
-    def why_not(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
         """Return why the cluster cannot be promoted, or could not be fenced afterwards."""
         try:
             self._own_parameter_group()
-            database, version = self._global_database(), self._cluster()["EngineVersion"]
+            database, version = self._global_database(), self._describe_cluster()["EngineVersion"]
         except errors.TieringError as exc:
             return f"Aurora: {exc.cause}"
-        if _writer_of(database) == self._name.text:
+        if _writer_arn(database) == self._name.text:
             return "Aurora reports it as the primary: the URL points to a reader"
         if database["Status"] != "available":
             return f"the global database is {database['Status']}"
@@ -53,73 +53,75 @@ class Aurora(PostgresOperator):
             return f"it runs version {version} and the global database {database['EngineVersion']}: finish the upgrade"
         if not is_planned:  # a lost primary synchronizes nothing, and IAM may be lost with it
             return ""
-        member = next(one for one in database["GlobalClusterMembers"] if one["DBClusterArn"] == self._name.text)
+        member = next(entry for entry in database["GlobalClusterMembers"] if entry["DBClusterArn"] == self._name.text)
         if (status := member.get("SynchronizationStatus", "connected")) != "connected":
             return f"its synchronization status is {status}"
-        return why_denied(self._name, "rds:SwitchoverGlobalCluster", database["GlobalClusterArn"])
+        return denial_reason(self._name, "rds:SwitchoverGlobalCluster", database["GlobalClusterArn"])
 
     def promote(self, *, is_planned: bool = False) -> None:
         """Promote the cluster, and wait until Aurora reports it as the writer."""
 
-        def plan() -> AwsRequest | None:
+        def plan_request() -> AwsRequest | None:
             self._rds.wait(lambda: "a switchover is being cancelled" * _is_cancelling(self._global_database()))
             return plan_promotion(self._global_database(), self._name.text, is_planned)
 
-        def why_not_yet() -> str:
+        def pending_reason() -> str:
             database = self._global_database()
-            if _writer_of(database) == self._name.text:
+            if _writer_arn(database) == self._name.text:
                 return ""
             if _is_cancelling(database):
                 raise NotPromoted("promote", self._name.text, "Aurora has cancelled it", "See the cluster's events.")
             return f"it is still a secondary; the global database is {database['Status']}"
 
         with not_promoted_on(errors.PermanentError, errors.CommitConflict):
-            self._rds.send_when_ready(plan)
-        self._rds.wait(why_not_yet)
+            self._rds.send_when_ready(plan_request)
+        self._rds.wait(pending_reason)
 
     @override
-    def why_not_fenced(self) -> str:
+    def fencing_obstacle(self) -> str:
         try:
             group = f"{self._name.text.partition(':cluster:')[0]}:cluster-pg:{self._own_parameter_group()}"
         except errors.TieringError as exc:
             return f"Aurora: {exc.cause}"
-        needed = dict.fromkeys(("AddTagsToResource", "RemoveTagsFromResource"), self._name.text)
-        needed["ModifyDBClusterParameterGroup"] = group
-        return "; ".join(filter(None, (why_denied(self._name, f"rds:{action}", arn) for action, arn in needed.items())))
+        permissions = dict.fromkeys(("AddTagsToResource", "RemoveTagsFromResource"), self._name.text)
+        permissions["ModifyDBClusterParameterGroup"] = group
+        return "; ".join(
+            filter(None, (denial_reason(self._name, f"rds:{action}", arn) for action, arn in permissions.items()))
+        )
 
     @override
     def is_fenced(self) -> bool:
-        return any(tag["Key"] == FENCED for tag in self._cluster().get("TagList", ()))
+        return any(tag["Key"] == FENCE_TAG for tag in self._describe_cluster().get("TagList", ()))
 
     def set_fenced(self, is_fenced: bool) -> None:
         """Set or remove the fence. The tag is added first and removed last, so an interruption is harmless."""
         group = {"DBClusterParameterGroupName": self._own_parameter_group()}
         setting = _READ_ONLY | {"ParameterValue": str(int(is_fenced))}
 
-        def plan() -> AwsRequest | None:  # a switchover and the guards all request the same change at once
-            current = self._rds.call("describe_db_cluster_parameters", **group, Source="user")["Parameters"]
-            values = {one["ParameterName"]: one.get("ParameterValue") for one in current}
+        def plan_request() -> AwsRequest | None:  # a switchover and the guards all request the same change at once
+            parameters = self._rds.call("describe_db_cluster_parameters", **group, Source="user")["Parameters"]
+            values = {parameter["ParameterName"]: parameter.get("ParameterValue") for parameter in parameters}
             if values.get(setting["ParameterName"]) == setting["ParameterValue"]:
                 return None
             return AwsRequest("modify_db_cluster_parameter_group", {**group, "Parameters": [setting]})
 
         if is_fenced:
-            tag = {"ResourceName": self._name.text, "Tags": [{"Key": FENCED, "Value": "yes"}]}
+            tag = {"ResourceName": self._name.text, "Tags": [{"Key": FENCE_TAG, "Value": "yes"}]}
             self._rds.send_when_ready(lambda: AwsRequest("add_tags_to_resource", tag), FENCE_SECONDS)
-            self._rds.send_when_ready(plan, FENCE_SECONDS)
+            self._rds.send_when_ready(plan_request, FENCE_SECONDS)
             return
-        if request := plan():
+        if request := plan_request():
             self._rds.send(request)  # without waiting: the caller must confirm the lease before each attempt
-        self._rds.call("remove_tags_from_resource", ResourceName=self._name.text, TagKeys=[FENCED])
+        self._rds.call("remove_tags_from_resource", ResourceName=self._name.text, TagKeys=[FENCE_TAG])
 
-    def count(self) -> int:
+    def node_count(self) -> int:
         """Count the readers."""
         return len(self._readers())
 
     @override
-    def why_busy(self) -> str:
+    def busy_reason(self) -> str:
         states = {name: instance["DBInstanceStatus"] for name, instance in self._instances().items()}
-        return "; ".join(f"{name} is {state}" for name, state in states.items() if state not in _SERVING)
+        return "; ".join(f"{name} is {state}" for name, state in states.items() if state not in _SERVING_STATES)
 
     def resize(self, nodes: int) -> None:
         """Add or delete readers.
@@ -129,30 +131,32 @@ class Aurora(PostgresOperator):
         """
         readers = self._readers()
         if nodes > len(readers):
-            self._add(nodes - len(readers))
+            self._add_readers(nodes - len(readers))
             return
-        ours = [name for name in readers if name.startswith(self._ours)]
-        if nodes < (others := len(readers) - len(ours)):
-            cause = f"it has {plural(others, 'reader')} that tiering did not create"
-            raise errors.HeldError("scale", self._name.text, cause, f"Delete them, or set min_nodes to {others}.")
-        for name in ours[nodes - others :]:
+        own_readers = [name for name in readers if name.startswith(self._ours)]
+        if nodes < (foreign_count := len(readers) - len(own_readers)):
+            cause = f"it has {plural(foreign_count, 'reader')} that tiering did not create"
+            raise errors.HeldError(
+                "scale", self._name.text, cause, f"Delete them, or set min_nodes to {foreign_count}."
+            )
+        for name in own_readers[nodes - foreign_count :]:
             self._rds.call("delete_db_instance", DBInstanceIdentifier=name)
 
-    def _add(self, count: int) -> None:
+    def _add_readers(self, count: int) -> None:
         instances = self._instances()
         if not instances:
             raise errors.HeldError("scale", self._name.text, "it has no instance to copy", "Add the first one.")
         readers = self._readers()
-        model = instances[min(instances, key=readers.__contains__)]  # the writer, if there is one
-        free = (name for number in itertools.count(1) if (name := f"{self._ours}{number}") not in instances)
-        for name in itertools.islice(free, count):
+        template = instances[min(instances, key=readers.__contains__)]  # the writer, if there is one
+        free_names = (name for number in itertools.count(1) if (name := f"{self._ours}{number}") not in instances)
+        for name in itertools.islice(free_names, count):
             self._rds.call(
                 "create_db_instance",
                 DBInstanceIdentifier=name,
                 PromotionTier=_LAST_TO_BE_PROMOTED,
-                DBParameterGroupName=model["DBParameterGroups"][0]["DBParameterGroupName"],
-                **{key: model[key] for key in ("DBClusterIdentifier", "DBInstanceClass", "Engine")},
-                PubliclyAccessible=model.get("PubliclyAccessible", False),
+                DBParameterGroupName=template["DBParameterGroups"][0]["DBParameterGroupName"],
+                **{key: template[key] for key in ("DBClusterIdentifier", "DBInstanceClass", "Engine")},
+                PubliclyAccessible=template.get("PubliclyAccessible", False),
             )
 
     def measure_readers(self, now: datetime) -> dict[str, float]:
@@ -164,7 +168,7 @@ class Aurora(PostgresOperator):
                 Namespace="AWS/RDS",
                 MetricName="CPUUtilization",
                 Dimensions=[{"Name": "DBInstanceIdentifier", "Value": name}],
-                StartTime=now - MEASURED_WITHIN,
+                StartTime=now - METRICS_WINDOW,
                 EndTime=now,
                 Period=60,
                 Statistics=["Average"],
@@ -173,24 +177,24 @@ class Aurora(PostgresOperator):
                 shares[name] = max(minutes, key=lambda minute: minute["Timestamp"])["Average"] / 100
         return shares
 
-    def _cluster(self) -> Any:
+    def _describe_cluster(self) -> Any:
         return self._rds.call("describe_db_clusters", DBClusterIdentifier=self._name.name)["DBClusters"][0]
 
     def _readers(self) -> list[str]:
-        members = self._cluster()["DBClusterMembers"]
+        members = self._describe_cluster()["DBClusterMembers"]
         return sorted(member["DBInstanceIdentifier"] for member in members if not member["IsClusterWriter"])
 
     def _instances(self) -> dict[str, Any]:
-        answer = self._rds.call(
+        response = self._rds.call(
             "describe_db_instances", Filters=[{"Name": "db-cluster-id", "Values": [self._name.name]}]
         )
-        return {instance["DBInstanceIdentifier"]: instance for instance in answer["DBInstances"]}
+        return {instance["DBInstanceIdentifier"]: instance for instance in response["DBInstances"]}
 
     def _own_parameter_group(self) -> str:
         """Return the cluster's parameter group. A shared one is refused, because it would fence other clusters too."""
-        group = str(self._cluster()["DBClusterParameterGroup"])
+        group = str(self._describe_cluster()["DBClusterParameterGroup"])
         clusters = self._rds.call("describe_db_clusters")["DBClusters"]
-        if group.startswith("default.") or sum(one["DBClusterParameterGroup"] == group for one in clusters) > 1:
+        if group.startswith("default.") or sum(cluster["DBClusterParameterGroup"] == group for cluster in clusters) > 1:
             cause = f"its parameter group {group} is shared"
             raise errors.Unsupported("fence", self._name.text, cause, "Give the cluster a copy of that group.")
         return group
@@ -207,7 +211,7 @@ def plan_promotion(database: Mapping[str, Any], cluster_arn: str, is_planned: bo
 
     A switchover waits for replication to catch up and is sent to the old region. A failover is sent to the new one.
     """
-    writer = _writer_of(database)
+    writer = _writer_arn(database)
     is_next = database.get("FailoverState", {}).get("ToDbClusterArn") == cluster_arn and not _is_cancelling(database)
     if is_next or cluster_arn == writer:
         return None
@@ -221,5 +225,5 @@ def _is_cancelling(database: Mapping[str, Any]) -> bool:
     return bool(database.get("FailoverState", {}).get("Status") == "cancelling")
 
 
-def _writer_of(database: Mapping[str, Any]) -> str:
+def _writer_arn(database: Mapping[str, Any]) -> str:
     return next((str(member["DBClusterArn"]) for member in database["GlobalClusterMembers"] if member["IsWriter"]), "")

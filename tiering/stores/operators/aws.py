@@ -16,15 +16,15 @@ from botocore.parsers import ResponseParserError
 
 from tiering import errors
 from tiering.model.operators import OperatorName
-from tiering.stores.activity import note_call
-from tiering.stores.objects.errors import translate
+from tiering.stores.activity import record_store_call
+from tiering.stores.objects.errors import translate_error
 
 log = logging.getLogger(__name__)
 
 POLL_SECONDS, STALL_SECONDS = 2.0, 600.0
 _CONFIG = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 2})
 _HINT = "docs/guides/operators.md lists the required settings and permissions."
-_NOT_NOW = re.compile(r"Invalid(?!VPC)\w+State(Fault)?")
+_BUSY_CODES = re.compile(r"Invalid(?!VPC)\w+State(Fault)?")
 """The codes, all with HTTP status 400, of a resource that is busy with another change."""
 
 
@@ -62,32 +62,32 @@ class AwsService:
         except ResponseParserError as exc:  # such as a proxy's error page
             raise errors.StoreUnavailable(request.operation, self._name.text, "the response is malformed") from exc
         except (ClientError, BotoCoreError) as exc:
-            ours = translate(exc, request.operation, self._name.text)
-            if isinstance(exc, ClientError) and _NOT_NOW.fullmatch(exc.response.get("Error", {}).get("Code", "")):
+            error = translate_error(exc, request.operation, self._name.text)
+            if isinstance(exc, ClientError) and _BUSY_CODES.fullmatch(exc.response.get("Error", {}).get("Code", "")):
                 hint = "Another change is in progress. Try again when it has finished."
-                raise errors.CommitConflict(request.operation, self._name.text, ours.cause, hint) from exc
-            raise type(ours)(request.operation, self._name.text, ours.cause, _HINT) from exc
+                raise errors.CommitConflict(request.operation, self._name.text, error.cause, hint) from exc
+            raise type(error)(request.operation, self._name.text, error.cause, _HINT) from exc
 
     def send_when_ready(self, plan: Callable[[], AwsRequest | None], seconds: float = STALL_SECONDS) -> None:
         """Send a request, waiting while the resource is busy. `plan` returns None once it is no longer needed."""
-        began = time.monotonic()
+        started_at = time.monotonic()
         while request := plan():
             try:
                 self.send(request)
                 return
             except errors.CommitConflict:
-                if time.monotonic() - began > seconds:
+                if time.monotonic() - started_at > seconds:
                     raise
             time.sleep(POLL_SECONDS)
 
-    def wait(self, why_not_yet: Callable[[], str], seconds: float = STALL_SECONDS) -> None:
-        """Poll until `why_not_yet` returns no reason. Raises StoreUnavailable if the reason stops changing."""
-        before, since = "", time.monotonic()
-        while reason := why_not_yet():
-            if reason != before:
-                before, since = reason, time.monotonic()
-                note_call()
-            elif time.monotonic() - since > seconds:
+    def wait(self, pending_reason: Callable[[], str], seconds: float = STALL_SECONDS) -> None:
+        """Poll until `pending_reason` returns no reason. Raises StoreUnavailable if the reason stops changing."""
+        last_reason, changed_at = "", time.monotonic()
+        while reason := pending_reason():
+            if reason != last_reason:
+                last_reason, changed_at = reason, time.monotonic()
+                record_store_call()
+            elif time.monotonic() - changed_at > seconds:
                 raise errors.StoreUnavailable("wait for", self._name.text, reason, "Run this again to resume.")
             time.sleep(POLL_SECONDS)
 
@@ -98,16 +98,18 @@ class AwsService:
         return self._clients[region]
 
 
-def why_denied(name: OperatorName, action: str, resource: str) -> str:
+def denial_reason(name: OperatorName, action: str, resource: str) -> str:
     """Ask IAM's policy simulator about an action, since RDS has no dry run. Empty unless it is clearly denied."""
     try:
         iam, caller = AwsService("iam", name), AwsService("sts", name).call("get_caller_identity")["Arn"]
         if ":assumed-role/" in caller:
             caller = iam.call("get_role", RoleName=caller.split("/")[1])["Role"]["Arn"]
-        question = {"PolicySourceArn": caller, "ActionNames": [action], "ResourceArns": [resource]}
-        results = iam.call("simulate_principal_policy", **question)["EvaluationResults"]
+        request = {"PolicySourceArn": caller, "ActionNames": [action], "ResourceArns": [resource]}
+        results = iam.call("simulate_principal_policy", **request)["EvaluationResults"]
     except errors.TieringError as exc:
         log.warning("the permission %s was not checked: %s", action, exc)
         return ""
-    is_denied = any(one["EvalDecision"] != "allowed" and not one.get("MissingContextValues") for one in results)
+    is_denied = any(
+        result["EvalDecision"] != "allowed" and not result.get("MissingContextValues") for result in results
+    )
     return f"{caller} lacks the permission {action}" if is_denied else ""

@@ -18,7 +18,7 @@ from tiering.stores.operators.port import PostgresOperator, not_promoted_on
 
 KIND = "postgresql.cnpg.io/v1/clusters"
 HEALTHY = "Cluster in healthy state"
-_READ_ONLY, _OURS = "default_transaction_read_only", "yes"
+_READ_ONLY, _FENCE_VALUE = "default_transaction_read_only", "yes"
 
 
 class CloudNativePg(PostgresOperator):
@@ -30,9 +30,9 @@ class CloudNativePg(PostgresOperator):
         self._name, self._cluster = name, CustomResource(name, KIND)
 
     @override
-    def why_not(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
         try:
-            promotion = self._promotion()
+            promotion = self._promotion_patch()
             self._cluster.patch(promotion, dry_run=True)
         except errors.TieringError as exc:
             return f"CloudNativePG: {exc.cause}"
@@ -41,44 +41,46 @@ class CloudNativePg(PostgresOperator):
     @override
     def promote(self, *, is_planned: bool = False) -> None:
         with not_promoted_on(errors.TieringError):
-            promotion = self._promotion()
+            promotion = self._promotion_patch()
         with not_promoted_on(errors.PermanentError):
             self._cluster.patch(promotion)
 
-    def _promotion(self) -> dict[str, Any]:
+    def _promotion_patch(self) -> dict[str, Any]:
         """Build the promoting patch, in whichever of the two notations the cluster uses; empty if it is primary."""
         replica = self._cluster.read()["spec"].get("replica", {"enabled": False})
         if "enabled" in replica:
             return {"spec": {"replica": {"enabled": False}}} if replica["enabled"] else {}
-        itself = replica.get("self") or self._name.name
-        return {"spec": {"replica": {"primary": itself}}} if replica.get("primary") != itself else {}
+        own_name = replica.get("self") or self._name.name
+        return {"spec": {"replica": {"primary": own_name}}} if replica.get("primary") != own_name else {}
 
     @override
-    def why_not_fenced(self) -> str:
+    def fencing_obstacle(self) -> str:
         try:
-            self._cluster.patch(_fencing(True), dry_run=True)
+            self._cluster.patch(_fencing_patch(True), dry_run=True)
         except errors.TieringError as exc:
             return f"CloudNativePG: {exc.cause}"
         return ""
 
     @override
     def is_fenced(self) -> bool:
-        return bool(self._cluster.read()["spec"].get("postgresql", {}).get("parameters", {}).get(_READ_ONLY) == _OURS)
+        return bool(
+            self._cluster.read()["spec"].get("postgresql", {}).get("parameters", {}).get(_READ_ONLY) == _FENCE_VALUE
+        )
 
     @override
     def set_fenced(self, is_fenced: bool) -> None:
-        self._cluster.patch(_fencing(is_fenced))
+        self._cluster.patch(_fencing_patch(is_fenced))
 
-    def count(self) -> int:
+    def node_count(self) -> int:
         """Count the replicas, excluding the primary."""
         return int(self._cluster.read()["spec"]["instances"]) - 1
 
     @override
-    def why_busy(self) -> str:
+    def busy_reason(self) -> str:
         cluster = self._cluster.read()
-        status, wanted = cluster.get("status", {}), cluster["spec"]["instances"]
-        if (ready := status.get("readyInstances", 0)) != wanted:
-            return f"{ready} of {wanted} instances are ready"
+        status, desired_count = cluster.get("status", {}), cluster["spec"]["instances"]
+        if (ready_count := status.get("readyInstances", 0)) != desired_count:
+            return f"{ready_count} of {desired_count} instances are ready"
         return "" if status.get("phase") == HEALTHY else f"CloudNativePG reports: {status.get('phase')}"
 
     @override
@@ -97,5 +99,5 @@ class CloudNativePg(PostgresOperator):
         return self._cluster.measure_pods(f"cnpg.io/cluster={self._name.name},cnpg.io/instanceRole={role}", cpus)
 
 
-def _fencing(is_fenced: bool) -> dict[str, Any]:
-    return {"spec": {"postgresql": {"parameters": {_READ_ONLY: _OURS if is_fenced else None}}}}
+def _fencing_patch(is_fenced: bool) -> dict[str, Any]:
+    return {"spec": {"postgresql": {"parameters": {_READ_ONLY: _FENCE_VALUE if is_fenced else None}}}}

@@ -16,7 +16,7 @@ from tiering.model.operators import OperatorName
 from tiering.stores.operators.aws import AwsRequest, AwsService
 from tiering.stores.operators.port import Promoter, Resizer
 
-PATIENCE_SECONDS = 60.0
+PROMOTE_SECONDS = 60.0
 """How long a failover waits for the cache to accept its promotion, and then to complete it."""
 
 
@@ -28,69 +28,69 @@ class ElastiCache(Resizer, Promoter):
     def __init__(self, name: OperatorName) -> None:
         self._name, self._service = name, AwsService("elasticache", name)
 
-    def is_copy(self) -> bool:
+    def is_secondary(self) -> bool:
         """Return whether it is a secondary of a Global Datastore. Its nodes still report themselves as masters."""
-        return _is_copy(self._group())
+        return _is_secondary(self._describe_group())
 
     @override
-    def why_not(self, *, is_planned: bool = False) -> str:
-        group = self._group()
-        if not _datastore_of(group):
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
+        group = self._describe_group()
+        if not _datastore_id(group):
             return "it is not in a Global Datastore"
-        return "" if group["Status"] == "snapshotting" else _why_unavailable(group)
+        return "" if group["Status"] == "snapshotting" else _unavailable_reason(group)
 
     def promote(self, *, is_planned: bool = False) -> None:
         """Promote the group, and wait until ElastiCache reports it as the primary."""
-        self._service.send_when_ready(lambda: plan_promotion(self._group(), self._name.place), PATIENCE_SECONDS)
-        self._service.wait(lambda: "it is still a secondary" if self.is_copy() else "", PATIENCE_SECONDS)
+        self._service.send_when_ready(lambda: plan_promotion(self._describe_group(), self._name.place), PROMOTE_SECONDS)
+        self._service.wait(lambda: "it is still a secondary" if self.is_secondary() else "", PROMOTE_SECONDS)
 
-    def count(self) -> int:
+    def node_count(self) -> int:
         """Count the shards."""
-        return len(self._group()["NodeGroups"])
+        return len(self._describe_group()["NodeGroups"])
 
     @override
-    def why_busy(self) -> str:
-        group = self._group()
+    def busy_reason(self) -> str:
+        group = self._describe_group()
         if not group.get("ClusterEnabled"):
             return "its cluster mode is off"
-        if _datastore_of(group):
+        if _datastore_id(group):
             return "a Global Datastore has the same shards in every region"
-        return _why_unavailable(group)
+        return _unavailable_reason(group)
 
     @override
     def resize(self, nodes: int) -> None:
-        self._service.send(plan_shards(self._group(), nodes))
+        self._service.send(plan_shards(self._describe_group(), nodes))
 
-    def _group(self) -> Any:
-        answer = self._service.call("describe_replication_groups", ReplicationGroupId=self._name.name)
-        if not answer["ReplicationGroups"]:
+    def _describe_group(self) -> Any:
+        response = self._service.call("describe_replication_groups", ReplicationGroupId=self._name.name)
+        if not response["ReplicationGroups"]:
             raise errors.NotFound("inspect", self._name.text, "no such group", "Check TIERING_REDIS_OPERATOR.")
-        return answer["ReplicationGroups"][0]
+        return response["ReplicationGroups"][0]
 
 
 def plan_shards(group: Mapping[str, Any], shards: int) -> AwsRequest:
     """Build the request that sets the number of shards; the oldest are retained."""
     names = sorted(shard["NodeGroupId"] for shard in group["NodeGroups"])
-    staying = {"NodeGroupsToRetain": names[:shards]} if shards < len(names) else {}
-    wanted = {"ReplicationGroupId": group["ReplicationGroupId"], "NodeGroupCount": shards, "ApplyImmediately": True}
-    return AwsRequest("modify_replication_group_shard_configuration", wanted | staying)
+    retention = {"NodeGroupsToRetain": names[:shards]} if shards < len(names) else {}
+    parameters = {"ReplicationGroupId": group["ReplicationGroupId"], "NodeGroupCount": shards, "ApplyImmediately": True}
+    return AwsRequest("modify_replication_group_shard_configuration", parameters | retention)
 
 
 def plan_promotion(group: Mapping[str, Any], region: str) -> AwsRequest | None:
     """Build the request that makes a group the primary of its Global Datastore; None if it is not a secondary."""
-    wanted = {"PrimaryRegion": region, "PrimaryReplicationGroupId": group["ReplicationGroupId"]}
-    wanted["GlobalReplicationGroupId"] = _datastore_of(group)
-    return AwsRequest("failover_global_replication_group", wanted) if _is_copy(group) else None
+    parameters = {"PrimaryRegion": region, "PrimaryReplicationGroupId": group["ReplicationGroupId"]}
+    parameters["GlobalReplicationGroupId"] = _datastore_id(group)
+    return AwsRequest("failover_global_replication_group", parameters) if _is_secondary(group) else None
 
 
-def _datastore_of(group: Mapping[str, Any]) -> str:
+def _datastore_id(group: Mapping[str, Any]) -> str:
     return str(group.get("GlobalReplicationGroupInfo", {}).get("GlobalReplicationGroupId", ""))
 
 
-def _is_copy(group: Mapping[str, Any]) -> bool:
+def _is_secondary(group: Mapping[str, Any]) -> bool:
     role = group.get("GlobalReplicationGroupInfo", {}).get("GlobalReplicationGroupMemberRole", "")
     return str(role).lower() == "secondary"
 
 
-def _why_unavailable(group: Mapping[str, Any]) -> str:
+def _unavailable_reason(group: Mapping[str, Any]) -> str:
     return "" if group["Status"] == "available" else f"its ElastiCache status is {group['Status']}"

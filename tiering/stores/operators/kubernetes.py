@@ -14,7 +14,7 @@ from urllib3.exceptions import HTTPError
 from tiering import errors
 from tiering.model.operators import OperatorName
 
-ANSWER_SECONDS = 10
+TIMEOUT_SECONDS = 10
 _REFUSALS: dict[int, tuple[type[errors.TieringError], str]] = {
     HTTPStatus.UNAUTHORIZED: (errors.AccessDenied, "Check the credentials of this context in KUBECONFIG."),
     HTTPStatus.FORBIDDEN: (errors.AccessDenied, "infra/kubernetes/stores/rights.yaml has the required permissions."),
@@ -62,25 +62,27 @@ class CustomResource:
             raise errors.Unsupported("measure", self._name.text, cause, hint) from None
         return {
             pod["metadata"]["name"]: float(
-                sum(parse_quantity(part["usage"]["cpu"]) for part in pod["containers"]) / parse_quantity(cpus)
+                sum(parse_quantity(container["usage"]["cpu"]) for container in pod["containers"]) / parse_quantity(cpus)
             )
             for pod in pods
         }
 
-    def _call(self, operation: str, request: Callable[..., Any], *arguments: object, **more: object) -> dict[str, Any]:
+    def _call(
+        self, operation: str, request: Callable[..., Any], *arguments: object, **options: object
+    ) -> dict[str, Any]:
         try:
             with client.ApiClient(self._login) as connection:
                 api = client.CustomObjectsApi(connection)
-                return dict(request(api, *arguments, **more, _request_timeout=ANSWER_SECONDS))
+                return dict(request(api, *arguments, **options, _request_timeout=TIMEOUT_SECONDS))
         except client.ApiException as exc:
             family, hint = _REFUSALS.get(exc.status, (errors.StoreUnavailable, "Try again."))
-            raise family(operation, self._name.text, _message_of(exc), hint) from None
+            raise family(operation, self._name.text, _error_message(exc), hint) from None
         except HTTPError as exc:
             cause = f"no response from {self._login.host} ({type(exc).__name__})"
             raise errors.StoreUnavailable(operation, self._name.text, cause, "Try again.") from None
 
 
-def _message_of(refusal: Any) -> str:
+def _error_message(refusal: Any) -> str:
     try:
         return str(json.loads(refusal.body)["message"])
     except (ValueError, KeyError, TypeError):

@@ -25,30 +25,33 @@ class OpstreeRedis(Resizer):
     def __init__(self, name: OperatorName) -> None:
         self._cluster = CustomResource(name, KIND)
 
-    def count(self) -> int:
+    def node_count(self) -> int:
         """Count the masters."""
-        return _pods(self._cluster.read()["spec"], _MASTERS)
+        return _count_pods(self._cluster.read()["spec"], _MASTERS)
 
     @override
-    def why_busy(self) -> str:
+    def busy_reason(self) -> str:
         cluster = self._cluster.read()
-        status, wanted = cluster.get("status", {}), _pods(cluster["spec"], _MASTERS)
-        if (ready := status.get("readyLeaderReplicas", 0)) != wanted:
-            return f"{ready} of {wanted} masters are ready"
+        status, desired_pods = cluster.get("status", {}), _count_pods(cluster["spec"], _MASTERS)
+        if (ready_count := status.get("readyLeaderReplicas", 0)) != desired_pods:
+            return f"{ready_count} of {desired_pods} masters are ready"
         return "" if status.get("state") == "Ready" else f"its operator reports: {status.get('reason')}"
 
     @override
     def resize(self, nodes: int) -> None:
         spec = self._cluster.read()["spec"]
-        wanted = {_MASTERS: nodes, _REPLICAS: round(nodes * _pods(spec, _REPLICAS) / _pods(spec, _MASTERS))}
-        apart = {
+        desired_pods = {
+            _MASTERS: nodes,
+            _REPLICAS: round(nodes * _count_pods(spec, _REPLICAS) / _count_pods(spec, _MASTERS)),
+        }
+        overrides = {
             role: {"replicas": pods}
-            for role, pods in wanted.items()
+            for role, pods in desired_pods.items()
             if pods != nodes or "replicas" in spec.get(role, {})
         }
-        self._cluster.patch({"spec": {"clusterSize": nodes, **apart}})
+        self._cluster.patch({"spec": {"clusterSize": nodes, **overrides}})
 
 
-def _pods(spec: Mapping[str, Any], role: str) -> int:
+def _count_pods(spec: Mapping[str, Any], role: str) -> int:
     """Count the pods of a role; its own `replicas` overrides `clusterSize`."""
     return int(spec.get(role, {}).get("replicas", spec["clusterSize"]))

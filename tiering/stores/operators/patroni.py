@@ -13,7 +13,7 @@ from tiering import errors
 from tiering.settings import RegionSettings, Settings
 from tiering.stores.operators.port import Promoter, not_promoted_on
 
-ANSWER_SECONDS = 10.0
+TIMEOUT_SECONDS = 10.0
 
 
 class Patroni(Promoter):
@@ -28,7 +28,7 @@ class Patroni(Promoter):
         self._url, self._name = url, f"Patroni of {name}"
 
     @override
-    def why_not(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
         try:
             # No cluster has this key, so the request changes nothing and only tests the credentials.
             configuration = self._configuration({"tiering_probe": None})
@@ -59,8 +59,10 @@ class Patroni(Promoter):
             login = (url.username, url.password) if url.username else None
             # Strip the credentials, because httpx logs the URL of each request.
             address = url.copy_with(userinfo=b"", path="/config")
-            answer = httpx.request("PATCH" if keys else "GET", address, json=keys, auth=login, timeout=ANSWER_SECONDS)
-            return dict(answer.raise_for_status().json())
+            response = httpx.request(
+                "PATCH" if keys else "GET", address, json=keys, auth=login, timeout=TIMEOUT_SECONDS
+            )
+            return dict(response.raise_for_status().json())
         except httpx.HTTPStatusError as exc:
             family = errors.AccessDenied if exc.response.status_code in (401, 403) else errors.StoreUnavailable
             raise family("call", self._name, f"it responded {exc.response.reason_phrase}", hint) from None
@@ -68,7 +70,7 @@ class Patroni(Promoter):
             raise errors.StoreUnavailable("call", self._name, f"no response ({type(exc).__name__})", hint) from None
 
 
-def patroni_of(settings: Settings | RegionSettings, source: str) -> Patroni | None:
+def open_patroni(settings: Settings | RegionSettings, source: str) -> Patroni | None:
     """Open the Patroni of a PostgreSQL server; None if the settings name none."""
     url = settings.warm_patroni_url if source == "warm" else settings.hot_patroni_url
     return Patroni(url, f"postgresql/{source}") if url else None

@@ -35,7 +35,7 @@ class Promoter(Protocol):
     streams_log: bool
     restarts: bool = False
 
-    def why_not(self, *, is_planned: bool = False) -> str:
+    def promotion_obstacle(self, *, is_planned: bool = False) -> str:
         """Return why the replica cannot be promoted; empty if it can."""
 
     def promote(self, *, is_planned: bool = False) -> None:
@@ -51,10 +51,10 @@ class Resizer(Protocol):
 
     may_scale_in: bool = False
 
-    def count(self) -> int:
+    def node_count(self) -> int:
         """Return the desired number of nodes."""
 
-    def why_busy(self) -> str:
+    def busy_reason(self) -> str:
         """Return why the number should not change now; empty if it may."""
 
     def resize(self, nodes: int) -> None:
@@ -64,7 +64,7 @@ class Resizer(Protocol):
 class PostgresOperator(Promoter, Resizer, Protocol):
     """Manages a PostgreSQL cluster and owns its configuration."""
 
-    def why_not_fenced(self) -> str:
+    def fencing_obstacle(self) -> str:
         """Return why `set_fenced` would be refused; empty if no reason is known."""
 
     def is_fenced(self) -> bool:

@@ -22,7 +22,7 @@ from pathlib import Path
 from tiering import errors
 from tiering.settings import RecoverySettings, Settings, load_settings
 from tiering.stores.mongo.opening import open_documents
-from tiering.stores.objects.backups import backup_objects, is_same_location
+from tiering.stores.objects.backups import is_same_location, open_backup_location
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner import ledger, plan
 from tiering.stores.owner.holders import BucketClaims, ClaimHolder, open_holders
@@ -68,20 +68,22 @@ class Ownership:
         """Compare the database with the named stores. Read-only. Only a store in `needs` must be reachable."""
         facts = ledger.read_facts(self.warm, self.hot)
         is_recovered = facts.claim and facts.database.recovery_id not in ("", facts.claim.database.recovery_id)
-        stores = tuple(self._read(self.holders if facts.claim is None or is_recovered else names, needs))
+        stores = tuple(self._read_stores(self.holders if facts.claim is None or is_recovered else names, needs))
         if facts.claim is None:  # it must not get a new ID if it had one before a restore
-            related = [store.name for store in stores if store.claim and store.claim.names_lineage_of(facts.database)]
-            names = {*names, *related, LAKE}
+            related_names = [
+                store.name for store in stores if store.claim and store.claim.names_lineage_of(facts.database)
+            ]
+            names = {*names, *related_names, LAKE}
         claim = plan.find_own_claim(facts, stores)
         if claim and not self.accepts_new_lake and any(store.is_new_lake_of(claim) for store in stores):
             facts = replace(facts, needs_lake=ledger.has_cold_units(self.warm))
-        named = [store for store in stores if store.name in names]
-        refusal = plan.find_refusal(facts, claim, named)
+        named_stores = [store for store in stores if store.name in names]
+        refusal = plan.find_refusal(facts, claim, named_stores)
         needs_take_over = refusal or (is_recovered and plan.find_refusal(facts, claim, stores))
         source = plan.find_recovered_claim(facts, stores) if needs_take_over else None
-        if source and not (self._shares_a_store(source) and _is_alive(source, facts)):
-            strangers = [store for store in named if plan.is_of_stranger(store, source.installation_id)]
-            refusal = plan.find_refusal(facts, replace(source, database=facts.database), strangers)
+        if source and not (self._shares_a_store(source) and _is_owner_alive(source, facts)):
+            foreign_stores = [store for store in named_stores if plan.has_foreign_owner(store, source.installation_id)]
+            refusal = plan.find_refusal(facts, replace(source, database=facts.database), foreign_stores)
             return OwnerSurvey(facts, stores, claim, refusal, source)
         return OwnerSurvey(facts, stores, claim, refusal, rival=source)
 
@@ -100,7 +102,7 @@ class Ownership:
                 raise survey.refusal.error(operation)
             if survey.recovered_from:
                 self.replace_claim(survey, survey.recovered_from.installation_id, "a recovery")
-            elif self._record(survey, names, needs):
+            elif self._record_claim(survey, names, needs):
                 return survey
         raise errors.CommitConflict(operation, "the stores", "their owner keeps changing", "Run it again.")
 
@@ -132,15 +134,15 @@ class Ownership:
         epoch = 1 + max((claim.epoch for claim in claims), default=0)
         claim = replace(self._new_claim(survey.ledger, installation_id, epoch, actor), is_ended=is_ended)
         # A store without a claim may be an empty server that awaits its restore.
-        claimed = [store for store in survey.stores if store.claim or store.name == LAKE]
-        ours = [store for store in claimed if not plan.is_of_stranger(store, installation_id)]
-        if ours and not self._write(ours[0], claim, needs):
+        claimed_stores = [store for store in survey.stores if store.claim or store.name == LAKE]
+        own_stores = [store for store in claimed_stores if not plan.has_foreign_owner(store, installation_id)]
+        if own_stores and not self._write_claim(own_stores[0], claim, needs):
             return False
         if survey.ledger.may_record and not ledger.record_claim(self.warm, claim, survey.ledger.claim):
             return False
         self._installation_id = installation_id
-        written = [self._write(store, claim, needs) for store in ours[1:]]
-        return all(written)
+        outcomes = [self._write_claim(store, claim, needs) for store in own_stores[1:]]
+        return all(outcomes)
 
     def _forfeit_recovery(self, facts: LedgerFacts, claim: OwnerClaim) -> None:
         """Use up a recovery that runs beside its original. It would otherwise take over when that restarts."""
@@ -149,9 +151,9 @@ class Ownership:
 
     def _shares_a_store(self, claim: OwnerClaim) -> bool:
         """Return whether a claim's database uses one of the configured stores, and not only their originals."""
-        return any(plan.label_of(name, holder.location) in claim.locations for name, holder in self.holders.items())
+        return any(plan.store_label(name, holder.location) in claim.locations for name, holder in self.holders.items())
 
-    def _read(self, names: Collection[str], needs: Collection[str]) -> Iterator[StoreFacts]:
+    def _read_stores(self, names: Collection[str], needs: Collection[str]) -> Iterator[StoreFacts]:
         for name, holder in self.holders.items():
             try:
                 if name in names:
@@ -161,23 +163,25 @@ class Ownership:
                     raise
                 log.info("owner not checked store=%s cause=%s", name, exc.cause)
 
-    def _record(self, survey: OwnerSurvey, names: Collection[str], needs: Collection[str]) -> bool:
+    def _record_claim(self, survey: OwnerSurvey, names: Collection[str], needs: Collection[str]) -> bool:
         """Bring the ledger, the lake and the named stores up to date. Return False if another process changed one."""
         facts, claim = survey.ledger, survey.claim
         if claim is None:
             if not facts.may_record or all(store.name != LAKE for store in survey.stores):
                 return True  # the lake may have the ID that this ledger had before it was restored
             claim = self._new_claim(facts, str(uuid.uuid4()), 1, "the installation")
-        named = [store for store in survey.stores if store.name in (LAKE, *names)]
-        owned = [store for store in named if plan.find_refusal(facts, claim, [store]) is None]
-        claim = claim.refreshed(facts.database, {str(store): str(Path.cwd()) for store in owned if store.exists})
+        named_stores = [store for store in survey.stores if store.name in (LAKE, *names)]
+        own_stores = [store for store in named_stores if plan.find_refusal(facts, claim, [store]) is None]
+        claim = claim.with_current_identity(
+            facts.database, {str(store): str(Path.cwd()) for store in own_stores if store.exists}
+        )
         if claim != facts.claim and facts.may_record and not ledger.record_claim(self.warm, claim, facts.claim):
             return False
         self._installation_id = claim.installation_id
-        outdated = [store for store in owned if store.claim is None or store.claim.token != claim.token]
-        return claim.is_ended or all(self._write(store, claim, needs) for store in outdated)
+        stale_stores = [store for store in own_stores if store.claim is None or store.claim.token != claim.token]
+        return claim.is_ended or all(self._write_claim(store, claim, needs) for store in stale_stores)
 
-    def _write(self, store: StoreFacts, claim: OwnerClaim, needs: Collection[str]) -> bool:
+    def _write_claim(self, store: StoreFacts, claim: OwnerClaim, needs: Collection[str]) -> bool:
         if not store.exists:  # some object stores would create the bucket, without versioning or Object Lock
             return True
         try:
@@ -189,12 +193,12 @@ class Ownership:
             return True
 
     def _new_claim(self, facts: LedgerFacts, installation_id: str, epoch: int, actor: str) -> OwnerClaim:
-        locations = {plan.label_of(name, holder.location): str(Path.cwd()) for name, holder in self.holders.items()}
+        locations = {plan.store_label(name, holder.location): str(Path.cwd()) for name, holder in self.holders.items()}
         now = f"{datetime.now(UTC):%Y-%m-%d %H:%M:%S}Z"
         return OwnerClaim(installation_id, epoch, secrets.token_hex(16), facts.database, locations, actor, now)
 
 
-def _is_alive(claim: OwnerClaim, facts: LedgerFacts) -> bool:
+def _is_owner_alive(claim: OwnerClaim, facts: LedgerFacts) -> bool:
     """Return whether a server answers where a claim's database was, unless this database has taken its place."""
     addresses = claim.database.addresses
     return set(addresses).isdisjoint(facts.database.addresses) and any(map(ledger.is_listening, addresses))
@@ -231,37 +235,37 @@ class _StoreCheck:
         if name not in ownership.holders:  # the write fails by itself
             return None
         claim = ownership.holders[name].read(is_needed=True).claim
-        if _token_of(claim) == self._passed_token:
+        if _claim_token(claim) == self._passed_token:
             return claim
         try:
             claim = ownership.require(f"write to the {name}", [name], [name]).claim
         except errors.NotOwner:
             raise
         except errors.TieringError:
-            if claim and not ledger.is_configured(ownership.warm, claim.database):
+            if claim and not ledger.url_matches_database(ownership.warm, claim.database):
                 raise
         else:
-            self._passed_token = _token_of(claim)
+            self._passed_token = _claim_token(claim)
         return claim
 
 
-def _token_of(claim: OwnerClaim | None) -> str:
+def _claim_token(claim: OwnerClaim | None) -> str:
     return claim.token if claim else ""
 
 
 @contextmanager
 def open_ownership(settings: Settings) -> Iterator[Ownership]:
     """Open the ownership without the other stores. The ledger may have any version, and is not migrated."""
-    with ExitStack() as until_end:
-        ownership = _create_ownership(settings, until_end)
+    with ExitStack() as exit_stack:
+        ownership = _create_ownership(settings, exit_stack)
         with closing(ownership.warm), closing(ownership.hot):
             yield ownership
 
 
-def _create_ownership(settings: Settings, until_end: ExitStack) -> Ownership:
-    """MongoDB is rarely needed here, so it is opened for each request, and closed with `until_end`."""
+def _create_ownership(settings: Settings, exit_stack: ExitStack) -> Ownership:
+    """MongoDB is rarely needed here, so it is opened for each request, and closed with `exit_stack`."""
     warm, hot = Postgres(settings.warm_pg_url, "warm PostgreSQL"), Postgres(settings.hot_pg_url, "hot PostgreSQL")
-    return Ownership(warm, hot, open_holders(settings, lambda: open_documents(settings, until_end)))
+    return Ownership(warm, hot, open_holders(settings, lambda: open_documents(settings, exit_stack)))
 
 
 def standalone_guard(settings: Settings, name: str, mirror: S3Objects | None = None) -> WriteGuard:
@@ -269,21 +273,21 @@ def standalone_guard(settings: Settings, name: str, mirror: S3Objects | None = N
 
     A `mirror` of the bucket must not belong to another installation.
     """
-    until_end = ExitStack()
-    ownership = _create_ownership(settings, until_end)
+    exit_stack = ExitStack()
+    ownership = _create_ownership(settings, exit_stack)
     ownership.accepts_new_lake = mirror is None
     check_store = _StoreCheck(ownership, name)
 
     def check() -> None:
-        with until_end, closing(ownership.warm), closing(ownership.hot):
+        with exit_stack, closing(ownership.warm), closing(ownership.hot):
             claim = check_store()
         if mirror and claim:
-            plan.require_mirror(BucketClaims(name, mirror).read(is_needed=True), claim.installation_id)
+            plan.require_own_mirror(BucketClaims(name, mirror).read(is_needed=True), claim.installation_id)
 
     return WriteGuard(check)
 
 
-def kit_guard(kit: RecoverySettings) -> WriteGuard:
+def recovery_kit_guard(kit: RecoverySettings) -> WriteGuard:
     """Return the guard of the backup location for drills and restores, which may have only the recovery kit.
 
     It refuses only if there are also full settings for this location, and their database says that it is not the owner.
@@ -292,7 +296,7 @@ def kit_guard(kit: RecoverySettings) -> WriteGuard:
     @cache
     def open_guard() -> WriteGuard | None:
         settings = load_settings()
-        is_same = settings.backup_key and is_same_location(backup_objects(settings), backup_objects(kit))
+        is_same = settings.backup_key and is_same_location(open_backup_location(settings), open_backup_location(kit))
         return standalone_guard(settings, plan.VAULT) if is_same else None
 
     def check() -> None:

@@ -15,7 +15,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes
-from tiering.stores.objects.backups import BackupObjects, backup_objects
+from tiering.stores.objects.backups import BackupObjects, open_backup_location
 from tiering.stores.objects.client import TIMEOUT_SECONDS
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, PREFIX, VAULT, WARM_MONGO, OwnerClaim, StoreFacts
@@ -47,7 +47,7 @@ class ClaimHolder(Protocol):
     def read(self, *, is_needed: bool) -> StoreFacts:
         """Read the newest claim. A store that is not needed gets a short timeout."""
 
-    def write(self, claim: OwnerClaim, seen: StoreFacts) -> bool:
+    def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
         """Store a claim after the one that was seen. Return False if another process was first."""
 
 
@@ -72,12 +72,12 @@ class BucketClaims:
         if isinstance(objects, S3Objects) and not is_needed:
             objects = objects.with_timeout(WAIT_SECONDS)
         try:
-            listed = [(int(match[1]), stat) for stat in objects.list(PREFIX) if (match := _KEY.fullmatch(stat.key))]
+            entries = [(int(match[1]), stat) for stat in objects.list(PREFIX) if (match := _KEY.fullmatch(stat.key))]
         except errors.NotFound:
             return StoreFacts(self.name, self.location, exists=False)
         number, claim = 0, None
-        if listed:
-            number, stat = listed[-1]
+        if entries:
+            number, stat = entries[-1]
             if (claim := self._parsed.get((stat.key, stat.etag))) is None:
                 claim = OwnerClaim.from_json(fetch_bytes(objects, stat.key, _BYTES_MAX), objects.location(stat.key))
                 self._parsed[stat.key, stat.etag] = claim
@@ -87,9 +87,9 @@ class BucketClaims:
         has_history = any(next(objects.list(prefix), None) for prefix in prefixes)
         return StoreFacts(self.name, self.location, claim, number, has_history)
 
-    def write(self, claim: OwnerClaim, seen: StoreFacts) -> bool:
+    def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
         """Create the next object. Of concurrent writers, one succeeds."""
-        data, key = claim.to_json().encode(), f"{PREFIX}{max(claim.epoch, seen.number + 1):010d}.json"
+        data, key = claim.to_json().encode(), f"{PREFIX}{max(claim.epoch, facts.number + 1):010d}.json"
         try:
             self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
         except (errors.AlreadyExists, errors.CommitConflict):
@@ -113,24 +113,24 @@ class MongoClaims:
     def read(self, *, is_needed: bool) -> StoreFacts:
         """Read the document."""
         seconds = None if is_needed else WAIT_SECONDS
-        with self.open_documents().using(COLLECTION, "read the owner of", seconds) as collection:
-            stored = collection.find_one({"_id": DOCUMENT_ID})
-        if stored is None:
+        with self.open_documents().open_collection(COLLECTION, "read the owner of", seconds) as collection:
+            document = collection.find_one({"_id": DOCUMENT_ID})
+        if document is None:
             return StoreFacts(self.name, self.location)
-        claim = OwnerClaim.from_json(str(stored.get("claim")), f"the document {DOCUMENT_ID} of {COLLECTION}")
+        claim = OwnerClaim.from_json(str(document.get("claim")), f"the document {DOCUMENT_ID} of {COLLECTION}")
         return StoreFacts(self.name, self.location, claim)
 
-    def write(self, claim: OwnerClaim, seen: StoreFacts) -> bool:
+    def write(self, claim: OwnerClaim, facts: StoreFacts) -> bool:
         """Replace the document if it is still the one that was seen."""
         from pymongo.errors import DuplicateKeyError
 
-        unchanged = {"_id": DOCUMENT_ID, "token": seen.claim.token if seen.claim else ""}
+        query = {"_id": DOCUMENT_ID, "token": facts.claim.token if facts.claim else ""}
         documents = self.open_documents()
         with (
-            documents.using(COLLECTION, "write the owner of", TIMEOUT_SECONDS) as collection,
+            documents.open_collection(COLLECTION, "write the owner of", TIMEOUT_SECONDS) as collection,
             suppress(DuplicateKeyError),
         ):
-            collection.replace_one(unchanged, {"token": claim.token, "claim": claim.to_json()}, upsert=True)
+            collection.replace_one(query, {"token": claim.token, "claim": claim.to_json()}, upsert=True)
             return True
         return False
 
@@ -146,7 +146,7 @@ def open_holders(
     }
     if settings.backup_key:
         with suppress(errors.SettingsError):  # then nothing can write there
-            holders[VAULT] = BucketClaims(VAULT, backup_objects(settings))
+            holders[VAULT] = BucketClaims(VAULT, open_backup_location(settings))
     if hot_url := settings.hot_mongo_url:
         holders[HOT_MONGO] = MongoClaims(HOT_MONGO, hot_url, lambda: open_documents()[0])
     if warm_url := settings.warm_mongo_url:

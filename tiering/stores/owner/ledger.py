@@ -38,41 +38,49 @@ def read_facts(warm: Postgres, hot: Postgres) -> LedgerFacts:
         facts = _read_identity(connection)
         if facts.claim:
             return facts
-        is_used = any(_select(connection, table, "true", "LIMIT 1") for table in ("unit", "mark"))
-        sources = [str(source) for (source,) in _select(connection, "lake_column", "DISTINCT source")]
-    return replace(facts, is_used=is_used, was_copied=is_used and bool(sources) and not _is_source(hot, sources))
+        is_used = any(_select_if_readable(connection, table, "true", "LIMIT 1") for table in ("unit", "mark"))
+        sources = [str(source) for (source,) in _select_if_readable(connection, "lake_column", "DISTINCT source")]
+    return replace(
+        facts, is_used=is_used, was_copied=is_used and bool(sources) and not _is_recorded_source(hot, sources)
+    )
 
 
 def has_cold_units(warm: Postgres) -> bool:
     """Return whether the ledger has units in the lake."""
     with warm.transaction("identify", warm.name) as connection:
-        return bool(_select(connection, "unit", "true", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1"))
+        return bool(
+            _select_if_readable(connection, "unit", "true", "WHERE tier = 'cold' AND sha256 IS NOT NULL LIMIT 1")
+        )
 
 
 def _read_identity(connection: Connection) -> LedgerFacts:
     [row] = fetch(connection, _FACTS)
     name, oid, started_at, is_standby, side_copy, recovery_id, folder, may_identify, may_read, may_write = row
     parts = (_SYSTEM_ID if may_identify else "SELECT ''", _CLAIM if may_read else "SELECT ''")
-    [(system_id, stored)] = fetch(connection, "SELECT ({}), ({})".format(*parts))
+    [(system_id, claim_json)] = fetch(connection, "SELECT ({}), ({})".format(*parts))
     parameters = connection.info.dsn_parameters
-    addresses = [address_of(parameters.get("host") or parameters.get("hostaddr", ""), parameters.get("port", ""))]
+    addresses = [
+        canonical_address(parameters.get("host") or parameters.get("hostaddr", ""), parameters.get("port", ""))
+    ]
     if folder:
         addresses.append(f"folder {folder}")
     database = DatabaseIdentity(
         name, oid, system_id, tuple(addresses), started_at, side_copy == "on", recovery_id or ""
     )
-    claim = OwnerClaim.from_json(stored, "the row of tiering.installation") if stored else None
+    claim = OwnerClaim.from_json(claim_json, "the row of tiering.installation") if claim_json else None
     return LedgerFacts(database, claim, bool(may_read and may_write), is_standby)
 
 
-def _select(connection: Connection, table: str, columns: str, clauses: str = "") -> list[tuple[object, ...]]:
+def _select_if_readable(
+    connection: Connection, table: str, columns: str, clauses: str = ""
+) -> list[tuple[object, ...]]:
     """Read a table of the ledger; no rows if it does not exist, or the role may not."""
     if not fetch_value(connection, f"SELECT {_MAY_READ.format(table)}"):
         return []
     return fetch(connection, f"SELECT {columns} FROM tiering.{table} {clauses}")
 
 
-def _is_source(hot: Postgres, sources: Iterable[str]) -> bool:
+def _is_recorded_source(hot: Postgres, sources: Iterable[str]) -> bool:
     """Return whether a ledger from before claims recorded a hot table in this database, as `oid.table.system_id.…`."""
     with hot.transaction("identify", hot.name) as connection:
         database = _read_identity(connection).database
@@ -83,7 +91,7 @@ def _is_source(hot: Postgres, sources: Iterable[str]) -> bool:
     return False
 
 
-def address_of(hosts: str, ports: str) -> str:
+def canonical_address(hosts: str, ports: str) -> str:
     """Spell libpq's lists of hosts and ports in one way. All of them are one address: any host may be the primary."""
     pairs = set()
     for host, port in zip(hosts.lower().split(","), cycle(ports.split(",")), strict=False):
@@ -92,13 +100,13 @@ def address_of(hosts: str, ports: str) -> str:
     return ",".join(sorted(pairs))
 
 
-def is_configured(warm: Postgres, database: DatabaseIdentity) -> bool:
+def url_matches_database(warm: Postgres, database: DatabaseIdentity) -> bool:
     """Return whether a URL has a database's name and one of its addresses, without connecting."""
     try:
         parameters = parse_dsn(warm.url.get_secret_value())
     except psycopg2.Error:
         return False
-    address = address_of(parameters.get("host", ""), parameters.get("port", ""))
+    address = canonical_address(parameters.get("host", ""), parameters.get("port", ""))
     return address in database.addresses and parameters.get("dbname", database.name) == database.name
 
 

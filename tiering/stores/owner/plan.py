@@ -25,7 +25,7 @@ SETTINGS = {
 }
 
 GUIDE = "docs/guides/copies.md"
-_SHOW = "`tiering take-over` shows what that would change"
+_TAKE_OVER_HINT = "`tiering take-over` shows what that would change"
 _ADDRESSES_MAX = 32
 """Beyond these, only the latest are kept: a tunnel may have a new port each time."""
 
@@ -59,16 +59,16 @@ class DatabaseIdentity:
 
     def is_running_as(self, other: DatabaseIdentity) -> bool:
         """Return whether both were seen on one running server, under one name. The address then does not matter."""
-        return self._is_of_cluster(other) and self.started_at == other.started_at
+        return self._has_same_cluster(other) and self.started_at == other.started_at
 
-    def continues(self, owner: DatabaseIdentity) -> bool:
+    def continues_owner(self, owner: DatabaseIdentity) -> bool:
         """Return whether this is the owner, possibly after a restart, a promotion or a restore in its place."""
         if self.is_side_copy and not owner.is_side_copy:
             return False
-        is_in_place = self._is_of_cluster(owner) and not set(self.addresses).isdisjoint(owner.addresses)
+        is_in_place = self._has_same_cluster(owner) and not set(self.addresses).isdisjoint(owner.addresses)
         return is_in_place or self.is_running_as(owner)
 
-    def _is_of_cluster(self, other: DatabaseIdentity) -> bool:
+    def _has_same_cluster(self, other: DatabaseIdentity) -> bool:
         if self.system_id and other.system_id:
             return (self.system_id, self.name) == (other.system_id, other.name)
         return self.has_lineage_of(other)
@@ -81,7 +81,7 @@ class OwnerClaim:
     Attributes:
         epoch: rises with each take-over.
         token: random; tells two take-overs of the same epoch apart.
-        locations: each store that the claim was made for, as `label_of` → the working directory at that time.
+        locations: each store that the claim was made for, as `store_label` → the working directory at that time.
         is_ended: the installation was uninstalled.
     """
 
@@ -102,12 +102,12 @@ class OwnerClaim:
     def from_json(cls, text: str | bytes, subject: str) -> OwnerClaim:
         """Parse a stored claim, without the keys of later versions; CorruptCopy if it is malformed."""
         try:
-            stored = loads(text)
-            database = {key.name: stored["database"][key.name] for key in fields(DatabaseIdentity)}
+            document = loads(text)
+            database = {key.name: document["database"][key.name] for key in fields(DatabaseIdentity)}
             identity = DatabaseIdentity(**database | {"addresses": tuple(database["addresses"])})
-            values = {key.name: stored[key.name] for key in fields(cls)}
-            parsed = {"epoch": int(values["epoch"]), "database": identity, "locations": dict(values["locations"])}
-            return cls(**values | parsed)
+            values = {key.name: document[key.name] for key in fields(cls)}
+            typed_values = {"epoch": int(values["epoch"]), "database": identity, "locations": dict(values["locations"])}
+            return cls(**values | typed_values)
         except (ValueError, TypeError, KeyError, RecursionError) as exc:
             hint = "Remove it, and the database that owns the other stores writes it again."
             raise errors.CorruptCopy("read", subject, "it is not a valid claim of an owner", hint) from exc
@@ -116,15 +116,17 @@ class OwnerClaim:
         """Return whether it names this database, or one that this is a physical copy of."""
         return database.has_lineage_of(self.database)
 
-    def refreshed(self, database: DatabaseIdentity, locations: Mapping[str, str]) -> OwnerClaim:
+    def with_current_identity(self, database: DatabaseIdentity, locations: Mapping[str, str]) -> OwnerClaim:
         """Return the claim with what its owner looks like now, and with the addresses that were not known yet."""
-        known = self.database
-        addresses = tuple(dict.fromkeys((*known.addresses[:_ADDRESSES_MAX], *database.addresses)))
-        if set(database.addresses) <= set(known.addresses):
-            addresses = known.addresses
-        identity = replace(database, addresses=addresses, system_id=database.system_id or known.system_id)
-        added = [(location, directory) for location, directory in locations.items() if location not in self.locations]
-        return replace(self, database=identity, locations={**self.locations, **dict(added)})
+        old_identity = self.database
+        addresses = tuple(dict.fromkeys((*old_identity.addresses[:_ADDRESSES_MAX], *database.addresses)))
+        if set(database.addresses) <= set(old_identity.addresses):
+            addresses = old_identity.addresses
+        identity = replace(database, addresses=addresses, system_id=database.system_id or old_identity.system_id)
+        new_locations = [
+            (location, directory) for location, directory in locations.items() if location not in self.locations
+        ]
+        return replace(self, database=identity, locations={**self.locations, **dict(new_locations)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +166,7 @@ class StoreFacts:
     exists: bool = True
 
     def __str__(self) -> str:
-        return label_of(self.name, self.location)
+        return store_label(self.name, self.location)
 
     def is_new_lake_of(self, claim: OwnerClaim) -> bool:
         """Return whether this is an empty lake that the claim's installation has never used."""
@@ -172,7 +174,7 @@ class StoreFacts:
         return self.name == LAKE and is_empty and str(self) not in claim.locations
 
 
-def label_of(name: str, location: str) -> str:
+def store_label(name: str, location: str) -> str:
     """Name a store with its address."""
     return f"the {name} {location}"
 
@@ -203,27 +205,29 @@ class OwnerRefusal:
 
 def find_own_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> OwnerClaim | None:
     """Return the ledger's claim, or a newer one that this database has made but not recorded."""
-    own, database = ledger.claim, ledger.database
+    own_claim, database = ledger.claim, ledger.database
     for claim in sorted((store.claim for store in stores if store.claim), key=lambda claim: claim.epoch):
         if ledger.claim:  # a take-over was interrupted
             is_newer = claim.installation_id == ledger.claim.installation_id and claim.epoch > ledger.claim.epoch
             is_own = is_newer and not claim.is_ended and database.is_running_as(claim.database)
         else:  # a restore from before the claim, but not a new database under the old name
             is_restored = ledger.is_used or claim.names_lineage_of(database)
-            is_own = not claim.is_ended and is_restored and database.continues(claim.database)
+            is_own = not claim.is_ended and is_restored and database.continues_owner(claim.database)
         if is_own:
-            own = claim
-    return own
+            own_claim = claim
+    return own_claim
 
 
-def find_refusal(ledger: LedgerFacts, own: OwnerClaim | None, stores: Sequence[StoreFacts]) -> OwnerRefusal | None:
-    """Return why the database may not write to these stores; None if it may. `own` is from `find_own_claim`."""
-    if own and not ledger.database.continues(own.database):
-        return _refuse_copy(ledger, own.database)
+def find_refusal(
+    ledger: LedgerFacts, own_claim: OwnerClaim | None, stores: Sequence[StoreFacts]
+) -> OwnerRefusal | None:
+    """Return why the database may not write to these stores; None if it may. `own_claim` is from `find_own_claim`."""
+    if own_claim and not ledger.database.continues_owner(own_claim.database):
+        return _refuse_copy(ledger, own_claim.database)
     for store in stores:
-        if refusal := _refuse_store(ledger, own, store):
+        if refusal := _refuse_store(ledger, own_claim, store):
             return refusal
-    if own is None and (ledger.was_copied or (ledger.is_used and ledger.database.is_side_copy)):
+    if own_claim is None and (ledger.was_copied or (ledger.is_used and ledger.database.is_side_copy)):
         return _refuse_copy(ledger, None)
     return None
 
@@ -244,36 +248,36 @@ def find_recovered_claim(ledger: LedgerFacts, stores: Sequence[StoreFacts]) -> O
     return max(history, key=lambda claim: claim.epoch)
 
 
-def is_of_stranger(store: StoreFacts, installation_id: str) -> bool:
+def has_foreign_owner(store: StoreFacts, installation_id: str) -> bool:
     """Return whether another installation, which has not ended, owns a store."""
     return store.claim is not None and not store.claim.is_ended and store.claim.installation_id != installation_id
 
 
-def require_mirror(mirror: StoreFacts, installation_id: str) -> None:
+def require_own_mirror(mirror: StoreFacts, installation_id: str) -> None:
     """Raise NotOwner if a bucket of another region belongs to another installation."""
-    if is_of_stranger(mirror, installation_id):
+    if has_foreign_owner(mirror, installation_id):
         hint = "Correct the bucket in that region's file."
         raise errors.NotOwner("mirror to", mirror.location, _refuse_stranger(mirror).cause, hint)
 
 
-def _refuse_store(ledger: LedgerFacts, own: OwnerClaim | None, store: StoreFacts) -> OwnerRefusal | None:
+def _refuse_store(ledger: LedgerFacts, own_claim: OwnerClaim | None, store: StoreFacts) -> OwnerRefusal | None:
     claim = store.claim
     if claim is None:
-        if own and ledger.needs_lake and store.is_new_lake_of(own):
-            return _refuse_wrong_lake(store, own)
-        is_known = str(store) in own.locations if own else ledger.is_used
+        if own_claim and ledger.needs_lake and store.is_new_lake_of(own_claim):
+            return _refuse_wrong_lake(store, own_claim)
+        is_known = str(store) in own_claim.locations if own_claim else ledger.is_used
         return _refuse_stranger(store) if store.has_history and not is_known else None
-    if own is None or claim.installation_id != own.installation_id:
+    if own_claim is None or claim.installation_id != own_claim.installation_id:
         if claim.is_ended:
             return _refuse_ended(store, claim) if store.has_history else None
-        is_copy = own is None and (ledger.was_copied or claim.names_lineage_of(ledger.database))
+        is_copy = own_claim is None and (ledger.was_copied or claim.names_lineage_of(ledger.database))
         return _refuse_copy(ledger, claim.database) if is_copy else _refuse_stranger(store)
-    if claim.token == own.token:
+    if claim.token == own_claim.token:
         return None
-    if claim.epoch >= own.epoch:
+    if claim.epoch >= own_claim.epoch:
         return _refuse_replaced(store, claim)
     # An older claim: the store was restored, or was unreachable during the take-over, or was never part of it.
-    return None if str(store) in own.locations else _refuse_stranger(store)
+    return None if str(store) in own_claim.locations else _refuse_stranger(store)
 
 
 def _refuse_copy(ledger: LedgerFacts, owner: DatabaseIdentity | None) -> OwnerRefusal:
@@ -282,16 +286,16 @@ def _refuse_copy(ledger: LedgerFacts, owner: DatabaseIdentity | None) -> OwnerRe
     if ledger.is_standby:
         cause = f"the database {database} is a standby of {original}, which owns the stores"
         return OwnerRefusal(RefusalKind.STANDBY, cause, "Point TIERING_WARM_PG_URL at the primary.")
-    hint = f"A copy may only read, until it has stores of its own ({GUIDE}). If it replaces the original, {_SHOW}."
+    hint = f"A copy may only read, until it has stores of its own ({GUIDE}). If it replaces the original, {_TAKE_OVER_HINT}."
     if database.is_side_copy:
-        what = "a side copy"
+        copy_kind = "a side copy"
     elif owner and database.has_lineage_of(owner):
-        what = "a snapshot, a restore or a promoted standby"
+        copy_kind = "a snapshot, a restore or a promoted standby"
         hint += " If it is the same server under a second address, any run with the first one makes both known."
     else:
-        what = "a copy"
+        copy_kind = "a copy"
     return OwnerRefusal(
-        RefusalKind.COPY, f"the database {database} is {what} of {original}, which owns the stores", hint
+        RefusalKind.COPY, f"the database {database} is {copy_kind} of {original}, which owns the stores", hint
     )
 
 
@@ -304,8 +308,10 @@ def _refuse_stranger(store: StoreFacts) -> OwnerRefusal:
     return OwnerRefusal(RefusalKind.STRANGER, cause, f"{hint} If that database is lost, see {GUIDE}.")
 
 
-def _refuse_wrong_lake(store: StoreFacts, own: OwnerClaim) -> OwnerRefusal:
-    label, directory = [entry for entry in own.locations.items() if entry[0].startswith(label_of(LAKE, ""))][-1]
+def _refuse_wrong_lake(store: StoreFacts, own_claim: OwnerClaim) -> OwnerRefusal:
+    label, directory = [entry for entry in own_claim.locations.items() if entry[0].startswith(store_label(LAKE, ""))][
+        -1
+    ]
     cause = f"{store} is empty, and the cold rows are in {label}, which was used from the folder {directory}"
     hint = f"Run the command in that folder, or correct TIERING_S3_URL and {SETTINGS[LAKE]}."
     return OwnerRefusal(RefusalKind.WRONG_LAKE, cause, f"{hint} If the lake has moved or is lost, see {GUIDE}.")
@@ -314,9 +320,9 @@ def _refuse_wrong_lake(store: StoreFacts, own: OwnerClaim) -> OwnerRefusal:
 def _refuse_replaced(store: StoreFacts, claim: OwnerClaim) -> OwnerRefusal:
     if claim.is_ended:
         cause = f"this database is from before {claim.claimed_by} uninstalled its installation at {claim.claimed_at}"
-        return OwnerRefusal(RefusalKind.ENDED, cause, f"To continue that installation, {_SHOW}.")
+        return OwnerRefusal(RefusalKind.ENDED, cause, f"To continue that installation, {_TAKE_OVER_HINT}.")
     cause = f"{store} was taken over for the database {claim.database} by {claim.claimed_by} at {claim.claimed_at}"
-    hint = f"Point the PostgreSQL URLs at that database. If this one replaces it, {_SHOW}."
+    hint = f"Point the PostgreSQL URLs at that database. If this one replaces it, {_TAKE_OVER_HINT}."
     return OwnerRefusal(RefusalKind.REPLACED, cause, hint)
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from tiering import errors
-from tiering.stores.ledger.units import audit
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.owner import plan
 from tiering.stores.owner.guard import Ownership, OwnerSurvey
 from tiering.stores.owner.holders import BucketClaims
@@ -49,7 +49,7 @@ class TakeOverPlan:
 
 def plan_take_over(ownership: Ownership) -> TakeOverPlan:
     """Inspect every configured store, without changing anything. Raises as `take_over`."""
-    return _plan(ownership, ownership.survey(ownership.holders, ownership.holders))
+    return _plan_from_survey(ownership, ownership.survey(ownership.holders, ownership.holders))
 
 
 def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = True) -> TakeOverPlan:
@@ -63,18 +63,27 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
     """
     needs = list(ownership.holders) if needs_every_store else []
     survey = ownership.survey(ownership.holders, needs)
-    if not needs_every_store and (own := survey.claim):  # a failover leaves a stranger's store alone
-        ours = tuple(store for store in survey.stores if not plan.is_of_stranger(store, own.installation_id))
-        survey = replace(survey, stores=ours)
-    planned = _plan(ownership, survey)
-    if planned.reason:
-        if not ownership.replace_claim(survey, planned.installation_id, actor, needs):
+    if not needs_every_store and (own_claim := survey.claim):  # a failover leaves a stranger's store alone
+        own_stores = tuple(
+            store for store in survey.stores if not plan.has_foreign_owner(store, own_claim.installation_id)
+        )
+        survey = replace(survey, stores=own_stores)
+    take_over_plan = _plan_from_survey(ownership, survey)
+    if take_over_plan.reason:
+        if not ownership.replace_claim(survey, take_over_plan.installation_id, actor, needs):
             raise errors.CommitConflict(OPERATION, "the stores", "another take-over was first", "Run it again.")
         if survey.ledger.may_record:
             with ownership.warm.transaction("record", "the take-over") as connection:
-                audit(connection, actor, "take-over", "", None, {"database": planned.database, "was": planned.reason})
+                append_audit(
+                    connection,
+                    actor,
+                    "take-over",
+                    "",
+                    None,
+                    {"database": take_over_plan.database, "was": take_over_plan.reason},
+                )
     ownership.require(OPERATION, [store.name for store in survey.stores], needs)
-    return planned
+    return take_over_plan
 
 
 def end_installation(ownership: Ownership, actor: str) -> None:
@@ -89,30 +98,32 @@ def end_installation(ownership: Ownership, actor: str) -> None:
         raise errors.CommitConflict("uninstall", "the stores", "they were taken over meanwhile", "Run it again.")
 
 
-def _plan(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan:
+def _plan_from_survey(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan:
     facts = survey.ledger
     if facts.is_standby:
         raise errors.NotOwner(OPERATION, "refused", f"the database {facts.database} is a standby", "Promote it first.")
     claims = [store.claim for store in survey.stores if store.claim]
     # A database that has never been used joins the installation of the stores.
-    newest = next((claim for claim in (facts.claim, *claims) if claim), None)
-    installation_id = newest.installation_id if newest else _read_id_of_files(ownership) or str(uuid.uuid4())
+    newest_claim = next((claim for claim in (facts.claim, *claims) if claim), None)
+    installation_id = (
+        newest_claim.installation_id if newest_claim else _read_installation_id(ownership) or str(uuid.uuid4())
+    )
     for store in survey.stores:
-        if store.claim and plan.is_of_stranger(store, installation_id):
+        if store.claim and plan.has_foreign_owner(store, installation_id):
             cause = f"{store} belongs to installation {store.claim.installation_id}, not to {installation_id}"
             hint = f"Two installations cannot be joined. Correct {plan.SETTINGS[store.name]}, or use a new database."
             raise errors.NotOwner(OPERATION, "refused", cause, hint)
     if facts.claim and not facts.may_record:
         hint = "Use the role that owns the ledger, on a server that accepts writes."
         raise errors.AccessDenied(OPERATION, "the stores", "this session cannot write to tiering.installation", hint)
-    previous = max(claims, key=lambda claim: claim.epoch, default=facts.claim)
-    phrase = f"replace {previous.database if previous else 'the original'}"
-    stores = tuple(_describe(store, facts.claim) for store in survey.stores)
+    last_claim = max(claims, key=lambda claim: claim.epoch, default=facts.claim)
+    phrase = f"replace {last_claim.database if last_claim else 'the original'}"
+    stores = tuple(_describe_store(store, facts.claim) for store in survey.stores)
     reason = survey.refusal.cause if survey.refusal else ""
     return TakeOverPlan(installation_id, str(facts.database), reason, phrase, stores)
 
 
-def _read_id_of_files(ownership: Ownership) -> str:
+def _read_installation_id(ownership: Ownership) -> str:
     """Return the installation ID in the newest file of a lake that has lost its claims, or an empty string."""
     from tiering.stores.parquet.description import read_footer  # deferred: it loads Arrow
 
@@ -127,8 +138,8 @@ def _read_id_of_files(ownership: Ownership) -> str:
     return ""
 
 
-def _describe(store: StoreFacts, own: plan.OwnerClaim | None) -> TakenStore:
+def _describe_store(store: StoreFacts, own_claim: plan.OwnerClaim | None) -> TakenStore:
     if store.claim is None or store.claim.is_ended:
         return TakenStore(store.name, store.location, "", False)
-    known = own if own and own.token == store.claim.token else store.claim
-    return TakenStore(store.name, store.location, str(store.claim.database), str(store) in known.locations)
+    claim = own_claim if own_claim and own_claim.token == store.claim.token else store.claim
+    return TakenStore(store.name, store.location, str(store.claim.database), str(store) in claim.locations)

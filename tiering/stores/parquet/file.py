@@ -18,7 +18,7 @@ import pyarrow.parquet as pq
 
 from tiering.errors import CorruptCopy, SchemaMismatch, StoreFull, StoreUnavailable
 from tiering.model import EXACT_COLUMN, Column, Kind
-from tiering.stores.arrow.buffers import texts
+from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.arrow.pages import check_pages, open_parquet
 from tiering.stores.arrow.types import EXACT_FIELD_ID, arrow_type, batch_schema, field_names
@@ -76,15 +76,17 @@ def write_parquet(
         StoreFull: no disk space in `scratch` or `sink`.
         TieringError: whatever `batches` raises.
     """
-    unknown = sorted(set(sort) - {c.name for c in columns})
-    if unknown or not sort:
-        raise SchemaMismatch("write parquet", ", ".join(unknown) or "sort", "the sort columns are not in the table")
+    unknown_names = sorted(set(sort) - {c.name for c in columns})
+    if unknown_names or not sort:
+        raise SchemaMismatch(
+            "write parquet", ", ".join(unknown_names) or "sort", "the sort columns are not in the table"
+        )
     path = sink if isinstance(sink, Path) else None
     try:
         if path is not None:
             with path.open("w+b") as file:
-                return _write(batches, columns, sort, file, scratch, footer)
-        return _write(batches, columns, sort, sink, scratch, footer)  # type: ignore[arg-type]
+                return _write_sorted_file(batches, columns, sort, file, scratch, footer)
+        return _write_sorted_file(batches, columns, sort, sink, scratch, footer)  # type: ignore[arg-type]
     except BaseException as exc:
         if path is not None:
             path.unlink(missing_ok=True)
@@ -93,7 +95,7 @@ def write_parquet(
         raise
 
 
-def _write(
+def _write_sorted_file(
     batches: Iterable[pa.RecordBatch],
     columns: Sequence[Column],
     sort: Sequence[str],
@@ -104,24 +106,24 @@ def _write(
     rows = SortedRows(batch_schema(columns), sort, scratch)
     for batch in batches:
         rows.add(batch)
-    per_group = _group_rows(rows.row_bytes)
+    per_group = _rows_per_group(rows.row_bytes)
     schema = pa.schema([field.with_type(rows.decoded_type(field)) for field in rows.schema])
-    hashed = _Hashed(file)
+    output = _HashingWriter(file)
     with (
-        pa.BufferedOutputStream(pa.PythonFile(hashed, "w"), _SINK_BYTES) as sink,
-        pq.ParquetWriter(sink, schema, **_options(columns, sort)) as writer,
+        pa.BufferedOutputStream(pa.PythonFile(output, "w"), _SINK_BYTES) as sink,
+        pq.ParquetWriter(sink, schema, **_writer_options(columns, sort)) as writer,
     ):
-        for group in read_ahead(_groups(rows, schema, per_group)):
+        for group in read_ahead(_row_groups(rows, schema, per_group)):
             writer.write_table(group, row_group_size=per_group)
             if per_group < ROW_GROUP_ROWS_MAX:  # narrow groups reuse the memory, and would fault it in again
                 release_memory()
         if footer:
             writer.add_key_value_metadata(footer)
     file.flush()
-    return ParquetReceipt(rows.row_count, hashed.size_bytes, hashed.digest.hexdigest())
+    return ParquetReceipt(rows.row_count, output.size_bytes, output.digest.hexdigest())
 
 
-class _Hashed:
+class _HashingWriter:
     """A sequential output file that hashes what is written, which saves a second pass over the bytes."""
 
     def __init__(self, file: BinaryIO) -> None:
@@ -151,32 +153,32 @@ class _Hashed:
         self.closed = True
 
 
-def _group_rows(row_bytes: int) -> int:
+def _rows_per_group(row_bytes: int) -> int:
     """Choose the rows per row group from the average row size alone, so that the same rows give the same groups."""
     group_bytes = _ROW_GROUP_BYTES if row_bytes < _WIDE_ROW_BYTES else _WIDE_GROUP_BYTES
     return max(1, min(ROW_GROUP_ROWS_MAX, group_bytes // max(1, row_bytes)))
 
 
-def _groups(rows: SortedRows, schema: pa.Schema, per_group: int) -> Iterator[pa.Table]:
+def _row_groups(rows: SortedRows, schema: pa.Schema, per_group: int) -> Iterator[pa.Table]:
     """Regroup the sorted slices into row groups of exactly `per_group` rows."""
-    waiting: list[pa.Table] = []
+    pending_parts: list[pa.Table] = []
     count = 0
     # Half a group at a time: sorting needs several times the memory of its input.
     for part in rows.slices(max(1, per_group // 2)):
-        waiting.append(part)
+        pending_parts.append(part)
         count += part.num_rows
         while count >= per_group:
-            table = pa.concat_tables(waiting, promote_options="default")
+            table = pa.concat_tables(pending_parts, promote_options="default")
             # Combine into one chunk: page boundaries follow chunk boundaries, which depend on the input order.
             yield rows.decode(table.slice(0, per_group)).cast(schema).combine_chunks()
-            waiting, count = [table.slice(per_group)], count - per_group
+            pending_parts, count = [table.slice(per_group)], count - per_group
     if count:
-        yield rows.decode(pa.concat_tables(waiting, promote_options="default")).cast(schema).combine_chunks()
+        yield rows.decode(pa.concat_tables(pending_parts, promote_options="default")).cast(schema).combine_chunks()
 
 
-def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
+def _writer_options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
     names = [c.name for c in columns]
-    encodings = {c.name: encoding for c in columns if (encoding := _encoding(c))}
+    encodings = {c.name: encoding for c in columns if (encoding := _column_encoding(c))}
     return {
         "compression": "zstd",
         "compression_level": 2,  # on a million bars, smaller and faster than level 3; level 1 is 10% larger
@@ -192,7 +194,7 @@ def _options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
     }
 
 
-def _encoding(column: Column) -> str:
+def _column_encoding(column: Column) -> str:
     if column.kind in _DELTA or (column.kind is Kind.DECIMAL and column.precision <= 18):
         return "DELTA_BINARY_PACKED"
     if column.kind in _FLOATS:
@@ -218,16 +220,16 @@ def read_parquet_batches(
     subject = str(source) if isinstance(source, Path) else "parquet file"
     try:
         with open_parquet(source) as file:
-            known = _match(file.schema_arrow, columns, subject)
+            stored_names = _match_columns(file.schema_arrow, columns, subject)
             check_pages(source, file.metadata, subject)
         if not isinstance(source, Path):
             source.seek(0)
-        text = [known[c.name] for c in columns if c.kind in _DICTIONARY]
-        selected = [*(known[c.name] for c in columns), EXACT_COLUMN]
+        text = [stored_names[c.name] for c in columns if c.kind in _DICTIONARY]
+        read_names = [*(stored_names[c.name] for c in columns), EXACT_COLUMN]
         with open_parquet(source, read_dictionary=text) as file:
-            translate = _translator(file.schema_arrow, columns, known)
+            translate = _batch_translator(file.schema_arrow, columns, stored_names)
             count = 0
-            for batch in file.iter_batches(_read_rows(file.metadata), columns=selected, use_threads=False):
+            for batch in file.iter_batches(_rows_per_batch(file.metadata), columns=read_names, use_threads=False):
                 count += batch.num_rows
                 yield translate(batch)
             if count != file.metadata.num_rows:
@@ -238,70 +240,72 @@ def read_parquet_batches(
         raise CorruptCopy("read parquet", subject, str(exc)) from exc
 
 
-def _read_rows(metadata: pq.FileMetaData) -> int:
+def _rows_per_batch(metadata: pq.FileMetaData) -> int:
     """Choose the rows per batch: at most one row group, which is small for wide rows."""
-    first = metadata.row_group(0).num_rows if metadata.num_row_groups else 0
-    return min(_READ_ROWS, first) if first else _READ_ROWS
+    group_rows = metadata.row_group(0).num_rows if metadata.num_row_groups else 0
+    return min(_READ_ROWS, group_rows) if group_rows else _READ_ROWS
 
 
-def _match(schema: pa.Schema, columns: Sequence[Column], subject: str) -> dict[str, str]:
+def _match_columns(schema: pa.Schema, columns: Sequence[Column], subject: str) -> dict[str, str]:
     """Return each column's name in the file, matched by field id, and check that its type is compatible."""
     names = field_names(schema)
     if names.get(EXACT_FIELD_ID) != EXACT_COLUMN:
         raise SchemaMismatch("read parquet", subject, f"column {EXACT_COLUMN} is missing")
-    known = {}
+    stored_names = {}
     for column in columns:
         name = names.get(column.field_id)
         if name is None:
             cause = f"column {column.name} (field id {column.field_id}) is missing"
             raise SchemaMismatch("read parquet", subject, cause)
         file_type = schema.field(name).type
-        if not _fits(file_type, arrow_type(column)):
+        if not _is_type_compatible(file_type, arrow_type(column)):
             raise SchemaMismatch(
                 "read parquet", subject, f"column {column.name} is {file_type}, not {arrow_type(column)}"
             )
-        known[column.name] = name
-    return known
+        stored_names[column.name] = name
+    return stored_names
 
 
-def _fits(file_type: pa.DataType, wanted: pa.DataType) -> bool:
-    if pa.types.is_decimal(file_type) and pa.types.is_decimal(wanted):
-        return bool(file_type.scale == wanted.scale and file_type.precision <= wanted.precision)
-    if isinstance(wanted, pa.BaseExtensionType):  # without the Arrow schema, a UUID is read as its storage type
-        return file_type in (wanted, wanted.storage_type)
-    return file_type == wanted or (file_type, wanted) in _WIDENINGS
+def _is_type_compatible(file_type: pa.DataType, wanted_type: pa.DataType) -> bool:
+    if pa.types.is_decimal(file_type) and pa.types.is_decimal(wanted_type):
+        return bool(file_type.scale == wanted_type.scale and file_type.precision <= wanted_type.precision)
+    if isinstance(wanted_type, pa.BaseExtensionType):  # without the Arrow schema, a UUID is read as its storage type
+        return file_type in (wanted_type, wanted_type.storage_type)
+    return file_type == wanted_type or (file_type, wanted_type) in _WIDENINGS
 
 
-def _translator(
-    schema: pa.Schema, columns: Sequence[Column], known: Mapping[str, str]
+def _batch_translator(
+    schema: pa.Schema, columns: Sequence[Column], stored_names: Mapping[str, str]
 ) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
     """Return a function that converts the file's batches to the current column names and types."""
-    cast = {c.name: arrow_type(c) for c in columns if _is_narrower(schema.field(known[c.name]).type, arrow_type(c))}
-    renamed = {old: new for new, old in known.items()}
-    is_same = not cast and all(old == new for new, old in known.items())
+    cast = {
+        c.name: arrow_type(c) for c in columns if _is_narrower(schema.field(stored_names[c.name]).type, arrow_type(c))
+    }
+    new_names = {old: new for new, old in stored_names.items()}
+    is_same = not cast and all(old == new for new, old in stored_names.items())
     names = [*(c.name for c in columns), EXACT_COLUMN]
 
     def translate(batch: pa.RecordBatch) -> pa.RecordBatch:
         if is_same:
             return batch
-        arrays = [batch.column(known[c.name]) for c in columns]
+        arrays = [batch.column(stored_names[c.name]) for c in columns]
         arrays = [a.cast(cast[c.name]) if c.name in cast else a for c, a in zip(columns, arrays, strict=True)]
         exact = batch.column(EXACT_COLUMN)
         if exact.null_count < len(exact):
-            exact = texts([_renamed_exact(text, renamed) for text in exact.to_pylist()])
+            exact = string_array([_rename_exact_keys(text, new_names) for text in exact.to_pylist()])
         return pa.RecordBatch.from_arrays([*arrays, exact], names=names)
 
     return translate
 
 
-def _is_narrower(file_type: pa.DataType, wanted: pa.DataType) -> bool:
+def _is_narrower(file_type: pa.DataType, wanted_type: pa.DataType) -> bool:
     if pa.types.is_decimal(file_type):
-        return bool(file_type.precision < wanted.precision)
-    return (file_type, wanted) in _WIDENINGS
+        return bool(file_type.precision < wanted_type.precision)
+    return (file_type, wanted_type) in _WIDENINGS
 
 
-def _renamed_exact(text: str | None, renamed: Mapping[str, str]) -> str | None:
+def _rename_exact_keys(text: str | None, new_names: Mapping[str, str]) -> str | None:
     if text is None:
         return None
-    kept = {renamed[name]: value for name, value in json.loads(text).items() if name in renamed}
-    return exact_json(kept) if kept else None
+    values = {new_names[name]: value for name, value in json.loads(text).items() if name in new_names}
+    return exact_json(values) if values else None

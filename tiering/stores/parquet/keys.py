@@ -8,8 +8,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tiering.stores.arrow.buffers import numbers, truths, values_of, with_nulls
-from tiering.stores.parquet.radix import order_of
+from tiering.stores.arrow.buffers import boolean_values, numeric_array, numpy_values, with_nulls
+from tiering.stores.parquet.radix import radix_argsort
 
 WORDS_MAX = 1 << 15
 _DICTIONARIES_KEPT = 4
@@ -25,86 +25,86 @@ class ColumnDictionary:
         self.is_open = True
         self._known: dict[tuple[int, ...], tuple[pa.Array, Any]] = {}
 
-    def code(self, array: pa.DictionaryArray) -> pa.Array | None:
+    def translate_codes(self, array: pa.DictionaryArray) -> pa.Array | None:
         """Translate a batch's dictionary codes to the shared ones; None on overflow."""
-        mapping = self.mapping(array.dictionary)
+        mapping = self.code_mapping(array.dictionary)
         if mapping is None:
             return None
-        codes = mapping[values_of(array.indices)]
-        return with_nulls(numbers(codes), array.indices)
+        codes = mapping[numpy_values(array.indices)]
+        return with_nulls(numeric_array(codes), array.indices)
 
-    def mapping(self, local: pa.Array) -> Any:
+    def code_mapping(self, batch_words: pa.Array) -> Any:
         """Return the shared code (int16) for each word of a batch's dictionary; None on overflow."""
         # Readers reuse one dictionary for many batches. Its buffers are kept alive here, so addresses identify it.
-        key = (len(local), local.offset, *(0 if b is None else b.address for b in local.buffers()))
+        key = (len(batch_words), batch_words.offset, *(0 if b is None else b.address for b in batch_words.buffers()))
         if key in self._known:
             return self._known[key][1]
-        known = pc.index_in(local, value_set=self.words)
-        if known.null_count:
-            self.words = pa.concat_arrays([self.words, local.filter(pc.is_null(known))])
-            known = pc.index_in(local, value_set=self.words)
+        indices = pc.index_in(batch_words, value_set=self.words)
+        if indices.null_count:
+            self.words = pa.concat_arrays([self.words, batch_words.filter(pc.is_null(indices))])
+            indices = pc.index_in(batch_words, value_set=self.words)
         if len(self.words) > WORDS_MAX:
             self.is_open = False
             return None
-        mapping = values_of(known).astype(np.int16) if len(local) else np.zeros(1, np.int16)
+        mapping = numpy_values(indices).astype(np.int16) if len(batch_words) else np.zeros(1, np.int16)
         if len(self._known) >= _DICTIONARIES_KEPT:
             del self._known[next(iter(self._known))]
-        self._known[key] = local, mapping
+        self._known[key] = batch_words, mapping
         return mapping
 
     def rank(self) -> Any:
         """Return the sort rank of each code."""
-        return values_of(pc.rank(self.words, tiebreaker="dense")).copy()
+        return numpy_values(pc.rank(self.words, tiebreaker="dense")).copy()
 
 
 def order_rows(words: list[Any], count: int) -> Any:
     """Return the sort order of rows, by radix sort if their keys fit in one packed integer."""
-    packed, bits = pack(words)
-    if packed is None:
+    packed_keys, bits = pack_sort_keys(words)
+    if packed_keys is None:
         return np.lexsort(words[::-1] or [np.zeros(count)])
-    if np.count_nonzero(packed[1:] < packed[:-1]) * _ASCENDING_ROWS_MIN < count:
-        return np.argsort(packed, kind="stable")
-    return order_of(packed, bits)
+    if np.count_nonzero(packed_keys[1:] < packed_keys[:-1]) * _ASCENDING_ROWS_MIN < count:
+        return np.argsort(packed_keys, kind="stable")
+    return radix_argsort(packed_keys, bits)
 
 
-def pack(words: list[Any]) -> tuple[Any, int]:
+def pack_sort_keys(words: list[Any]) -> tuple[Any, int]:
     """Pack the keys into one int64 per row and return it with the number of bits used; None if 63 bits are too few."""
-    packed: Any = None
+    packed_keys: Any = None
     bits_used = 0
     for word in words:
         low, high = (int(word.min()), int(word.max())) if len(word) else (0, 0)
         bits = (high - low).bit_length()
-        if not bits and packed is not None:
+        if not bits and packed_keys is not None:
             continue
         bits_used += bits
         if bits_used > 63:
             return None, 0
-        packed = (word - low) if packed is None else (packed << bits) | (word - low)
-    return packed, bits_used
+        packed_keys = (word - low) if packed_keys is None else (packed_keys << bits) | (word - low)
+    return packed_keys, bits_used
 
 
-def integers(array: pa.Array) -> Any:
+def sortable_integers(array: pa.Array) -> Any:
     """Map a column to int64, preserving order. Strings and other long values are mapped to their ranks."""
     if is_rankable(array.type):
-        return values_of(pc.rank(storage(array), tiebreaker="dense")).copy()
+        return numpy_values(pc.rank(storage_array(array), tiebreaker="dense")).copy()
     if pa.types.is_boolean(array.type):
-        return truths(pc.fill_null(array, False)).astype(np.int64)
+        return boolean_values(pc.fill_null(array, False)).astype(np.int64)
     if pa.types.is_floating(array.type):
-        bits = values_of(array).astype(np.float64).view(np.int64)
+        bits = numpy_values(array).astype(np.float64).view(np.int64)
         return np.where(bits < 0, np.int64(-(2**63)) - bits - 1, bits)
-    return values_of(array).astype(np.int64, copy=False)
+    return numpy_values(array).astype(np.int64, copy=False)
 
 
-def storage(array: pa.Array) -> pa.Array:
+def storage_array(array: pa.Array) -> pa.Array:
     """Return the storage array of an extension array, or any other array unchanged."""
     return array.storage if isinstance(array, pa.ExtensionArray) else array
 
 
-def is_variable(kind: pa.DataType) -> bool:
+def is_variable_length(kind: pa.DataType) -> bool:
     """Return whether a type has variable-length values."""
     return bool(pa.types.is_string(kind) or pa.types.is_binary(kind))
 
 
 def is_rankable(kind: pa.DataType) -> bool:
     """Return whether a type is sorted by the ranks of its values."""
-    return bool(is_variable(kind) or kind == pa.uuid() or pa.types.is_decimal128(kind))
+    return bool(is_variable_length(kind) or kind == pa.uuid() or pa.types.is_decimal128(kind))

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import numpy as np
 
-from tiering.stores.native.compiled import allocating, compiled
+from tiering.stores.native.compiled import compiled, compiled_allocating
 
 _BITS = 11
 
 
-@allocating
-def order_of(keys, bits):
+@compiled_allocating
+def radix_argsort(keys, bits):
     """Return the stable sort order of non-negative int64 keys below 2**bits."""
     size = 1 << _BITS
     passes = max(1, (bits + _BITS - 1) // _BITS)
@@ -23,17 +23,17 @@ def order_of(keys, bits):
         for p in range(passes):
             counts[p, (key >> (p * _BITS)) & (size - 1)] += np.uint32(1)
     order = np.arange(keys.size).astype(np.uint32)
-    spare = np.empty_like(order)
+    spare_order = np.empty_like(order)
     sorted_keys = keys.copy()
     spare_keys = np.empty_like(keys)
     for p in range(passes):
-        at = np.uint32(0)
+        offset = np.uint32(0)
         is_constant = False
         for digit in range(size):
-            here = counts[p, digit]
-            is_constant = is_constant or here == keys.size
-            counts[p, digit] = at
-            at += here
+            count = counts[p, digit]
+            is_constant = is_constant or count == keys.size
+            counts[p, digit] = offset
+            offset += count
         if is_constant:
             continue
         for i in range(keys.size):
@@ -42,49 +42,49 @@ def order_of(keys, bits):
             place = counts[p, digit]
             counts[p, digit] = place + np.uint32(1)
             spare_keys[place] = key
-            spare[place] = order[i]
-        order, spare = spare, order
+            spare_order[place] = order[i]
+        order, spare_order = spare_order, order
         sorted_keys, spare_keys = spare_keys, sorted_keys
     return order
 
 
 @compiled
-def recode(local, present, mapping, codes, counts):
-    """Translate a batch's codes (-1 for null, where `present` is 0), and count each word at index code + 1."""
-    for i in range(local.size):
+def translate_codes(batch_codes, validity, mapping, codes, counts):
+    """Translate a batch's codes (-1 for null, where `validity` is 0), and count each word at index code + 1."""
+    for i in range(batch_codes.size):
         code = np.int64(-1)
-        if present.size == 0 or present[i]:
-            code = np.int64(mapping[local[i]])
+        if validity.size == 0 or validity[i]:
+            code = np.int64(mapping[batch_codes[i]])
         codes[i] = code
         counts[code + 1] += 1
 
 
-@allocating
-def order_by_word(codes, places, order, ends):
+@compiled_allocating
+def order_by_word(codes, ranks, order, ends):
     """Compute the stable order of rows by the ranks of their words, and the end row of each rank."""
     starts = np.zeros(ends.size + 1, np.int64)
     for code in codes:
-        starts[places[code + 1] + 1] += 1
+        starts[ranks[code + 1] + 1] += 1
     for i in range(ends.size):
         starts[i + 1] += starts[i]
         ends[i] = starts[i + 1]
     for i in range(codes.size):
-        place = places[codes[i] + 1]
+        place = ranks[codes[i] + 1]
         order[starts[place]] = i
         starts[place] += 1
 
 
-@allocating
-def places_of(codes, places, low):
+@compiled_allocating
+def code_ranks(codes, ranks, low):
     """Return the rank of each code, relative to `low`."""
-    found = np.empty(codes.size, np.int64)
+    row_ranks = np.empty(codes.size, np.int64)
     for i in range(codes.size):
-        found[i] = places[codes[i] + 1] - low
-    return found
+        row_ranks[i] = ranks[codes[i] + 1] - low
+    return row_ranks
 
 
 @compiled
-def gather(values, order, target):
+def gather_values(values, order, target):
     """Copy the values to `target` in the given order."""
     for i in range(order.size):
         target[i] = values[order[i]]

@@ -18,9 +18,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from tiering.stores.arrow.buffers import bitmap, valid_of, values_of
-from tiering.stores.parquet.keys import WORDS_MAX, ColumnDictionary, integers, order_rows
-from tiering.stores.parquet.radix import gather, order_by_word, places_of, recode
+from tiering.stores.arrow.buffers import numpy_values, validity_bitmap, validity_mask
+from tiering.stores.parquet.keys import WORDS_MAX, ColumnDictionary, order_rows, sortable_integers
+from tiering.stores.parquet.radix import code_ranks, gather_values, order_by_word, translate_codes
 
 RUN_ROWS = 131_072
 WORD_ROWS_MAX = 262_144
@@ -29,12 +29,12 @@ _INDEX_MAX = 3_000_000
 _ALL_PRESENT = np.empty(0, np.uint8)
 
 
-def suits(schema: pa.Schema, sort: Sequence[str]) -> bool:
+def supports_schema(schema: pa.Schema, sort: Sequence[str]) -> bool:
     """Return whether the fast path can sort a table with this schema."""
-    return schema.field(sort[0]).type == pa.string() and all(f.type == pa.string() or _width(f) for f in schema)
+    return schema.field(sort[0]).type == pa.string() and all(f.type == pa.string() or _value_width(f) for f in schema)
 
 
-def _width(field: pa.Field) -> int:
+def _value_width(field: pa.Field) -> int:
     """Return the bytes per value of a 32- or 64-bit column, and 0 for any other."""
     try:
         bits = int(field.type.bit_width)
@@ -54,8 +54,8 @@ class _SpilledRun:
 
     def row_range(self, first: int, end: int) -> tuple[int, int]:
         """Return the row range of the words with ranks in `[first, end)`."""
-        at, until = np.searchsorted(self.places, (first, end))
-        return int(self.ends[at - 1]) if at else 0, int(self.ends[until - 1]) if until else 0
+        offset, until = np.searchsorted(self.places, (first, end))
+        return int(self.ends[offset - 1]) if offset else 0, int(self.ends[until - 1]) if until else 0
 
 
 class FixedRuns:
@@ -69,7 +69,7 @@ class FixedRuns:
     ) -> None:
         self.schema, self.sort, self.words, self._scratch = schema, tuple(sort), words, scratch
         self.counts = {name: np.zeros(WORDS_MAX + 1, np.int64) for name in words}
-        self._kinds = [np.dtype(np.int16 if f.name in words else f"i{_width(f)}") for f in schema]
+        self._kinds = [np.dtype(np.int16 if f.name in words else f"i{_value_width(f)}") for f in schema]
         self._columns = [np.empty(RUN_ROWS, kind) for kind in self._kinds]
         self._spare = np.empty(RUN_ROWS, np.int64)
         self._present: list[Any] = [None] * len(schema)
@@ -82,7 +82,7 @@ class FixedRuns:
     def text_bytes(self) -> int:
         """Total length of all text values."""
         # A dictionary that has just overflowed contains words that no accepted row uses.
-        lengths = {name: values_of(pc.binary_length(words.words))[:WORDS_MAX] for name, words in self.words.items()}
+        lengths = {name: numpy_values(pc.binary_length(words.words))[:WORDS_MAX] for name, words in self.words.items()}
         return sum(
             int((self.counts[name][1 : len(word_lengths) + 1] * word_lengths).sum())
             for name, word_lengths in lengths.items()
@@ -103,25 +103,25 @@ class FixedRuns:
                 continue
             if not isinstance(array, pa.DictionaryArray) or not self.words[field.name].is_open:
                 return False
-            mappings[field.name] = self.words[field.name].mapping(array.dictionary)
+            mappings[field.name] = self.words[field.name].code_mapping(array.dictionary)
             if mappings[field.name] is None:
                 return False
         begin = 0
         while begin < batch.num_rows:
             count = min(batch.num_rows - begin, RUN_ROWS - self._used)
             for i, array in enumerate(arrays):
-                self._put(i, array.slice(begin, count), mappings)
+                self._append_column(i, array.slice(begin, count), mappings)
             self._used += count
             begin += count
             if self._used == RUN_ROWS:
                 self._close_run()
         return True
 
-    def _put(self, i: int, array: pa.Array, mappings: dict[str, Any]) -> None:
+    def _append_column(self, i: int, array: pa.Array, mappings: dict[str, Any]) -> None:
         """Append a slice of one column to the current run."""
         name, count = self.schema.names[i], len(array)
         is_empty = array.null_count == count
-        present = valid_of(array).view(np.uint8) if array.null_count else _ALL_PRESENT
+        validity = validity_mask(array).view(np.uint8) if array.null_count else _ALL_PRESENT
         target = self._columns[i][self._used : self._used + count]
         if name in self.words:
             if is_empty:
@@ -129,14 +129,14 @@ class FixedRuns:
                 self.counts[name][0] += count
             else:
                 # Copy: views of Arrow memory are read-only, which is a different signature for the kernel.
-                codes = values_of(array.indices).astype(np.int16)
-                recode(codes, present, mappings[name], target, self.counts[name])
+                codes = numpy_values(array.indices).astype(np.int16)
+                translate_codes(codes, validity, mappings[name], target, self.counts[name])
             return
-        target[:] = 0 if is_empty else values_of(array, self._kinds[i])
-        if present.size and self._present[i] is None:
+        target[:] = 0 if is_empty else numpy_values(array, self._kinds[i])
+        if validity.size and self._present[i] is None:
             self._present[i] = np.ones(RUN_ROWS, np.uint8)
         if self._present[i] is not None:
-            self._present[i][self._used : self._used + count] = present if present.size else 1
+            self._present[i][self._used : self._used + count] = validity if validity.size else 1
 
     def _close_run(self) -> None:
         """Spill the current run, with each column ordered by the first sort column."""
@@ -144,7 +144,7 @@ class FixedRuns:
             self._file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - closed by _close
         name = self.sort[0]
         codes = self._columns[self.schema.names.index(name)][: self._used]
-        ranks = _places(self.words[name])
+        ranks = _word_ranks(self.words[name])
         order, ends = np.empty(self._used, np.uint32), np.empty(ranks.size, np.int32)
         order_by_word(codes, ranks, order, ends)
         places = np.flatnonzero(np.diff(ends, prepend=np.int32(0)))
@@ -160,10 +160,10 @@ class FixedRuns:
 
     def _spill(self, values: Any, order: Any) -> int:
         target = self._spare.view(values.dtype)[: order.size]
-        gather(values, order, target)
-        at = int(self._file.tell())
+        gather_values(values, order, target)
+        offset = int(self._file.tell())
         self._file.write(target.data)
-        return at
+        return offset
 
     def slices(self, rows: int) -> Iterator[pa.Table]:
         """Yield all rows in order, in tables of at least `rows` rows that never split a word. Call once, at the end."""
@@ -171,16 +171,16 @@ class FixedRuns:
             self._close_run()
         self._columns, self._present = [], []
         name = self.sort[0]
-        ranks = {text: _places(words) for text, words in self.words.items()}
+        ranks = {text: _word_ranks(words) for text, words in self.words.items()}
         for run in self._runs:
             run.places = ranks[name][run.places]
         counts = self.counts[name][np.argsort(ranks[name])]
-        first = waiting = 0
+        first = pending_rows = 0
         for place, count in enumerate(counts.tolist(), 1):
-            waiting += count
-            if waiting >= rows or (place == counts.size and waiting):
-                yield self._sorted(first, place, waiting, ranks)
-                first, waiting = place, 0
+            pending_rows += count
+            if pending_rows >= rows or (place == counts.size and pending_rows):
+                yield self._read_sorted_range(first, place, pending_rows, ranks)
+                first, pending_rows = place, 0
         self._close()
 
     def drain(self) -> Iterator[pa.RecordBatch]:
@@ -191,7 +191,7 @@ class FixedRuns:
         for run in self._runs:
             count = int(run.ends[-1])
             ranges = [(run, 0, count)]
-            arrays = [self._array(i, *self._read(i, ranges, count), None) for i in range(len(self.schema))]
+            arrays = [self._build_array(i, *self._read_column(i, ranges, count), None) for i in range(len(self.schema))]
             yield pa.RecordBatch.from_arrays(arrays, names=self.schema.names)
         self._close()
 
@@ -200,55 +200,59 @@ class FixedRuns:
             self._file.close()
         self._runs = []
 
-    def _sorted(self, first: int, end: int, count: int, ranks: dict[str, Any]) -> pa.Table:
+    def _read_sorted_range(self, first: int, end: int, count: int, ranks: dict[str, Any]) -> pa.Table:
         """Read and sort the rows of the words with ranks in `[first, end)`."""
         ranges = [(run, *run.row_range(first, end)) for run in self._runs]
-        read: dict[int, tuple[Any, Any]] = {}
+        key_columns: dict[int, tuple[Any, Any]] = {}
         keys: list[Any] = []
         for name in self.sort:
             i = self.schema.names.index(name)
-            read[i] = self._read(i, ranges, count)
-            keys += self._keys(i, *read[i], ranks.get(name), first if name == self.sort[0] else 0)
+            key_columns[i] = self._read_column(i, ranges, count)
+            keys += self._sort_keys(i, *key_columns[i], ranks.get(name), first if name == self.sort[0] else 0)
         order = order_rows(keys, count).astype(np.uint32, copy=False)
         del keys
         arrays = [
-            self._array(i, *(read.pop(i) if i in read else self._read(i, ranges, count)), order)
+            self._build_array(
+                i, *(key_columns.pop(i) if i in key_columns else self._read_column(i, ranges, count)), order
+            )
             for i in range(len(self.schema))
         ]
         return pa.Table.from_arrays(arrays, names=self.schema.names)
 
-    def _keys(self, i: int, values: Any, present: Any, ranks: Any, low: int) -> list[Any]:
+    def _sort_keys(self, i: int, values: Any, validity: Any, ranks: Any, low: int) -> list[Any]:
         """Encode a column as order-preserving integers, nulls first."""
         if ranks is not None:
-            return [places_of(values, ranks, low)]
-        ordered = integers(pa.Array.from_buffers(self.schema.field(i).type, len(values), [None, pa.py_buffer(values)]))
-        return [ordered] if present is None else [present.astype(np.int64), np.where(present, ordered, 0)]
+            return [code_ranks(values, ranks, low)]
+        keys = sortable_integers(
+            pa.Array.from_buffers(self.schema.field(i).type, len(values), [None, pa.py_buffer(values)])
+        )
+        return [keys] if validity is None else [validity.astype(np.int64), np.where(validity, keys, 0)]
 
-    def _read(self, i: int, ranges: list[tuple[_SpilledRun, int, int]], count: int) -> tuple[Any, Any]:
+    def _read_column(self, i: int, ranges: list[tuple[_SpilledRun, int, int]], count: int) -> tuple[Any, Any]:
         """Read ranges of one column; return the values and their validity (None if no value is null)."""
         values = np.empty(count, self._kinds[i])
-        has_present = any(run.present[i] is not None for run, *_ in ranges)
-        present = np.ones(count, np.uint8) if has_present else None
-        at = 0
+        has_nulls = any(run.present[i] is not None for run, *_ in ranges)
+        validity = np.ones(count, np.uint8) if has_nulls else None
+        offset = 0
         for run, begin, end in ranges:
             if end > begin:
-                self._fill(values[at : at + end - begin], run.columns[i], begin)
-                where = run.present[i]
-                if present is not None and where is not None:
-                    self._fill(present[at : at + end - begin], where, begin)
-                at += end - begin
-        return values, present
+                self._read_into(values[offset : offset + end - begin], run.columns[i], begin)
+                validity_offset = run.present[i]
+                if validity is not None and validity_offset is not None:
+                    self._read_into(validity[offset : offset + end - begin], validity_offset, begin)
+                offset += end - begin
+        return values, validity
 
-    def _fill(self, target: Any, offset: int, begin: int) -> None:
-        got = os.preadv(self._file.fileno(), [target.data], offset + begin * target.itemsize)
-        if got != target.nbytes:
-            raise OSError(f"read {got} of {target.nbytes} bytes from the spill file")
+    def _read_into(self, target: Any, offset: int, begin: int) -> None:
+        bytes_read = os.preadv(self._file.fileno(), [target.data], offset + begin * target.itemsize)
+        if bytes_read != target.nbytes:
+            raise OSError(f"read {bytes_read} of {target.nbytes} bytes from the spill file")
 
-    def _array(self, i: int, values: Any, present: Any, order: Any) -> pa.Array:
+    def _build_array(self, i: int, values: Any, validity: Any, order: Any) -> pa.Array:
         """Build an Arrow array from a column's values, in the given order."""
         if order is not None:
-            values = _ordered(values, order)
-            present = None if present is None else _ordered(present, order)
+            values = _reorder_values(values, order)
+            validity = None if validity is None else _reorder_values(validity, order)
         field = self.schema.field(i)
         kind = field.type
         if field.name in self.words:
@@ -256,20 +260,20 @@ class FixedRuns:
             if not len(self.words[field.name].words):
                 return pa.nulls(len(values))
             if self.counts[field.name][0] and (values < 0).any():
-                present = values >= 0
+                validity = values >= 0
                 values = np.maximum(values, 0)
         return pa.Array.from_buffers(
-            kind, len(values), [None if present is None else bitmap(present), pa.py_buffer(values)]
+            kind, len(values), [None if validity is None else validity_bitmap(validity), pa.py_buffer(values)]
         )
 
 
-def _places(words: ColumnDictionary) -> Any:
+def _word_ranks(words: ColumnDictionary) -> Any:
     """Return each word's rank, indexed by code + 1. Null is at index 0 and has rank 0."""
     ranks = words.rank() if len(words.words) else np.empty(0, np.int64)
     return np.concatenate((np.zeros(1, np.int64), ranks)).astype(np.int32)
 
 
-def _ordered(values: Any, order: Any) -> Any:
+def _reorder_values(values: Any, order: Any) -> Any:
     target = np.empty_like(values)
-    gather(values, order, target)
+    gather_values(values, order, target)
     return target

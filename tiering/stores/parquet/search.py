@@ -20,21 +20,23 @@ def read_bounds(file: IO[bytes], column: str) -> tuple[Bounds, ...]:
     """Return a column's bounds in each row group. Reads only the footer. Raises CorruptCopy."""
     try:
         with open_parquet(file) as parquet:
-            place, groups = parquet.schema.names.index(column), range(parquet.num_row_groups)
-            found = [parquet.metadata.row_group(group).column(place).statistics for group in groups]
-            return tuple((one.min, one.max) if one is not None and one.has_min_max else None for one in found)
+            index, groups = parquet.schema.names.index(column), range(parquet.num_row_groups)
+            statistics = [parquet.metadata.row_group(group).column(index).statistics for group in groups]
+            return tuple(
+                (stats.min, stats.max) if stats is not None and stats.has_min_max else None for stats in statistics
+            )
     except (pa.ArrowException, ValueError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc
 
 
-def groups_with(bounds: Sequence[Bounds], wanted: Sequence[str]) -> list[int]:
+def candidate_row_groups(bounds: Sequence[Bounds], values: Sequence[str]) -> list[int]:
     """List the row groups that may have one of the values, which are sorted."""
 
-    def may_have(least: str, greatest: str) -> bool:
-        first = bisect_left(wanted, least)
-        return first < len(wanted) and wanted[first] <= greatest
+    def may_contain(least: str, greatest: str) -> bool:
+        first = bisect_left(values, least)
+        return first < len(values) and values[first] <= greatest
 
-    return [group for group, one in enumerate(bounds) if one is None or may_have(*one)]
+    return [group for group, span in enumerate(bounds) if span is None or may_contain(*span)]
 
 
 def find_values(file: IO[bytes], column: str, groups: Sequence[int], wanted: pa.Array) -> list[str]:

@@ -18,9 +18,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering.errors import SchemaMismatch
-from tiering.stores.arrow.buffers import numbers, valid_of, values_of, with_nulls
-from tiering.stores.parquet.keys import ColumnDictionary, integers, is_rankable, is_variable, order_rows, storage
-from tiering.stores.parquet.runs import FixedRuns, suits
+from tiering.stores.arrow.buffers import numeric_array, numpy_values, validity_mask, with_nulls
+from tiering.stores.parquet.keys import (
+    ColumnDictionary,
+    is_rankable,
+    is_variable_length,
+    order_rows,
+    sortable_integers,
+    storage_array,
+)
+from tiering.stores.parquet.runs import FixedRuns, supports_schema
 
 _RUN_BYTES = 8 << 20
 _BLOCK_ROWS = 1_024
@@ -45,14 +52,14 @@ class SortedRows:
         self._batches: list[pa.RecordBatch] = []
         self._batch_bytes = 0
         self._runs: list[_SortedRun] = []
-        self._fast_path = FixedRuns(schema, sort, self.words, scratch) if suits(schema, sort) else None
+        self._fast_path = FixedRuns(schema, sort, self.words, scratch) if supports_schema(schema, sort) else None
 
     @property
     def row_bytes(self) -> int:
         """Average row size, independent of the input order."""
-        fixed = sum(1 for f in self.schema if not is_variable(f.type)) * _FIXED_BYTES
+        fixed_bytes = sum(1 for f in self.schema if not is_variable_length(f.type)) * _FIXED_BYTES
         text_bytes = self.text_bytes + (self._fast_path.text_bytes if self._fast_path else 0)
-        return fixed + text_bytes // max(1, self.row_count)
+        return fixed_bytes + text_bytes // max(1, self.row_count)
 
     def add(self, batch: pa.RecordBatch) -> None:
         """Add one batch."""
@@ -62,10 +69,10 @@ class SortedRows:
                 return
             self._leave_fast_path(self._fast_path)
         open_before = {name for name, words in self.words.items() if words.is_open}
-        arrays = [self._stored(name, batch.column(name)) for name in self.schema.names]
+        arrays = [self._encode_column(name, batch.column(name)) for name in self.schema.names]
         if any(not self.words[name].is_open for name in open_before):
-            self._batches = [self._plain(waiting) for waiting in self._batches]
-        self._take(pa.RecordBatch.from_arrays(arrays, names=self.schema.names))
+            self._batches = [self._decode_overflowed(part) for part in self._batches]
+        self._buffer_batch(pa.RecordBatch.from_arrays(arrays, names=self.schema.names))
 
     def _leave_fast_path(self, fast_path: FixedRuns) -> None:
         """Switch to the general sort, taking over the rows added so far."""
@@ -73,15 +80,15 @@ class SortedRows:
         self.text_bytes = fast_path.text_bytes
         for batch in fast_path.drain():
             for begin in range(0, batch.num_rows, _DRAIN_ROWS):
-                self._take(self._plain(batch.slice(begin, _DRAIN_ROWS)))
+                self._buffer_batch(self._decode_overflowed(batch.slice(begin, _DRAIN_ROWS)))
 
-    def _take(self, stored: pa.RecordBatch) -> None:
-        self._batches.append(stored)
-        self._batch_bytes += stored.nbytes
+    def _buffer_batch(self, batch: pa.RecordBatch) -> None:
+        self._batches.append(batch)
+        self._batch_bytes += batch.nbytes
         if self._batch_bytes >= _RUN_BYTES:
             self._close_run()
 
-    def _stored(self, name: str, array: pa.Array) -> pa.Array:
+    def _encode_column(self, name: str, array: pa.Array) -> pa.Array:
         if array.null_count == len(array):
             return pa.nulls(len(array))
         self.text_bytes += _text_bytes(array)
@@ -89,18 +96,18 @@ class SortedRows:
             if name in self.words:
                 self.words[name].is_open = False
             return array
-        codes = self.words[name].code(array) if self.words[name].is_open else None
+        codes = self.words[name].translate_codes(array) if self.words[name].is_open else None
         return array.dictionary_decode() if codes is None else codes
 
     def _close_run(self, is_last: bool = False) -> None:
-        table = self._arrange(pa.Table.from_batches(_unified(self._batches)))
+        table = self._sort_table(pa.Table.from_batches(_unify_schemas(self._batches)))
         self._batches, self._batch_bytes = [], 0
-        keys = self._keys(table, range(0, table.num_rows, _BLOCK_ROWS))
+        keys = self._row_keys(table, range(0, table.num_rows, _BLOCK_ROWS))
         if is_last and not self._runs:
             self._runs.append(_SortedRun(keys, table))  # the only run needs no file
         else:
             file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - the run closes it
-            self._runs.append(_SortedRun(keys, _spill(table, file), file))
+            self._runs.append(_SortedRun(keys, _spill_table(table, file), file))
         del table
         release_memory()
 
@@ -113,18 +120,18 @@ class SortedRows:
             self._close_run(is_last=True)
         samples = sorted(key for run in self._runs for key in run.keys)
         step = max(1, rows // _BLOCK_ROWS)
-        pending: pa.Table | None = None
+        remainder: pa.Table | None = None
         for edge in [*samples[step::step], None]:
             parts = [part for run in self._runs for part in run.take_until(edge)]
-            tables = ([pending] if pending is not None and pending.num_rows else []) + parts
+            tables = ([remainder] if remainder is not None and remainder.num_rows else []) + parts
             if not tables:
                 continue
-            table = self._arrange(pa.concat_tables(_unified([self._plain(t) for t in tables])))
-            cut = table.num_rows if edge is None else self._cut(table, edge)
+            table = self._sort_table(pa.concat_tables(_unify_schemas([self._decode_overflowed(t) for t in tables])))
+            split_row = table.num_rows if edge is None else self._find_split_row(table, edge)
             del tables, parts
-            pending = _compact(table.slice(cut))
-            if cut:
-                yield table.slice(0, cut)
+            remainder = _copy_slice(table.slice(split_row))
+            if split_row:
+                yield table.slice(0, split_row)
             del table
         self._close()
 
@@ -136,24 +143,24 @@ class SortedRows:
     def decode(self, table: pa.Table) -> pa.Table:
         """Convert codes to dictionary arrays, each with a sorted dictionary of the words in this table."""
         return pa.Table.from_arrays(
-            [self._decoded(f, table.column(f.name)) for f in self.schema], names=table.column_names
+            [self._decode_column(f, table.column(f.name)) for f in self.schema], names=table.column_names
         )
 
-    def _decoded(self, field: pa.Field, column: pa.ChunkedArray) -> pa.Array:
+    def _decode_column(self, field: pa.Field, column: pa.ChunkedArray) -> pa.Array:
         if pa.types.is_null(column.type):
             return pa.nulls(len(column), self.decoded_type(field))
         if field.name not in self.words or not self.words[field.name].is_open:
             return column
         array = column.combine_chunks()
-        codes = values_of(array).astype(np.intp)  # otherwise NumPy converts them, slowly, on each lookup
-        used = np.zeros(len(self.words[field.name].words), bool)
-        used[codes[valid_of(array)] if array.null_count else codes] = True
-        own_codes = np.flatnonzero(used)
-        words = self.words[field.name].words.take(numbers(own_codes))
+        codes = numpy_values(array).astype(np.intp)  # otherwise NumPy converts them, slowly, on each lookup
+        is_used = np.zeros(len(self.words[field.name].words), bool)
+        is_used[codes[validity_mask(array)] if array.null_count else codes] = True
+        own_codes = np.flatnonzero(is_used)
+        words = self.words[field.name].words.take(numeric_array(own_codes))
         order = pc.sort_indices(words)
-        place = np.zeros(len(used), np.int32)
-        place[own_codes[values_of(order)]] = np.arange(len(own_codes), dtype=np.int32)
-        indices = with_nulls(numbers(place.take(codes)), array)
+        new_codes = np.zeros(len(is_used), np.int32)
+        new_codes[own_codes[numpy_values(order)]] = np.arange(len(own_codes), dtype=np.int32)
+        indices = with_nulls(numeric_array(new_codes.take(codes)), array)
         return pa.DictionaryArray.from_arrays(indices, words.take(order), safe=False)
 
     def decoded_type(self, field: pa.Field) -> pa.DataType:
@@ -162,7 +169,7 @@ class SortedRows:
             return pa.dictionary(pa.int32(), pa.string())
         return field.type
 
-    def _plain(self, part: Any) -> Any:
+    def _decode_overflowed(self, part: Any) -> Any:
         """Convert to plain text the columns that were encoded before their dictionary overflowed."""
         for name, words in self.words.items():
             if not words.is_open and pa.types.is_integer(part.schema.field(name).type):
@@ -171,48 +178,49 @@ class SortedRows:
                 part = part.set_column(part.schema.get_field_index(name), name, text)
         return part
 
-    def _arrange(self, table: pa.Table) -> pa.Table:
+    def _sort_table(self, table: pa.Table) -> pa.Table:
         """Sort a table in memory, by one packed integer if the keys fit."""
         table = table.combine_chunks()
         keys = [word for name in self.sort for word in self._sort_words(name, table.column(name))]
-        return table.take(numbers(order_rows(keys, table.num_rows)))
+        return table.take(numeric_array(order_rows(keys, table.num_rows)))
 
     def _sort_words(self, name: str, column: pa.ChunkedArray) -> list[Any]:
         """Encode a column as order-preserving integers, nulls first."""
         if pa.types.is_null(column.type):
             return []
         array = column.combine_chunks() if isinstance(column, pa.ChunkedArray) else column
-        valid = [valid_of(array).astype(np.int64)] if array.null_count else []
+        validity = [validity_mask(array).astype(np.int64)] if array.null_count else []
         if name in self.words and pa.types.is_integer(array.type):
-            ranks = self.words[name].rank()[values_of(array)]
+            ranks = self.words[name].rank()[numpy_values(array)]
         else:
-            ranks = integers(array)
-        if valid:
-            ranks = np.where(valid[0], ranks, 0)
-        return [*valid, ranks]
+            ranks = sortable_integers(array)
+        if validity:
+            ranks = np.where(validity[0], ranks, 0)
+        return [*validity, ranks]
 
-    def _keys(self, table: pa.Table, positions: Sequence[int]) -> list[tuple[Any, ...]]:
+    def _row_keys(self, table: pa.Table, positions: Sequence[int]) -> list[tuple[Any, ...]]:
         """Return the sort keys of rows as Python values that compare in the same order."""
-        sample = table.select(self.sort).take(numbers(np.array(positions, np.int64)))
-        return list(zip(*(self._comparable(name, sample.column(name)) for name in self.sort), strict=True))
+        sample = table.select(self.sort).take(numeric_array(np.array(positions, np.int64)))
+        return list(zip(*(self._comparable_values(name, sample.column(name)) for name in self.sort), strict=True))
 
-    def _comparable(self, name: str, column: pa.ChunkedArray) -> list[tuple[Any, ...]]:
+    def _comparable_values(self, name: str, column: pa.ChunkedArray) -> list[tuple[Any, ...]]:
         if pa.types.is_null(column.type):
             return [()] * len(column)
         array = column.combine_chunks()
         if name in self.words and pa.types.is_integer(array.type):
             values = self.words[name].words.take(array).to_pylist()
         elif is_rankable(array.type):
-            values = storage(array).to_pylist()
+            values = storage_array(array).to_pylist()
         else:
             values = [
-                v if ok else None for v, ok in zip(integers(array).tolist(), valid_of(array).tolist(), strict=True)
+                v if ok else None
+                for v, ok in zip(sortable_integers(array).tolist(), validity_mask(array).tolist(), strict=True)
             ]
         return [() if value is None else (value,) for value in values]
 
-    def _cut(self, table: pa.Table, edge: tuple[Any, ...]) -> int:
+    def _find_split_row(self, table: pa.Table, edge: tuple[Any, ...]) -> int:
         """Find the first row whose key is not below `edge`."""
-        return bisect_left(range(table.num_rows), edge, key=lambda i: self._keys(table, [i])[0])
+        return bisect_left(range(table.num_rows), edge, key=lambda i: self._row_keys(table, [i])[0])
 
 
 def release_memory() -> None:
@@ -244,26 +252,26 @@ class _SortedRun:
             self._file.close()
 
 
-def _spill(table: pa.Table, file: BinaryIO) -> Any:
+def _spill_table(table: pa.Table, file: BinaryIO) -> Any:
     """Write a table to a spill file and open it for reading by block. A memory map would count towards our RSS."""
     with pa.ipc.new_file(file, table.schema) as writer:
         writer.write_table(table, max_chunksize=_BLOCK_ROWS)
     return pa.ipc.open_file(file)
 
 
-def _unified(parts: list[Any]) -> list[Any]:
+def _unify_schemas(parts: list[Any]) -> list[Any]:
     """Give the parts one schema: a column that is all null in some parts takes its type from the others."""
     types: dict[str, pa.DataType] = {}
     for part in parts:
         for field in part.schema:
             if field.name not in types or pa.types.is_null(types[field.name]):
                 types[field.name] = field.type
-    return [_conform(part, types) for part in parts]
+    return [_conform_types(part, types) for part in parts]
 
 
-def _conform(part: Any, types: dict[str, pa.DataType]) -> Any:
-    wrong = [f.name for f in part.schema if f.type != types[f.name]]
-    for name in wrong:
+def _conform_types(part: Any, types: dict[str, pa.DataType]) -> Any:
+    mismatches = [f.name for f in part.schema if f.type != types[f.name]]
+    for name in mismatches:
         if not pa.types.is_null(part.schema.field(name).type):
             raise SchemaMismatch("sort rows", name, f"{part.schema.field(name).type} is not {types[name]}")
         filler = pa.nulls(part.num_rows, types[name])
@@ -274,12 +282,12 @@ def _conform(part: Any, types: dict[str, pa.DataType]) -> Any:
 def _text_bytes(array: pa.Array) -> int:
     """Count the bytes of a text column's values, whether dictionary-encoded or not."""
     if isinstance(array, pa.DictionaryArray):
-        lengths = values_of(pc.binary_length(array.dictionary))
-        codes = values_of(array.indices)
-        return int(lengths[codes[valid_of(array)] if array.null_count else codes].sum())
-    return int(pc.sum(pc.binary_length(array)).as_py() or 0) if is_variable(array.type) else 0
+        lengths = numpy_values(pc.binary_length(array.dictionary))
+        codes = numpy_values(array.indices)
+        return int(lengths[codes[validity_mask(array)] if array.null_count else codes].sum())
+    return int(pc.sum(pc.binary_length(array)).as_py() or 0) if is_variable_length(array.type) else 0
 
 
-def _compact(table: pa.Table) -> pa.Table:
+def _copy_slice(table: pa.Table) -> pa.Table:
     """Copy a slice so that it does not keep the whole table alive."""
-    return table.take(numbers(np.arange(table.num_rows)))
+    return table.take(numeric_array(np.arange(table.num_rows)))

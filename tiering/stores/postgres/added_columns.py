@@ -45,15 +45,15 @@ def initial_values(connection: Connection, dataset: Dataset, numbers: Collection
     A column is omitted if the rows got different values (a volatile default, an identity or a generated column), or if
     a rewrite has removed the evidence.
     """
-    parent, late = (
+    parent, late_table = (
         partitions.regclass(partitions.hot_parent(dataset)),
         partitions.regclass(dataset.table if dataset.parent else partitions.late_partition(connection, dataset)),
     )
-    rows = fetch(connection, _EVIDENCE, {"parent": parent, "late": late, "numbers": list(numbers)})
+    rows = fetch(connection, _EVIDENCE, {"parent": parent, "late": late_table, "numbers": list(numbers)})
     values: dict[int, str | None] = {}
-    for number, pg_type, has_values, tree, expression, is_set_later, is_of_domain, missing in rows:
-        if missing is not None:
-            values[number] = missing
+    for number, pg_type, has_values, tree, expression, is_set_later, is_of_domain, missing_value in rows:
+        if missing_value is not None:
+            values[number] = missing_value
         elif is_of_domain and tree and _is_constant(tree):  # a domain with constraints always causes a rewrite
             statement = sql.SQL("SELECT CASE WHEN num_nulls(v) = 0 THEN format('%s', v) END FROM CAST({} AS {}) v")
             values[number] = fetch_value(connection, statement.format(sql.SQL(expression), sql.SQL(pg_type)))

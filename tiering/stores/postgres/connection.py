@@ -14,13 +14,13 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.sql import LEDGER_VERSION
-from tiering.stores.activity import current, note_call
+from tiering.stores.activity import current_activity, record_store_call
 from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
 from tiering.stores.postgres.pool import ConnectionPool
 
 # Every session uses the same settings, so that text forms and hashes of values do not depend on the client.
-SESSION = {
+SESSION_SETTINGS = {
     "TimeZone": "UTC",
     "DateStyle": "ISO, YMD",
     "IntervalStyle": "postgres",
@@ -85,16 +85,16 @@ _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is th
 
 
 @contextlib.contextmanager
-def mapped(operation: str, subject: str) -> Iterator[None]:
+def map_errors(operation: str, subject: str) -> Iterator[None]:
     """Map psycopg2's exceptions to `tiering.errors`, adding the operation and its subject."""
     try:
         yield
-        note_call()
+        record_store_call()
     except psycopg2.Error as exc:
-        raise translate(exc, operation, subject) from exc
+        raise translate_error(exc, operation, subject) from exc
 
 
-def family_of(code: str, server: str = "the server") -> tuple[type[errors.TieringError], str]:
+def classify_sqlstate(code: str, server: str = "the server") -> tuple[type[errors.TieringError], str]:
     """Return the exception class and hint for an SQLSTATE, from any driver."""
     for prefix, family, hint in _BY_CODE:
         if code.startswith(prefix):
@@ -102,7 +102,7 @@ def family_of(code: str, server: str = "the server") -> tuple[type[errors.Tierin
     return errors.PermanentError, "Read the server's message; nothing was changed."
 
 
-def translate(exc: psycopg2.Error, operation: str, subject: str) -> errors.TieringError:
+def translate_error(exc: psycopg2.Error, operation: str, subject: str) -> errors.TieringError:
     """Return the `tiering.errors` exception for a psycopg2 exception. Without an SQLSTATE, it is a connection error.
 
     The password cannot leak: libpq's messages contain only the host, port, user and database.
@@ -110,7 +110,7 @@ def translate(exc: psycopg2.Error, operation: str, subject: str) -> errors.Tieri
     code = exc.pgcode or ""
     detail = " ".join(str(exc).split()) or type(exc).__name__
     if code:
-        family, hint = family_of(code, _server_of(exc))
+        family, hint = classify_sqlstate(code, _describe_server(exc))
         return family(operation, subject, detail, hint)
     if isinstance(exc, psycopg2.OperationalError | psycopg2.InterfaceError | psycopg2.DatabaseError):
         if "authentication failed" in detail or "no password supplied" in detail or "no pg_hba.conf" in detail:
@@ -133,12 +133,12 @@ def _is_read_only(exc: BaseException | None) -> bool:
     return exc is not None
 
 
-def _server_of(exc: psycopg2.Error) -> str:
+def _describe_server(exc: psycopg2.Error) -> str:
     """Describe the server that an error came from, if known. The connection may already be closed."""
     if exc.cursor is None:
         return "the server"
-    known = parse_dsn(exc.cursor.connection.dsn)
-    return f"PostgreSQL at {known.get('host', 'localhost')}:{known.get('port', 5432)}"
+    dsn = parse_dsn(exc.cursor.connection.dsn)
+    return f"PostgreSQL at {dsn.get('host', 'localhost')}:{dsn.get('port', 5432)}"
 
 
 class Postgres:
@@ -149,7 +149,7 @@ class Postgres:
         self.url = url
         self._pool = ConnectionPool(self._connect)
         self._is_server = False
-        self._activity = current.get()  # the run that uses it, which the threads of its steps do not know
+        self._activity = current_activity.get()  # the run that uses it, which the threads of its steps do not know
 
     def __repr__(self) -> str:
         return f"Postgres({self.name})"
@@ -159,7 +159,7 @@ class Postgres:
         return log_in(self.url, self._connect_once, lambda exc: "authentication failed" in str(exc))
 
     def _connect_once(self) -> Connection:
-        options = " ".join(f"-c {key}={value.replace(' ', chr(92) + ' ')}" for key, value in SESSION.items())
+        options = " ".join(f"-c {key}={value.replace(' ', chr(92) + ' ')}" for key, value in SESSION_SETTINGS.items())
         options += f" -c tiering.ledger_version={LEDGER_VERSION}"  # see refuse_older_program in ledger_2.sql
         try:
             dsn = parse_dsn(self.url.get_secret_value())
@@ -179,14 +179,14 @@ class Postgres:
                 "options": f"{dsn.get('options', '')} {options}".strip(),
             }
         )
-        self._track(connection)
+        self._track_session(connection)
         if not self._is_server:
             self._reject_pooler(connection)
         return connection
 
-    def _track(self, connection: Connection) -> None:
-        self._activity = current.get() or self._activity
-        sessions.track(connection, self.url, self._activity)
+    def _track_session(self, connection: Connection) -> None:
+        self._activity = current_activity.get() or self._activity
+        sessions.track_session(connection, self.url, self._activity)
 
     def _reject_pooler(self, connection: Connection) -> None:
         """Reject a connection pooler: moves depend on session locks and on fixed text forms of values."""
@@ -198,7 +198,7 @@ class Postgres:
 
     def connect(self, operation: str = "connect") -> Connection:
         """Open a connection outside the pool, for COPY and leases. The caller closes it."""
-        with mapped(operation, self.name):
+        with map_errors(operation, self.name):
             return self._connect()
 
     @contextlib.contextmanager
@@ -216,9 +216,9 @@ class Postgres:
         Raises:
             TieringError: the driver's error, mapped.
         """
-        with mapped(operation, subject), self._pool.borrow(operation, subject) as connection:
+        with map_errors(operation, subject), self._pool.borrow(operation, subject) as connection:
             try:
-                self._track(connection)  # the pool may be older than the run
+                self._track_session(connection)  # the pool may be older than the run
                 connection.set_session(
                     isolation_level="REPEATABLE READ" if read_only else "READ COMMITTED",
                     # Not False, which would override default_transaction_read_only=on in the URL.
@@ -240,9 +240,9 @@ class Postgres:
     @contextlib.contextmanager
     def snapshot(self, operation: str, subject: str) -> Iterator[Connection]:
         """Open a read-only snapshot for COPY. After an error the connection is closed: a COPY may still be running."""
-        with mapped(operation, subject), self._pool.borrow_for_read() as connection:
+        with map_errors(operation, subject), self._pool.borrow_for_read() as connection:
             try:
-                self._track(connection)
+                self._track_session(connection)
                 connection.set_session(isolation_level="REPEATABLE READ", readonly=True)
                 yield connection
                 connection.rollback()  # also undoes the session settings of COPY
@@ -251,7 +251,7 @@ class Postgres:
                 raise
 
     @contextlib.contextmanager
-    def exclusive(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:
+    def lock_operation(self, operation: str, subject: str, hint: str) -> Iterator[Callable[[], bool]]:
         """Prevent other processes from running the same operation on this database while the body runs.
 
         A killed process loses the lock with its connection. A server restart also releases it; the yielded function
@@ -264,7 +264,7 @@ class Postgres:
         try:
             connection.autocommit = True
             try:
-                with mapped(operation, subject):
+                with map_errors(operation, subject):
                     # The server takes a moment to notice that the holder was killed.
                     execute(connection, "SET lock_timeout = '2s'")
                     execute(connection, "SELECT pg_advisory_lock(hashtextextended(%s, 0))", (f"tiering.{operation}",))
@@ -296,8 +296,8 @@ def execute(connection: Connection, statement: str | sql.Composable, arguments: 
 
 def execute_format(connection: Connection, template: str, *parts: str | sql.Composable) -> None:
     """Fill the template's `{}` and run it, for DDL, which takes no parameters. A plain string is a table name."""
-    quoted = [identifier(part) if isinstance(part, str) else part for part in parts]
-    execute(connection, sql.SQL(template).format(*quoted))
+    sql_parts = [identifier(part) if isinstance(part, str) else part for part in parts]
+    execute(connection, sql.SQL(template).format(*sql_parts))
 
 
 def fetch(connection: Connection, statement: str | sql.Composable, arguments: Any = None) -> list[tuple[Any, ...]]:
@@ -321,15 +321,15 @@ def fetch_value(connection: Connection, statement: str | sql.Composable, argumen
     return None if row is None else row[0]
 
 
-def lock_name(connection: Connection, name: str, *, shared: bool = False) -> None:
+def take_advisory_lock(connection: Connection, name: str, *, shared: bool = False) -> None:
     """Take the advisory lock with this name until the transaction ends."""
     function = "pg_advisory_xact_lock_shared" if shared else "pg_advisory_xact_lock"
     execute(connection, f"SELECT {function}(hashtextextended(%s, 0))", (name,))
 
 
-def identifier(qualified: str) -> sql.Identifier:
+def identifier(name: str) -> sql.Identifier:
     """Quote `schema.table` (or `table`) as an identifier."""
-    return sql.Identifier(*qualified.split(".", 1))
+    return sql.Identifier(*name.split(".", 1))
 
 
 def typed_literal(text: str | None, pg_type: str) -> sql.Composed:
@@ -337,6 +337,6 @@ def typed_literal(text: str | None, pg_type: str) -> sql.Composed:
     return sql.SQL("{}::{}").format(sql.Literal(text), sql.SQL(pg_type))
 
 
-def names(columns: Sequence[str], prefix: str | None = None) -> sql.Composed:
+def column_list(columns: Sequence[str], prefix: str | None = None) -> sql.Composed:
     """Quote a comma-separated column list, each `prefix.column` if a prefix is given."""
     return sql.SQL(", ").join(sql.Identifier(prefix, c) if prefix else sql.Identifier(c) for c in columns)

@@ -30,7 +30,7 @@ def list_empty(connection: Connection, parent: str) -> dict[str, datetime | None
     }
 
 
-def note_empty(connection: Connection, tables: Collection[str], now: datetime) -> None:
+def mark_empty(connection: Connection, tables: Collection[str], now: datetime) -> None:
     """Mark each table as empty at `now`."""
     note = sql.Literal(f"{NOTE}{now.isoformat()}")
     notes = [sql.SQL("COMMENT ON TABLE {} IS {}").format(identifier(table), note) for table in tables]
@@ -45,12 +45,12 @@ def drop_empty(connection: Connection, parent: str, tables: Collection[str]) -> 
     """
     lock = sql.SQL("LOCK TABLE {} IN ACCESS EXCLUSIVE MODE")
     execute(connection, lock.format(sql.SQL("ONLY {}").format(identifier(parent))))
-    if empty := _still_empty(connection, parent, tables):
-        execute(connection, lock.format(sql.SQL(", ").join(map(identifier, empty))))
+    if empty_tables := _still_empty(connection, parent, tables):
+        execute(connection, lock.format(sql.SQL(", ").join(map(identifier, empty_tables))))
     # Check again: until that lock, a row could be inserted directly into a partition.
-    if empty := _still_empty(connection, parent, empty):
-        execute_format(connection, "DROP TABLE {}", sql.SQL(", ").join(map(identifier, empty)))
-    return empty
+    if empty_tables := _still_empty(connection, parent, empty_tables):
+        execute_format(connection, "DROP TABLE {}", sql.SQL(", ").join(map(identifier, empty_tables)))
+    return empty_tables
 
 
 def _still_empty(connection: Connection, parent: str, tables: Collection[str]) -> list[str]:

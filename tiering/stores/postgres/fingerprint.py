@@ -22,17 +22,17 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import SchemaMismatch
 from tiering.model import FINGERPRINT_VERSION, Column, ColumnPrint, Fingerprint, Kind
-from tiering.stores.pipe import map_behind
-from tiering.stores.postgres.connection import fetch_one, names
+from tiering.stores.pipe import map_in_background
+from tiering.stores.postgres.connection import column_list, fetch_one
 from tiering.stores.postgres.copy import hash_kernels
 from tiering.stores.postgres.copy.matrix import ColumnMatrix
-from tiering.stores.postgres.copy.read import Relation, as_text, identify
+from tiering.stores.postgres.copy.read import Relation, quote_relation, text_expression
 
 _MODULUS = 1 << 64
 _HASH_ROWS = 16_384
 
 
-def _of_record(field: str) -> str:
+def _record_hash_sql(field: str) -> str:
     """Hash a date or bytes, whose hash functions SQL cannot call. IS NOT NULL would look inside a composite value."""
     return f"CASE WHEN {{c}} IS DISTINCT FROM NULL THEN hash_record_extended(ROW({field}), {{k}}) END"
 
@@ -45,16 +45,16 @@ _SQL: dict[Kind, str] = {
     # The function sees only the XOR of the two halves, so the high bits also go into the seed. They are zero for a
     # value that fits an integer, which therefore keeps its hash when its column is widened.
     Kind.INT8: "hashint8extended({c}, {k} # (({c} >> 31) # ({c} >> 63)))",
-    Kind.FLOAT4: _of_record("float4send({c})"),  # the float hashes treat -0 as 0, and all NaNs as one
-    Kind.FLOAT8: _of_record("float8send({c})"),
+    Kind.FLOAT4: _record_hash_sql("float4send({c})"),  # the float hashes treat -0 as 0, and all NaNs as one
+    Kind.FLOAT8: _record_hash_sql("float8send({c})"),
     # The numeric hash ignores the sign, and adds little to the seed for a weight, zero or NaN. So it is hashed again.
     Kind.DECIMAL: "hashint4extended(({c} < 0)::integer, hash_numeric_extended({c}, {k}))",
     Kind.TEXT: 'hashtextextended({c} COLLATE "C", {k})',
     Kind.EXACT_TEXT: 'hashtextextended({t} COLLATE "C", {k})',
-    Kind.BYTES: _of_record("{c}"),
-    Kind.DATE: _of_record("{c}"),
-    Kind.TIMESTAMP: _of_record("timestamp_send({c})"),  # the timestamp hash also sees only the XOR of the halves
-    Kind.TIMESTAMPTZ: _of_record("timestamptz_send({c})"),
+    Kind.BYTES: _record_hash_sql("{c}"),
+    Kind.DATE: _record_hash_sql("{c}"),
+    Kind.TIMESTAMP: _record_hash_sql("timestamp_send({c})"),  # the timestamp hash also sees only the XOR of the halves
+    Kind.TIMESTAMPTZ: _record_hash_sql("timestamptz_send({c})"),
     Kind.UUID: "uuid_hash_extended({c}, {k})",
 }
 _SQL_1 = _SQL | {
@@ -64,7 +64,7 @@ _SQL_1 = _SQL | {
     Kind.TIMESTAMP: "timestamp_hash_extended({c}, {k})",
     Kind.TIMESTAMPTZ: "timestamp_hash_extended({c} AT TIME ZONE INTERVAL '0', {k})",
 }
-_RECODED = _of_record("convert_to({t}, 'UTF8')")
+_RECODED = _record_hash_sql("convert_to({t}, 'UTF8')")
 """The hash of text in a database whose encoding is not the UTF-8 that it sends."""
 _UNSIGNED = "hashint4extended(0, hash_numeric_extended(numeric_larger({c}, -1e-44), {k}))"
 """The hash of a non-negative decimal. A negative one hashes as a number that no column of a copy can hold."""
@@ -103,24 +103,24 @@ def fingerprint_query(
     Raises:
         SchemaMismatch: a key column is not among `columns`.
     """
-    hashes = _hashes(version, is_utf8)
+    hashes = _hash_templates(version, is_utf8)
     prints: list[sql.Composable] = []
     for column in (c for c in columns if c.name not in key):
-        prints += [_count(column), _sum(hashes[column.kind], column)]
-    prints += [_count(column) for column in _key_columns(columns, key) if column.nullable]
-    return _scan(relation, columns, key, hashes, prints)
+        prints += [_count_sql(column), _hash_sum_sql(hashes[column.kind], column)]
+    prints += [_count_sql(column) for column in _key_columns(columns, key) if column.nullable]
+    return _scan_query(relation, columns, key, hashes, prints)
 
 
 def _is_utf8(connection: Connection) -> bool:
     return bool(connection.get_parameter_status("server_encoding") == "UTF8")
 
 
-def _hashes(version: int, is_utf8: bool) -> Mapping[Kind, str]:
+def _hash_templates(version: int, is_utf8: bool) -> Mapping[Kind, str]:
     hashes = {1: _SQL_1, 2: _SQL}[version]
     return hashes if is_utf8 else hashes | {Kind.TEXT: _RECODED, Kind.EXACT_TEXT: _RECODED}
 
 
-def _scan(
+def _scan_query(
     relation: Relation,
     columns: Sequence[Column],
     key: Sequence[str],
@@ -130,15 +130,15 @@ def _scan(
     """Build the query for the row count, the sum of the key hashes, and aggregates seeded with those hashes."""
     seeds: sql.Composable = sql.SQL("0")
     for column in _key_columns(columns, key):
-        hashed = _hash(hashes[column.kind], column, seeds)
-        seeds = sql.SQL("COALESCE({}, {})").format(hashed, seeds) if column.nullable else hashed
+        key_hash = _hash_sql(hashes[column.kind], column, seeds)
+        seeds = sql.SQL("COALESCE({}, {})").format(key_hash, seeds) if column.nullable else key_hash
     # The volatile but parallel-safe call, which is never executed, stops the planner from flattening the subquery and
     # recomputing the seed for every column. OFFSET 0 would do that too, but prevents a parallel scan.
     return sql.SQL("SELECT {} FROM (SELECT {}, {} AS _seed, false AND pg_is_in_recovery() FROM {}) AS rows").format(
         sql.SQL(", ").join([sql.SQL("count(*), sum(_seed)"), *aggregates]),
-        names([c.name for c in columns]),
+        column_list([c.name for c in columns]),
         seeds,
-        identify(relation),
+        quote_relation(relation),
     )
 
 
@@ -153,7 +153,7 @@ def parse_fingerprint(
         prints[column.name] = int(next(cells)), int(next(cells) or 0)
     for column in _key_columns(columns, key):
         prints[column.name] = (int(next(cells)) if column.nullable else row_count), key_sum
-    return Fingerprint(row_count, tuple(_print(c.name, *prints[c.name]) for c in columns), version)
+    return Fingerprint(row_count, tuple(_column_print(c.name, *prints[c.name]) for c in columns), version)
 
 
 def fingerprint(
@@ -178,19 +178,22 @@ def hash_sums(
     expected to have no negative values; if they do, the sum matches no copy. A match therefore proves equality, and
     after a mismatch `fingerprint` decides.
     """
-    others = [column for column in columns if column.name not in key]
-    hashes = _hashes(FINGERPRINT_VERSION, _is_utf8(connection))
-    sums = [_sum(_UNSIGNED if c.kind is Kind.DECIMAL and c.name in unsigned else hashes[c.kind], c) for c in others]
-    row = fetch_one(connection, _scan(relation, columns, key, hashes, sums))
+    value_columns = [column for column in columns if column.name not in key]
+    hashes = _hash_templates(FINGERPRINT_VERSION, _is_utf8(connection))
+    sums = [
+        _hash_sum_sql(_UNSIGNED if c.kind is Kind.DECIMAL and c.name in unsigned else hashes[c.kind], c)
+        for c in value_columns
+    ]
+    row = fetch_one(connection, _scan_query(relation, columns, key, hashes, sums))
     assert row is not None, "an aggregate returns one row"
     row_count, key_sum, *other_sums = (int(cell or 0) for cell in row)
-    by_name = {column.name: total for column, total in zip(others, other_sums, strict=True)}
-    return Fingerprint(row_count, tuple(_print(c.name, 0, by_name.get(c.name, key_sum)) for c in columns))
+    by_name = {column.name: total for column, total in zip(value_columns, other_sums, strict=True)}
+    return Fingerprint(row_count, tuple(_column_print(c.name, 0, by_name.get(c.name, key_sum)) for c in columns))
 
 
-def without_counts(whole: Fingerprint) -> Fingerprint:
+def without_counts(full_print: Fingerprint) -> Fingerprint:
     """Reduce a fingerprint to what `hash_sums` returns."""
-    return replace(whole, columns=tuple(replace(column, value_count=0) for column in whole.columns))
+    return replace(full_print, columns=tuple(replace(column, value_count=0) for column in full_print.columns))
 
 
 def fingerprint_batches(
@@ -218,9 +221,9 @@ def fingerprint_batches(
 
     row_count, counts, sums = 0, np.zeros(len(columns), np.int64), np.zeros(len(columns), np.uint64)
     parts = (batch.slice(begin, _HASH_ROWS) for batch in batches for begin in range(0, batch.num_rows, _HASH_ROWS))
-    for more_rows, more_counts, more_sums in map_behind(hash_part, parts, lanes=2):
+    for more_rows, more_counts, more_sums in map_in_background(hash_part, parts, lanes=2):
         row_count, counts, sums = row_count + more_rows, counts + more_counts, sums + more_sums
-    prints = tuple(_print(c.name, int(counts[i]), int(sums[i])) for i, c in enumerate(columns))
+    prints = tuple(_column_print(c.name, int(counts[i]), int(sums[i])) for i, c in enumerate(columns))
     return Fingerprint(row_count, prints, version)
 
 
@@ -232,17 +235,17 @@ def _key_columns(columns: Sequence[Column], key: Sequence[str]) -> list[Column]:
     return [by_name[name] for name in key]
 
 
-def _count(column: Column) -> sql.Composable:
+def _count_sql(column: Column) -> sql.Composable:
     return sql.SQL("count({})").format(sql.Identifier(column.name))
 
 
-def _hash(expression: str, column: Column, seed: sql.Composable) -> sql.Composable:
-    return sql.SQL(expression).format(c=sql.Identifier(column.name), t=as_text(column), k=seed)
+def _hash_sql(expression: str, column: Column, seed: sql.Composable) -> sql.Composable:
+    return sql.SQL(expression).format(c=sql.Identifier(column.name), t=text_expression(column), k=seed)
 
 
-def _sum(expression: str, column: Column) -> sql.Composable:
-    return sql.SQL("sum({})").format(_hash(expression, column, sql.SQL("_seed")))
+def _hash_sum_sql(expression: str, column: Column) -> sql.Composable:
+    return sql.SQL("sum({})").format(_hash_sql(expression, column, sql.SQL("_seed")))
 
 
-def _print(name: str, count: int, hash_sum: int) -> ColumnPrint:
+def _column_print(name: str, count: int, hash_sum: int) -> ColumnPrint:
     return ColumnPrint(name, count, hash_sum % _MODULUS)

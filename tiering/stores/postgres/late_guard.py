@@ -20,18 +20,18 @@ from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import (
+    column_list,
     execute,
     execute_format,
     fetch,
     fetch_one,
     fetch_value,
     identifier,
-    lock_name,
-    names,
+    take_advisory_lock,
 )
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.postgres.times import as_time
+from tiering.stores.postgres.times import as_timestamptz
 
 TRIGGER_PREFIX = "zz_tiering_"
 """Triggers fire in the order of their names, and ours have to see the row as the user's triggers have left it."""
@@ -41,7 +41,7 @@ Bounds = tuple[datetime, datetime]
 _INITIAL = "SELECT attnum, name, type, initial FROM tiering.late_columns(%s::regclass, %s::regclass, 0, '{}')"
 
 
-def pass_guard(connection: Connection) -> None:
+def bypass_guard(connection: Connection) -> None:
     """Let the rest of the transaction write and delete late rows as they are, without a look at older rows."""
     execute(connection, "SET LOCAL tiering.late = 'replace'")
 
@@ -49,11 +49,11 @@ def pass_guard(connection: Connection) -> None:
 def install(connection: Connection, dataset: Dataset, columns: Sequence[Column], *, has_warm: bool) -> None:
     """Create or update the functions, the dataset's rule and its triggers. Locks no table if they are current."""
     script = tiering.sql.read("statements") + tiering.sql.read("late_writes")
-    if partitions.comment_of(connection, "tiering.late_rule") != (version := _digest(script)):
+    if partitions.read_comment(connection, "tiering.late_rule") != (version := _digest(script)):
         execute(connection, script)
         execute_format(connection, "COMMENT ON TABLE {} IS {}", "tiering.late_rule", sql.Literal(version))
     parent = partitions.hot_parent(dataset)
-    numbered = {number: name for number, name, _, _ in partitions.numbered_columns(connection, parent)}
+    column_names = {number: name for number, name, _, _ in partitions.numbered_columns(connection, parent)}
     defaults = {c.name: c.initial_default for c in columns if c.initial_default is not None}
     execute(
         connection,
@@ -68,13 +68,13 @@ def install(connection: Connection, dataset: Dataset, columns: Sequence[Column],
             list(dataset.key),
             has_warm,
             regclass(parent),
-            *map(json.dumps, (numbered, defaults)),
+            *map(json.dumps, (column_names, defaults)),
             parent,
             MICROS_PER.get(dataset.time_format),
         ),
     )
-    _follow_columns(connection, dataset)
-    _change_moved(connection, dataset.name, "+", [])
+    _sync_columns(connection, dataset)
+    _change_moved_ranges(connection, dataset.name, "+", [])
     _create_triggers(connection, dataset, next(c.kind for c in columns if c.name == dataset.time_column))
 
 
@@ -82,25 +82,27 @@ def _digest(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def _time(dataset: Dataset, kind: Kind, row: str) -> sql.Composable:
+def _row_time_sql(dataset: Dataset, kind: Kind, row: str) -> sql.Composable:
     """Return the time of a trigger's row, whatever the writer's time zone."""
     value = sql.SQL("{}.{}").format(sql.SQL(row), sql.Identifier(dataset.time_column))
     if is_epoch(dataset):
-        return as_time(dataset, value)
+        return as_timestamptz(dataset, value)
     return value if kind is Kind.TIMESTAMPTZ else sql.SQL("timezone('UTC', {}::timestamp)").format(value)
 
 
 def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> None:
-    late, moved = partitions.late_partition(connection, dataset), _moved_function(dataset.name)
+    late_table, moved_ranges = partitions.late_partition(connection, dataset), _moved_function(dataset.name)
     parent = sql.Literal(regclass(partitions.hot_parent(dataset)))
     writer = sql.SQL(
         "set_config('tiering.late_writer', "
         "(row_security_active({}::regclass)::text || current_schemas(true)::text[])::text, true) <> ''"
     ).format(parent)
     # A trigger's condition cannot read a generated column, and any other column may be among its inputs.
-    stored = [name for name, how in partitions.generated_kinds(connection, late).items() if not how]
-    key = dataset.key if set(dataset.key) <= set(stored) else stored
-    is_rekeyed = sql.SQL("ROW({})::text <> ROW({})::text").format(names(key, "old"), names(key, "new"))
+    stored_columns = [
+        name for name, generation in partitions.generated_kinds(connection, late_table).items() if not generation
+    ]
+    key = dataset.key if set(dataset.key) <= set(stored_columns) else stored_columns
+    is_rekeyed = sql.SQL("ROW({})::text <> ROW({})::text").format(column_list(key, "old"), column_list(key, "new"))
     if dataset.table:  # a column in a trigger's condition cannot change its type, so the function compares the keys
         is_rekeyed = sql.SQL("true").format()
     template = sql.SQL(
@@ -116,19 +118,19 @@ def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> No
     ):
         name = f"{TRIGGER_PREFIX}{event.lower()}_{row}"
         create = template.format(
-            sql.Identifier(name), sql.SQL(event), identifier(late), _time(dataset, kind, row), moved, condition,
+            sql.Identifier(name), sql.SQL(event), identifier(late_table), _row_time_sql(dataset, kind, row), moved_ranges, condition,
             sql.SQL(function), sql.Literal(dataset.name), sql.Literal(row),
         )  # fmt: skip
         comment = (
             "SELECT obj_description(oid, 'pg_trigger') FROM pg_trigger WHERE (tgrelid, tgname) = (%s::regclass, %s)"
         )
-        if fetch_value(connection, comment, (regclass(late), name)) != (
+        if fetch_value(connection, comment, (regclass(late_table), name)) != (
             digest := _digest(create.as_string(connection))
         ):
             if dataset.table:
-                lock_briefly(connection, late)
+                lock_briefly(connection, late_table)
             execute(connection, create)
-            execute_format(connection, "COMMENT ON TRIGGER {} ON {} IS {}", name, late, sql.Literal(digest))
+            execute_format(connection, "COMMENT ON TRIGGER {} ON {} IS {}", name, late_table, sql.Literal(digest))
 
 
 def drop_triggers(connection: Connection, table: str) -> None:
@@ -145,28 +147,30 @@ def _moved_function(dataset: str) -> sql.Composed:
 
 def multirange(ranges: Collection[Bounds]) -> sql.Composed:
     """Return half-open time ranges as a tstzmultirange literal."""
-    listed = ",".join(f"[{begin.isoformat()},{end.isoformat()})" for begin, end in ranges)
-    return sql.SQL("{}::tstzmultirange").format(sql.Literal(f"{{{listed}}}"))
+    ranges_text = ",".join(f"[{begin.isoformat()},{end.isoformat()})" for begin, end in ranges)
+    return sql.SQL("{}::tstzmultirange").format(sql.Literal(f"{{{ranges_text}}}"))
 
 
-def _change_moved(connection: Connection, dataset: str, operator: str, ranges: Collection[Bounds]) -> None:
+def _change_moved_ranges(connection: Connection, dataset: str, operator: str, ranges: Collection[Bounds]) -> None:
     """Add ranges to the moved ones (`+`) or subtract them (`-`)."""
-    lock_name(connection, f"tiering.moved.{dataset}")
+    take_advisory_lock(connection, f"tiering.moved.{dataset}")
     function = _moved_function(dataset)
     exists = fetch_value(connection, "SELECT to_regprocedure(%s) IS NOT NULL", (function.as_string(connection),))
     select = sql.SQL("SELECT ({0} {1} {2})::text, {0}::text")
-    before = function if exists else multirange([])
-    [(new, old)] = fetch(connection, select.format(before, sql.SQL(operator), multirange(ranges)))
-    if new != old or not exists:
+    old_ranges = function if exists else multirange([])
+    [(new_text, old_text)] = fetch(connection, select.format(old_ranges, sql.SQL(operator), multirange(ranges)))
+    if new_text != old_text or not exists:
         create = "CREATE OR REPLACE FUNCTION {} RETURNS tstzmultirange LANGUAGE sql STABLE RETURN {}::tstzmultirange"
-        execute_format(connection, create, function, sql.Literal(new))
+        execute_format(connection, create, function, sql.Literal(new_text))
     if not exists:
         execute_format(connection, "GRANT EXECUTE ON FUNCTION {} TO PUBLIC", function)
 
 
 def add_units(connection: Connection, dataset: Dataset, ranges: Collection[Bounds], source: str = "") -> None:
     """Record units as having left the hot tier, unless they are known. `source` is the partition just sealed."""
-    if not partitions.exists(connection, "tiering.late_unit"):  # after an upgrade; the next install records them
+    if not partitions.relation_exists(
+        connection, "tiering.late_unit"
+    ):  # after an upgrade; the next install records them
         return
     parent = partitions.hot_parent(dataset)
     execute(
@@ -188,64 +192,66 @@ def add_units(connection: Connection, dataset: Dataset, ranges: Collection[Bound
             "ends": [end for _, end in ranges],
         },
     )
-    _change_moved(connection, dataset.name, "+", ranges)
+    _change_moved_ranges(connection, dataset.name, "+", ranges)
 
 
 def remove_unit(connection: Connection, unit: Unit) -> None:
     """Record that a range has a hot partition (again)."""
-    if partitions.exists(connection, "tiering.late_unit") and execute(
+    if partitions.relation_exists(connection, "tiering.late_unit") and execute(
         connection,
         "DELETE FROM tiering.late_unit WHERE dataset = %s AND begin_at >= %s AND end_at <= %s",
         (unit.dataset, unit.begin, unit.end),
     ):
-        _change_moved(connection, unit.dataset, "-", [(unit.begin, unit.end)])
+        _change_moved_ranges(connection, unit.dataset, "-", [(unit.begin, unit.end)])
 
 
 # -- unused columns: a write that omits only those loses nothing, even if PostgreSQL cannot read the unit -----------
 
 
-def note_unused(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
+def record_unused_columns(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
     """Record the columns that are NULL, or have their initial default, in every row of a unit's sealed partition."""
-    if not partitions.exists(connection, "tiering.late_unit"):
+    if not partitions.relation_exists(connection, "tiering.late_unit"):
         return
-    columns = fetch(connection, _INITIAL, _late_and_hot(connection, dataset))
-    unused = _unused(connection, table, dataset, {str(number): initial for number, _, _, initial in columns})
+    columns = fetch(connection, _INITIAL, _late_and_hot_tables(connection, dataset))
+    unused_columns = _find_unused_columns(
+        connection, table, dataset, {str(number): initial for number, _, _, initial in columns}
+    )
     execute(
         connection,
         """UPDATE tiering.late_unit SET unused = %s, last_attnum = %s
            WHERE (dataset, begin_at, source) = (%s, %s, %s::regclass)""",
-        (json.dumps(unused), max(number for number, *_ in columns), unit.dataset, unit.begin, regclass(table)),
+        (json.dumps(unused_columns), max(number for number, *_ in columns), unit.dataset, unit.begin, regclass(table)),
     )
 
 
-def note_late_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
+def record_merged_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> None:
     """Record that a table's rows are being merged into a unit, whose unused columns they may use."""
-    if not partitions.exists(connection, "tiering.late_unit"):
+    if not partitions.relation_exists(connection, "tiering.late_unit"):
         return
-    _follow_columns(connection, dataset)
-    overlapping = "SELECT begin_at, unused FROM tiering.late_unit WHERE dataset = %s AND begin_at < %s AND end_at > %s"
-    for begin, before in fetch(connection, overlapping, (unit.dataset, unit.end, unit.begin)):
+    _sync_columns(connection, dataset)
+    statement = "SELECT begin_at, unused FROM tiering.late_unit WHERE dataset = %s AND begin_at < %s AND end_at > %s"
+    for begin, unused_columns in fetch(connection, statement, (unit.dataset, unit.end, unit.begin)):
         execute(  # even if nothing changes: find_older relies on the new version of the row
             connection,
             "UPDATE tiering.late_unit SET unused = %s WHERE (dataset, begin_at) = (%s, %s)",
-            (json.dumps(_unused(connection, table, dataset, before)), unit.dataset, begin),
+            (json.dumps(_find_unused_columns(connection, table, dataset, unused_columns)), unit.dataset, begin),
         )
 
 
-def forget_unused(connection: Connection, dataset: Dataset) -> None:
+def forget_unused_columns(connection: Connection, dataset: Dataset) -> None:
     """Assume that all columns are in use, because the units may have rows that this database has never seen."""
     statement = """UPDATE tiering.late_unit SET unused = '{}', source = NULL,
                        last_attnum = (SELECT relnatts FROM pg_class WHERE oid = %s::regclass) WHERE dataset = %s"""
     execute(connection, statement, (regclass(partitions.hot_parent(dataset)), dataset.name))
 
 
-def _late_and_hot(connection: Connection, dataset: Dataset) -> tuple[str, str]:
+def _late_and_hot_tables(connection: Connection, dataset: Dataset) -> tuple[str, str]:
     return regclass(partitions.late_partition(connection, dataset)), regclass(partitions.hot_parent(dataset))
 
 
-def _follow_columns(connection: Connection, dataset: Dataset) -> None:
+def _sync_columns(connection: Connection, dataset: Dataset) -> None:
     """Record new columns as unused. If the hot table is another one, as after a dump and restore, start over."""
-    late, hot = _late_and_hot(connection, dataset)
+    late_table, hot_table = _late_and_hot_tables(connection, dataset)
     execute(
         connection,
         """WITH c AS MATERIALIZED (SELECT * FROM tiering.late_columns(%(late)s::regclass, %(hot)s::regclass, 0, '{}'))
@@ -255,28 +261,30 @@ def _follow_columns(connection: Connection, dataset: Dataset) -> None:
                    ELSE unused || (SELECT jsonb_object_agg(attnum, initial) FROM c WHERE attnum > last_attnum) END
            WHERE dataset = %(dataset)s
              AND (hot_table <> %(hot)s::regclass OR last_attnum < (SELECT max(attnum) FROM c))""",
-        {"late": late, "hot": hot, "dataset": dataset.name},
+        {"late": late_table, "hot": hot_table, "dataset": dataset.name},
     )
 
 
-def _unused(
+def _find_unused_columns(
     connection: Connection, table: str, dataset: Dataset, values: Mapping[str, str | None]
 ) -> dict[str, str | None]:
     """Keep the attnums whose column has the given value in every row. The scan ends as soon as none is left."""
-    present = {name for _, name, _, _ in partitions.numbered_columns(connection, table)}
-    differs = {}
-    for number, name, pg_type, _ in fetch(connection, _INITIAL, _late_and_hot(connection, dataset)):
-        if str(number) in values and name in present:
+    column_names = {name for _, name, _, _ in partitions.numbered_columns(connection, table)}
+    conditions = {}
+    for number, name, pg_type, _ in fetch(connection, _INITIAL, _late_and_hot_tables(connection, dataset)):
+        if str(number) in values and name in column_names:
             value = values[str(number)]
             test = sql.SQL("num_nonnulls({}) > 0" if value is None else "{}::text IS DISTINCT FROM {}::{}::text")
-            differs[str(number)] = test.format(sql.Identifier(name), sql.Literal(value), sql.SQL(pg_type))
-    while differs:
-        tests = list(differs.values())
+            conditions[str(number)] = test.format(sql.Identifier(name), sql.Literal(value), sql.SQL(pg_type))
+    while conditions:
+        tests = list(conditions.values())
         select = sql.SQL("SELECT {} FROM {} WHERE {} LIMIT 1")
         row = fetch_one(
             connection, select.format(sql.SQL(", ").join(tests), identifier(table), sql.SQL(" OR ").join(tests))
         )
         if row is None:
             break
-        differs = {number: test for (number, test), is_used in zip(differs.items(), row, strict=True) if not is_used}
-    return {number: values[number] for number in differs}
+        conditions = {
+            number: test for (number, test), is_used in zip(conditions.items(), row, strict=True) if not is_used
+        }
+    return {number: values[number] for number in conditions}

@@ -16,10 +16,10 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.stores.postgres import late_guard, partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch, identifier, names
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.transfer import copy_back
+from tiering.stores.postgres.rows.transfer import copy_rows_back
 
 _ENABLED = {"O": "ENABLE", "R": "ENABLE REPLICA", "A": "ENABLE ALWAYS"}
 BEFORE_INSERT_ROW = 0b111
@@ -28,11 +28,14 @@ BEFORE_INSERT_ROW = 0b111
 
 def has_late_rows(connection: Connection, unit: Unit, dataset: Dataset) -> bool:
     """Return whether the dataset's late partition contains rows of a unit."""
-    late, within = identifier(partitions.late_partition(connection, dataset)), partitions.within(unit, dataset)
-    return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(late, within)))
+    late_table, condition = (
+        identifier(partitions.late_partition(connection, dataset)),
+        partitions.unit_condition(unit, dataset),
+    )
+    return bool(fetch(connection, sql.SQL("SELECT 1 FROM {} WHERE {} LIMIT 1").format(late_table, condition)))
 
 
-def adopt_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> int:
+def extract_late_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset) -> int:
     """Move a unit's rows from its dataset's late partition into a table that is not yet attached.
 
     The caller must hold an exclusive lock on the future parent (`locks.py`), or a reader could find the rows in neither
@@ -43,23 +46,25 @@ def adopt_rows(connection: Connection, table: str, unit: Unit, dataset: Dataset)
     """
     if not has_late_rows(connection, unit, dataset):
         return 0
-    late, within = partitions.late_partition(connection, dataset), partitions.within(unit, dataset)
-    listed = names([name for name, kind in partitions.generated_kinds(connection, table).items() if not kind])
+    late_table, condition = partitions.late_partition(connection, dataset), partitions.unit_condition(unit, dataset)
+    columns_sql = column_list(
+        [name for name, kind in partitions.generated_kinds(connection, table).items() if not kind]
+    )
     # A late writer may be waiting for the caller's lock while it holds one that is needed here. Give up before its
     # deadlock check, which would fail the writer instead.
-    give_way = (
+    set_timeout = (
         "SELECT set_config('lock_timeout', (setting::integer / 2 + 1)::text, true) FROM pg_settings WHERE name = %s"
     )
-    execute(connection, give_way, ("deadlock_timeout",))
-    with without_triggers(connection, late), _unlogged(connection, late, table):
+    execute(connection, set_timeout, ("deadlock_timeout",))
+    with without_triggers(connection, late_table), _without_wal(connection, late_table, table):
         count = execute(
             connection,
             sql.SQL(
                 "WITH taken AS (DELETE FROM {} WHERE {} RETURNING *) INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE "
                 "SELECT {} FROM taken"
-            ).format(identifier(late), within, identifier(table), listed, listed),
+            ).format(identifier(late_table), condition, identifier(table), columns_sql, columns_sql),
         )
-    late_guard.note_late_rows(connection, table, unit, dataset)
+    late_guard.record_merged_rows(connection, table, unit, dataset)
     return count
 
 
@@ -72,27 +77,29 @@ def return_rows(
     their value's text from `initial`, or else their current default.
     """
     if moves_by_rows(connection, dataset):
-        return copy_back(connection, identifier(table), dataset, sources, initial)
-    late = partitions.late_partition(connection, dataset)
-    generated = partitions.generated_kinds(connection, late)
+        return copy_rows_back(connection, identifier(table), dataset, sources, initial)
+    late_table = partitions.late_partition(connection, dataset)
+    generation = partitions.generated_kinds(connection, late_table)
     values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in initial.items()}
     values |= {name: sql.Identifier("t", source) for name, source in sources.items()}
-    filled = [name for name in values if not generated[name]]
-    same = [sql.SQL("l.{} = t.{}").format(sql.Identifier(name), sql.Identifier(sources[name])) for name in dataset.key]
+    columns = [name for name in values if not generation[name]]
+    key_matches = [
+        sql.SQL("l.{} = t.{}").format(sql.Identifier(name), sql.Identifier(sources[name])) for name in dataset.key
+    ]
     statement = sql.SQL(
         "INSERT INTO {0} ({1}) OVERRIDING SYSTEM VALUE SELECT {2} FROM {3} t "
         "WHERE NOT EXISTS (SELECT 1 FROM {0} l WHERE {4})"
     ).format(
-        identifier(late), names(filled), sql.SQL(", ").join(values[name] for name in filled), identifier(table),
-        sql.SQL(" AND ").join(same),
+        identifier(late_table), column_list(columns), sql.SQL(", ").join(values[name] for name in columns), identifier(table),
+        sql.SQL(" AND ").join(key_matches),
     )  # fmt: skip
-    partitions.lock(connection, late, "SHARE ROW EXCLUSIVE")
-    with without_triggers(connection, late), _unlogged(connection, late):
+    partitions.lock_table(connection, late_table, "SHARE ROW EXCLUSIVE")
+    with without_triggers(connection, late_table), _without_wal(connection, late_table):
         return execute(connection, statement)
 
 
 @contextlib.contextmanager
-def _unlogged(connection: Connection, late: str, *others: str) -> Iterator[None]:
+def _without_wal(connection: Connection, late_table: str, *other_tables: str) -> Iterator[None]:
     """Keep changes to the late partition and other tables out of the WAL, if there is a logical replication slot.
 
     At the end the tables are written to the WAL in full. That makes them durable again and is invisible to logical
@@ -102,29 +109,29 @@ def _unlogged(connection: Connection, late: str, *others: str) -> Iterator[None]
     if not fetch(connection, slots):
         yield
         return
-    _reject_publications(connection, late)
-    for name in (late, *others):
+    _reject_publications(connection, late_table)
+    for name in (late_table, *other_tables):
         execute_format(connection, "ALTER TABLE {} SET UNLOGGED", name)
     yield
-    for name in (late, *others):
+    for name in (late_table, *other_tables):
         execute_format(connection, "ALTER TABLE {} SET LOGGED", name)
 
 
-def _reject_publications(connection: Connection, late: str) -> None:
+def _reject_publications(connection: Connection, late_table: str) -> None:
     """Reject publications that list the late partition: PostgreSQL cannot make a published table unlogged."""
     publications = fetch(
         connection,
         """SELECT quote_ident(pubname) FROM pg_publication p JOIN pg_publication_rel r ON r.prpubid = p.oid
            WHERE r.prrelid = to_regclass(%s) ORDER BY 1""",
-        (regclass(late),),
+        (regclass(late_table),),
     )
     if publications:
-        parent = partitions.parent_of(connection, late)
+        parent = partitions.parent_table(connection, late_table)
         raise errors.SchemaMismatch(
             "move late rows of",
-            late,
+            late_table,
             f"subscribers of {', '.join(name for (name,) in publications)} would see the rows as deleted",
-            f"Publish the table, not its partition: ALTER PUBLICATION {publications[0][0]} DROP TABLE {late}; "
+            f"Publish the table, not its partition: ALTER PUBLICATION {publications[0][0]} DROP TABLE {late_table}; "
             f"ALTER PUBLICATION {publications[0][0]} ADD TABLE {parent}. Until then the rows stay readable.",
         )
 
@@ -136,7 +143,7 @@ def without_triggers(connection: Connection, table: str, kind: int = 0) -> Itera
     Our own triggers are passed with a setting instead, which needs no lock. `kind` has the bits of `tgtype` that a
     trigger must have.
     """
-    late_guard.pass_guard(connection)
+    late_guard.bypass_guard(connection)
     triggers = fetch(
         connection,
         """SELECT t.tgname, t.tgenabled FROM pg_trigger t LEFT JOIN pg_constraint c ON c.oid = t.tgconstraint

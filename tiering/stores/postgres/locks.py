@@ -62,17 +62,17 @@ def lock_briefly(connection: Connection, *tables: str) -> None:
 
 
 def _await_holders(connection: Connection, tables: Sequence[str], deadline: float) -> None:
-    awaited = _holders(connection, tables)
-    while awaited:
+    blockers = _lock_holders(connection, tables)
+    while blockers:
         if time.monotonic() > deadline:
-            cause = f"a long transaction holds a lock on it: {', '.join(sorted(holder for _, holder in awaited))}"
+            cause = f"a long transaction holds a lock on it: {', '.join(sorted(holder for _, holder in blockers))}"
             hint = "Find its owner in pg_stat_activity; it will be retried."
             raise errors.CommitConflict("lock", tables[0], cause, hint)
         time.sleep(_PAUSE_SECONDS)
-        awaited &= _holders(connection, tables)
+        blockers &= _lock_holders(connection, tables)
 
 
-def _holders(connection: Connection, tables: Sequence[str]) -> set[tuple[str, str]]:
+def _lock_holders(connection: Connection, tables: Sequence[str]) -> set[tuple[str, str]]:
     """Return the other transactions that hold a lock on any of the tables, each with a description.
 
     VACUUM and ANALYZE are excluded: autovacuum only yields to a session that is queueing.

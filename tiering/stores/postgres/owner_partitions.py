@@ -32,7 +32,7 @@ _OWN_OBJECTS = """
     FROM pg_class, aclexplode(relacl) WHERE oid = %(table)s::regclass AND grantee <> relowner"""
 
 
-def own_objects(connection: Connection, partition: str) -> list[tuple[str, str, str]]:
+def list_local_objects(connection: Connection, partition: str) -> list[tuple[str, str, str]]:
     """List the indexes, keys and grants that a partition does not inherit, as pg_partman's template gives them.
 
     Each has its kind, and the SQL before and after the table's name that creates it.
@@ -40,34 +40,34 @@ def own_objects(connection: Connection, partition: str) -> list[tuple[str, str, 
     return fetch(connection, _OWN_OBJECTS, {"table": regclass(partition)})
 
 
-def recreate(connection: Connection, table: str, objects: Sequence[Sequence[str]], *kinds: str) -> None:
-    """Give a table some kinds of `own_objects`. One that names a column, table or role that is gone is only logged."""
-    for _, before, after in (one for one in objects if one[0] in kinds):
+def recreate_objects(connection: Connection, table: str, objects: Sequence[Sequence[str]], *kinds: str) -> None:
+    """Give a table some kinds of `list_local_objects`. One that names a column, table or role that is gone is only logged."""
+    for _, prefix, suffix in (entry for entry in objects if entry[0] in kinds):
         execute(connection, "SAVEPOINT recreate")
         try:
-            execute_format(connection, "{} {} {}", sql.SQL(before), table, sql.SQL(after))
+            execute_format(connection, "{} {} {}", sql.SQL(prefix), table, sql.SQL(suffix))
         except ProgrammingError as exc:
             execute(connection, "ROLLBACK TO recreate")
-            log.warning("not restored statement=%s %s %s cause=%s", before, table, after, exc.diag.message_primary)
+            log.warning("not restored statement=%s %s %s cause=%s", prefix, table, suffix, exc.diag.message_primary)
 
 
-def is_violation(error: Exception) -> bool:
+def is_constraint_violation(error: Exception) -> bool:
     """Return whether a mapped error says that a constraint refused a row."""
     return isinstance(error.__cause__, IntegrityError)
 
 
-def remove_traces(connection: Connection, partition: str, built_as: str) -> None:
+def remove_staging_traces(connection: Connection, partition: str, built_as: str) -> None:
     """Drop the CHECK on an attached partition's bounds, and name its indexes after it instead of its earlier name."""
     schema, name = partition.split(".", 1)
-    given = {"table": regclass(partition), "old": built_as.split(".", 1)[1], "new": name}
+    arguments = {"table": regclass(partition), "old": built_as.split(".", 1)[1], "new": name}
     checks = "SELECT conname FROM pg_constraint WHERE (conrelid, contype, coninhcount) = (%(table)s::regclass, 'c', 0)"
-    for (check,) in fetch(connection, checks, given):
+    for (check,) in fetch(connection, checks, arguments):
         execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT {}", partition, sql.Identifier(check))
     indexes = """SELECT relname, replace(relname, %(old)s, %(new)s) FROM pg_index JOIN pg_class ON oid = indexrelid
                  WHERE indrelid = %(table)s::regclass"""
-    for old, new in fetch(connection, indexes, given):
-        if not partitions.exists(connection, f"{schema}.{new}"):
-            execute_format(connection, "ALTER INDEX {} RENAME TO {}", f"{schema}.{old}", sql.Identifier(new))
+    for old_name, new_name in fetch(connection, indexes, arguments):
+        if not partitions.relation_exists(connection, f"{schema}.{new_name}"):
+            execute_format(connection, "ALTER INDEX {} RENAME TO {}", f"{schema}.{old_name}", sql.Identifier(new_name))
 
 
 def foreign_keys(connection: Connection, table: str) -> list[tuple[str, str, str]]:
@@ -80,11 +80,11 @@ def foreign_keys(connection: Connection, table: str) -> list[tuple[str, str, str
     return fetch(connection, statement, (regclass(table),))
 
 
-def referenced(connection: Connection, table: str) -> list[str]:
+def referenced_tables(connection: Connection, table: str) -> list[str]:
     """List the tables that PostgreSQL locks to change a table's foreign keys, as far as this role can lock them."""
     statement = "SELECT has_table_privilege(%s, 'UPDATE, DELETE, TRUNCATE')"
-    others = dict.fromkeys(other for _, other, _ in foreign_keys(connection, table))
-    return [other for other in others if fetch_value(connection, statement, (regclass(other),))]
+    targets = dict.fromkeys(target for _, target, _ in foreign_keys(connection, table))
+    return [target for target in targets if fetch_value(connection, statement, (regclass(target),))]
 
 
 def fence_version(connection: Connection, table: str) -> str | None:
@@ -94,7 +94,7 @@ def fence_version(connection: Connection, table: str) -> str | None:
     return version
 
 
-def disown(connection: Connection, table: str, key: Sequence[str]) -> None:
+def drop_owner_dependencies(connection: Connection, table: str, key: Sequence[str]) -> None:
     """Remove from a detached partition what ties it to the owner's objects, or keeps it out of the warm table."""
     changes = fetch(
         connection,
@@ -131,19 +131,19 @@ def stuck_partitions(connection: Connection, parent: str) -> dict[str, tuple[str
            WHERE inhparent = to_regclass(%s) AND pg_get_expr(relpartbound, 0) <> 'DEFAULT'""",
         (regclass(parent),),
     )
-    stuck = {}
+    obstacles = {}
     for name, kind, is_owned, views in rows:
         if kind != "r":
             remedy = "Replace it with an ordinary partition, or name it as the `table` of a dataset of its own."
-            stuck[name] = "it is a foreign table" if kind == "f" else "it has partitions of its own", remedy
+            obstacles[name] = "it is a foreign table" if kind == "f" else "it has partitions of its own", remedy
         elif not is_owned:
-            stuck[name] = "it belongs to another role", f"Give it the owner of {parent}: ALTER TABLE … OWNER TO."
+            obstacles[name] = "it belongs to another role", f"Give it the owner of {parent}: ALTER TABLE … OWNER TO."
         elif views:
-            stuck[name] = f"views read it directly: {views}", f"Let them read {parent}."
-    return {name: (f"{name} can never move, because {why}", remedy) for name, (why, remedy) in stuck.items()}
+            obstacles[name] = f"views read it directly: {views}", f"Let them read {parent}."
+    return {name: (f"{name} can never move, because {cause}", remedy) for name, (cause, remedy) in obstacles.items()}
 
 
-def rival_jobs(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
+def conflicting_jobs(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
     """Yield the settings of pg_partman and TimescaleDB that lose data beside tiering, each with its remedy."""
     configuration = fetch_value(
         connection,
@@ -154,17 +154,19 @@ def rival_jobs(connection: Connection, table: str) -> Iterator[tuple[str, str]]:
     retention = sql.SQL("SELECT retention FROM {} WHERE parent_table = %s")
     if configuration and (age := fetch_value(connection, retention.format(sql.SQL(configuration)), (table,))):
         yield f"pg_partman removes partitions after {age}, moved or not", f"Set retention to NULL in {configuration}."
-    for (age,) in _timescale(connection, table, "config ->> 'drop_after'", "jobs", "proc_name = 'policy_retention'"):
+    for (age,) in _query_timescale_view(
+        connection, table, "config ->> 'drop_after'", "jobs", "proc_name = 'policy_retention'"
+    ):
         yield f"TimescaleDB drops chunks after {age}, moved or not", "Call remove_retention_policy() for the table."
-    for (view,) in _timescale(connection, table, "view_name", "continuous_aggregates"):
+    for (view,) in _query_timescale_view(connection, table, "view_name", "continuous_aggregates"):
         cause = f"the continuous aggregate {view} loses a range that is refreshed after its rows have moved"
         yield cause, "Keep the start_offset of its refresh policy below the age at which rows move."
 
 
-def chunks(connection: Connection, table: str) -> list[tuple[str, object, object]]:
+def list_chunks(connection: Connection, table: str) -> list[tuple[str, object, object]]:
     """List a hypertable's chunks with their bounds, as timestamps or numbers. Other tables have none."""
-    listed = "chunk_schema || '.' || chunk_name, range_start, range_end, range_start_integer, range_end_integer"
-    rows = _timescale(connection, table, listed, "chunks")
+    columns = "chunk_schema || '.' || chunk_name, range_start, range_end, range_start_integer, range_end_integer"
+    rows = _query_timescale_view(connection, table, columns, "chunks")
     return [(str(name), begin or first, end or after) for name, begin, end, first, after in rows]
 
 
@@ -176,10 +178,10 @@ def drop_empty_chunk(connection: Connection, table: str, chunk: str) -> bool:
     return is_empty
 
 
-def _timescale(
-    connection: Connection, table: str, listed: str, view: str, test: str = "true"
+def _query_timescale_view(
+    connection: Connection, table: str, columns: str, view: str, test: str = "true"
 ) -> list[tuple[object, ...]]:
-    if not partitions.exists(connection, view := f"timescaledb_information.{view}"):
+    if not partitions.relation_exists(connection, view := f"timescaledb_information.{view}"):
         return []
-    statement = f"SELECT {listed} FROM {view} WHERE (hypertable_schema, hypertable_name) = (%s, %s) AND {test}"
+    statement = f"SELECT {columns} FROM {view} WHERE (hypertable_schema, hypertable_name) = (%s, %s) AND {test}"
     return fetch(connection, statement, tuple(table.split(".", 1)))

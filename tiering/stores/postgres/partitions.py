@@ -21,9 +21,9 @@ from tiering.model.table_time import epoch_number, is_epoch, time_of
 from tiering.model.trash_name import trash_name
 from tiering.stores.postgres import times
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_one, fetch_value, identifier
-from tiering.stores.postgres.times import is_dated as is_dated
-from tiering.stores.postgres.times import period_of as period_of
-from tiering.stores.postgres.times import within as within
+from tiering.stores.postgres.times import dated_condition as dated_condition
+from tiering.stores.postgres.times import period_start as period_start
+from tiering.stores.postgres.times import unit_condition as unit_condition
 
 _FIRST, _LAST = (instant.replace(tzinfo=UTC) for instant in (datetime.min, datetime.max))
 _WITHOUT_BOUND = {"MINVALUE": _FIRST, "-infinity": _FIRST, "MAXVALUE": _LAST, "infinity": _LAST}
@@ -104,12 +104,12 @@ def trash_table(unit: Unit, move_id: int, purpose: str) -> str:
     return f"tier_trash.{trash_name(unit, move_id, purpose)}"
 
 
-def exists(connection: Connection, table: str) -> bool:
+def relation_exists(connection: Connection, table: str) -> bool:
     """Return whether a relation exists."""
     return bool(fetch_value(connection, "SELECT to_regclass(%s) IS NOT NULL", (regclass(table),)))
 
 
-def existing(connection: Connection, names: Sequence[str]) -> list[str]:
+def existing_relations(connection: Connection, names: Sequence[str]) -> list[str]:
     """Return the names of those relations that exist."""
     by_quoted = {regclass(name): name for name in names}
     statement = "SELECT t FROM unnest(%s::text[]) WITH ORDINALITY u(t, at) WHERE to_regclass(t) IS NOT NULL ORDER BY at"
@@ -121,24 +121,24 @@ def require_not_rewritten(connection: Connection, names: Sequence[str]) -> None:
 
     Changing a column's type rewrites a table, and so does moving late rows under logical replication (`adopt.py`).
     """
-    rewritten = fetch_one(
+    row = fetch_one(
         connection,
         """SELECT t FROM unnest(%s::text[]) t JOIN pg_class c ON c.oid = to_regclass(t)
            WHERE (c.relispartition OR c.relnamespace::regnamespace::text <> 'warm')
              AND c.relfilenode <> pg_relation_filenode(c.oid)""",
         ([regclass(name) for name in names],),
     )
-    if rewritten:
-        raise errors.NotFound("read", rewritten[0], "it was rewritten during the read", "Try again.")
+    if row:
+        raise errors.NotFound("read", row[0], "it was rewritten during the read", "Try again.")
 
 
-def comment_of(connection: Connection, table: str) -> str | None:
+def read_comment(connection: Connection, table: str) -> str | None:
     """Return a relation's comment; None if it has none or does not exist."""
     row = fetch_one(connection, "SELECT obj_description(to_regclass(%s), 'pg_class')", (regclass(table),))
     return None if row is None else row[0]
 
 
-def parent_of(connection: Connection, table: str) -> str | None:
+def parent_table(connection: Connection, table: str) -> str | None:
     """Return the table that `table` is attached to; None if it is not attached or does not exist."""
     row = fetch_one(
         connection,
@@ -149,7 +149,7 @@ def parent_of(connection: Connection, table: str) -> str | None:
     return str(row[0]) if row else None
 
 
-def children(connection: Connection, parent: str) -> list[str]:
+def child_tables(connection: Connection, parent: str) -> list[str]:
     """List a table's partitions, or a hypertable's chunks, ordered by name."""
     rows = fetch(
         connection,
@@ -160,7 +160,7 @@ def children(connection: Connection, parent: str) -> list[str]:
     return [str(row[0]) for row in rows]
 
 
-def partitions(
+def list_partitions(
     connection: Connection, dataset: Dataset, parent: str, name: str = "", *, with_sizes: bool = False
 ) -> list[Partition]:
     """List a parent's partitions in time order, with the default one last; or only the one called `name`.
@@ -180,76 +180,83 @@ def partitions(
              {"AND i.inhrelid = to_regclass(%s)" if name else ""}""",
         (regclass(parent), regclass(name)) if name else (regclass(parent),),
     )
-    attached = [Partition(name, *_bounds(dataset, bound, name), estimate, size) for name, bound, estimate, size in rows]
-    return sorted(attached, key=lambda p: (p.begin is None, p.begin, p.name) if p.begin else (True, p.name, p.name))
+    parts = [
+        Partition(name, *_parse_bounds(dataset, bound, name), estimate, size) for name, bound, estimate, size in rows
+    ]
+    return sorted(parts, key=lambda p: (p.begin is None, p.begin, p.name) if p.begin else (True, p.name, p.name))
 
 
-def hot_and_sealed(connection: Connection, dataset: Dataset, *, with_sizes: bool = False) -> list[Partition]:
+def list_hot_and_sealed(connection: Connection, dataset: Dataset, *, with_sizes: bool = False) -> list[Partition]:
     """List the partitions of a dataset's hot table, and then its sealed ones."""
     parents = (hot_parent(dataset), sealed_parent(dataset.name))
-    return [part for parent in parents for part in partitions(connection, dataset, parent, with_sizes=with_sizes)]
+    return [part for parent in parents for part in list_partitions(connection, dataset, parent, with_sizes=with_sizes)]
 
 
-def find(connection: Connection, dataset: Dataset, parent: str, unit: Unit) -> Partition | None:
+def find_partition(connection: Connection, dataset: Dataset, parent: str, unit: Unit) -> Partition | None:
     """Find a unit's partition under a parent by its bounds, whatever its name.
 
     The expected name is tried first: listing thousands of partitions costs more than a step of a move.
     """
     for name in (hot_partition(unit), ""):
-        for part in partitions(connection, dataset, parent, name):
+        for part in list_partitions(connection, dataset, parent, name):
             if (part.begin, part.end) == (unit.begin, unit.end):
                 return replace(part, size_bytes=size_bytes(connection, part.name))
     return None
 
 
-def _bounds(dataset: Dataset, bound: str, name: str) -> tuple[datetime | None, datetime | None]:
+def _parse_bounds(dataset: Dataset, bound: str, name: str) -> tuple[datetime | None, datetime | None]:
     """Parse a partition bound such as FOR VALUES FROM ('2024-01-01 00:00:00+00') TO (MAXVALUE)."""
     if bound == "DEFAULT":
         return None, None
-    found = re.fullmatch(r"FOR VALUES FROM \('?([^',]+)'?\) TO \('?([^',]+)'?\)", bound)
-    if not found or any(is_epoch(dataset) == ("-" in text[1:]) for text in {*found.groups()} - {*_WITHOUT_BOUND}):
+    match = re.fullmatch(r"FOR VALUES FROM \('?([^',]+)'?\) TO \('?([^',]+)'?\)", bound)
+    if not match or any(is_epoch(dataset) == ("-" in text[1:]) for text in {*match.groups()} - {*_WITHOUT_BOUND}):
         hint = "Partition it by range of its time column, and declare `time_format` if that is a number."
         raise errors.SchemaMismatch("read bounds of", name, f"not a range of one timestamp: {bound}", hint)
     parse = str if is_epoch(dataset) else datetime.fromisoformat
-    begin, end = (_WITHOUT_BOUND.get(text) or time_of(dataset, parse(text)) for text in found.groups())
+    begin, end = (_WITHOUT_BOUND.get(text) or time_of(dataset, parse(text)) for text in match.groups())
     return begin, end
 
 
 def create_like(connection: Connection, table: str, like: str, unit: Unit, dataset: Dataset | str) -> None:
     """Create a standalone table like `like`, with a CHECK on the unit's bounds, unless it exists."""
     statement = "CREATE TABLE IF NOT EXISTS {} (LIKE {} INCLUDING ALL EXCLUDING IDENTITY, CHECK ({}))"
-    execute_format(connection, statement, table, like, within(unit, dataset))
+    execute_format(connection, statement, table, like, unit_condition(unit, dataset))
 
 
 def create_partition(connection: Connection, table: str, parent: str, unit: Unit, dataset: Dataset) -> None:
     """Create an empty partition with a CHECK on its bounds. This is cheaper for the server than attaching one."""
     statement = "CREATE TABLE {} PARTITION OF {} (CHECK ({})) FOR VALUES FROM ({}) TO ({})"
-    bounds = times.bound(dataset, unit.begin), times.bound(dataset, unit.end)
-    execute_format(connection, statement, table, parent, within(unit, dataset), *bounds)
+    bounds = times.bound_literal(dataset, unit.begin), times.bound_literal(dataset, unit.end)
+    execute_format(connection, statement, table, parent, unit_condition(unit, dataset), *bounds)
 
 
 def attach(connection: Connection, parent: str, table: str, unit: Unit, dataset: Dataset | str) -> None:
     """Attach a standalone table as the unit's partition. Its CHECK constraint avoids a scan."""
-    fit(connection, parent, table)
+    align_columns(connection, parent, table)
     statement = "ALTER TABLE {} ATTACH PARTITION {} FOR VALUES FROM ({}) TO ({})"
     execute_format(
-        connection, statement, parent, table, times.bound(dataset, unit.begin), times.bound(dataset, unit.end)
+        connection,
+        statement,
+        parent,
+        table,
+        times.bound_literal(dataset, unit.begin),
+        times.bound_literal(dataset, unit.end),
     )
 
 
-def fit(connection: Connection, parent: str, table: str) -> None:
+def align_columns(connection: Connection, parent: str, table: str) -> None:
     """Match a table's columns to its future parent: add missing ones, drop expressions that the parent lacks."""
-    existing = generated_kinds(connection, table)
-    computed = generated_kinds(connection, parent)
+    table_columns = generated_kinds(connection, table)
+    parent_columns = generated_kinds(connection, parent)
     # Only a warm table's defaults are those of older rows (lifecycle/schema/defaults.py).
     defaults = column_defaults(connection, parent) if parent.startswith("warm.") else {}
     for name, pg_type, _ in described_columns(connection, parent):
         column = sql.Identifier(name)
-        if name not in existing:
+        if name not in table_columns:
             # format_type() output comes from the server itself and cannot be a parameter
             default = sql.SQL(defaults.get(name, "NULL"))
             change = sql.SQL("ADD COLUMN {} {} DEFAULT {}").format(column, sql.SQL(pg_type), default)
-        elif existing[name] and not computed[name]:
+        elif table_columns[name] and not parent_columns[name]:
             change = sql.SQL("ALTER COLUMN {} DROP EXPRESSION").format(column)
         else:
             continue
@@ -280,7 +287,7 @@ def generated_kinds(connection: Connection, table: str) -> dict[str, str]:
 
 def virtual_columns(connection: Connection, table: str) -> list[str]:
     """List the virtual generated columns, which are computed on read and have no stored value."""
-    return [name for name, how in generated_kinds(connection, table).items() if how == "v"]
+    return [name for name, kind in generated_kinds(connection, table).items() if kind == "v"]
 
 
 def copy_collations(connection: Connection, table: str, like: str) -> None:
@@ -314,17 +321,17 @@ def add_bounds_check(connection: Connection, table: str, unit: Unit, dataset: Da
         rf"\m{epoch_number(dataset, at)}\M" if is_epoch(dataset) else f"{at:%Y-%m-%d( %H:%M:%S|'::date)}"
         for at in (unit.begin, unit.end)
     ]
-    is_stated = fetch_value(
+    has_check = fetch_value(
         connection,
         """SELECT bool_or(convalidated AND pg_get_constraintdef(oid) ~ ALL (%s)) FROM pg_constraint
            WHERE conrelid = to_regclass(%s) AND contype = 'c'""",
         (texts, regclass(table)),
     )
-    if is_stated:
+    if has_check:
         return False
     execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT IF EXISTS tiering_bounds", table)
     statement = "ALTER TABLE {} ADD CONSTRAINT tiering_bounds CHECK ({}) NOT VALID"
-    execute_format(connection, statement, table, within(unit, dataset))
+    execute_format(connection, statement, table, unit_condition(unit, dataset))
     return True
 
 
@@ -344,9 +351,9 @@ def drop_foreign_keys(connection: Connection, table: str) -> None:
         execute_format(connection, "ALTER TABLE {} DROP CONSTRAINT {}", table, sql.Identifier(name))
 
 
-def rename(connection: Connection, table: str, to: str) -> None:
+def rename_table(connection: Connection, table: str, new_name: str) -> None:
     """Change a standalone table's schema and name, without touching its rows."""
-    schema, name = to.split(".", 1)
+    schema, name = new_name.split(".", 1)
     old_schema, old_name = table.split(".", 1)
     if schema != old_schema:
         _free_index_names(connection, table, schema)
@@ -357,13 +364,13 @@ def rename(connection: Connection, table: str, to: str) -> None:
 
 def _free_index_names(connection: Connection, table: str, schema: str) -> None:
     """Rename those indexes of a table whose names are taken in a schema, by an earlier table of the same name."""
-    taken = fetch(
+    clashes = fetch(
         connection,
         """SELECT c.relname, c.oid FROM pg_index x JOIN pg_class c ON c.oid = x.indexrelid
            WHERE x.indrelid = to_regclass(%s) AND to_regclass(format('%%I.%%I', %s::text, c.relname)) IS NOT NULL""",
         (regclass(table), schema),
     )
-    for name, oid in taken:
+    for name, oid in clashes:
         index = f"{table.split('.', 1)[0]}.{name}"
         execute_format(connection, "ALTER INDEX {} RENAME TO {}", index, sql.Identifier(f"index_{oid}"))
 
@@ -376,12 +383,12 @@ def copy_not_null(connection: Connection, table: str, like: str) -> None:
             execute_format(connection, "ALTER TABLE {} ALTER COLUMN {} SET NOT NULL", table, sql.Identifier(name))
 
 
-def lock(connection: Connection, table: str, mode: str) -> None:
+def lock_table(connection: Connection, table: str, mode: str) -> None:
     """Lock a table in a LOCK TABLE `mode` until the transaction ends, waiting up to its lock_timeout."""
     execute_format(connection, "LOCK TABLE {} IN {} MODE", table, sql.SQL(mode))
 
 
-def fence(connection: Connection, table: str) -> None:
+def block_writes(connection: Connection, table: str) -> None:
     """Block all direct writes to a table, after waiting for those in progress. Idempotent."""
     for name, when in (
         ("sealed_rows", "BEFORE INSERT OR UPDATE OR DELETE ON {} FOR EACH ROW"),
@@ -472,14 +479,14 @@ def default_partition(connection: Connection, table: str) -> str | None:
 
 
 def late_counts(connection: Connection, dataset: Dataset, edges: Sequence[datetime] = ()) -> list[tuple[datetime, int]]:
-    """Count the rows of the late partition by `period_of`, oldest first.
+    """Count the rows of the late partition by `period_start`, oldest first.
 
     Rows outside the supported years (±infinity, BC, 9999 and later) belong to no unit. They never move, and every query
     sees them.
     """
     statement = sql.SQL("SELECT {}, count(*) FROM {} WHERE {} GROUP BY 1 ORDER BY 1")
-    time, late = sql.Identifier(dataset.time_column), identifier(late_partition(connection, dataset))
-    return fetch(connection, statement.format(period_of(time, dataset, edges), late, is_dated(dataset)))
+    time, late_table = sql.Identifier(dataset.time_column), identifier(late_partition(connection, dataset))
+    return fetch(connection, statement.format(period_start(time, dataset, edges), late_table, dated_condition(dataset)))
 
 
 def has_rows(connection: Connection, table: str) -> bool:

@@ -67,7 +67,7 @@ class ConnectionPool:
     @contextmanager
     def _lend(self, *, is_for_read: bool) -> Iterator[Connection]:
         idle = self._idle  # `invalidate` replaces the list
-        connection = self._reuse(is_for_read) or self._connect()
+        connection = self._take_idle_connection(is_for_read) or self._connect()
         self._opened_at.setdefault(connection, time.monotonic())
         try:
             yield connection
@@ -78,15 +78,15 @@ class ConnectionPool:
             else:
                 connection.close()
 
-    def _reuse(self, is_for_read: bool) -> Connection | None:
+    def _take_idle_connection(self, is_for_read: bool) -> Connection | None:
         with suppress(IndexError):  # no idle connection is left
             while True:
-                connection, since = self._idle.pop()
+                connection, idle_since = self._idle.pop()
                 if is_for_read:
                     is_young = time.monotonic() - self._opened_at[connection] < self._read_age_seconds
                     is_usable = is_young and _ping(connection, _IS_WRITABLE)
                 else:
-                    is_usable = time.monotonic() - since < self._ping_seconds or _ping(connection)
+                    is_usable = time.monotonic() - idle_since < self._ping_seconds or _ping(connection)
                 if is_usable:
                     return connection
                 connection.close()
@@ -94,10 +94,10 @@ class ConnectionPool:
 
     def invalidate(self) -> None:
         """Reuse none of the current connections, including those in use: the primary has changed."""
-        stale, self._idle = self._idle, []
+        stale_entries, self._idle = self._idle, []
         with suppress(IndexError):
             while True:
-                stale.pop()[0].close()
+                stale_entries.pop()[0].close()
 
     def close(self) -> None:
         """Close the idle connections; the pool stays usable."""
@@ -109,8 +109,8 @@ def _ping(connection: Connection, test: str = "SELECT true") -> bool:
     try:
         with connection.cursor() as cursor:
             cursor.execute(test)
-            passed = cursor.fetchall() == [(True,)]
+            is_usable = cursor.fetchall() == [(True,)]
         connection.rollback()
     except psycopg2.Error:
         return False
-    return passed
+    return is_usable

@@ -13,11 +13,11 @@ from psycopg2.extensions import cursor as Cursor
 from psycopg2.extras import register_default_json, register_default_jsonb
 
 from tiering import errors
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, translate
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, translate_error
 
 
 @contextlib.contextmanager
-def connector(like: Connection, operation: str) -> Iterator[Callable[[], Connection]]:
+def open_connector(like: Connection, operation: str) -> Iterator[Callable[[], Connection]]:
     """Yield a function that opens read-only connections with the address, login and settings of `like`.
 
     The connections are closed on exit.
@@ -25,41 +25,41 @@ def connector(like: Connection, operation: str) -> Iterator[Callable[[], Connect
     Raises:
         TransientError: a connection or a statement failed for a transient reason, even if the library caught the error.
     """
-    given = like.get_dsn_parameters()
+    dsn = like.get_dsn_parameters()
     # With the time-out, a session that queues behind `like` for an exclusive lock cannot block both for ever.
-    options = f"{given.get('options', '')} -c default_transaction_read_only=on -c lock_timeout={LOCK_TIMEOUT_MS}"
-    opened: list[Connection] = []
-    transient: list[errors.TieringError] = []
+    options = f"{dsn.get('options', '')} -c default_transaction_read_only=on -c lock_timeout={LOCK_TIMEOUT_MS}"
+    connections: list[Connection] = []
+    transient_errors: list[errors.TieringError] = []
 
     @contextlib.contextmanager
-    def noting() -> Iterator[None]:
+    def record_errors() -> Iterator[None]:
         try:
             yield
         except psycopg2.Error as exc:
-            error = translate(exc, operation, like.info.dbname)
+            error = translate_error(exc, operation, like.info.dbname)
             if isinstance(error, errors.TransientError) and not isinstance(exc, psycopg2.errors.ReadOnlySqlTransaction):
-                transient.append(error)
+                transient_errors.append(error)
             raise
 
     class NotingCursor(Cursor):
         def execute(self, query: Any, vars: Any = None) -> None:
             """Run a statement, and note a transient failure."""
-            with noting():
+            with record_errors():
                 super().execute(query, vars)
 
     def connect() -> Connection:
-        login: dict[str, Any] = {**given, "password": like.info.password, "options": options}
-        with noting():
-            opened.append(psycopg2.connect(cursor_factory=NotingCursor, **login))
-        return opened[-1]
+        login: dict[str, Any] = {**dsn, "password": like.info.password, "options": options}
+        with record_errors():
+            connections.append(psycopg2.connect(cursor_factory=NotingCursor, **login))
+        return connections[-1]
 
     try:
         yield connect
     finally:
-        for connection in opened:
+        for connection in connections:
             connection.close()
-        if transient:
-            raise transient[0]
+        if transient_errors:
+            raise transient_errors[0]
 
 
 def read_rows(

@@ -60,10 +60,10 @@ recovery_target_timeline = '{timeline}'
 recovery_target_action = 'promote'
 hot_standby = off  # a hot standby needs as many connections and workers as the original server
 """
-_RELEASED_MARK = ("restore_command", "exit 1")
+_LEGACY_MARK = ("restore_command", "exit 1")
 """Earlier releases left this, the recovery target and `ISOLATION` in postgresql.auto.conf for good."""
 
-_RELEASED = {_RELEASED_MARK, ("hot_standby", "off"), ("primary_conninfo", ""), ("primary_slot_name", "")}
+_LEGACY_SETTINGS = {_LEGACY_MARK, ("hot_standby", "off"), ("primary_conninfo", ""), ("primary_slot_name", "")}
 
 _IN_PLACE = "allow_in_place_tablespaces = 'on'"
 _PATH_SETTING = re.compile(
@@ -82,12 +82,12 @@ def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_cop
         (directory / name).touch(mode=0o600)
     file = directory / "postgresql.auto.conf"
     # The original may once have been a standby, or have been recovered by another tool.
-    outdated = ("primary_conninfo", "primary_slot_name", "recovery_target")
-    lines = [line for line in _without_ours(_read(file)) if not line.startswith(outdated)]
+    stale_prefixes = ("primary_conninfo", "primary_slot_name", "recovery_target")
+    lines = [line for line in _without_restore_settings(_read_lines(file)) if not line.startswith(stale_prefixes)]
     if is_side_copy:
         lines.append(f"{_COMMENT}: this is a side copy, isolated from the primary.")
         lines += [f"{name} = '{value}'" for name, value in SIDE_COPY_SETTINGS.items()]
-    _write(file, [*lines, _INCLUDE])
+    _write_lines(file, [*lines, _INCLUDE])
     _disable_data_directory(directory / "postgresql.conf", directory.resolve())
     (directory / _SIGNAL).write_text(_RECOVERY.format(stop=stop, timeline=timeline))
     (directory / "standby.signal").unlink(missing_ok=True)
@@ -96,14 +96,14 @@ def configure_recovery(directory: Path, stop: str, timeline: int, *, is_side_cop
 def mark_as_replacement(directory: Path) -> None:
     """Let the server of a restored data directory take over the stores of the one that it was restored from."""
     file = directory / "postgresql.auto.conf"
-    lines = [line for line in _read(file) if _setting(line)[0] != RECOVERY_ID]
-    _write(file, [f"{RECOVERY_ID} = '{secrets.token_hex(8)}'", *lines])
+    lines = [line for line in _read_lines(file) if _parse_setting(line)[0] != RECOVERY_ID]
+    _write_lines(file, [f"{RECOVERY_ID} = '{secrets.token_hex(8)}'", *lines])
 
 
 def allow_in_place_tablespaces(directory: Path) -> None:
     """Let a server, and later its standbys, recover with tablespaces that are directories in pg_tblspc."""
     file = directory / "postgresql.auto.conf"
-    _write(file, [*_read(file), _IN_PLACE])
+    _write_lines(file, [*_read_lines(file), _IN_PLACE])
 
 
 def _disable_data_directory(file: Path, directory: Path, depth: int = 0) -> bool:
@@ -114,16 +114,16 @@ def _disable_data_directory(file: Path, directory: Path, depth: int = 0) -> bool
     """
     if depth > _INCLUDE_DEPTH_MAX or not os.path.isfile(file) or not os.access(file, os.R_OK):
         return False
-    lines, is_set = _read(file), False
+    lines, is_set = _read_lines(file), False
     disable_in = partial(_disable_data_directory, directory=directory, depth=depth + 1)
     for number, line in enumerate(lines):
         if match := _PATH_SETTING.match(line):
             name, path = match["name"].lower(), file.parent / (match["bare"] or match["quoted"].replace("''", "'"))
-            included = sorted(path.glob("*.conf")) if name == "include_dir" else [path]
-            if name == "data_directory" or any(map(disable_in, included)):
+            included_files = sorted(path.glob("*.conf")) if name == "include_dir" else [path]
+            if name == "data_directory" or any(map(disable_in, included_files)):
                 lines[number], is_set = f"# {line}  # disabled by `tiering restore`: it sets data_directory", True
     if is_set and file.resolve().is_relative_to(directory):
-        _write(file, lines)
+        _write_lines(file, lines)
         return False
     return is_set
 
@@ -131,40 +131,40 @@ def _disable_data_directory(file: Path, directory: Path, depth: int = 0) -> bool
 def remove_restore_settings(directory: Path) -> None:
     """Remove what a restore left in postgresql.auto.conf, except what a recovery that has not run yet needs."""
     file = directory / "postgresql.auto.conf"
-    lines = _read(file) if file.exists() else []
-    kept = _without_ours(lines)
+    lines = _read_lines(file) if file.exists() else []
+    kept_lines = _without_restore_settings(lines)
     if (directory / _SIGNAL).exists():
-        if _RELEASED_MARK in map(_setting, lines):
+        if _LEGACY_MARK in map(_parse_setting, lines):
             return
-        kept += [_INCLUDE] if _INCLUDE in lines else []
-    if kept != lines:
-        _write(file, kept)
+        kept_lines += [_INCLUDE] if _INCLUDE in lines else []
+    if kept_lines != lines:
+        _write_lines(file, kept_lines)
 
 
-def _without_ours(lines: list[str]) -> list[str]:
+def _without_restore_settings(lines: list[str]) -> list[str]:
     """Recognise the settings by name and value, because ALTER SYSTEM rewrites the file without its comments."""
-    present, ours, starts = set(map(_setting, lines)), set[tuple[str, str]](), [_COMMENT, _INCLUDE]
-    if (SIDE_COPY, "on") in present:
-        ours = set(SIDE_COPY_SETTINGS.items())
-    if _RELEASED_MARK in present:
-        ours, starts = _RELEASED | set(SIDE_COPY_SETTINGS.items()), [*starts, "recovery_target"]
-    return [line for line in lines if _setting(line) not in ours and not line.startswith(tuple(starts))]
+    settings, own_settings, prefixes = set(map(_parse_setting, lines)), set[tuple[str, str]](), [_COMMENT, _INCLUDE]
+    if (SIDE_COPY, "on") in settings:
+        own_settings = set(SIDE_COPY_SETTINGS.items())
+    if _LEGACY_MARK in settings:
+        own_settings, prefixes = _LEGACY_SETTINGS | set(SIDE_COPY_SETTINGS.items()), [*prefixes, "recovery_target"]
+    return [line for line in lines if _parse_setting(line) not in own_settings and not line.startswith(tuple(prefixes))]
 
 
-def _setting(line: str) -> tuple[str, str]:
+def _parse_setting(line: str) -> tuple[str, str]:
     name, _, value = line.partition("=")
     return name.strip(), value.partition("  #")[0].strip().strip("'")
 
 
-def _read(file: Path) -> list[str]:
+def _read_lines(file: Path) -> list[str]:
     text = file.read_bytes().decode(errors="surrogateescape")
     return text.removesuffix("\n").split("\n") if text else []
 
 
-def _write(file: Path, lines: list[str]) -> None:
+def _write_lines(file: Path, lines: list[str]) -> None:
     """Replace a file atomically, keeping its owner."""
-    new, before = file.with_suffix(".new"), file.stat()
-    new.touch(mode=0o600)
-    new.write_text("".join(f"{line}\n" for line in lines), "utf-8", "surrogateescape")
-    os.chown(new, before.st_uid, before.st_gid if os.geteuid() == 0 else -1)
-    new.replace(file)
+    new_file, stat = file.with_suffix(".new"), file.stat()
+    new_file.touch(mode=0o600)
+    new_file.write_text("".join(f"{line}\n" for line in lines), "utf-8", "surrogateescape")
+    os.chown(new_file, stat.st_uid, stat.st_gid if os.geteuid() == 0 else -1)
+    new_file.replace(file)

@@ -28,14 +28,14 @@ _SEQUENCES = """
 
 def advance_sequences(connection: Connection, table: str, rows: str) -> None:
     """Make a table's sequences continue after the values in the table `rows`. A sequence that is ahead is not set."""
-    present = {name for _, name, _, _ in numbered_columns(connection, rows)}
+    column_names = {name for _, name, _, _ in numbered_columns(connection, rows)}
     for column, sequence, is_ascending, lowest, highest, may_set in fetch(connection, _SEQUENCES, (regclass(table),)):
-        if column not in present:
+        if column not in column_names:
             continue
         if not may_set:
             log.warning("sequence not checked, as the role lacks SELECT or UPDATE on it sequence=%s", sequence)
             continue
-        last = sql.SQL("SELECT {0}({1})::bigint FROM {2} WHERE {1} BETWEEN {3} AND {4}").format(
+        last_value_query = sql.SQL("SELECT {0}({1})::bigint FROM {2} WHERE {1} BETWEEN {3} AND {4}").format(
             sql.SQL("max" if is_ascending else "min"),
             sql.Identifier(column),
             identifier(rows),
@@ -46,7 +46,7 @@ def advance_sequences(connection: Connection, table: str, rows: str) -> None:
             "SELECT setval({0}, {1}) FROM {2} WHERE {1} {3} last_value OR ({1} = last_value AND NOT is_called)"
         ).format(
             sql.Literal(regclass(sequence)),
-            sql.SQL("{}::bigint").format(sql.Literal(fetch_value(connection, last))),
+            sql.SQL("{}::bigint").format(sql.Literal(fetch_value(connection, last_value_query))),
             identifier(sequence),
             sql.SQL(">" if is_ascending else "<"),
         )

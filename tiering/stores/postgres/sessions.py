@@ -23,7 +23,7 @@ from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tiering.errors import StoreUnavailable
-from tiering.stores.activity import RunActivity, current
+from tiering.stores.activity import RunActivity, current_activity
 
 ANSWER_SECONDS = 10
 STATEMENT_HOURS_MAX = 2
@@ -38,7 +38,7 @@ _INSPECT = f"""
     FROM pg_stat_activity a
     LEFT JOIN pg_stat_progress_copy c USING (pid) LEFT JOIN pg_stat_progress_basebackup b USING (pid)"""
 _TERMINATE = "SELECT pg_terminate_backend(a.pid) FROM pg_stat_activity a"
-_OURS = """
+_OWN_SESSIONS = """
     JOIN unnest(%s::int[], %s::float8[]) AS ours (pid, age) ON ours.pid = a.pid
     WHERE a.usename = session_user"""
 _NOT_REUSED = " AND a.backend_start < now() - (ours.age - 5) * interval '1 second'"
@@ -88,9 +88,9 @@ class BackendStatus:
     obstacle: str
 
 
-def track(connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None) -> AnyConnection:
+def track_session(connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None) -> AnyConnection:
     """Record a connection as a session of the current run, or else of `owner`, and return it."""
-    activity = current.get() or owner
+    activity = current_activity.get() or owner
     if activity is not None and connection not in activity.sessions:
         server, descriptor = ReachedServer(url, connection.info.host, connection.info.port), connection.fileno()
         pid, inode = connection.get_backend_pid(), os.fstat(descriptor).st_ino
@@ -101,30 +101,30 @@ def track(connection: AnyConnection, url: SecretStr, owner: RunActivity | None =
 
 def refuse_if_stopped(name: str) -> None:
     """Raise StoreUnavailable if the current run has been stopped, so that it does not hang again on its way out."""
-    if (activity := current.get()) is not None and activity.is_stopped:
+    if (activity := current_activity.get()) is not None and activity.is_stopped:
         raise StoreUnavailable("connect", name, "the run was stopped because it made no progress")
 
 
-def inspect(activity: RunActivity) -> tuple[list[BackendStatus], list[ReachedServer]]:
+def inspect_sessions(activity: RunActivity) -> tuple[list[BackendStatus], list[ReachedServer]]:
     """Return the backends of a run's sessions, and the servers that did not answer."""
-    answers = _ask(_open_sessions(activity), _INSPECT + _OURS)
+    results = _query_servers(_open_sessions(activity), _INSPECT + _OWN_SESSIONS)
     backends = [
-        BackendStatus(server, pid, position, is_working, _describe(server, pid, event, blockers))
-        for server, rows in answers.items()
+        BackendStatus(server, pid, position, is_working, _describe_wait(server, pid, event, blockers))
+        for server, rows in results.items()
         for pid, position, is_working, event, blockers in rows or ()
     ]
-    return backends, [server for server, rows in answers.items() if rows is None]
+    return backends, [server for server, rows in results.items() if rows is None]
 
 
-def end(activity: RunActivity) -> None:
+def end_sessions(activity: RunActivity) -> None:
     """End a run's sessions. A thread that waits for one of them gets the error of a lost connection."""
     sessions = _open_sessions(activity)
     # A backend that waits for a lock does not notice that its client is gone, and would keep its own locks.
-    _ask(sessions, _TERMINATE + _OURS + _NOT_REUSED)
+    _query_servers(sessions, _TERMINATE + _OWN_SESSIONS + _NOT_REUSED)
     for session in sessions:
-        with suppress(OSError), socket.fromfd(session.descriptor, socket.AF_INET, socket.SOCK_STREAM) as wire:
-            if os.fstat(wire.fileno()).st_ino == session.inode:
-                wire.shutdown(socket.SHUT_RDWR)
+        with suppress(OSError), socket.fromfd(session.descriptor, socket.AF_INET, socket.SOCK_STREAM) as sock:
+            if os.fstat(sock.fileno()).st_ino == session.inode:
+                sock.shutdown(socket.SHUT_RDWR)
 
 
 def _open_sessions(activity: RunActivity) -> list[OpenSession]:
@@ -132,32 +132,34 @@ def _open_sessions(activity: RunActivity) -> list[OpenSession]:
         return [session for connection, session in activity.sessions.items() if not connection.closed]
 
 
-def _ask(sessions: Sequence[OpenSession], statement: str) -> dict[ReachedServer, list[Any] | None]:
+def _query_servers(sessions: Sequence[OpenSession], statement: str) -> dict[ReachedServer, list[Any] | None]:
     """Run a statement about the sessions on each of their servers. Threads do it, because any of them may hang."""
-    answers: dict[ReachedServer, list[Any] | None] = {session.server: None for session in sessions}
+    results: dict[ReachedServer, list[Any] | None] = {session.server: None for session in sessions}
 
-    def ask(server: ReachedServer) -> None:
-        ours = [session for session in sessions if session.server == server]
+    def query_server(server: ReachedServer) -> None:
+        own_sessions = [session for session in sessions if session.server == server]
         options = {"host": server.host, "port": server.port, "connect_timeout": ANSWER_SECONDS}
         with suppress(psycopg2.Error):
             dsn = parse_dsn(server.url.get_secret_value()) | options | {"application_name": "tiering watchdog"}
             if "," in dsn.get("hostaddr", ""):  # one address for each of the URL's hosts
                 del dsn["hostaddr"]
             with closing(psycopg2.connect(**dsn)) as connection, connection.cursor() as cursor:
-                ages = [time.monotonic() - session.known_since for session in ours]
-                cursor.execute(statement, ([session.pid for session in ours], ages))
-                answers[server] = cursor.fetchall()
+                ages = [time.monotonic() - session.known_since for session in own_sessions]
+                cursor.execute(statement, ([session.pid for session in own_sessions], ages))
+                results[server] = cursor.fetchall()
 
-    threads = [threading.Thread(target=ask, args=(server,), name="watchdog probe", daemon=True) for server in answers]
+    threads = [
+        threading.Thread(target=query_server, args=(server,), name="watchdog probe", daemon=True) for server in results
+    ]
     deadline = time.monotonic() + ANSWER_SECONDS
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(max(0.0, deadline - time.monotonic()))
-    return dict(answers)
+    return dict(results)
 
 
-def _describe(server: ReachedServer, pid: int, event: str | None, blockers: Sequence[int]) -> str:
+def _describe_wait(server: ReachedServer, pid: int, event: str | None, blockers: Sequence[int]) -> str:
     if blockers:
         return f"on {server}, backend {pid} waits for a lock of backend {blockers[0]}"
     return f"on {server}, backend {pid} waits for a synchronous standby" if event == "SyncRep" else ""

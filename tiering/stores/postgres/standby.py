@@ -39,27 +39,27 @@ SELECT pg_is_in_recovery() AND pg_is_wal_replay_paused(),
        has_function_privilege('pg_promote(boolean, integer)', 'EXECUTE'), current_user"""
 
 
-def role_of(database: Postgres, promoter: Promoter | None = None) -> tuple[Role, datetime, str]:
+def read_role(database: Postgres, promoter: Promoter | None = None) -> tuple[Role, datetime, str]:
     """Return a server's role, its current time, and any reason why it could not take over."""
     with database.transaction("inspect", database.name, read_only=True) as connection:
         ((in_recovery, clock, is_fenced),) = fetch(connection, _ROLE)
-    problem = _why_not_promoted(database, promoter) if in_recovery else FENCED * is_fenced
+    problem = _promotion_obstacle(database, promoter) if in_recovery else FENCED * is_fenced
     return Role.COPY if in_recovery or is_fenced else Role.PRIMARY, clock.astimezone(UTC), problem
 
 
-def _why_not_promoted(database: Postgres, promoter: Promoter | None) -> str:
+def _promotion_obstacle(database: Postgres, promoter: Promoter | None) -> str:
     if promoter and not promoter.streams_log:
-        return promoter.why_not()
+        return promoter.promotion_obstacle()
     with database.transaction("inspect", database.name, read_only=True) as connection:
-        ((is_paused, awaited, may_promote, user),) = fetch(connection, _BLOCKERS)
+        ((is_paused, sync_standbys, may_promote, user),) = fetch(connection, _BLOCKERS)
     if is_paused:
         return "its replay is paused: SELECT pg_wal_replay_resume()"
     if promoter:
-        return promoter.why_not()
+        return promoter.promotion_obstacle()
     if has_patroni(database):
         return "Patroni manages it and must promote it: set TIERING_HOT_PATRONI_URL (or _WARM_) for its region"
-    if awaited:
-        return f"its commits would wait for {awaited}: ALTER SYSTEM SET synchronous_standby_names = '' there"
+    if sync_standbys:
+        return f"its commits would wait for {sync_standbys}: ALTER SYSTEM SET synchronous_standby_names = '' there"
     return "" if may_promote else f"{user} may not promote it: GRANT EXECUTE ON FUNCTION pg_promote TO {user}"
 
 
@@ -85,11 +85,11 @@ def flush_wal(database: Postgres) -> int:
         return lsn_number(fetch(connection, "SELECT pg_logical_emit_message(true, 'tiering', '')::text")[0][0])
 
 
-def directory_of(database: Postgres) -> Path | None:
+def data_directory(database: Postgres) -> Path | None:
     """Return a server's data directory; None if this user may not see it."""
     with database.transaction("inspect", database.name, read_only=True) as connection:
-        found = fetch(connection, "SELECT setting FROM pg_settings WHERE name = 'data_directory'")
-    return Path(found[0][0]) if found and found[0][0] else None
+        rows = fetch(connection, "SELECT setting FROM pg_settings WHERE name = 'data_directory'")
+    return Path(rows[0][0]) if rows and rows[0][0] else None
 
 
 def find_replicas(primary: Postgres) -> tuple[list[Postgres], str]:
@@ -101,14 +101,14 @@ def find_replicas(primary: Postgres) -> tuple[list[Postgres], str]:
         ((has_none,),) = fetch(connection, _HAS_NONE)
         if has_none:
             return [], ""
-        ((named, until, near),) = fetch(connection, _REPLICAS)
+        ((patterns, lsn, replicas),) = fetch(connection, _REPLICAS)
     urls = {
         name: make_dsn(primary.url.get_secret_value(), port=port or None, hostaddr=_remote_address(address))
-        for pattern, _, port in (word.partition(":") for word in named.split())
-        for name, address in near
+        for pattern, _, port in (word.partition(":") for word in patterns.split())
+        for name, address in replicas
         if fnmatchcase(name, pattern)
     }
-    return [Postgres(SecretStr(url), f"{primary.name}, {name}") for name, url in urls.items()], until
+    return [Postgres(SecretStr(url), f"{primary.name}, {name}") for name, url in urls.items()], lsn
 
 
 def _remote_address(address: str | None) -> str | None:
@@ -133,20 +133,20 @@ def promote(database: Postgres, promoter: Promoter | None = None, *, is_planned:
     elif is_due:
         with not_promoted_on(errors.AccessDenied), database.transaction("promote", database.name) as connection:
             fetch(connection, "SELECT pg_promote(false)")
-    before, since = "", time.monotonic()
-    while reason := _why_not_ready(database, bool(promoter and promoter.restarts)):
-        if reason != before:
-            before, since = reason, time.monotonic()
-        elif time.monotonic() - since > PROMOTE_SECONDS:
+    last_reason, changed_at = "", time.monotonic()
+    while reason := _not_ready_reason(database, bool(promoter and promoter.restarts)):
+        if reason != last_reason:
+            last_reason, changed_at = reason, time.monotonic()
+        elif time.monotonic() - changed_at > PROMOTE_SECONDS:
             if reason == _NOT_RESTARTED:
                 return  # it accepts writes, and the operator may be waiting for a person to restart it
             raise errors.StoreUnavailable("promote", database.name, reason, "Check its log, then retry.")
         time.sleep(POLL_SECONDS)
 
 
-def _why_not_ready(database: Postgres, restarts: bool) -> str:
+def _not_ready_reason(database: Postgres, restarts: bool) -> str:
     try:
-        if (position := replayed(database)) is not None:
+        if (position := replayed_lsn(database)) is not None:
             return f"it is still in recovery, at {lsn_text(position)}"
         with database.transaction("inspect", database.name, read_only=True) as connection:
             return _NOT_RESTARTED if restarts and fetch(connection, "SHOW archive_mode") == [("always",)] else ""
@@ -154,8 +154,8 @@ def _why_not_ready(database: Postgres, restarts: bool) -> str:
         return "it does not accept connections"
 
 
-def replayed(database: Postgres) -> int | None:
+def replayed_lsn(database: Postgres) -> int | None:
     """Return the LSN that a standby has replayed to; None if the server is a primary."""
     with database.transaction("inspect", database.name, read_only=True) as connection:
-        ((in_recovery, at),) = fetch(connection, "SELECT pg_is_in_recovery(), pg_last_wal_replay_lsn()::text")
-    return lsn_number(at or "0/0") if in_recovery else None
+        ((in_recovery, lsn),) = fetch(connection, "SELECT pg_is_in_recovery(), pg_last_wal_replay_lsn()::text")
+    return lsn_number(lsn or "0/0") if in_recovery else None

@@ -10,7 +10,7 @@ from tiering.model import Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
 from tiering.stores.postgres.connection import execute, execute_format, fetch
-from tiering.stores.postgres.partitions import exists, regclass
+from tiering.stores.postgres.partitions import regclass, relation_exists
 
 _GRANTS = """SELECT CASE a.grantee WHEN 0 THEN '' ELSE pg_get_userbyid(a.grantee) END, a.privilege_type, a.is_grantable
              FROM pg_class c, aclexplode(c.relacl) a WHERE c.oid = to_regclass(%s) AND a.grantee <> c.relowner"""
@@ -44,7 +44,7 @@ def marker_table(dataset: str, *, by_range: bool) -> str:
 def create_marker(connection: Connection, dataset: Dataset, time_type: str, *, by_range: bool) -> None:
     """Create a marker table, unless it exists. A trigger on the ledger maintains its partitions (ledger_3.sql)."""
     marker, create = marker_table(dataset.name, by_range=by_range), "CREATE TABLE {} (at {}, half integer)"
-    if exists(connection, marker):
+    if relation_exists(connection, marker):
         return
     if by_range:
         create += " PARTITION BY RANGE (at)"

@@ -29,7 +29,7 @@ def connect_redis(url: SecretStr, seconds: float = 5.0, **options: Any) -> Any:
     except ResponseError:
         return node
     node.close()
-    return _client(RedisCluster, url, seconds, options)
+    return _create_client(RedisCluster, url, seconds, options)
 
 
 def connect_node(url: SecretStr, seconds: float = 10.0, **options: Any) -> Any:
@@ -40,21 +40,21 @@ def connect_node(url: SecretStr, seconds: float = 10.0, **options: Any) -> Any:
     Raises:
         SettingsError: the URL is malformed.
     """
-    return _client(Redis, url, seconds, options)
+    return _create_client(Redis, url, seconds, options)
 
 
-def _client(kind: Any, url: SecretStr, seconds: float, options: dict[str, Any]) -> Any:
+def _create_client(kind: Any, url: SecretStr, seconds: float, options: dict[str, Any]) -> Any:
     timeouts = {"socket_timeout": seconds, "socket_connect_timeout": seconds}
-    usual = {"decode_responses": True, "retry": Retry(NoBackoff(), 0)}
+    defaults = {"decode_responses": True, "retry": Retry(NoBackoff(), 0)}
     try:
-        return kind.from_url(url.get_secret_value(), **(timeouts | usual | options))
+        return kind.from_url(url.get_secret_value(), **(timeouts | defaults | options))
     except ValueError:  # its message may quote the URL with the password
         hint = "Write redis://:password@host:port/0."
         raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "malformed", hint) from None
 
 
 @contextmanager
-def redis_mapped(operation: str, subject: str) -> Iterator[None]:
+def map_redis_errors(operation: str, subject: str) -> Iterator[None]:
     """Translate the driver's exceptions into `tiering.errors`."""
     try:
         yield

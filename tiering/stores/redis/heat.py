@@ -41,7 +41,7 @@ QUEUE_MAX = 1000
 CLOSE_SECONDS = 0.3
 
 # KEYS: the hashes of this and the previous epoch. ARGV: now, TTL in seconds, FIELDS_MAX, then field-increment pairs.
-_ADD = """
+_ADD_SCRIPT = """
 redis.call('HSETNX', KEYS[1], 'since', redis.call('HGET', KEYS[2], 'since') or ARGV[1])
 redis.call('EXPIRE', KEYS[1], ARGV[2])
 local free = ARGV[3] - redis.call('HLEN', KEYS[1])
@@ -105,24 +105,24 @@ class HeatCounters:
             StoreUnavailable: Redis is not configured or does not respond.
             ValueError: a weight is not a positive number.
         """
-        script, count, *words = self.command(touch)[1:]
+        script, count, *arguments = self.command(touch)[1:]
         with self.client("count access to", touch.dataset) as client:
-            client.eval(script, count, *words)
+            client.eval(script, count, *arguments)
 
     def command(self, touch: HeatTouch) -> tuple[Any, ...]:
         """Build the command that counts an access, for callers with their own connection. Validates like `record`."""
         symbols = touch.symbols if isinstance(touch.symbols, Mapping) else dict.fromkeys(touch.symbols, touch.weight)
         weights = {"dataset": touch.weight}
-        weights |= {f"u:{_seconds(begin):.0f}": touch.weight for begin in touch.units}
+        weights |= {f"u:{_unix_seconds(begin):.0f}": touch.weight for begin in touch.units}
         weights |= {f"s:{symbol}": weight for symbol, weight in symbols.items()}
         if not all(math.isfinite(weight) and weight > 0 for weight in weights.values()):
             raise ValueError(f"a weight of {touch.dataset} is not a positive number")
-        number, into = divmod(_seconds(touch.now), self._epoch.total_seconds())
-        growth = 2.0 ** (into / self._half_life.total_seconds())
+        number, offset = divmod(_unix_seconds(touch.now), self._epoch.total_seconds())
+        growth = 2.0 ** (offset / self._half_life.total_seconds())
         pairs = [word for name, weight in weights.items() for word in (name, repr(weight * growth))]
         keys = self._key(touch.dataset, int(number)), self._key(touch.dataset, int(number) - 1)
         ttl = round(2 * self._epoch.total_seconds())
-        return "EVAL", _ADD, len(keys), *keys, repr(_seconds(touch.now)), ttl, FIELDS_MAX, *pairs
+        return "EVAL", _ADD_SCRIPT, len(keys), *keys, repr(_unix_seconds(touch.now)), ttl, FIELDS_MAX, *pairs
 
     def touch(
         self, dataset: str, now: datetime, units: Collection[datetime] = (), symbols: Collection[str] = ()
@@ -137,10 +137,10 @@ class HeatCounters:
             self._queue.put_nowait(HeatTouch(dataset, now, tuple(units), tuple(symbols)))
         with self._starting:
             if self._writer is None:
-                self._writer = threading.Thread(target=self._write, name="heat", daemon=True)
+                self._writer = threading.Thread(target=self._drain_queue, name="heat", daemon=True)
                 self._writer.start()
 
-    def _write(self) -> None:
+    def _drain_queue(self) -> None:
         while True:
             touch = self._queue.get()
             try:
@@ -167,17 +167,17 @@ class HeatCounters:
         Raises:
             StoreUnavailable: Redis is not configured or does not respond.
         """
-        number = int(_seconds(now) // self._epoch.total_seconds())
+        number = int(_unix_seconds(now) // self._epoch.total_seconds())
         with self.client("read heat of", dataset) as client:
             hashes = [(n, client.hgetall(self._key(dataset, n))) for n in (number, number - 1)]
         rates: dict[str, float] = {}
         since: float | None = None
         for epoch, fields in hashes:
             if b"since" in fields:
-                began = float(fields.pop(b"since"))
-                since = began if since is None else min(since, began)
+                started_at = float(fields.pop(b"since"))
+                since = started_at if since is None else min(since, started_at)
             for name, value in fields.items():
-                rates[name.decode()] = rates.get(name.decode(), 0.0) + float(value) * self._rate(epoch, now)
+                rates[name.decode()] = rates.get(name.decode(), 0.0) + float(value) * self._rate_factor(epoch, now)
         return Heat(
             since=None if since is None else datetime.fromtimestamp(since, UTC),
             dataset=rates.get("dataset", 0.0),
@@ -185,10 +185,10 @@ class HeatCounters:
             symbols={name[2:]: rate for name, rate in rates.items() if name.startswith("s:")},
         )
 
-    def _rate(self, epoch: int, now: datetime) -> float:
+    def _rate_factor(self, epoch: int, now: datetime) -> float:
         """Return the factor from an epoch's sums to accesses per day: the decay to `now`, times ln 2 per half-life."""
         half_life = self._half_life.total_seconds()
-        decay = 2.0 ** ((epoch * self._epoch.total_seconds() - _seconds(now)) / half_life)
+        decay = 2.0 ** ((epoch * self._epoch.total_seconds() - _unix_seconds(now)) / half_life)
         return float(decay * math.log(2) * 86400 / half_life)
 
     def _key(self, dataset: str, epoch: int) -> str:
@@ -200,12 +200,12 @@ class HeatCounters:
     @contextlib.contextmanager
     def client(self, operation: str, subject: str) -> Iterator[Any]:
         """Yield the driver's client, which reconnects by itself, and translate its exceptions."""
-        from tiering.stores.redis.errors import redis_mapped  # deferred: the import takes 0.2 s
+        from tiering.stores.redis.errors import map_redis_errors  # deferred: the import takes 0.2 s
 
-        with redis_mapped(operation, subject):
-            yield self._connected()
+        with map_redis_errors(operation, subject):
+            yield self._get_client()
 
-    def _connected(self) -> Any:
+    def _get_client(self) -> Any:
         from redis.backoff import NoBackoff
         from redis.retry import Retry
 
@@ -230,7 +230,7 @@ class HeatCounters:
                 client.close()
 
 
-def _seconds(instant: datetime) -> float:
+def _unix_seconds(instant: datetime) -> float:
     if instant.utcoffset() is None:
         raise ValueError(f"{instant.isoformat()} has no time zone")
     return instant.timestamp()

@@ -14,7 +14,7 @@ from datetime import timedelta
 import msgpack
 
 from tiering import errors
-from tiering.stores.limits import check_nested, fetch_bytes, parse_json
+from tiering.stores.limits import check_msgpack_nesting, fetch_bytes, parse_json
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.redis.heat import HeatCounters
 
@@ -25,9 +25,9 @@ ENTRIES_MAX = 5000
 LOG_PREFIX, MODEL_PREFIX = "reads/", "preload/"
 """Prefixes of the read log and the models in the lake's bucket. The sweep deletes objects older than KEPT."""
 
-KEPT = timedelta(days=60)
+LOG_RETENTION = timedelta(days=60)
 MANIFEST_BYTES_MAX = 1 << 20
-AT_ONCE = 1000
+BATCH_SIZE = 1000
 FIELD = "reads"
 _UNPACKED_BYTES_MAX = 16 << 20
 
@@ -48,18 +48,18 @@ class MinuteOfReads:
     counts: tuple[int, ...]
 
 
-def pack(at: int, reads: Mapping[tuple[str, int], int]) -> bytes:
+def encode_entry(at: int, reads: Mapping[tuple[str, int], int]) -> bytes:
     """Encode an entry from a mapping of (key, reader) → reads."""
     keys, readers = zip(*reads, strict=True) if reads else ((), ())
     return zlib.compress(msgpack.packb((at, keys, readers, tuple(reads.values()))), 1)
 
 
-def unpack(entry: str, packed: bytes) -> MinuteOfReads:
+def decode_entry(entry: str, data: bytes) -> MinuteOfReads:
     """Decode an entry. Raises CorruptCopy if it is not in this format."""
     try:
-        plain = zlib.decompressobj().decompress(packed, _UNPACKED_BYTES_MAX)
-        check_nested(plain)
-        at, *columns = msgpack.unpackb(plain)
+        payload = zlib.decompressobj().decompress(data, _UNPACKED_BYTES_MAX)
+        check_msgpack_nesting(payload)
+        at, *columns = msgpack.unpackb(payload)
         keys, readers, counts = map(tuple, columns)
         if not len(keys) == len(readers) == len(counts):
             raise ValueError("columns of different lengths")
@@ -68,7 +68,7 @@ def unpack(entry: str, packed: bytes) -> MinuteOfReads:
         raise errors.CorruptCopy("read", f"{STREAM} {entry}", str(exc) or type(exc).__name__) from exc
 
 
-def waiting(redis: HeatCounters) -> list[tuple[str, bytes]]:
+def pending_entries(redis: HeatCounters) -> list[tuple[str, bytes]]:
     """Return up to AT_ONCE uncollected entries, oldest first; none if Redis is not configured.
 
     Raises:
@@ -77,13 +77,13 @@ def waiting(redis: HeatCounters) -> list[tuple[str, bytes]]:
     if redis.url is None:
         return []
     with redis.client("read", STREAM) as client:
-        entries = client.xrange(STREAM, count=AT_ONCE)
+        entries = client.xrange(STREAM, count=BATCH_SIZE)
     return [(entry.decode(), fields.get(FIELD.encode(), b"")) for entry, fields in entries]
 
 
-def forget(redis: HeatCounters, last: str) -> None:
-    """Trim the stream up to and including the entry `last`, after it has been collected."""
-    milliseconds, _, number = last.partition("-")
+def trim_stream(redis: HeatCounters, last_entry: str) -> None:
+    """Trim the stream up to and including the entry `last_entry`, after it has been collected."""
+    milliseconds, _, number = last_entry.partition("-")
     with redis.client("trim", STREAM) as client:
         client.xtrim(STREAM, minid=f"{milliseconds}-{int(number) + 1}", approximate=False)
 

@@ -17,7 +17,7 @@ _PLAIN, _DATED = b"S", b"E"
 """A session's first byte. It differs from those of cache entries (access/stores/cache/entries.py)."""
 _HEADER_BYTES = 13
 """The header of a dated session: the first byte, and the expiry time as a 12-digit Unix timestamp."""
-_AT_ONCE = 1000
+_BATCH_SIZE = 1000
 
 _PUT = """
 -- KEYS: the session. ARGV: value, TTL in seconds. Without permission for INFO, pcall returns an error table.
@@ -39,23 +39,23 @@ def put_command(key: str, value: bytes, seconds: int) -> tuple[Any, ...]:
     return "EVAL", _PUT, 1, key, value, seconds
 
 
-def value_of(raw: object, now: float) -> bytes | None:
+def session_value(raw: object, now: float) -> bytes | None:
     """Extract a session's value. Return None if it has expired or is not in this format."""
     if type(raw) is not bytes:
         return None
     if raw[:1] == _PLAIN:
         return raw[1:]
-    end = _expiry_of(raw)
-    return raw[_HEADER_BYTES:] if end is not None and now < end else None
+    expiry = _parse_expiry(raw)
+    return raw[_HEADER_BYTES:] if expiry is not None and now < expiry else None
 
 
-def _expiry_of(raw: object) -> int | None:
+def _parse_expiry(raw: object) -> int | None:
     if type(raw) is bytes and len(raw) >= _HEADER_BYTES and raw[:1] == _DATED and raw[1:_HEADER_BYTES].isdigit():
         return int(raw[1:_HEADER_BYTES])
     return None
 
 
-def remove_ended(redis: HeatCounters, now: float, *, dry_run: bool = False) -> int:
+def remove_expired(redis: HeatCounters, now: float, *, dry_run: bool = False) -> int:
     """Remove the expired sessions that have no TTL, and return their number.
 
     Raises:
@@ -63,13 +63,13 @@ def remove_ended(redis: HeatCounters, now: float, *, dry_run: bool = False) -> i
     """
     count = 0
     with redis.client("remove", "expired sessions") as client:
-        keys = client.scan_iter(match=KEYS, count=_AT_ONCE, _type="string")
-        while some := list(itertools.islice(keys, _AT_ONCE)):
+        keys = client.scan_iter(match=KEYS, count=_BATCH_SIZE, _type="string")
+        while batch := list(itertools.islice(keys, _BATCH_SIZE)):
             pipeline = client.pipeline(transaction=False)
-            for key in some:
+            for key in batch:
                 pipeline.getrange(key, 0, _HEADER_BYTES - 1)
-            for key, header in zip(some, pipeline.execute(), strict=True):
-                end = _expiry_of(header)
-                if end is not None and end <= now:
+            for key, header in zip(batch, pipeline.execute(), strict=True):
+                expiry = _parse_expiry(header)
+                if expiry is not None and expiry <= now:
                     count += 1 if dry_run else int(client.eval(_REMOVE, 1, key, header))
     return count

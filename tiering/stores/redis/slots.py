@@ -20,7 +20,7 @@ from redis.retry import Retry
 
 from tiering import errors
 from tiering.model.hash_slots import SLOTS
-from tiering.stores.redis.errors import connect_node, redis_mapped
+from tiering.stores.redis.errors import connect_node, map_redis_errors
 from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, cluster_nodes, node_url, own_node
 
 SLOTS_AT_ONCE = 256
@@ -42,24 +42,24 @@ def read_topology(url: SecretStr, *, with_empty: bool = False) -> ClusterTopolog
         StoreUnavailable: a master does not respond or is flagged as failed.
         AccessDenied: the password is wrong.
     """
-    with redis_mapped("inspect", "Redis"), closing(connect_node(url)) as client:
+    with map_redis_errors("inspect", "Redis"), closing(connect_node(url)) as client:
         info = client.info("server") | client.info("cluster")
         version = str(info["redis_version"])
         if not int(info.get("cluster_enabled", 0)):
             parts = urlsplit(url.get_secret_value())
-            only = ClusterMaster(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
-            return ClusterTopology(False, 0, (only,), (), version)
-        masters = _masters(client, url, with_empty)
-        moving: list[str] = []
+            server = ClusterMaster(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
+            return ClusterTopology(False, 0, (server,), (), version)
+        masters = _list_masters(client, url, with_empty)
+        migrations: list[str] = []
         epochs = set()
         for master in masters:
             with closing(connect_node(node_url(url, master))) as node:
-                moving += map(str, own_node(node).migrations)
+                migrations += map(str, own_node(node).migrations)
                 epochs.add(int(node.cluster("INFO")["cluster_current_epoch"]))
-        return ClusterTopology(True, max(epochs), masters, tuple(moving), version)
+        return ClusterTopology(True, max(epochs), masters, tuple(migrations), version)
 
 
-def _masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[ClusterMaster, ...]:
+def _list_masters(client: Any, url: SecretStr, with_empty: bool) -> tuple[ClusterMaster, ...]:
     masters = []
     for node in cluster_nodes(client, url):
         is_usable = not node.flags & {"fail", "fail?", "nofailover"}
@@ -84,43 +84,43 @@ def key_counts(url: SecretStr, topology: ClusterTopology, slots: Sequence[int]) 
     """Count the keys in each of the given slots."""
     counts, owners = dict.fromkeys(slots, 0), slot_owners(topology)
     for master in topology.masters:
-        with connected_to(url, master) as node:
-            own = [slot for slot in slots if owners[slot] is master]
-            counts.update(_with_keys(node, own))
+        with connect_master(url, master) as node:
+            own_slots = [slot for slot in slots if owners[slot] is master]
+            counts.update(_nonempty_slot_counts(node, own_slots))
     return [counts[slot] for slot in slots]
 
 
 @contextmanager
-def measuring(url: SecretStr, topology: ClusterTopology) -> Iterator[bool]:
+def enable_slot_stats(url: SecretStr, topology: ClusterTopology) -> Iterator[bool]:
     """Enable per-slot CPU statistics on every master, and yield whether all support them (Redis 8.2 or later)."""
-    before: dict[ClusterMaster, str | None] = {}
+    old_settings: dict[ClusterMaster, str | None] = {}
     try:
         for master in topology.masters:
-            with connected_to(url, master) as node:
-                before[master] = was = node.config_get(_STATISTICS).get(_STATISTICS)
-                if was and not _counts_cpu(was):
+            with connect_master(url, master) as node:
+                old_settings[master] = setting = node.config_get(_STATISTICS).get(_STATISTICS)
+                if setting and not _counts_cpu(setting):
                     try:
                         # Newer versions take a list of statistics. Their "yes" includes memory, which needs a restart.
-                        node.config_set(_STATISTICS, "cpu" if was == "no" else f"{was} cpu")
+                        node.config_set(_STATISTICS, "cpu" if setting == "no" else f"{setting} cpu")
                     except ResponseError:
                         node.config_set(_STATISTICS, "yes")
-        yield all(before.values())
+        yield all(old_settings.values())
     finally:
-        for master, was in before.items():
-            if was and not _counts_cpu(was):
-                with suppress(errors.TieringError), connected_to(url, master) as node:
-                    node.config_set(_STATISTICS, was)
+        for master, setting in old_settings.items():
+            if setting and not _counts_cpu(setting):
+                with suppress(errors.TieringError), connect_master(url, master) as node:
+                    node.config_set(_STATISTICS, setting)
 
 
 def _counts_cpu(statistics: str) -> bool:
     return bool({"yes", "cpu"} & set(statistics.split()))
 
 
-def microseconds(url: SecretStr, topology: ClusterTopology) -> list[int]:
+def slot_cpu_microseconds(url: SecretStr, topology: ClusterTopology) -> list[int]:
     """Read each slot's cumulative CPU time."""
     costs = [0] * SLOTS
     for master in topology.masters:
-        with connected_to(url, master) as node:
+        with connect_master(url, master) as node:
             for slot, statistics in node.execute_command("CLUSTER SLOT-STATS", "SLOTSRANGE", 0, SLOTS - 1):
                 values = (
                     dict(zip(statistics[::2], statistics[1::2], strict=True))
@@ -131,7 +131,7 @@ def microseconds(url: SecretStr, topology: ClusterTopology) -> list[int]:
     return costs
 
 
-def unfinished(url: SecretStr, topology: ClusterTopology) -> list[Move]:
+def unfinished_migrations(url: SecretStr, topology: ClusterTopology) -> list[Move]:
     """List the slot migrations that were started but not finished."""
     moves = {
         slot: (slot, source, target)
@@ -146,13 +146,13 @@ def finish_moves(url: SecretStr, topology: ClusterTopology) -> tuple[tuple[int, 
 
     Also clears the MIGRATING state that a source keeps if it missed the end of a migration: it would block backups.
     """
-    begun = unfinished(url, topology)
-    count = move_slots(url, begun)
+    open_moves = unfinished_migrations(url, topology)
+    count = move_slots(url, open_moves)
     for slot, source, target, reporter in _migration_states(url, topology):
         if source is target:
-            with connected_to(url, reporter) as node:
-                _run(node, [("CLUSTER SETSLOT", slot, "STABLE")])
-    return tuple(slot for slot, *_ in begun), count
+            with connect_master(url, reporter) as node:
+                _run_commands(node, [("CLUSTER SETSLOT", slot, "STABLE")])
+    return tuple(slot for slot, *_ in open_moves), count
 
 
 def settled_topology(url: SecretStr, *, dry_run: bool = False) -> tuple[ClusterTopology, tuple[int, ...], int]:
@@ -162,13 +162,13 @@ def settled_topology(url: SecretStr, *, dry_run: bool = False) -> tuple[ClusterT
         StoreUnavailable: a master does not respond, or a slot of the cluster has no master.
     """
     topology = read_topology(url, with_empty=True)
-    finished, keys = finish_moves(url, topology) if topology.is_cluster and not dry_run else ((), 0)
-    if finished:
+    moved_slots, keys = finish_moves(url, topology) if topology.is_cluster and not dry_run else ((), 0)
+    if moved_slots:
         topology = read_topology(url, with_empty=True)
     if topology.is_cluster and topology.slots_served != SLOTS:
         cause = f"only {topology.slots_served} of {SLOTS} slots have a master"
         raise errors.StoreUnavailable("rebalance", "Redis", cause, "Run `redis-cli --cluster check` for details.")
-    return topology, finished, keys
+    return topology, moved_slots, keys
 
 
 def _migration_states(
@@ -177,7 +177,7 @@ def _migration_states(
     """Yield each MIGRATING or IMPORTING state: slot, current owner, target, and the master that reports it."""
     by_id, owners = {master.node_id: master for master in topology.masters}, slot_owners(topology)
     for master in topology.masters:
-        with connected_to(url, master) as node:
+        with connect_master(url, master) as node:
             migrations = own_node(node).migrations
         for slot, direction, peer_id in migrations:
             source = owners[slot]
@@ -200,16 +200,16 @@ def move_slots(url: SecretStr, moves: Iterable[Move]) -> int:
         by_route.setdefault((source, target), []).append(slot)
     count = 0
     for (source, target), slots in by_route.items():
-        with connected_to(url, source) as from_node, connected_to(url, target) as to_node:
-            keys = _KeyMigrator(from_node, target, _login(url))
+        with connect_master(url, source) as from_node, connect_master(url, target) as to_node:
+            keys = _KeyMigrator(from_node, target, _auth_arguments(url))
             for begin in range(0, len(slots), SLOTS_AT_ONCE):
-                some = slots[begin : begin + SLOTS_AT_ONCE]
+                batch = slots[begin : begin + SLOTS_AT_ONCE]
                 # State left by an earlier migration would take effect again once the target owns the slot.
-                _run(to_node, [("CLUSTER SETSLOT", slot, "STABLE") for slot in some])
-                _run(to_node, [("CLUSTER SETSLOT", slot, "IMPORTING", source.node_id) for slot in some])
-                _run(from_node, [("CLUSTER SETSLOT", slot, "MIGRATING", target.node_id) for slot in some])
-                count += keys.move(some)
-                _hand_over(from_node, to_node, some, target)
+                _run_commands(to_node, [("CLUSTER SETSLOT", slot, "STABLE") for slot in batch])
+                _run_commands(to_node, [("CLUSTER SETSLOT", slot, "IMPORTING", source.node_id) for slot in batch])
+                _run_commands(from_node, [("CLUSTER SETSLOT", slot, "MIGRATING", target.node_id) for slot in batch])
+                count += keys.move(batch)
+                _assign_slots(from_node, to_node, batch, target)
     return count
 
 
@@ -225,44 +225,46 @@ class _KeyMigrator:
     def move(self, slots: Sequence[int]) -> int:
         """Migrate all keys of slots that are in the MIGRATING state. New keys are created on the target."""
         count = 0
-        while left := _with_keys(self._from_node, slots):
-            while left:
-                count += self._move_some(left)
+        while keys_left := _nonempty_slot_counts(self._from_node, slots):
+            while keys_left:
+                count += self._move_batch(keys_left)
         return count
 
-    def _move_some(self, left: dict[int, int]) -> int:
-        began = time.monotonic()
-        found = _run(self._from_node, [("CLUSTER GETKEYSINSLOT", *part) for part in _take(left, self._at_once)])
-        between = time.monotonic()
-        _run(self._from_node, [(*self._words, *keys) for keys in found if keys])
+    def _move_batch(self, keys_left: dict[int, int]) -> int:
+        started_at = time.monotonic()
+        key_lists = _run_commands(
+            self._from_node, [("CLUSTER GETKEYSINSLOT", *part) for part in _take_key_batch(keys_left, self._at_once)]
+        )
+        listed_at = time.monotonic()
+        _run_commands(self._from_node, [(*self._words, *keys) for keys in key_lists if keys])
         # The first call measures the round-trip time. What the second takes beyond that is the source's pause.
-        paused = time.monotonic() - between - (between - began)
-        self._at_once = max(1, self._at_once // 2) if paused > PAUSE_SECONDS else min(KEYS_AT_ONCE, self._at_once * 2)
+        pause = time.monotonic() - listed_at - (listed_at - started_at)
+        self._at_once = max(1, self._at_once // 2) if pause > PAUSE_SECONDS else min(KEYS_AT_ONCE, self._at_once * 2)
         if self._has_replica:  # otherwise a promoted replica could still have the migrated keys
             self._from_node.wait(1, REPLICA_MS)
-        return sum(map(len, found))
+        return sum(map(len, key_lists))
 
 
-def _with_keys(node: Any, slots: Sequence[int]) -> dict[int, int]:
-    counts = _run(node, [("CLUSTER COUNTKEYSINSLOT", slot) for slot in slots])
+def _nonempty_slot_counts(node: Any, slots: Sequence[int]) -> dict[int, int]:
+    counts = _run_commands(node, [("CLUSTER COUNTKEYSINSLOT", slot) for slot in slots])
     return {slot: int(count) for slot, count in zip(slots, counts, strict=True) if count}
 
 
-def _take(left: dict[int, int], at_once: int) -> list[tuple[int, int]]:
-    """Remove up to `at_once` keys from `left` (slot → key count), and return them as (slot, count) pairs."""
+def _take_key_batch(keys_left: dict[int, int], batch_size: int) -> list[tuple[int, int]]:
+    """Remove up to `batch_size` keys from `keys_left` (slot → key count), and return them as (slot, count) pairs."""
     parts = []
-    while left and at_once:
-        slot, count = next(iter(left.items()))
-        parts.append((slot, min(count, at_once)))
-        at_once -= parts[-1][1]
+    while keys_left and batch_size:
+        slot, count = next(iter(keys_left.items()))
+        parts.append((slot, min(count, batch_size)))
+        batch_size -= parts[-1][1]
         if count == parts[-1][1]:
-            del left[slot]
+            del keys_left[slot]
         else:
-            left[slot] = count - parts[-1][1]
+            keys_left[slot] = count - parts[-1][1]
     return parts
 
 
-def _hand_over(from_node: Any, to_node: Any, slots: Sequence[int], target: ClusterMaster) -> None:
+def _assign_slots(from_node: Any, to_node: Any, slots: Sequence[int], target: ClusterMaster) -> None:
     """Assign slots to the target, on the target first, so that they are served at all times.
 
     The target broadcasts every assignment of an importing slot, and each node then blocks to save its configuration.
@@ -270,44 +272,46 @@ def _hand_over(from_node: Any, to_node: Any, slots: Sequence[int], target: Clust
     epoch, and the last, whose broadcast announces them all.
     """
     commands = [("CLUSTER SETSLOT", slot, "NODE", target.node_id) for slot in slots]
-    stable = [("CLUSTER SETSLOT", slot, "STABLE") for slot in slots[1:-1]]
-    _run(to_node, commands[:1])
-    _run(to_node, [word for pair in zip(stable, commands[1:-1], strict=True) for word in pair] + commands[1:][-1:])
-    rejected = [reply for reply in pipelined(from_node, commands) if isinstance(reply, Exception)]
-    if not rejected:
+    resets = [("CLUSTER SETSLOT", slot, "STABLE") for slot in slots[1:-1]]
+    _run_commands(to_node, commands[:1])
+    _run_commands(
+        to_node, [word for pair in zip(resets, commands[1:-1], strict=True) for word in pair] + commands[1:][-1:]
+    )
+    failures = [reply for reply in run_pipeline(from_node, commands) if isinstance(reply, Exception)]
+    if not failures:
         return
     # A master without slots becomes the target's replica and then rejects SETSLOT. Any other error is real.
     role = from_node.info("replication")
-    if "only with masters" not in str(rejected[0]) or int(role.get("master_port", 0)) != target.port:
-        raise rejected[0]
+    if "only with masters" not in str(failures[0]) or int(role.get("master_port", 0)) != target.port:
+        raise failures[0]
 
 
-def _run(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+def _run_commands(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
     """Run commands in one round trip, and raise the first error reply."""
-    replies = pipelined(node, commands)
+    replies = run_pipeline(node, commands)
     for reply in replies:
         if isinstance(reply, Exception):
             raise reply
     return replies
 
 
-def pipelined(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
+def run_pipeline(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
     """Run commands in one round trip. Error replies are returned as exception objects."""
     with node.pipeline(transaction=False) as pipeline:
-        for words in commands:
-            pipeline.execute_command(*words)
+        for command in commands:
+            pipeline.execute_command(*command)
         return list(pipeline.execute(raise_on_error=False))
 
 
-def _login(url: SecretStr) -> tuple[str, ...]:
+def _auth_arguments(url: SecretStr) -> tuple[str, ...]:
     parts = urlsplit(url.get_secret_value())
     return ("AUTH2", unquote(parts.username or "default"), unquote(parts.password)) if parts.password else ()
 
 
 @contextmanager
-def connected_to(url: SecretStr, master: ClusterMaster) -> Iterator[Any]:
+def connect_master(url: SecretStr, master: ClusterMaster) -> Iterator[Any]:
     """Open a single connection to a master, and translate driver exceptions."""
-    with redis_mapped("query", f"Redis {master.address}"):
+    with map_redis_errors("query", f"Redis {master.address}"):
         client = Redis.from_url(
             node_url(url, master).get_secret_value(),
             decode_responses=True,

@@ -20,7 +20,7 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.model.text import plural
-from tiering.stores.redis.errors import connect_node, redis_mapped
+from tiering.stores.redis.errors import connect_node, map_redis_errors
 from tiering.stores.redis.tls import tls_context
 
 TIMEOUT_SECONDS = 60.0
@@ -41,7 +41,7 @@ class RdbSnapshot:
 
 
 @contextmanager
-def snapshot(url: SecretStr, subject: str) -> Iterator[tuple[RdbSnapshot, io.BufferedReader]]:
+def open_snapshot(url: SecretStr, subject: str) -> Iterator[tuple[RdbSnapshot, io.BufferedReader]]:
     """Request a snapshot from a master and stream it. Reading the stream to its end verifies that it is complete.
 
     Raises:
@@ -52,10 +52,10 @@ def snapshot(url: SecretStr, subject: str) -> Iterator[tuple[RdbSnapshot, io.Buf
     try:
         with _connect(url) as sock, sock.makefile("rb") as file:
             _log_in(sock, file, parts.username, parts.password, subject)
-            _call(sock, file, subject, b"REPLCONF", b"capa", b"eof")
+            _send_command(sock, file, subject, b"REPLCONF", b"capa", b"eof")
             with suppress(errors.StoreUnavailable):  # unknown before Redis 7.0, which sends the snapshot anyway
-                _call(sock, file, subject, b"REPLCONF", b"rdb-only", b"1")
-            reply = _call(sock, file, subject, b"PSYNC", b"?", b"-1")
+                _send_command(sock, file, subject, b"REPLCONF", b"rdb-only", b"1")
+            reply = _send_command(sock, file, subject, b"PSYNC", b"?", b"-1")
             match = re.fullmatch(r"FULLRESYNC \w+ (-?\d+)", reply)
             if not match:
                 raise errors.StoreUnavailable("copy", subject, f"unexpected reply to PSYNC: {reply!r}")
@@ -87,7 +87,7 @@ def count_field_expiry(keyspace: Mapping[str, Any]) -> int:
 
 def _reject_field_expiry(url: SecretStr, subject: str) -> None:
     """Raise Unsupported if Valkey disconnected because of per-field expiry, which needs its own RDB format."""
-    with redis_mapped("inspect", subject), closing(connect_node(url)) as client:
+    with map_redis_errors("inspect", subject), closing(connect_node(url)) as client:
         count = count_field_expiry(client.info("keyspace"))
     if count:
         cause = f"it has {plural(count, 'hash', 'hashes')} with per-field expiry (HEXPIRE), in a Valkey-only format"
@@ -106,7 +106,7 @@ class _Rdb(io.RawIOBase):
             line = file.readline()
         self._mark = line[5:].strip() if line.startswith(b"$EOF:") else b""
         if not line.startswith(b"$"):
-            raise self._broken(f"it sent {line[:40]!r} instead of a snapshot")
+            raise self._broken_stream_error(f"it sent {line[:40]!r} instead of a snapshot")
         self._left = -1 if self._mark else int(line[1:])
         self._held = b""
         self._head = bytearray()
@@ -118,46 +118,48 @@ class _Rdb(io.RawIOBase):
     def readinto(self, buffer: Any) -> int:
         if self._is_over:
             return 0
-        block = self._marked() if self._mark else self._counted(len(buffer))
+        block = self._read_until_marker() if self._mark else self._read_by_length(len(buffer))
         if len(block) > len(buffer):
             block, self._held = block[: len(buffer)], block[len(buffer) :] + self._held
         if len(self._head) < HEAD_BYTES:
             self._head += block[: HEAD_BYTES - len(self._head)]
         if not block:
             self._is_over = True
-            self._info.keys, self._info.expiring = _sizes(bytes(self._head), self._subject)
+            self._info.keys, self._info.expiring = _parse_key_counts(bytes(self._head), self._subject)
         buffer[: len(block)] = block
         return len(block)
 
-    def _counted(self, wanted: int) -> bytes:
-        block = self._file.read1(min(wanted, self._left)) if self._left else b""  # type: ignore[attr-defined]
+    def _read_by_length(self, size: int) -> bytes:
+        block = self._file.read1(min(size, self._left)) if self._left else b""  # type: ignore[attr-defined]
         if self._left and not block:
-            raise self._broken(f"the connection broke off {plural(self._left, 'byte')} before the end of the snapshot")
+            raise self._broken_stream_error(
+                f"the connection broke off {plural(self._left, 'byte')} before the end of the snapshot"
+            )
         self._left -= len(block)
         return cast(bytes, block)
 
-    def _marked(self) -> bytes:
+    def _read_until_marker(self) -> bytes:
         """Return the next block, holding back the bytes that could be the start of the end marker."""
         while self._mark and self._left:
             if self._held.endswith(self._mark):
                 block, self._held, self._left = self._held[: -len(self._mark)], b"", 0
                 return block
             if len(self._held) > len(self._mark):
-                keep = len(self._held) - len(self._mark)
-                block, self._held = self._held[:keep], self._held[keep:]
+                block_end = len(self._held) - len(self._mark)
+                block, self._held = self._held[:block_end], self._held[block_end:]
                 return block
-            more = self._file.read1(BLOCK)  # type: ignore[attr-defined]
-            if not more:
-                raise self._broken("the connection broke off before the end of the snapshot")
-            self._held += more
+            chunk = self._file.read1(BLOCK)  # type: ignore[attr-defined]
+            if not chunk:
+                raise self._broken_stream_error("the connection broke off before the end of the snapshot")
+            self._held += chunk
         block, self._held = self._held, b""
         return block
 
-    def _broken(self, cause: str) -> errors.StoreUnavailable:
+    def _broken_stream_error(self, cause: str) -> errors.StoreUnavailable:
         return errors.StoreUnavailable("copy", self._subject, cause, "Retry: the master will create a new snapshot.")
 
 
-def _sizes(head: bytes, subject: str) -> tuple[int, int]:
+def _parse_key_counts(head: bytes, subject: str) -> tuple[int, int]:
     """Read the numbers of keys and of keys with a TTL from the start of a snapshot.
 
     Source: the RDB opcodes AUX, FUNCTION2, SELECTDB and RESIZEDB. An empty database lacks the last two.
@@ -165,12 +167,12 @@ def _sizes(head: bytes, subject: str) -> tuple[int, int]:
     if not head.startswith(b"REDIS"):
         raise errors.CorruptCopy("copy", subject, "the data is not an RDB snapshot")
     try:
-        return _read_sizes(io.BytesIO(head[9:]), subject)
+        return _read_key_counts(io.BytesIO(head[9:]), subject)
     except (ValueError, IndexError, OverflowError, struct.error):
         raise errors.CorruptCopy("copy", subject, "the snapshot has no readable key count") from None
 
 
-def _read_sizes(reader: IO[bytes], subject: str) -> tuple[int, int]:
+def _read_key_counts(reader: IO[bytes], subject: str) -> tuple[int, int]:
     while True:
         code = reader.read(1)
         if code == bytes([AUX]):
@@ -179,13 +181,13 @@ def _read_sizes(reader: IO[bytes], subject: str) -> tuple[int, int]:
         elif code == bytes([FUNCTION]):
             _skip_string(reader)
         elif code == bytes([SELECT_DB]):
-            _length(reader)
+            _read_length(reader)
         elif code == bytes([RESIZE_DB]):
-            return _length(reader)[0], _length(reader)[0]
+            return _read_length(reader)[0], _read_length(reader)[0]
         elif code == bytes([END]):
             return 0, 0
         elif code == bytes([MODULE_AUX]):
-            module = _length(reader)[0]  # nine 6-bit characters and a 10-bit version (module.c)
+            module = _read_length(reader)[0]  # nine 6-bit characters and a 10-bit version (module.c)
             name = "".join(_MODULE_ALPHABET[module >> shift & 63] for shift in range(58, 9, -6))
             cause = f"it contains data of the module {name}, which a restore could not load"
             raise errors.Unsupported("copy", subject, cause, _PROVIDER_HINT)
@@ -193,28 +195,30 @@ def _read_sizes(reader: IO[bytes], subject: str) -> tuple[int, int]:
             raise ValueError(f"code {code!r}")
 
 
-def _length(reader: IO[bytes]) -> tuple[int, bool]:
-    first = reader.read(1)[0]
-    kind = first >> 6
+def _read_length(reader: IO[bytes]) -> tuple[int, bool]:
+    first_byte = reader.read(1)[0]
+    kind = first_byte >> 6
     if kind == 0:
-        return first & 63, False
+        return first_byte & 63, False
     if kind == 1:
-        return (first & 63) << 8 | reader.read(1)[0], False
+        return (first_byte & 63) << 8 | reader.read(1)[0], False
     if kind == 3:
-        return first & 63, True
-    return int(struct.unpack(">Q", reader.read(8))[0] if first & 1 else struct.unpack(">I", reader.read(4))[0]), False
+        return first_byte & 63, True
+    return int(
+        struct.unpack(">Q", reader.read(8))[0] if first_byte & 1 else struct.unpack(">I", reader.read(4))[0]
+    ), False
 
 
 def _skip_string(reader: IO[bytes]) -> None:
-    length, is_special = _length(reader)
+    length, is_special = _read_length(reader)
     if not is_special:
         reader.read(length)
     elif length < 3:  # an integer of 1, 2 or 4 bytes
         reader.read(1 << length)
     else:  # compressed
-        compressed, _ = _length(reader)
-        _length(reader)
-        reader.read(compressed)
+        stored_length, _ = _read_length(reader)
+        _read_length(reader)
+        reader.read(stored_length)
 
 
 def _log_in(sock: socket.socket, file: IO[bytes], user: str | None, password: str | None, subject: str) -> None:
@@ -222,12 +226,12 @@ def _log_in(sock: socket.socket, file: IO[bytes], user: str | None, password: st
         return
     words = [unquote(word).encode() for word in ([user] if user else []) + [password]]
     try:
-        _call(sock, file, subject, b"AUTH", *words)
+        _send_command(sock, file, subject, b"AUTH", *words)
     except errors.StoreUnavailable as exc:
         raise errors.AccessDenied("copy", subject, exc.cause, "Check the password in TIERING_REDIS_URL.") from None
 
 
-def _call(sock: socket.socket, file: IO[bytes], subject: str, *words: bytes) -> str:
+def _send_command(sock: socket.socket, file: IO[bytes], subject: str, *words: bytes) -> str:
     sock.sendall(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words))
     line = file.readline()
     while line == b"\n":

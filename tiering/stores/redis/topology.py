@@ -89,7 +89,7 @@ def parse_nodes(reply: str, url: SecretStr | None = None) -> list[ClusterNode]:
     `url` is that of the queried node. With TLS, announced hostnames replace IP addresses, because certificates name
     hosts. A node that does not know its own address yet gets the URL's host.
     """
-    queried = urlsplit(url.get_secret_value() if url else "")
+    url_parts = urlsplit(url.get_secret_value() if url else "")
     nodes = []
     for line in filter(None, reply.splitlines()):
         node_id, address, flags, master_id, _ping, _pong, epoch, link, *entries = line.split()
@@ -99,7 +99,7 @@ def parse_nodes(reply: str, url: SecretStr | None = None) -> list[ClusterNode]:
         migrations = re.findall(r"\[(\d+)-([<>])-(\w+)\]", line)
         node = ClusterNode(
             node_id=node_id,
-            host=hostname if hostname and queried.scheme == "rediss" else ip.strip("[]") or queried.hostname or "",
+            host=hostname if hostname and url_parts.scheme == "rediss" else ip.strip("[]") or url_parts.hostname or "",
             port=int(port),
             flags=frozenset(flags.split(",")),
             master_id=master_id,

@@ -24,10 +24,10 @@ from tiering import errors
 from tiering.model.recovery import Beat
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.errors import is_known_id, mapped
+from tiering.stores.mongo.errors import is_duplicate_id, map_errors
 from tiering.stores.ports import ObjectStore
 from tiering.stores.postgres.connection import Postgres, execute, fetch
-from tiering.stores.redis.errors import connect_redis, redis_mapped
+from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
 COLLECTION = "tiering_heartbeat"
 PREFIX = "heartbeat/"
@@ -69,7 +69,7 @@ class BeatLedger(Protocol):
     def read(self, limit: int) -> list[Beat]:
         """Return the newest heartbeats, oldest first."""
 
-    def forget(self, before: datetime) -> None:
+    def delete_before(self, before: datetime) -> None:
         """Delete the heartbeats older than a time; only restores to their time needed them."""
 
 
@@ -115,7 +115,7 @@ class PostgresBeats:
                 rows = []
         return [Beat(chain, seq, at.astimezone(UTC), digest) for chain, seq, at, digest in reversed(rows)]
 
-    def forget(self, before: datetime) -> None:
+    def delete_before(self, before: datetime) -> None:
         """Delete the heartbeats older than a time."""
         with self.database.transaction("forget heartbeats", self.name) as connection:
             execute(connection, "DELETE FROM tiering.heartbeat WHERE at < %s", (before,))
@@ -131,26 +131,26 @@ class MongoBeats:
 
     def append(self, beats: Sequence[Beat]) -> None:
         """Insert heartbeats, ignoring duplicates."""
-        documents = [{"_id": f"{beat.chain}:{beat.seq:012d}", **_fields(beat), "at": beat.at} for beat in beats]
-        with mapped("append heartbeat", self.name):
+        documents = [{"_id": f"{beat.chain}:{beat.seq:012d}", **_beat_fields(beat), "at": beat.at} for beat in beats]
+        with map_errors("append heartbeat", self.name):
             try:
-                self.database.writable(COLLECTION).insert_many(documents, ordered=False)
+                self.database.writable_collection(COLLECTION).insert_many(documents, ordered=False)
             except BulkWriteError as exc:
-                if not all(is_known_id(failed) for failed in (exc.details or {}).get("writeErrors", [{}])):
+                if not all(is_duplicate_id(error) for error in (exc.details or {}).get("writeErrors", [{}])):
                     raise
 
     def read(self, limit: int) -> list[Beat]:
         """Return the newest heartbeats, oldest first."""
-        with mapped("read heartbeat", self.name):
+        with map_errors("read heartbeat", self.name):
             order = [("at", DESCENDING), ("seq", DESCENDING)]
             documents = list(self.database._collection(COLLECTION).find().sort(order).limit(limit))
         # The client returns dates as milliseconds, to support those beyond Python's range of years.
-        return [_beat(document, COLLECTION) for document in reversed(documents)]
+        return [_parse_beat(document, COLLECTION) for document in reversed(documents)]
 
-    def forget(self, before: datetime) -> None:
+    def delete_before(self, before: datetime) -> None:
         """Delete the heartbeats older than a time."""
-        with mapped("forget heartbeats", self.name):
-            self.database.writable(COLLECTION, is_deletion=True).delete_many({"at": {"$lt": before}})
+        with map_errors("forget heartbeats", self.name):
+            self.database.writable_collection(COLLECTION, is_deletion=True).delete_many({"at": {"$lt": before}})
 
 
 class RedisBeats:
@@ -166,27 +166,27 @@ class RedisBeats:
 
     def append(self, beats: Sequence[Beat]) -> None:
         """Append to every stream. Durability depends on the server's `appendfsync`: usually one second."""
-        with self._answering("append heartbeat"):
+        with self._map_errors("append heartbeat"):
             for tag in TAGS:
-                tail = self._connected().xrevrange(KEY % tag, count=1)
-                last = _beat(tail[0][1], PREFIX) if tail else None
-                pipeline = self._connected().pipeline(transaction=False)
+                tail = self._get_client().xrevrange(KEY % tag, count=1)
+                last_beat = _parse_beat(tail[0][1], PREFIX) if tail else None
+                pipeline = self._get_client().pipeline(transaction=False)
                 for beat in beats:
-                    if last is None or last.chain != beat.chain or last.seq < beat.seq:
-                        pipeline.xadd(KEY % tag, _fields(beat), maxlen=STREAM_LENGTH, approximate=True)
+                    if last_beat is None or last_beat.chain != beat.chain or last_beat.seq < beat.seq:
+                        pipeline.xadd(KEY % tag, _beat_fields(beat), maxlen=STREAM_LENGTH, approximate=True)
                 pipeline.execute()
 
     def read(self, limit: int) -> list[Beat]:
         """Return the newest heartbeats that every stream has."""
         by_stream: list[list[Beat]] = []
-        with self._answering("read heartbeat"):
+        with self._map_errors("read heartbeat"):
             for tag in TAGS:
-                entries = self._connected().xrevrange(KEY % tag, count=limit)
-                by_stream.append([_beat(fields, PREFIX) for _, fields in reversed(entries)])
-        shared = set.intersection(*(set(beats) for beats in by_stream))
-        return [beat for beat in by_stream[0] if beat in shared]
+                entries = self._get_client().xrevrange(KEY % tag, count=limit)
+                by_stream.append([_parse_beat(fields, PREFIX) for _, fields in reversed(entries)])
+        common_beats = set.intersection(*(set(beats) for beats in by_stream))
+        return [beat for beat in by_stream[0] if beat in common_beats]
 
-    def forget(self, before: datetime) -> None:
+    def delete_before(self, before: datetime) -> None:
         """Do nothing: XADD trims the streams."""
 
     def close(self) -> None:
@@ -195,16 +195,16 @@ class RedisBeats:
             self._client.close()
             self._client = None
 
-    def _connected(self) -> Any:
+    def _get_client(self) -> Any:
         with self._lock:
             if self._client is None:
                 self._client = connect_redis(self._url)
             return self._client
 
     @contextmanager
-    def _answering(self, operation: str) -> Iterator[None]:
+    def _map_errors(self, operation: str) -> Iterator[None]:
         try:
-            with redis_mapped(operation, self.name):
+            with map_redis_errors(operation, self.name):
                 yield
         except errors.StoreUnavailable:
             self.close()  # the cluster's topology may have changed when it is back
@@ -222,7 +222,7 @@ class ObjectBeats:
     def append(self, beats: Sequence[Beat]) -> None:
         """Store only the newest of the heartbeats."""
         beat = beats[-1]
-        data = json.dumps(_fields(beat)).encode()
+        data = json.dumps(_beat_fields(beat)).encode()
         key = f"{PREFIX}{beat.at:%Y%m%dT%H%M%S}-{beat.seq:012d}.json"
         with suppress(errors.AlreadyExists):
             self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
@@ -230,15 +230,15 @@ class ObjectBeats:
     def read(self, limit: int) -> list[Beat]:
         """Return the newest heartbeats. They are a minute apart, so the chain has gaps."""
         keys = [stat.key for stat in self.objects.list(PREFIX)][-limit:]
-        return [_beat(parse_json(fetch_bytes(self.objects, key, _BYTES_MAX), "read", key), key) for key in keys]
+        return [_parse_beat(parse_json(fetch_bytes(self.objects, key, _BYTES_MAX), "read", key), key) for key in keys]
 
-    def forget(self, before: datetime) -> None:
+    def delete_before(self, before: datetime) -> None:
         """Delete the heartbeats older than a time."""
         bound = f"{PREFIX}{before:%Y%m%dT%H%M%S}"
         self.objects.delete([stat.key for stat in self.objects.list(PREFIX) if stat.key < bound])
 
 
-def _beat(fields: Any, subject: str) -> Beat:
+def _parse_beat(fields: Any, subject: str) -> Beat:
     try:
         at = _EPOCH + timedelta(milliseconds=int(fields["at"]))
         return Beat(fields["chain"], int(fields["seq"]), at, fields["digest"])
@@ -246,6 +246,6 @@ def _beat(fields: Any, subject: str) -> Beat:
         raise errors.CorruptCopy("read", subject, f"it is not a valid heartbeat: {exc}") from exc
 
 
-def _fields(beat: Beat) -> dict[str, Any]:
+def _beat_fields(beat: Beat) -> dict[str, Any]:
     milliseconds = (beat.at - _EPOCH) // timedelta(milliseconds=1)
     return {"chain": beat.chain, "seq": beat.seq, "at": milliseconds, "digest": beat.digest}

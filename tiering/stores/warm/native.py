@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute_format, identifier, names
+from tiering.stores.postgres.connection import column_list, execute_format, identifier
 from tiering.stores.warm import segments
 
 
@@ -38,7 +38,9 @@ class WarmTables(Protocol):
     ) -> sql.Composable:
         """Return a relation with exactly the unit's rows, whether or not it is compressed."""
 
-    def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
+    def all_rows_selects(
+        self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False
+    ) -> list[sql.Composable]:
         """Return the SELECTs whose UNION ALL is the dataset's whole warm tier, for views.
 
         `within` is for a SQL function of two instants. Compressed units that do not start in [$1, $2) may then be
@@ -79,8 +81,10 @@ class NativeWarm:
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create `warm.x` with the hot table's columns, and `warm.x_packed` with arrays for the non-group columns."""
         create = "CREATE TABLE IF NOT EXISTS {} ({}) PARTITION BY RANGE ({})"
-        plain, compressed = partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)
-        execute_format(connection, create, plain, definition(dataset, columns), sql.Identifier(dataset.time_column))
+        heap_table, compressed = partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)
+        execute_format(
+            connection, create, heap_table, table_definition(dataset, columns), sql.Identifier(dataset.time_column)
+        )
         execute_format(connection, create, compressed, _compressed_definition(dataset, columns), sql.SQL("unit_begin"))
 
     def compressed_types(self, dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
@@ -95,9 +99,11 @@ class NativeWarm:
             return self.compressed_relation(connection, dataset, record.location, columns)
         return identifier(record.location)
 
-    def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
+    def all_rows_selects(
+        self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False
+    ) -> list[sql.Composable]:
         """Return one SELECT over the heap partitions and one over the compressed ones."""
-        compressed = segments.decompressed(partitions.compressed_parent(dataset.name), dataset, columns)
+        compressed = segments.decompress_query(partitions.compressed_parent(dataset.name), dataset, columns)
         if within:
             compressed += sql.SQL(" WHERE p.unit_begin >= $1 AND p.unit_begin < $2")
         return [select_all(partitions.warm_parent(dataset.name), columns), compressed]
@@ -105,8 +111,8 @@ class NativeWarm:
     def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
         """Rename the table into the warm schema, block writes to it and attach it."""
         location = partitions.warm_partition(unit)
-        partitions.rename(connection, table, location)
-        partitions.fence(connection, location)
+        partitions.rename_table(connection, table, location)
+        partitions.block_writes(connection, location)
         partitions.attach(connection, partitions.warm_parent(dataset.name), location, unit, dataset)
         return location
 
@@ -116,7 +122,7 @@ class NativeWarm:
             partitions.compressed_parent(dataset.name) if record.is_compressed else partitions.warm_parent(dataset.name)
         )
         partitions.detach(connection, parent, record.location)
-        partitions.rename(connection, record.location, trash)
+        partitions.rename_table(connection, record.location, trash)
         return trash
 
     def compress(
@@ -126,9 +132,9 @@ class NativeWarm:
         stage = partitions.stage_table(unit, "packed")
         partitions.drop(connection, stage)
         create = "CREATE TABLE {} (LIKE {} INCLUDING ALL, CHECK ({}))"
-        bounds = partitions.within(unit, "unit_begin")
+        bounds = partitions.unit_condition(unit, "unit_begin")
         execute_format(connection, create, stage, partitions.compressed_parent(dataset.name), bounds)
-        segments.write(connection, dataset, unit, record.location, stage, columns)
+        segments.write_segments(connection, dataset, unit, record.location, stage, columns)
         return stage
 
     def swap_compressed(
@@ -137,9 +143,9 @@ class NativeWarm:
         """Detach the heap partition into the trash schema and attach the compressed one."""
         location = f"{partitions.warm_partition(record.unit)}_packed"
         partitions.detach(connection, partitions.warm_parent(dataset.name), record.location)
-        partitions.rename(connection, record.location, trash)
-        partitions.rename(connection, compressed, location)
-        partitions.fence(connection, location)
+        partitions.rename_table(connection, record.location, trash)
+        partitions.rename_table(connection, compressed, location)
+        partitions.block_writes(connection, location)
         partitions.attach(connection, partitions.compressed_parent(dataset.name), location, record.unit, "unit_begin")
         return location, trash
 
@@ -154,25 +160,25 @@ class NativeWarm:
         return partitions.size_bytes(connection, location)
 
 
-def definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
+def table_definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     """Return the column and key definitions of the hot table, which may be in another database."""
-    parts = [_column(c.name, c.pg_type if c.nullable else f"{c.pg_type} NOT NULL") for c in columns]
+    parts = [_column_definition(c.name, c.pg_type if c.nullable else f"{c.pg_type} NOT NULL") for c in columns]
     if not any(c.nullable for c in columns if c.name in dataset.key):
-        parts.append(sql.SQL("PRIMARY KEY ({})").format(names(dataset.key)))
+        parts.append(sql.SQL("PRIMARY KEY ({})").format(column_list(dataset.key)))
     return sql.SQL(", ").join(parts)
 
 
 def select_all(table: str, columns: Sequence[Column]) -> sql.Composed:
     """Build the SELECT of the given columns of a table."""
-    return sql.SQL("SELECT {} FROM {}").format(names([c.name for c in columns]), identifier(table))
+    return sql.SQL("SELECT {} FROM {}").format(column_list([c.name for c in columns]), identifier(table))
 
 
-def _column(name: str, kind: str) -> sql.Composed:
+def _column_definition(name: str, kind: str) -> sql.Composed:
     return sql.SQL("{} {}").format(sql.Identifier(name), sql.SQL(kind))
 
 
 def _compressed_definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
-    own = sql.SQL("unit_begin timestamptz NOT NULL, segment integer NOT NULL, row_count integer NOT NULL")
-    rest = [_column(name, kind) for name, kind in segments.column_types(dataset, columns).items()]
-    key = sql.SQL("PRIMARY KEY ({})").format(names([*segments.series_columns(dataset), "unit_begin", "segment"]))
-    return sql.SQL(", ").join([own, *rest, key])
+    segment_columns = sql.SQL("unit_begin timestamptz NOT NULL, segment integer NOT NULL, row_count integer NOT NULL")
+    data_columns = [_column_definition(name, kind) for name, kind in segments.column_types(dataset, columns).items()]
+    key = sql.SQL("PRIMARY KEY ({})").format(column_list([*segments.series_columns(dataset), "unit_begin", "segment"]))
+    return sql.SQL(", ").join([segment_columns, *data_columns, key])

@@ -14,9 +14,9 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset, Tier, Unit
 from tiering.stores.ledger.records import UnitRecord
-from tiering.stores.ledger.units import units
+from tiering.stores.ledger.units import read_units
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, fetch, lock_name
+from tiering.stores.postgres.connection import execute, fetch, take_advisory_lock
 from tiering.stores.warm.native import WarmTables
 
 
@@ -51,15 +51,15 @@ def list_copies(connection: Connection, dataset: str, begin: datetime | None = N
 
 def lock_copy(connection: Connection, dataset: str, begin: datetime) -> None:
     """Prevent others from creating or dropping this unit's copy until the transaction ends."""
-    lock_name(connection, f"tiering.rehydrate.{dataset}.{begin.isoformat()}")
+    take_advisory_lock(connection, f"tiering.rehydrate.{dataset}.{begin.isoformat()}")
 
 
 def lock_copies(connection: Connection, dataset: str, *, shared: bool) -> None:
     """Lock all read copies of a dataset: shared while creating one, exclusive while searching for leftovers."""
-    lock_name(connection, f"tiering.rehydrate.{dataset}", shared=shared)
+    take_advisory_lock(connection, f"tiering.rehydrate.{dataset}", shared=shared)
 
 
-def take_record(connection: Connection, dataset: str, begin: datetime) -> list[CopyRecord]:
+def pop_copy_record(connection: Connection, dataset: str, begin: datetime) -> list[CopyRecord]:
     """Delete and return the record of a unit's copy. The caller drops the copy itself."""
     copies = list_copies(connection, dataset, begin)
     execute(connection, "DELETE FROM tiering.rehydrated WHERE dataset = %s AND begin_at = %s", (dataset, begin))
@@ -87,14 +87,14 @@ def extend_copy(connection: Connection, unit: Unit, until: datetime) -> datetime
     return rows[0][0] if rows else None
 
 
-def forget_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> None:
+def drop_read_copy(connection: Connection, warm: WarmTables, dataset: Dataset, begin: datetime) -> None:
     """Drop a unit's read copy of any generation, and its record, under the copy's lock.
 
     Every merge, expiry and erasure of a cold unit calls this before it updates the ledger.
     """
     lock_copy(connection, dataset.name, begin)
-    for copy in take_record(connection, dataset.name, begin):
-        if partitions.exists(connection, copy.location):
+    for copy in pop_copy_record(connection, dataset.name, begin):
+        if partitions.relation_exists(connection, copy.location):
             trash = partitions.trash_table(copy.unit, 0, "copy")
             partitions.drop(connection, warm.take(connection, dataset, copy.as_warm, trash))
 
@@ -106,5 +106,5 @@ def require_unit_unchanged(connection: Connection, record: UnitRecord) -> None:
     """
     unit = record.unit
     is_made = any(copy.unit == unit for copy in list_copies(connection, unit.dataset, unit.begin))
-    if is_made or units(connection, unit.dataset, unit.begin) != [record]:
+    if is_made or read_units(connection, unit.dataset, unit.begin) != [record]:
         raise errors.CommitConflict("rehydrate", str(unit), "the unit changed meanwhile", "Run it again.")

@@ -15,12 +15,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Dataset, Kind, Unit
 from tiering.stores.postgres.connection import (
+    column_list,
     execute,
     execute_format,
     fetch,
     fetch_value,
     identifier,
-    names,
     typed_literal,
 )
 from tiering.stores.postgres.partitions import regclass
@@ -42,22 +42,22 @@ class Segments(sql.Composable):
         self.table, self._dataset, self._columns = table, dataset, columns
 
     def as_string(self, context: Any) -> str:
-        """Build the subquery. Most readers use `as_stored` instead, some for thousands of units."""
-        return f"({decompressed(self.table, self._dataset, self._columns).as_string(context)}) AS unpacked"
+        """Build the subquery. Most readers use `stored_relation` instead, some for thousands of units."""
+        return f"({decompress_query(self.table, self._dataset, self._columns).as_string(context)}) AS unpacked"
 
-    def as_stored(self, columns: Sequence[Column]) -> sql.Composable:
+    def stored_relation(self, columns: Sequence[Column]) -> sql.Composable:
         """Return a relation with `row_count` and these arrays, which `copy.read_batches` decodes without unnesting."""
-        series, wanted = series_columns(self._dataset), {column.name for column in columns}
-        filled = sql.SQL("COALESCE({0}, array_fill({1}, ARRAY[row_count])) AS {0}")
+        series, wanted_names = series_columns(self._dataset), {column.name for column in columns}
+        template = sql.SQL("COALESCE({0}, array_fill({1}, ARRAY[row_count])) AS {0}")
         arrays = [
-            filled.format(sql.Identifier(c.name), typed_literal(c.initial_default, c.pg_type))
+            template.format(sql.Identifier(c.name), typed_literal(c.initial_default, c.pg_type))
             for c in self._columns
-            if c.name in wanted and c.name not in series
+            if c.name in wanted_names and c.name not in series
         ]
-        listed = sql.SQL(", ").join([names(["ctid", "row_count", *series]), *arrays])
-        return sql.SQL("(SELECT {} FROM {}) AS packed").format(listed, identifier(self.table))
+        select_list = sql.SQL(", ").join([column_list(["ctid", "row_count", *series]), *arrays])
+        return sql.SQL("(SELECT {} FROM {}) AS packed").format(select_list, identifier(self.table))
 
-    def stamp(self, connection: Connection) -> str:
+    def change_stamp(self, connection: Connection) -> str:
         """Return a text that changes whenever a segment is written or deleted, or the table is rewritten or restored.
 
         It reads no array: every write gives a row a new position and transaction id, and a rewrite a new file.
@@ -91,20 +91,22 @@ def _is_array(column: Column) -> bool:
     return column.pg_type.endswith("[]")
 
 
-def decompressed(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
+def decompress_query(table: str, dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     """Build the SELECT that expands segments into the dataset's rows, with the columns in their original order."""
-    compressed = [c for c in columns if c.name not in series_columns(dataset)]
-    out = [sql.Identifier("p", c.name) if c.name in series_columns(dataset) else _element(c) for c in columns]
-    aliased = [sql.SQL("{} AS {}").format(o, sql.Identifier(c.name)) for o, c in zip(out, columns, strict=True)]
+    arrays = [c for c in columns if c.name not in series_columns(dataset)]
+    values = [
+        sql.Identifier("p", c.name) if c.name in series_columns(dataset) else _element_expression(c) for c in columns
+    ]
+    select_list = [sql.SQL("{} AS {}").format(o, sql.Identifier(c.name)) for o, c in zip(values, columns, strict=True)]
     # In the select list, unnest walks the arrays in step. In FROM it would materialise each one, taking twice as long.
-    expanded = [sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(c.name)) for c in compressed]
+    unnests = [sql.SQL("unnest(p.{0}) AS {0}").format(sql.Identifier(c.name)) for c in arrays]
     return sql.SQL("SELECT {} FROM {} p CROSS JOIN LATERAL (SELECT {}) AS u").format(
-        sql.SQL(", ").join(aliased), identifier(table), sql.SQL(", ").join(expanded)
+        sql.SQL(", ").join(select_list), identifier(table), sql.SQL(", ").join(unnests)
     )
 
 
-def _element(column: Column) -> sql.Composable:
-    """Return a column's value in `decompressed`. A segment that is older than the column has no array for it."""
+def _element_expression(column: Column) -> sql.Composable:
+    """Return a column's value in `decompress_query`. A segment that is older than the column has no array for it."""
     value: sql.Composable = sql.Identifier("u", column.name)
     if _is_array(column):
         value = sql.SQL("{}::{}").format(value, sql.SQL(column.pg_type))
@@ -114,7 +116,7 @@ def _element(column: Column) -> sql.Composable:
     return sql.SQL("CASE WHEN {} IS NULL THEN {} ELSE {} END").format(array, default, value)
 
 
-def write(
+def write_segments(
     connection: Connection, dataset: Dataset, unit: Unit, source: str, stage: str, columns: Sequence[Column]
 ) -> None:
     """Fill an empty table of segments with the rows of a unit's table."""
@@ -122,7 +124,7 @@ def write(
     arrays = [c for c in columns if c.name not in series]
     statement = sql.SQL("INSERT INTO {} (unit_begin, segment, row_count, {}) SELECT {}, * FROM ({}) segments").format(
         identifier(stage),
-        names([*series, *(c.name for c in arrays)]),
+        column_list([*series, *(c.name for c in arrays)]),
         sql.Literal(unit.begin),
         _select_segments(connection, dataset, source, columns),
     )
@@ -136,8 +138,10 @@ def write(
         _prefer_index(connection, source)
     execute(connection, statement)
     # Statistics of the arrays would take as long as building them, and no query filters on an array.
-    unsampled = sql.SQL(", ").join(sql.SQL("ALTER {} SET STATISTICS 0").format(sql.Identifier(c.name)) for c in arrays)
-    execute_format(connection, "ALTER TABLE {0} {1}; ANALYZE {0}", stage, unsampled)
+    alterations = sql.SQL(", ").join(
+        sql.SQL("ALTER {} SET STATISTICS 0").format(sql.Identifier(c.name)) for c in arrays
+    )
+    execute_format(connection, "ALTER TABLE {0} {1}; ANALYZE {0}", stage, alterations)
 
 
 def _prefer_index(connection: Connection, source: str) -> None:
@@ -159,34 +163,39 @@ def _select_segments(connection: Connection, dataset: Dataset, source: str, colu
     series = series_columns(dataset)
     arrays = [c for c in columns if c.name not in series]
     limit = SEGMENT_ROWS if array_columns(dataset, columns) is None else SLICED_ROWS_MAX
-    group, longest = _survey(connection, dataset, source, columns, limit) if series else ([], limit + 1)
-    order = names(list(dict.fromkeys([*group, dataset.time_column, *dataset.key])))
+    group, rows_max = _survey_series(connection, dataset, source, columns, limit) if series else ([], limit + 1)
+    order = column_list(list(dict.fromkeys([*group, dataset.time_column, *dataset.key])))
     forms = {name: "{0}" if name in group else 'min({0} COLLATE "C") AS {0}' for name in series}
     forms |= {c.name: "array_agg({0}::text) AS {0}" if _is_array(c) else "array_agg({0}) AS {0}" for c in arrays}
-    parts = {"values": _listed(forms), "source": identifier(source), "order": order, "size": sql.Literal(SEGMENT_ROWS)}
-    if longest > limit:
+    parts = {
+        "values": _select_list(forms),
+        "source": identifier(source),
+        "order": order,
+        "size": sql.Literal(SEGMENT_ROWS),
+    }
+    if rows_max > limit:
         return sql.SQL(
             """SELECT segment, count(*), {values}
                FROM (SELECT *, (row_number() OVER (PARTITION BY {series} ORDER BY {order}) - 1) / {size} AS segment
                      FROM {source} ORDER BY {order}) rows GROUP BY {group}"""
-        ).format(series=names(group) if group else sql.SQL("1"), group=names([*group, "segment"]), **parts)
-    whole = sql.SQL(
+        ).format(series=column_list(group) if group else sql.SQL("1"), group=column_list([*group, "segment"]), **parts)
+    series_query = sql.SQL(
         "(SELECT count(*)::int AS row_count, {values} FROM (TABLE {source} ORDER BY {order}) rows GROUP BY {}) whole"
-    ).format(names(group), **parts)
-    if longest <= SEGMENT_ROWS:
-        return sql.SQL("SELECT 0, * FROM {}").format(whole)
-    sliced = f"{{}}[segment * {SEGMENT_ROWS} + 1:(segment + 1) * {SEGMENT_ROWS}]"
+    ).format(column_list(group), **parts)
+    if rows_max <= SEGMENT_ROWS:
+        return sql.SQL("SELECT 0, * FROM {}").format(series_query)
+    slice_template = f"{{}}[segment * {SEGMENT_ROWS} + 1:(segment + 1) * {SEGMENT_ROWS}]"
     return sql.SQL(
         """SELECT segment, least({size}, row_count - segment * {size}), {}
            FROM (SELECT *, generate_series(0, (row_count - 1) / {size}) AS segment FROM {}) numbered"""
-    ).format(_listed({name: "{}" if name in series else sliced for name in forms}), whole, **parts)
+    ).format(_select_list({name: "{}" if name in series else slice_template for name in forms}), series_query, **parts)
 
 
-def _listed(forms: Mapping[str, str]) -> sql.Composed:
+def _select_list(forms: Mapping[str, str]) -> sql.Composed:
     return sql.SQL(", ").join(sql.SQL(form).format(sql.Identifier(name)) for name, form in forms.items())
 
 
-def _survey(
+def _survey_series(
     connection: Connection, dataset: Dataset, source: str, columns: Sequence[Column], limit: int
 ) -> tuple[list[str], int]:
     """Return the columns that tell a table's series apart, and an upper bound of their length.
@@ -202,7 +211,9 @@ def _survey(
     statement = sql.SQL(
         "SELECT coalesce(max(n), 0), bool_and(t) FROM (SELECT count(*), {} FROM {} GROUP BY {}) g (n, t)"
     )
-    ((longest, is_determined),) = fetch(connection, statement.format(tests, identifier(source), names(series[:1])))
-    if longest > limit and series[1:]:  # counting by all columns takes twice as long
-        longest = fetch_value(connection, statement.format(sql.SQL("true"), identifier(source), names(series)))
-    return [name for name in series if not (is_determined and name in trailing)], longest
+    ((rows_max, is_determined),) = fetch(
+        connection, statement.format(tests, identifier(source), column_list(series[:1]))
+    )
+    if rows_max > limit and series[1:]:  # counting by all columns takes twice as long
+        rows_max = fetch_value(connection, statement.format(sql.SQL("true"), identifier(source), column_list(series)))
+    return [name for name in series if not (is_determined and name in trailing)], rows_max

@@ -32,7 +32,7 @@ from tiering.stores.postgres.connection import (
     identifier,
 )
 from tiering.stores.postgres.partitions import regclass
-from tiering.stores.warm.native import NativeWarm, WarmTables, definition, select_all
+from tiering.stores.warm.native import NativeWarm, WarmTables, select_all, table_definition
 
 
 class TimescaleWarm:
@@ -41,7 +41,7 @@ class TimescaleWarm:
     def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
         """Create the hypertable with the hot table's columns and key, and configure its columnstore."""
         parent = partitions.warm_parent(dataset.name)
-        execute_format(connection, "CREATE TABLE IF NOT EXISTS {} ({})", parent, definition(dataset, columns))
+        execute_format(connection, "CREATE TABLE IF NOT EXISTS {} ({})", parent, table_definition(dataset, columns))
         if not _is_hypertable(connection, parent):
             _create_hypertable(connection, parent, dataset)
 
@@ -57,7 +57,9 @@ class TimescaleWarm:
             return self.compressed_relation(connection, dataset, record.location, columns)
         return identifier(record.location)
 
-    def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
+    def all_rows_selects(
+        self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False
+    ) -> list[sql.Composable]:
         """Return one SELECT over the hypertable, which prunes chunks by the rows' time."""
         return [select_all(partitions.warm_parent(dataset.name), columns)]
 
@@ -67,15 +69,15 @@ class TimescaleWarm:
         This copies nothing, but TimescaleDB scans the table once to validate the chunk's bounds.
         """
         location = partitions.warm_partition(unit)
-        partitions.rename(connection, table, location)
-        partitions.fence(connection, location)
-        partitions.fit(connection, partitions.warm_parent(dataset.name), location)
-        _attach(connection, dataset, unit, location)
-        if partitions.parent_of(connection, location) != partitions.warm_parent(dataset.name):
+        partitions.rename_table(connection, table, location)
+        partitions.block_writes(connection, location)
+        partitions.align_columns(connection, partitions.warm_parent(dataset.name), location)
+        _attach_chunk(connection, dataset, unit, location)
+        if partitions.parent_table(connection, location) != partitions.warm_parent(dataset.name):
             cause = f"{partitions.warm_parent(dataset.name)} has another chunk in its place"
             hint = "Rows were written directly to the warm table. Move them to the hot table and drop the chunk."
             raise errors.PermanentError("attach", str(unit), cause, hint)
-        _freeze(connection, location)
+        _freeze_chunk(connection, location)
         return location
 
     def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
@@ -85,13 +87,13 @@ class TimescaleWarm:
         transaction. That copy is only read for an undo, so it has no index.
         """
         location = record.location
-        _unfreeze(connection, location)
+        _unfreeze_chunk(connection, location)
         if _is_columnstore(connection, location):
             execute_format(connection, "CREATE TABLE {} AS TABLE {}", trash, location)
             partitions.drop(connection, location)
         else:
             execute(connection, "CALL detach_chunk(%s::regclass)", (regclass(location),))
-            partitions.rename(connection, location, trash)
+            partitions.rename_table(connection, location, trash)
         return trash
 
     def compress(
@@ -101,11 +103,11 @@ class TimescaleWarm:
 
         The heap rows are gone after the commit, so the caller compares before and after inside the transaction.
         """
-        _unfreeze(connection, record.location)
+        _unfreeze_chunk(connection, record.location)
         execute(
             connection, "SELECT compress_chunk(%s::regclass, if_not_compressed => true)", (regclass(record.location),)
         )
-        _freeze(connection, record.location)
+        _freeze_chunk(connection, record.location)
         execute_format(connection, "ANALYZE {}", record.location)
         return record.location
 
@@ -125,7 +127,7 @@ class TimescaleWarm:
         """Return the size of a chunk (heap and columnstore) or of a plain table, including indexes and TOAST."""
         schema, name = location.split(".", 1)
         row = None
-        if partitions.parent_of(connection, location) == partitions.warm_parent(dataset.name):
+        if partitions.parent_table(connection, location) == partitions.warm_parent(dataset.name):
             row = fetch_one(
                 connection,
                 """SELECT total_bytes FROM chunks_detailed_size(%s::regclass)
@@ -135,11 +137,11 @@ class TimescaleWarm:
         return int(row[0]) if row else partitions.size_bytes(connection, location)
 
 
-def _delegated(name: str) -> Any:
+def _delegating_method(name: str) -> Any:
     """Return a `ChosenWarm` method that delegates to the dataset's backend."""
 
-    def delegate(self: ChosenWarm, connection: Connection, dataset: Dataset, *rest: Any) -> Any:
-        return getattr(self._of(connection, dataset), name)(connection, dataset, *rest)
+    def delegate(self: ChosenWarm, connection: Connection, dataset: Dataset, *args: Any) -> Any:
+        return getattr(self._backend_for(connection, dataset), name)(connection, dataset, *args)
 
     return delegate
 
@@ -147,9 +149,9 @@ def _delegated(name: str) -> Any:
 class ChosenWarm:
     """TimescaleDB for the datasets that can use it, and native partitions for the others. Chosen on first use."""
 
-    install, relation, put, take, compress = map(_delegated, ("install", "relation", "put", "take", "compress"))
+    install, relation, put, take, compress = map(_delegating_method, ("install", "relation", "put", "take", "compress"))
     swap_compressed, compressed_relation, size_bytes = map(
-        _delegated, ("swap_compressed", "compressed_relation", "size_bytes")
+        _delegating_method, ("swap_compressed", "compressed_relation", "size_bytes")
     )
 
     def __init__(self, database: Postgres) -> None:
@@ -160,20 +162,22 @@ class ChosenWarm:
         """Delegate to the backend that `install` chose."""
         return self._chosen[dataset.name].compressed_types(dataset, columns)
 
-    def every_row(self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False) -> list[sql.Composable]:
+    def all_rows_selects(
+        self, dataset: Dataset, columns: Sequence[Column], *, within: bool = False
+    ) -> list[sql.Composable]:
         """Delegate to the dataset's backend, opening a connection only if it has not been chosen yet."""
         if dataset.name not in self._chosen:
             with self._database.transaction("inspect", dataset.name) as connection:
-                self._of(connection, dataset)
-        return self._chosen[dataset.name].every_row(dataset, columns, within=within)
+                self._backend_for(connection, dataset)
+        return self._chosen[dataset.name].all_rows_selects(dataset, columns, within=within)
 
-    def _of(self, connection: Connection, dataset: Dataset) -> WarmTables:
+    def _backend_for(self, connection: Connection, dataset: Dataset) -> WarmTables:
         if dataset.name not in self._chosen:
-            self._chosen[dataset.name] = choose_for(connection, dataset)
+            self._chosen[dataset.name] = choose_backend(connection, dataset)
         return self._chosen[dataset.name]
 
 
-def choose_for(connection: Connection, dataset: Dataset) -> WarmTables:
+def choose_backend(connection: Connection, dataset: Dataset) -> WarmTables:
     """Choose a dataset's backend: that of its existing warm table, or else TimescaleDB if it is usable.
 
     The extension being installed is not enough. A dataset that started on native partitions stays on them; without the
@@ -206,12 +210,14 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
         (regclass(table), dataset.time_column, dataset.unit.months, dataset.unit.days, dataset.unit.hours),
     )
     key = (dataset.time_column, *dataset.table_key) if dataset.table_key else dataset.key
-    before = key.index(dataset.time_column)
+    time_index = key.index(dataset.time_column)
     # A segment is one series, identified by the key columns before the time. Later key columns only break ties.
-    segment, order = key[:before], key[before:]
-    options = sql.SQL("timescaledb.enable_columnstore, timescaledb.orderby = {}").format(sql.Literal(_listed(order)))
+    segment, order = key[:time_index], key[time_index:]
+    options = sql.SQL("timescaledb.enable_columnstore, timescaledb.orderby = {}").format(
+        sql.Literal(_quote_columns(order))
+    )
     if segment:
-        options += sql.SQL(", timescaledb.segmentby = {}").format(sql.Literal(_listed(segment)))
+        options += sql.SQL(", timescaledb.segmentby = {}").format(sql.Literal(_quote_columns(segment)))
     execute_format(connection, "ALTER TABLE {} SET ({})", table, options)
     # A statement trigger on the hypertable: before 2.29 a frozen columnstore chunk still allows DELETE, and a row
     # outside any unit would create an unrecorded chunk. Applications write to the hot table.
@@ -220,7 +226,7 @@ def _create_hypertable(connection: Connection, table: str, dataset: Dataset) -> 
     execute_format(connection, trigger, table)
 
 
-def _attach(connection: Connection, dataset: Dataset, unit: Unit, location: str) -> None:
+def _attach_chunk(connection: Connection, dataset: Dataset, unit: Unit, location: str) -> None:
     """Attach a table as a chunk with exactly the unit's bounds."""
     bounds = [(instant - EPOCH) // timedelta(microseconds=1) for instant in (unit.begin, unit.end)]
     execute(
@@ -230,11 +236,11 @@ def _attach(connection: Connection, dataset: Dataset, unit: Unit, location: str)
     )
 
 
-def _freeze(connection: Connection, location: str) -> None:
+def _freeze_chunk(connection: Connection, location: str) -> None:
     execute(connection, "SELECT _timescaledb_functions.freeze_chunk(%s::regclass)", (regclass(location),))
 
 
-def _unfreeze(connection: Connection, location: str) -> None:
+def _unfreeze_chunk(connection: Connection, location: str) -> None:
     execute(connection, "SELECT _timescaledb_functions.unfreeze_chunk(%s::regclass)", (regclass(location),))
 
 
@@ -244,5 +250,5 @@ def _is_columnstore(connection: Connection, location: str) -> bool:
     return bool(fetch_value(connection, statement, tuple(location.split(".", 1))))
 
 
-def _listed(columns: Sequence[str]) -> str:
+def _quote_columns(columns: Sequence[str]) -> str:
     return ", ".join('"' + name.replace('"', '""') + '"' for name in columns)

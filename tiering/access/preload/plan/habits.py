@@ -55,7 +55,7 @@ class DayReads:
     key: Ints
     reader: Ints
 
-    def within(self, slot: int) -> tuple[Ints, Ints]:
+    def reads_in_slot(self, slot: int) -> tuple[Ints, Ints]:
         """Return the keys and readers of one slot."""
         begin, end = np.searchsorted(self.slot, (slot, slot + 1))
         return self.key[begin:end], self.reader[begin:end]
@@ -95,48 +95,48 @@ class ReadHabits:
 
     # -- recording reads -----------------------------------------------------------------------------------
 
-    def note(self, slot: int, key: Ints, reader: Ints) -> None:
+    def record_slot(self, slot: int, key: Ints, reader: Ints) -> None:
         """Record the reads of a finished slot. (key, reader) pairs may repeat."""
-        self._note_readers(slot, key, reader)
+        self._record_readers(slot, key, reader)
         if not len(key):
             return
         self.clock += 1
-        read = np.unique(key)
-        for place, half_life in enumerate(HALF_LIVES):
-            kept = np.float32(2.0 ** (-1.0 / half_life))
-            self.rates[place] *= kept
-            self.rates[place, read] += 1 - kept
+        read_keys = np.unique(key)
+        for index, half_life in enumerate(HALF_LIVES):
+            decay = np.float32(2.0 ** (-1.0 / half_life))
+            self.rates[index] *= decay
+            self.rates[index, read_keys] += 1 - decay
         # For a symbol, count distinct readers rather than reads.
         pairs = np.unique(reader * self._symbols + self.symbol_of[key]) % self._symbols
         readers_by_symbol = np.bincount(pairs, minlength=self._symbols).astype(np.float32)
-        for place, half_life in enumerate((HALF_LIVES[0], HALF_LIVES[-1])):
-            kept = np.float32(2.0 ** (-1.0 / half_life))
-            self.symbols[place] = self.symbols[place] * kept + readers_by_symbol * (1 - kept)
-        self.last[read] = self.clock
-        self._today[slot, read] = True
+        for index, half_life in enumerate((HALF_LIVES[0], HALF_LIVES[-1])):
+            decay = np.float32(2.0 ** (-1.0 / half_life))
+            self.symbols[index] = self.symbols[index] * decay + readers_by_symbol * (1 - decay)
+        self.last[read_keys] = self.clock
+        self._today[slot, read_keys] = True
 
-    def _note_readers(self, slot: int, key: Ints, reader: Ints) -> None:
+    def _record_readers(self, slot: int, key: Ints, reader: Ints) -> None:
         is_here = np.zeros(len(self._idle), bool)
         is_here[reader] = True
-        comes = is_here & (self._idle >= RETURN_SLOTS)
+        is_arriving = is_here & (self._idle >= RETURN_SLOTS)
         order = np.argsort(reader, kind="stable")
-        who, begins = np.unique(reader[order], return_index=True)
-        for number, keys in zip(who, np.split(key[order], begins[1:]), strict=False):
-            habit, count, least = (
-                (self.coming, self.counts[0], _LATE) if comes[number] else (self.staying, self.counts[1], _SOON)
+        readers, begins = np.unique(reader[order], return_index=True)
+        for number, keys in zip(readers, np.split(key[order], begins[1:]), strict=False):
+            habit, count, min_share = (
+                (self.coming, self.counts[0], _LATE) if is_arriving[number] else (self.staying, self.counts[1], _SOON)
             )
             count[number] += 1
-            share = np.float32(max(least, 1.0 / (count[number] + 1)))
-            read = np.unique(keys)
+            share = np.float32(max(min_share, 1.0 / (count[number] + 1)))
+            read_keys = np.unique(keys)
             habit[number] *= 1 - share
-            habit[number, read] += share
-            if comes[number]:
+            habit[number, read_keys] += share
+            if is_arriving[number]:
                 self._seen[number] = False
-            self._seen[number, read] = True
-        self._arrived[0, comes & ~self._has_come, slot] = True
-        self._arrived[1, comes & self._has_come, slot] = True
-        self._has_come |= comes
-        self._just_came = comes
+            self._seen[number, read_keys] = True
+        self._arrived[0, is_arriving & ~self._has_come, slot] = True
+        self._arrived[1, is_arriving & self._has_come, slot] = True
+        self._has_come |= is_arriving
+        self._just_came = is_arriving
         self._idle = np.where(is_here, 0, self._idle + 1)
         self._is_here = is_here
 
@@ -144,10 +144,10 @@ class ReadHabits:
         """Record the end of a day."""
         kind = int(is_open)
         self.days[kind] += 1
-        for place, least in enumerate((_DAYS_LATELY, _DAYS)):
-            share = np.float32(max(least, 1.0 / self.days[kind]))
-            self.profile[place, kind] *= 1 - share
-            self.profile[place, kind] += share * self._today
+        for index, min_share in enumerate((_DAYS_LATELY, _DAYS)):
+            share = np.float32(max(min_share, 1.0 / self.days[kind]))
+            self.profile[index, kind] *= 1 - share
+            self.profile[index, kind] += share * self._today
         if is_open:
             share = np.float32(max(0.1, 1.0 / self.days[kind]))
             self.arrivals += share * (self._arrived - self.arrivals)
@@ -163,33 +163,35 @@ class ReadHabits:
         lately, long = self.profile[:, int(is_open)]
         sums = np.cumsum(long[slot : slot + LIVES_MAX], axis=0)
         ahead = sums[np.clip(life, 1, len(sums)) - 1, np.arange(len(life))]
-        returns, stays = self._who(slot)
+        returns, stays = self._reader_probabilities(slot)
         unseen = self.coming[self._just_came] * ~self._seen[self._just_came]
         now, usual = self.symbols[:, self.symbol_of]
         columns = (
             *self.rates, np.minimum(self.clock - self.last, _SINCE_MAX), lately[slot], long[slot],
             long[min(slot + 1, SLOTS - 1)], long[max(slot - 1, 0)], long[max(slot - 2, 0) : slot + 3].mean(0), ahead,
             long.sum(0), self._today[max(slot - 3, 0) : slot].any(0), returns @ self.coming,
-            self._returning(slot, life), stays @ self.staying, unseen.sum(0), now, now / (usual + 0.05),
+            self._expected_readers(slot, life), stays @ self.staying, unseen.sum(0), now, now / (usual + 0.05),
             np.full(len(life), slot), life,
         )  # fmt: skip
         return np.stack([np.asarray(column, np.float32) for column in columns], axis=1)
 
-    def _who(self, slot: int) -> tuple[Floats, Floats]:
+    def _reader_probabilities(self, slot: int) -> tuple[Floats, Floats]:
         """Return each reader's probability of arriving in this slot, and which readers are active."""
-        first, again = self.arrivals
-        still = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)
-        comes = np.where(self._has_come, (self._idle >= RETURN_SLOTS) * again[:, slot], first[:, slot] / still)
-        return comes.astype(np.float32), self._is_here.astype(np.float32)
+        first, returns = self.arrivals
+        not_arrived = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)
+        arrival = np.where(
+            self._has_come, (self._idle >= RETURN_SLOTS) * returns[:, slot], first[:, slot] / not_arrived
+        )
+        return arrival.astype(np.float32), self._is_here.astype(np.float32)
 
-    def _returning(self, slot: int, life: Ints) -> Floats:
+    def _expected_readers(self, slot: int, life: Ints) -> Floats:
         """Return each key's expected number of readers who arrive or return, and read it, within its TTL."""
-        first, again = self.arrivals
+        first, returns = self.arrivals
         expected_reads = np.zeros(len(life), np.float32)
-        still = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)
+        not_arrived = np.maximum(1.0 - first[:, :slot].sum(1), 0.05)
         for slots in np.unique(life):
             window = slice(slot, slot + slots)
-            coming = first[:, window].sum(1) / still * ~self._has_come + again[:, window].sum(1)
+            coming = first[:, window].sum(1) / not_arrived * ~self._has_come + returns[:, window].sum(1)
             expected = np.minimum(coming, 1.5).astype(np.float32) @ self.coming
             expected_reads = np.where(life == slots, expected, expected_reads)
         return expected_reads
@@ -204,7 +206,7 @@ class ReadHabits:
         return {name: getattr(self, name) for name in self.KEPT}
 
     @classmethod
-    def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> ReadHabits:
+    def from_arrays(cls, arrays: Mapping[str, NDArray[Any]]) -> ReadHabits:
         """Rebuild habits from the result of `arrays`.
 
         Raises:
@@ -215,10 +217,12 @@ class ReadHabits:
             raise ValueError("arrays of different shapes")
         if symbol_of.dtype != np.int64 or not ((symbol_of >= 0) & (symbol_of < len(symbol_of))).all():
             raise ValueError("more symbols than keys")
-        made = cls(symbol_of, len(coming))
+        habits = cls(symbol_of, len(coming))
         for name in cls.KEPT:
-            fresh, kept = getattr(made, name), arrays[name]
-            if (kept.shape, kept.dtype) != (fresh.shape, fresh.dtype):
-                raise ValueError(f"{name} is {kept.dtype} {kept.shape}, not {fresh.dtype} {fresh.shape}")
-            setattr(made, name, kept)
-        return made
+            template, saved_array = getattr(habits, name), arrays[name]
+            if (saved_array.shape, saved_array.dtype) != (template.shape, template.dtype):
+                raise ValueError(
+                    f"{name} is {saved_array.dtype} {saved_array.shape}, not {template.dtype} {template.shape}"
+                )
+            setattr(habits, name, saved_array)
+        return habits

@@ -66,10 +66,10 @@ class PreloadModel:
             node = np.zeros(len(features), np.int16)
             while True:
                 below = flat.take(begins + feature.take(node)) <= threshold.take(node)
-                following = np.where(below, left.take(node), right.take(node))
-                if np.array_equal(following, node):
+                next_node = np.where(below, left.take(node), right.take(node))
+                if np.array_equal(next_node, node):
                     break
-                node = following
+                node = next_node
             total += value.take(node)
         return total
 
@@ -82,38 +82,44 @@ class PreloadModel:
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
     @classmethod
-    def restored(cls, arrays: Mapping[str, NDArray[Any]]) -> PreloadModel:
+    def from_arrays(cls, arrays: Mapping[str, NDArray[Any]]) -> PreloadModel:
         """Rebuild a model from the result of `arrays`.
 
         Raises:
             ValueError: the arrays are not valid trees over FEATURES.
         """
-        made = cls(**{field.name: arrays[field.name] for field in fields(cls)})
-        trees = (made.feature, made.threshold, made.left, made.right, made.value)
-        nodes = made.feature.shape
-        if len(nodes) != 2 or any(tree.shape != nodes for tree in trees) or len(made.scores) != len(made.probabilities):
+        model = cls(**{field.name: arrays[field.name] for field in fields(cls)})
+        trees = (model.feature, model.threshold, model.left, model.right, model.value)
+        nodes = model.feature.shape
+        if (
+            len(nodes) != 2
+            or any(tree.shape != nodes for tree in trees)
+            or len(model.scores) != len(model.probabilities)
+        ):
             raise ValueError("arrays of different shapes")
         # Children must follow their parents, so that every traversal ends.
-        own = np.arange(nodes[1])
-        is_leaf = (made.left == own) & (made.right == own)
-        is_split = (made.left > own) & (made.right > own) & (made.left < nodes[1]) & (made.right < nodes[1])
-        if not (is_leaf | is_split).all() or not ((made.feature >= 0) & (made.feature < len(FEATURES))).all():
+        node_ids = np.arange(nodes[1])
+        is_leaf = (model.left == node_ids) & (model.right == node_ids)
+        is_split = (
+            (model.left > node_ids) & (model.right > node_ids) & (model.left < nodes[1]) & (model.right < nodes[1])
+        )
+        if not (is_leaf | is_split).all() or not ((model.feature >= 0) & (model.feature < len(FEATURES))).all():
             raise ValueError("invalid tree nodes")
-        return made
+        return model
 
 
 def may_be_read(features: Floats) -> Flags:
     """Select the rows whose keys have any real chance of a read. Most keys that were ever read do not."""
     week, since = features[:, FEATURES.index("read_270")], features[:, RECENCY]
-    comes = features[:, FEATURES.index("who_returns")] + features[:, FEATURES.index("who_just_came")]
-    is_promising: Flags = (week > 0.004) | (since < 60) | (comes > 0.05)
+    arrivals = features[:, FEATURES.index("who_returns")] + features[:, FEATURES.index("who_just_came")]
+    is_promising: Flags = (week > 0.004) | (since < 60) | (arrivals > 0.05)
     return is_promising
 
 
-def is_absent(features: Floats) -> Flags:
+def is_likely_expired(features: Floats) -> Flags:
     """Select the rows whose keys have probably expired. Loading a cached key gains nothing."""
-    is_gone: Flags = features[:, RECENCY] > features[:, LIFE]
-    return is_gone
+    is_expired: Flags = features[:, RECENCY] > features[:, LIFE]
+    return is_expired
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +137,7 @@ class ModelScores:
     recency: float
 
 
-def simple_rules(features: Floats) -> tuple[Floats, Floats]:
+def baseline_scores(features: Floats) -> tuple[Floats, Floats]:
     """Score rows by the two baselines: frequency (expected reads within the TTL) and recency."""
     return features[:, FREQUENCY] * features[:, LIFE], -features[:, RECENCY]
 

@@ -27,7 +27,7 @@ from tiering.access.stores.cache.entries import (
     CacheEntry,
     FillLease,
     LuaScript,
-    unpack,
+    unpack_entry,
 )
 from tiering.access.stores.cache.servers import CacheServers
 
@@ -83,9 +83,9 @@ class CacheClient:
         if server is not None:  # fast path for a standalone server
             raw = await server.call("GET", key, seconds=seconds)
             if raw is None or type(raw) is bytes:
-                return unpack(raw, server.stamp)
-        server, raw = await self._run(key, lambda _: ("GET", key), seconds)
-        return unpack(raw, server.stamp)
+                return unpack_entry(raw, server.stamp)
+        server, raw = await self._run_command(key, lambda _: ("GET", key), seconds)
+        return unpack_entry(raw, server.stamp)
 
     async def get_many(self, keys: Sequence[str], seconds: float = CALL_SECONDS) -> list[CacheEntry]:
         """Read many entries, in one round trip per server."""
@@ -93,27 +93,27 @@ class CacheClient:
             return []
         servers = [await self._servers.find(key, seconds) for key in keys]
         groups: dict[ServerConnection, list[int]] = {}
-        for place, server in enumerate(servers):
-            groups.setdefault(server, []).append(place)
+        for index, server in enumerate(servers):
+            groups.setdefault(server, []).append(index)
         entries: list[CacheEntry | None] = [None] * len(keys)
 
-        async def send(server: ServerConnection, places: list[int]) -> None:
+        async def send(server: ServerConnection, indexes: list[int]) -> None:
             if self._servers.only is server:
-                replies = await server.call("MGET", *(keys[place] for place in places), seconds=seconds)
+                replies = await server.call("MGET", *(keys[index] for index in indexes), seconds=seconds)
             else:
-                replies = await server.call_many([("GET", keys[place]) for place in places], seconds)
+                replies = await server.call_many([("GET", keys[index]) for index in indexes], seconds)
             if isinstance(replies, list):
-                for place, raw in zip(places, replies, strict=True):
+                for index, raw in zip(indexes, replies, strict=True):
                     if raw is None or type(raw) is bytes:
-                        entries[place] = unpack(raw, server.stamp)
+                        entries[index] = unpack_entry(raw, server.stamp)
 
         for outcome in await asyncio.gather(*(send(*group) for group in groups.items()), return_exceptions=True):
             if isinstance(outcome, BaseException) and not isinstance(outcome, errors.TieringError):
                 raise outcome
-        missing = [place for place, entry in enumerate(entries) if entry is None]
-        again = await asyncio.gather(*(self.get(keys[place], seconds) for place in missing))
-        for place, entry in zip(missing, again, strict=True):
-            entries[place] = entry
+        missing = [index for index, entry in enumerate(entries) if entry is None]
+        retried_entries = await asyncio.gather(*(self.get(keys[index], seconds) for index in missing))
+        for index, entry in zip(missing, retried_entries, strict=True):
+            entries[index] = entry
         return [entry for entry in entries if entry is not None]
 
     async def acquire(
@@ -125,17 +125,17 @@ class CacheClient:
         reports a fence instead.
         """
 
-        def words(server: ServerConnection) -> tuple[Any, ...]:
+        def build_command(server: ServerConnection) -> tuple[Any, ...]:
             lease.stamp = server.storing_stamp
             return ("SET", key, lease.content, "NX", "GET", "PX", milliseconds) if lease.stamp else ("GET", key)
 
-        server, raw = await self._run(key, words, seconds)
+        server, raw = await self._run_command(key, build_command, seconds)
         if not lease.stamp:
-            entry = unpack(raw, server.stamp)
+            entry = unpack_entry(raw, server.stamp)
             return entry if entry.fresh_until else CacheEntry(FENCE)
         if raw is None:
             return None
-        entry = unpack(raw, server.stamp)
+        entry = unpack_entry(raw, server.stamp)
         if entry.header and not entry.fresh_until:
             swapped = await self._eval(FILL_SCRIPT, key, lambda _: (entry.header, lease.content, milliseconds), seconds)
             return None if swapped else await self.get(key, seconds)
@@ -144,11 +144,11 @@ class CacheClient:
     async def take_over(self, key: str, lease: FillLease, milliseconds: int, left: int) -> bool:
         """Take over a lease with at most `left` milliseconds of TTL remaining. Its holder is stalled or dead."""
 
-        def words(server: ServerConnection) -> tuple[Any, ...]:
+        def build_args(server: ServerConnection) -> tuple[Any, ...]:
             lease.stamp = server.storing_stamp
             return lease.content, milliseconds, left
 
-        return bool(await self._eval(TAKE_SCRIPT, key, words, CALL_SECONDS))
+        return bool(await self._eval(TAKE_SCRIPT, key, build_args, CALL_SECONDS))
 
     async def fill(self, key: str, expected: bytes, content: Callable[[bytes], bytes], milliseconds: int) -> bool:
         """Replace a lease or a stale value with a new value. Return False if the key holds something else by now.
@@ -168,13 +168,13 @@ class CacheClient:
 
     async def claim(self, key: str, header: bytes, renewed: Callable[[bytes], bytes]) -> bytes | None:
         """Claim the refresh of a stale value. Return its new header, or None if another client was first."""
-        made: list[bytes] = []
+        new_headers: list[bytes] = []
 
-        def words(server: ServerConnection) -> tuple[Any, ...]:
-            made.append(renewed(server.stamp))
-            return header, made[-1]
+        def build_args(server: ServerConnection) -> tuple[Any, ...]:
+            new_headers.append(renewed(server.stamp))
+            return header, new_headers[-1]
 
-        return made[-1] if await self._eval(CLAIM_SCRIPT, key, words, CALL_SECONDS) else None
+        return new_headers[-1] if await self._eval(CLAIM_SCRIPT, key, build_args, CALL_SECONDS) else None
 
     async def fence(self, keys: Iterable[str], token: bytes, milliseconds: int) -> None:
         """Replace each key's content with a writer's fence.
@@ -192,15 +192,15 @@ class CacheClient:
         `contents` holds the key, a builder of its new value as for `fill` (or None), and the TTL in milliseconds.
         """
 
-        def words(make: Callable[[bytes], bytes] | None, milliseconds: int) -> CommandBuilder:
-            return lambda server: (token, make(server.storing_stamp) if make else b"", milliseconds)
+        def args_builder(build_value: Callable[[bytes], bytes] | None, milliseconds: int) -> CommandBuilder:
+            return lambda server: (token, build_value(server.storing_stamp) if build_value else b"", milliseconds)
 
-        requests = [(key, words(make, milliseconds)) for key, make, milliseconds in contents]
+        requests = [(key, args_builder(build_value, milliseconds)) for key, build_value, milliseconds in contents]
         return [int(reply) for reply in await self._eval_many(UNFENCE_SCRIPT, requests)]
 
-    async def execute(self, key: str, *words: Any, seconds: float) -> Any:
+    async def execute(self, key: str, *command: Any, seconds: float) -> Any:
         """Run any command on the server that holds `key`. Raises like `get`."""
-        return (await self._run(key, lambda _: words, seconds))[1]
+        return (await self._run_command(key, lambda _: command, seconds))[1]
 
     def unfence_soon(
         self, token: bytes, contents: Sequence[tuple[str, Callable[[bytes], bytes] | None, int]], since: float
@@ -211,11 +211,11 @@ class CacheClient:
         fences may have been lost.
         """
         groups: dict[ServerConnection, list[tuple[Any, ...]]] = {}
-        for key, make, milliseconds in contents:
-            server = self._servers.known(key)
+        for key, build_value, milliseconds in contents:
+            server = self._servers.cached_server(key)
             if server is None or not server.is_open or server.opened_at > since or server.breaker.is_tripped:
                 return False
-            value = make(server.storing_stamp) if make else b""
+            value = build_value(server.storing_stamp) if build_value else b""
             groups.setdefault(server, []).append(("EVALSHA", UNFENCE_SCRIPT.sha, 1, key, token, value, milliseconds))
         for server, commands in groups.items():
             server.send(commands, 2 * CALL_SECONDS)
@@ -227,7 +227,9 @@ class CacheClient:
 
     async def put(self, key: str, content: Callable[[bytes], bytes], milliseconds: int) -> None:
         """Store a value unconditionally. Only for keys that have no database source."""
-        await self._run(key, lambda server: ("SET", key, content(server.stamp), "PX", milliseconds), 2 * CALL_SECONDS)
+        await self._run_command(
+            key, lambda server: ("SET", key, content(server.stamp), "PX", milliseconds), 2 * CALL_SECONDS
+        )
 
     async def forget(self, key: str) -> None:
         """Delete a key, unless it holds a fence."""
@@ -245,27 +247,27 @@ class CacheClient:
             replies = await server.call_many(commands, 10 * CALL_SECONDS)
             return [t for part, reply in zip(parts, replies, strict=True) if isinstance(reply, Exception) for t in part]
 
-        for moved in await asyncio.gather(*(drop(*group) for group in groups.items())):
-            await asyncio.gather(*(self.forget(text) for text in moved))
+        for failed_keys in await asyncio.gather(*(drop(*group) for group in groups.items())):
+            await asyncio.gather(*(self.forget(text) for text in failed_keys))
 
     async def publish(self, channel: str, text: bytes) -> None:
         """Publish a message on a channel."""
-        await self._run(channel, lambda _: ("PUBLISH", channel, text), 2 * CALL_SECONDS)
+        await self._run_command(channel, lambda _: ("PUBLISH", channel, text), 2 * CALL_SECONDS)
 
     async def append(self, stream: str, field: str, entry: bytes, length_max: int) -> None:
         """Append to a stream, and trim it to about `length_max` entries."""
-        words = "XADD", stream, "MAXLEN", "~", length_max, "*", field, entry
-        await self._run(stream, lambda _: words, FILL_SECONDS)
+        command = "XADD", stream, "MAXLEN", "~", length_max, "*", field, entry
+        await self._run_command(stream, lambda _: command, FILL_SECONDS)
 
     async def set_default(self, key: str, proposed: bytes, seconds: int) -> bytes:
         """Store a value unless the key exists, and return the key's value."""
-        words = "SET", key, proposed, "NX", "GET", "EX", seconds
-        _, existing = await self._run(key, lambda _: words, FILL_SECONDS)
+        command = "SET", key, proposed, "NX", "GET", "EX", seconds
+        _, existing = await self._run_command(key, lambda _: command, FILL_SECONDS)
         return proposed if existing is None else bytes(existing)
 
     async def ping(self) -> None:
         """Check that a server responds."""
-        await self._run("", lambda _: ("PING",), 2 * CALL_SECONDS)
+        await self._run_command("", lambda _: ("PING",), 2 * CALL_SECONDS)
 
     # -- routing -------------------------------------------------------------------------------------------
 
@@ -279,12 +281,12 @@ class CacheClient:
 
     async def _eval(self, script: LuaScript, key: str, arguments: CommandBuilder, seconds: float) -> Any:
         """Run a script with EVALSHA. On NOSCRIPT, load the scripts and retry once with EVAL."""
-        server, reply = await self._run(
+        server, reply = await self._run_command(
             key, lambda server: ("EVALSHA", script.sha, 1, key, *arguments(server)), seconds, is_raw=True
         )
         if isinstance(reply, Exception) and str(reply).startswith("NOSCRIPT"):
-            await server.call_many([("SCRIPT", "LOAD", each.text) for each in SCRIPTS], seconds)
-            _, reply = await self._run(
+            await server.call_many([("SCRIPT", "LOAD", lua.text) for lua in SCRIPTS], seconds)
+            _, reply = await self._run_command(
                 key, lambda server: ("EVAL", script.text, 1, key, *arguments(server)), seconds, is_raw=True
             )
         if isinstance(reply, Exception):
@@ -297,49 +299,49 @@ class CacheClient:
         if len(requests) == 1:
             return [await self._eval(script, *requests[0], seconds)]
         groups: dict[ServerConnection, list[int]] = {}
-        for place, (key, _) in enumerate(requests):
-            groups.setdefault(await self._servers.find(key, seconds), []).append(place)
+        for index, (key, _) in enumerate(requests):
+            groups.setdefault(await self._servers.find(key, seconds), []).append(index)
         replies: list[Any] = [None] * len(requests)
 
-        async def send(server: ServerConnection, places: list[int]) -> None:
+        async def send(server: ServerConnection, indexes: list[int]) -> None:
             if not server.is_open:
                 try:
-                    await server.ready(seconds)
+                    await server.ensure_connected(seconds)
                 except errors.StoreUnavailable as exc:
-                    if await self._servers.successor(requests[places[0]][0], server, seconds) is None:
+                    if await self._servers.successor(requests[indexes[0]][0], server, seconds) is None:
                         raise
-                    for place in places:
-                        replies[place] = exc
+                    for index in indexes:
+                        replies[index] = exc
                     return
-            commands = [("EVALSHA", script.sha, 1, requests[p][0], *requests[p][1](server)) for p in places]
-            for place, reply in zip(places, await server.call_many(commands, seconds), strict=True):
-                replies[place] = reply
+            commands = [("EVALSHA", script.sha, 1, requests[p][0], *requests[p][1](server)) for p in indexes]
+            for index, reply in zip(indexes, await server.call_many(commands, seconds), strict=True):
+                replies[index] = reply
 
         if len(groups) == 1:
             await send(*next(iter(groups.items())))
         else:
             await asyncio.gather(*(send(*group) for group in groups.items()))
-        for place, reply in enumerate(replies):
+        for index, reply in enumerate(replies):
             if isinstance(reply, Exception):
-                replies[place] = await self._eval(script, *requests[place], seconds)
+                replies[index] = await self._eval(script, *requests[index], seconds)
         return replies
 
-    async def _run(
-        self, key: str, words: CommandBuilder, seconds: float, *, is_raw: bool = False
+    async def _run_command(
+        self, key: str, build_command: CommandBuilder, seconds: float, *, is_raw: bool = False
     ) -> tuple[ServerConnection, Any]:
         """Run a command on a key's server, following redirects. Raises StoreUnavailable at the deadline."""
         deadline = time.monotonic() + seconds
         server, is_asking = await self._servers.find(key, seconds), False
         redirects, cause = 0, ""
         while redirects < REDIRECTS_MAX:
-            left = deadline - time.monotonic()
-            if left <= 0:
+            seconds_left = deadline - time.monotonic()
+            if seconds_left <= 0:
                 if cause:
                     break
-                left = RETRY_SECONDS  # this process was stalled; the server has not failed
+                seconds_left = RETRY_SECONDS  # this process was stalled; the server has not failed
             if not server.is_open:
                 try:
-                    await server.ready(left)
+                    await server.ensure_connected(seconds_left)
                 except errors.StoreUnavailable:  # it may have been removed after its slots moved
                     successor = await self._servers.successor(key, server, deadline - time.monotonic())
                     if successor is None:
@@ -347,23 +349,23 @@ class CacheClient:
                     redirects, server = redirects + 1, successor
                     continue
             if is_asking or (self._is_copied and server.has_replica):
-                reply = await self._call_around(server, words(server), left, is_asking)
+                reply = await self._call_with_asking_and_wait(server, build_command(server), seconds_left, is_asking)
             else:
-                reply = await server.call(*words(server), seconds=left)
+                reply = await server.call(*build_command(server), seconds=seconds_left)
             if not isinstance(reply, Exception):
                 return server, reply
             text = str(reply)
             is_asking = text.startswith("ASK ")
             if is_asking or text.startswith("MOVED "):
                 redirects, cause = redirects + 1, "the key keeps moving"
-                server = self._servers.redirected(server, text, is_asking)
+                server = self._servers.follow_redirect(server, text, is_asking)
             elif text.startswith(_RETRYABLE):
                 cause = text
                 is_old = time.monotonic() - server.opened_at > RECONNECT_SECONDS
                 if is_old and server is self._servers.only and text.startswith(_IS_REPLICA):
                     server.disconnect(text)  # reconnect: without a slot map, only DNS leads to the new master
                 self._servers.refresh_slot_map()
-                await asyncio.sleep(min(RETRY_SECONDS, left))
+                await asyncio.sleep(min(RETRY_SECONDS, seconds_left))
                 server = await self._servers.find(key, max(deadline - time.monotonic(), 0.001))
             elif is_raw:
                 return server, reply
@@ -371,13 +373,13 @@ class CacheClient:
                 raise errors.StoreUnavailable("query", str(server.address), text, "See the Redis log.")
         raise errors.StoreUnavailable("query", str(server.address), cause, "Retry.")
 
-    async def _call_around(
-        self, server: ServerConnection, words: tuple[Any, ...], seconds: float, is_asking: bool
+    async def _call_with_asking_and_wait(
+        self, server: ServerConnection, command: tuple[Any, ...], seconds: float, is_asking: bool
     ) -> Any:
         """Send a command, with ASKING before it and WAIT after it as needed."""
         before = [("ASKING",)] if is_asking else []
         after = [("WAIT", 1, WAIT_MS)] if self._is_copied and server.has_replica else []
-        replies = await server.call_many([*before, words, *after], seconds)
+        replies = await server.call_many([*before, command, *after], seconds)
         reply = replies[len(before)]
         if not after or isinstance(reply, Exception):
             return reply

@@ -114,9 +114,9 @@ class ServerConnection(asyncio.Protocol):
     async def wait_until_storing(self, seconds: float) -> None:
         """Connect within `seconds` if necessary, then wait until the server accepts values."""
         if not self.is_open:
-            await self.ready(seconds)
-        while (left := self._storing_from - time.monotonic()) > 0:
-            await asyncio.sleep(left)  # may wake slightly early
+            await self.ensure_connected(seconds)
+        while (seconds_left := self._storing_from - time.monotonic()) > 0:
+            await asyncio.sleep(seconds_left)  # may wake slightly early
 
     @property
     def is_open(self) -> bool:
@@ -130,25 +130,27 @@ class ServerConnection(asyncio.Protocol):
 
     # -- commands ------------------------------------------------------------------------------------------
 
-    async def ready(self, seconds: float) -> None:
+    async def ensure_connected(self, seconds: float) -> None:
         """Connect if necessary, so that the stamp is that of the server that will reply. Raises like `call`."""
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
-            await self._opened(seconds)
+            await self._wait_until_open(seconds)
 
-    async def call(self, *words: Any, seconds: float = CALL_SECONDS) -> Any:
+    async def call(self, *command: Any, seconds: float = CALL_SECONDS) -> Any:
         """Send one command and return its reply. An error reply is returned, not raised.
 
         Raises:
             StoreUnavailable: no connection, a timeout, or an open circuit breaker. The command may have run.
         """
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
-            await self._opened(seconds)  # before the handshake, the stamp may be that of an earlier server process
-        return await self._enqueue(hiredis.pack_command(words), 1, seconds)
+            await self._wait_until_open(
+                seconds
+            )  # before the handshake, the stamp may be that of an earlier server process
+        return await self._enqueue(hiredis.pack_command(command), 1, seconds)
 
     async def call_many(self, commands: Sequence[tuple[Any, ...]], seconds: float = CALL_SECONDS) -> list[Any]:
         """Like `call`, for pipelined commands. Returns their replies in order."""
         if self._transport is None or self._opening is not None or self.breaker.is_tripped:
-            await self._opened(seconds)
+            await self._wait_until_open(seconds)
         replies = await self._enqueue(b"".join(map(hiredis.pack_command, commands)), len(commands), seconds)
         return replies if len(commands) > 1 else [replies]
 
@@ -169,10 +171,10 @@ class ServerConnection(asyncio.Protocol):
         self._out.append(packed)
         self._pending.append(_PendingRequest(future, count, now, now + seconds))
         if self._watch is None:
-            self._arm(now, seconds)
+            self._arm_timer(now, seconds)
         elif now + seconds < self._watch_at - LATE_SECONDS:
             self._watch.cancel()
-            self._arm(now, seconds)
+            self._arm_timer(now, seconds)
         return future
 
     def _flush(self) -> None:
@@ -184,7 +186,7 @@ class ServerConnection(asyncio.Protocol):
 
     # -- the connection ------------------------------------------------------------------------------------
 
-    async def _opened(self, seconds: float) -> None:
+    async def _wait_until_open(self, seconds: float) -> None:
         if self.is_closed:
             raise errors.StoreUnavailable("query", str(self.address), "the client is closed")
         if self._opening is None:
@@ -211,14 +213,14 @@ class ServerConnection(asyncio.Protocol):
                 await log_in_async(secret, self._log_in, lambda exc: isinstance(exc, errors.AccessDenied))
         except (OSError, TimeoutError, errors.StoreUnavailable) as exc:
             self.disconnect(f"{type(exc).__name__}: {exc}" if str(exc) else "timed out")
-            self.breaker.failed(time.monotonic())
+            self.breaker.record_failure(time.monotonic())
             raise errors.StoreUnavailable("connect", str(address), str(exc) or "timed out", _HINT) from exc
         except errors.TieringError:
             self.disconnect("refused")
             raise
         finally:
             self._opening = None
-        self.breaker.succeeded()
+        self.breaker.record_success()
 
     async def _log_in(self) -> None:
         """Authenticate, and identify the server process by its run ID, which differs after a restart or failover."""
@@ -263,16 +265,16 @@ class ServerConnection(asyncio.Protocol):
             reply = reader.gets()
             if reply is False:
                 return
-            first = pending[0]
-            if first.count > 1:
-                first.replies.append(reply)
-                if len(first.replies) < first.count:
+            request = pending[0]
+            if request.count > 1:
+                request.replies.append(reply)
+                if len(request.replies) < request.count:
                     continue
-                reply = first.replies
+                reply = request.replies
             pending.popleft()
-            if not first.future.done():
-                first.future.set_result(reply)
-        self.breaker.succeeded()
+            if not request.future.done():
+                request.future.set_result(reply)
+        self.breaker.record_success()
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
@@ -288,14 +290,14 @@ class ServerConnection(asyncio.Protocol):
         if self._watch is not None:
             self._watch.cancel()
             self._watch = None
-        waiting, self._pending = self._pending, deque()
-        for pending in waiting:
+        requests, self._pending = self._pending, deque()
+        for pending in requests:
             if not pending.future.done():
                 pending.future.set_exception(errors.StoreUnavailable("query", str(self.address), cause, _HINT))
 
     # -- timeouts ------------------------------------------------------------------------------------------
 
-    def _arm(self, now: float, seconds: float) -> None:
+    def _arm_timer(self, now: float, seconds: float) -> None:
         self._watch_at = now + seconds
         self._watch = self._loop.call_later(seconds, self._check_deadlines)
 
@@ -306,10 +308,10 @@ class ServerConnection(asyncio.Protocol):
         if not self._pending:
             return
         if now - self._watch_at > LATE_SECONDS:
-            self._arm(now, LATE_SECONDS / 2)  # replies may be waiting in the socket: read them first
+            self._arm_timer(now, LATE_SECONDS / 2)  # replies may be waiting in the socket: read them first
             return
         if now - self._alive_at < SILENT_SECONDS:
-            self._arm(now, SILENT_SECONDS)
+            self._arm_timer(now, SILENT_SECONDS)
             return
         oldest = self._pending[0]
         has_failed = False
@@ -318,12 +320,12 @@ class ServerConnection(asyncio.Protocol):
                 has_failed = True
                 pending.future.set_exception(errors.StoreUnavailable("query", str(self.address), "timed out", _HINT))
         if has_failed:
-            self.breaker.failed(now)
+            self.breaker.record_failure(now)
         if now - oldest.requested_at > max(DEAD_SECONDS, oldest.deadline - oldest.requested_at):
             self.disconnect("timed out")
             return
-        waiting = [pending.deadline for pending in self._pending if not pending.future.done()]
-        self._arm(now, max(min(waiting, default=now + DEAD_SECONDS / 4) - now, 0.001))
+        deadlines = [pending.deadline for pending in self._pending if not pending.future.done()]
+        self._arm_timer(now, max(min(deadlines, default=now + DEAD_SECONDS / 4) - now, 0.001))
 
     def close(self) -> None:
         """Close the connection permanently."""

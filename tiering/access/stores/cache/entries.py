@@ -42,11 +42,11 @@ class LuaScript:
     sha: bytes
 
 
-def _script(text: str) -> LuaScript:
+def _make_script(text: str) -> LuaScript:
     return LuaScript(text.encode(), sha1(text.encode(), usedforsecurity=False).hexdigest().encode())
 
 
-FENCE_SCRIPT = _script("""
+FENCE_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: token, milliseconds.
 local held = redis.call('GET', KEYS[1])
 local fence = 'F-' .. ARGV[1]
@@ -56,7 +56,7 @@ return 1
 """)
 """Set a fence. If another writer's fence exists, the shared fence is marked as contended (`+`)."""
 
-UNFENCE_SCRIPT = _script("""
+UNFENCE_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: token, value or '', milliseconds.
 -- Returns 1: value stored; 2: fence removed, nothing stored; 0: the fence was gone.
 local held = redis.call('GET', KEYS[1])
@@ -80,7 +80,7 @@ return found
 """)
 """Remove a fence after the commit. The value is stored only if the fence was never contended."""
 
-FILL_SCRIPT = _script("""
+FILL_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: expected prefix, new content or '', milliseconds.
 if redis.call('GETRANGE', KEYS[1], 0, #ARGV[1] - 1) ~= ARGV[1] then return 0 end
 if ARGV[2] == '' then redis.call('DEL', KEYS[1]) return 1 end
@@ -89,7 +89,7 @@ return 1
 """)
 """Compare and set: the key must still hold the filler's lease or the stale value's header."""
 
-CLAIM_SCRIPT = _script("""
+CLAIM_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: expected header, new header.
 if redis.call('GETRANGE', KEYS[1], 0, #ARGV[1] - 1) ~= ARGV[1] then return 0 end
 redis.call('SETRANGE', KEYS[1], 0, ARGV[2])
@@ -97,7 +97,7 @@ return 1
 """)
 """Claim the refresh of a stale value. It briefly appears fresh to other clients, and keeps its TTL."""
 
-TAKE_SCRIPT = _script("""
+TAKE_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: new lease, milliseconds, the old lease's maximum remaining TTL.
 if redis.call('GETRANGE', KEYS[1], 0, 0) ~= 'L' or redis.call('PTTL', KEYS[1]) > tonumber(ARGV[3]) then return 0 end
 redis.call('SET', KEYS[1], ARGV[1], 'PX', ARGV[2])
@@ -105,7 +105,7 @@ return 1
 """)
 """Take over an old lease. Until then, a holder that is merely slow can still fill the key."""
 
-FORGET_SCRIPT = _script("""
+FORGET_SCRIPT = _make_script("""
 -- KEYS: any number.
 for _, key in ipairs(KEYS) do
   if redis.pcall('GETRANGE', key, 0, 0) == 'F' then redis.call('SETRANGE', key, 1, '+')
@@ -166,7 +166,7 @@ class CacheEntry:
 ABSENT = CacheEntry(b"")
 
 
-def unpack(raw: bytes | None, stamp: bytes) -> CacheEntry:
+def unpack_entry(raw: bytes | None, stamp: bytes) -> CacheEntry:
     """Parse a key's content, as read on a connection with this stamp."""
     if raw is None:
         return ABSENT

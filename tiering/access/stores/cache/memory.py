@@ -10,13 +10,13 @@ from typing import Any
 from tiering import errors
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.connection import ServerConnection
-from tiering.access.stores.cache.entries import HEADER_BYTES, VALUE, CacheEntry, unpack
+from tiering.access.stores.cache.entries import HEADER_BYTES, VALUE, CacheEntry, unpack_entry
 
 TIMEOUT_SECONDS = 2.0
 SAMPLES = 128
 """How many keys are sampled to estimate a full server's idle memory."""
 
-AT_ONCE = 2000
+KEYS_PER_BATCH = 2000
 COLD_SECONDS = 3600
 COLD_FREQUENCY = 5
 """Under LFU a new entry's counter starts at 5, so entries below that are evicted before it."""
@@ -68,15 +68,15 @@ async def _server_memory(server: ServerConnection, with_idle: bool) -> ServerMem
     info = await server.call("INFO", "everything", seconds=TIMEOUT_SECONDS)
     if isinstance(info, Exception):
         raise errors.StoreUnavailable("query", str(server.address), str(info), "Grant the user the ACL rule +info.")
-    facts = dict(line.split(":", 1) for line in bytes(info).decode().splitlines() if ":" in line)
-    used, limit = int(facts["used_memory"]), int(facts["maxmemory"])
-    policy = facts.get("maxmemory_policy", "")
+    fields = dict(line.split(":", 1) for line in bytes(info).decode().splitlines() if ":" in line)
+    used, limit = int(fields["used_memory"]), int(fields["maxmemory"])
+    policy = fields.get("maxmemory_policy", "")
     is_full = with_idle and bool(limit) and used > limit // 2
     cold = await _cold_share(server, *policy.rpartition("-")[::2]) if is_full else 0.0
-    return ServerMemory(str(server.address), used, limit, cold, int(facts.get("evicted_keys", 0)))
+    return ServerMemory(str(server.address), used, limit, cold, int(fields.get("evicted_keys", 0)))
 
 
-async def _cold_share(server: ServerConnection, which: str, policy: str) -> float:
+async def _cold_share(server: ServerConnection, scope: str, policy: str) -> float:
     """Estimate, from random keys, the fraction of memory that would be evicted before any recently read entry."""
     if policy not in ("lru", "lfu"):
         return 0.0
@@ -84,15 +84,17 @@ async def _cold_share(server: ServerConnection, which: str, policy: str) -> floa
     keys = list({key for key in samples if type(key) is bytes})
     if not keys:
         return 0.0
-    word = "IDLETIME" if policy == "lru" else "FREQ"
-    commands = [command for key in keys for command in (("MEMORY", "USAGE", key), ("OBJECT", word, key), ("PTTL", key))]
+    subcommand = "IDLETIME" if policy == "lru" else "FREQ"
+    commands = [
+        command for key in keys for command in (("MEMORY", "USAGE", key), ("OBJECT", subcommand, key), ("PTTL", key))
+    ]
     replies = await server.call_many(commands, TIMEOUT_SECONDS)
     total = cold = 0
     for size, heat, ttl in zip(replies[::3], replies[1::3], replies[2::3], strict=True):
         if type(size) is int and type(heat) is int:
             is_cold = heat >= COLD_SECONDS if policy == "lru" else heat < COLD_FREQUENCY
             total += size
-            cold += size if is_cold and (which == "allkeys" or ttl >= 0) else 0
+            cold += size if is_cold and (scope == "allkeys" or ttl >= 0) else 0
     return cold / total if total else 0.0
 
 
@@ -102,17 +104,17 @@ async def measure_entries(cache: CacheClient, keys: Sequence[str]) -> list[Cache
     A key that is being migrated counts as absent. Raises like `read_memory`.
     """
     groups: dict[ServerConnection, list[int]] = {}
-    for place, key in enumerate(keys):
-        groups.setdefault(await cache.master_of(key, TIMEOUT_SECONDS), []).append(place)
+    for index, key in enumerate(keys):
+        groups.setdefault(await cache.master_of(key, TIMEOUT_SECONDS), []).append(index)
     entries = [CacheEntryInfo("")] * len(keys)
 
-    async def measure(server: ServerConnection, places: list[int]) -> None:
-        for begin in range(0, len(places), AT_ONCE):
-            part = places[begin : begin + AT_ONCE]
-            commands = [command for place in part for command in _entry_commands(keys[place])]
+    async def measure(server: ServerConnection, indexes: list[int]) -> None:
+        for begin in range(0, len(indexes), KEYS_PER_BATCH):
+            part = indexes[begin : begin + KEYS_PER_BATCH]
+            commands = [command for index in part for command in _entry_commands(keys[index])]
             replies = await server.call_many(commands, TIMEOUT_SECONDS)
-            for place, header, size in zip(part, replies[::2], replies[1::2], strict=True):
-                entries[place] = _entry(server, header, size)
+            for index, header, size in zip(part, replies[::2], replies[1::2], strict=True):
+                entries[index] = _parse_entry_info(server, header, size)
 
     await asyncio.gather(*(measure(*group) for group in groups.items()))
     return entries
@@ -122,8 +124,8 @@ def _entry_commands(key: str) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
     return ("GETRANGE", key, 0, HEADER_BYTES - 1), ("MEMORY", "USAGE", key)
 
 
-def _entry(server: ServerConnection, header: Any, size: Any) -> CacheEntryInfo:
-    held = unpack(header, server.stamp) if type(header) is bytes else CacheEntry(b"")
-    if held.state != VALUE or not held.fresh_until or type(size) is not int:
+def _parse_entry_info(server: ServerConnection, header: Any, size: Any) -> CacheEntryInfo:
+    entry = unpack_entry(header, server.stamp) if type(header) is bytes else CacheEntry(b"")
+    if entry.state != VALUE or not entry.fresh_until or type(size) is not int:
         return CacheEntryInfo(str(server.address))
-    return CacheEntryInfo(str(server.address), size, held.fresh_until)
+    return CacheEntryInfo(str(server.address), size, entry.fresh_until)

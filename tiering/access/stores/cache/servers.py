@@ -35,7 +35,7 @@ class CacheServers:
     """
 
     def __init__(self, url: SecretStr | None, epoch: int) -> None:
-        self._first = _address(url) if url else None
+        self._first = _parse_address(url) if url else None
         self._epoch = epoch
         self._servers: dict[tuple[str, int], ServerConnection] = {}
         self._slots: list[ServerConnection] | None = None
@@ -55,7 +55,7 @@ class CacheServers:
         for server in self:
             server.set_epoch(epoch)
 
-    def known(self, key: str) -> ServerConnection | None:
+    def cached_server(self, key: str) -> ServerConnection | None:
         """Return a key's server if it is known, without any I/O."""
         return self.only or (self._slots[slot_of(key)] if self._slots else None)
 
@@ -64,22 +64,22 @@ class CacheServers:
         await self.find("", seconds)
         return sorted({self.only} if self.only else set(self._slots or ()), key=lambda server: str(server.address))
 
-    def redirected(self, server: ServerConnection, text: str, is_asking: bool) -> ServerConnection:
+    def follow_redirect(self, server: ServerConnection, text: str, is_asking: bool) -> ServerConnection:
         """Return the target of a MOVED or ASK reply. MOVED also updates the slot map."""
-        _, slot, place = text.split()[:3]
-        host, _, port = place.rpartition(":")
-        target = self._at(host or server.address.host, int(port))
+        _, slot, address = text.split()[:3]
+        host, _, port = address.rpartition(":")
+        target = self._server_at(host or server.address.host, int(port))
         if not is_asking:
             if self._slots is None:
                 self._slots, self.only = [target] * SLOTS, None
-            self._assign(int(slot), int(slot), target)
+            self._assign_slots(int(slot), int(slot), target)
             self.refresh_slot_map()
         return target
 
     async def find(self, key: str, seconds: float) -> ServerConnection:
         """Return a key's server, loading the slot map if necessary. Raises StoreUnavailable if no node responds."""
         if self.only is None and self._slots is None:
-            await self._mapped(seconds)
+            await self._wait_for_slot_map(seconds)
         if self.only is not None:
             return self.only
         assert self._slots is not None
@@ -88,17 +88,17 @@ class CacheServers:
             self.refresh_slot_map()  # its master may have been replaced
         return server
 
-    async def successor(self, key: str, lost: ServerConnection, seconds: float) -> ServerConnection | None:
+    async def successor(self, key: str, lost_server: ServerConnection, seconds: float) -> ServerConnection | None:
         """Reload the slot map and return a key's new server; None if the unreachable one still owns the key."""
         self.refresh_slot_map()
         if self._mapping is not None:
             with contextlib.suppress(TimeoutError, errors.StoreUnavailable):
                 async with FairTimeout(max(seconds, 0.001)):
                     await asyncio.shield(self._mapping)
-        found = self.known(key)
-        return found if found is not lost else None
+        server = self.cached_server(key)
+        return server if server is not lost_server else None
 
-    def _at(self, host: str, port: int) -> ServerConnection:
+    def _server_at(self, host: str, port: int) -> ServerConnection:
         assert self._first is not None
         server = self._servers.get((host, port))
         if server is None:
@@ -113,7 +113,7 @@ class CacheServers:
             self._mapping = asyncio.get_running_loop().create_task(self._load_slot_map())
             self._mapping.add_done_callback(ignore_failure)
 
-    async def _mapped(self, seconds: float) -> None:
+    async def _wait_for_slot_map(self, seconds: float) -> None:
         if self._first is None:
             raise errors.StoreUnavailable("query", "Redis", "TIERING_REDIS_URL is not set")
         if self._mapping is None:
@@ -128,14 +128,14 @@ class CacheServers:
     async def _load_slot_map(self) -> None:
         """Load the slot map, or detect a standalone server, from the first node that responds."""
         assert self._first is not None
-        last: errors.TieringError | None = None
+        last_error: errors.TieringError | None = None
         try:
-            first = self._at(self._first.host, self._first.port)
-            for server in sorted({first, *self}, key=lambda server: server.breaker.is_tripped):
+            seed_server = self._server_at(self._first.host, self._first.port)
+            for server in sorted({seed_server, *self}, key=lambda server: server.breaker.is_tripped):
                 try:
                     reply = await server.call("CLUSTER", "SLOTS", seconds=2 * CALL_SECONDS)
                 except errors.StoreUnavailable as exc:
-                    last = exc
+                    last_error = exc
                     continue
                 if isinstance(reply, list) and reply:
                     self._apply_slot_map(server, reply)
@@ -143,8 +143,8 @@ class CacheServers:
                 if isinstance(reply, Exception) and "cluster support disabled" in str(reply):
                     self.only = server
                     return
-                last = errors.StoreUnavailable("query", str(server.address), str(reply) or "it has no slot map")
-            raise last or errors.StoreUnavailable("query", str(self._first), "no node responds")
+                last_error = errors.StoreUnavailable("query", str(server.address), str(reply) or "it has no slot map")
+            raise last_error or errors.StoreUnavailable("query", str(self._first), "no node responds")
         finally:
             self._mapping, self._mapped_at = None, time.monotonic()
 
@@ -152,15 +152,15 @@ class CacheServers:
         self._slots = self._slots or [source] * SLOTS
         for first, last, master, *replicas in ranges:
             host = bytes(master[0] or b"").decode() or source.address.host
-            server = self._at(host, int(master[1]))
+            server = self._server_at(host, int(master[1]))
             server.has_replica = bool(replicas)
-            self._assign(int(first), int(last), server)
+            self._assign_slots(int(first), int(last), server)
 
-    def _assign(self, first: int, last: int, server: ServerConnection) -> None:
+    def _assign_slots(self, first: int, last: int, server: ServerConnection) -> None:
         """Assign a slot range. A server that takes it over from a lost master may lack that master's fences."""
         assert self._slots is not None
-        earlier = set(self._slots[first : last + 1]) - {server}
-        if any(one.is_lost for one in earlier):
+        previous_owners = set(self._slots[first : last + 1]) - {server}
+        if any(owner.is_lost for owner in previous_owners):
             server.mark_started()
         self._slots[first : last + 1] = [server] * (last - first + 1)
 
@@ -172,7 +172,7 @@ class CacheServers:
             server.close()
 
 
-def _address(url: SecretStr) -> RedisAddress:
+def _parse_address(url: SecretStr) -> RedisAddress:
     hint = "Write redis://:password@host:port/0."
     try:
         parts = parse_url(url.get_secret_value())

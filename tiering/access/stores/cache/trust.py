@@ -104,7 +104,7 @@ class CacheTrust:
     async def _listen(self) -> None:
         while True:
             try:
-                async with self._database.listening(
+                async with self._database.open_listener(
                     "tiering_units", on_notify=lambda _: self._units_moved()
                 ) as connection:
                     self._units_moved()  # notifications may have been missed while disconnected
@@ -129,7 +129,7 @@ class CacheTrust:
         if row is None:  # not installed: waiting for a confirmation is pointless
             self._polled_at = polled_at
         else:
-            self._note(polled_at, row[0], row[1])
+            self._record_poll(polled_at, row[0], row[1])
         self._wake_waiting()
 
     def _wake_waiting(self) -> None:
@@ -138,7 +138,7 @@ class CacheTrust:
         if waiter is not None and not waiter.done():
             waiter.set_result(None)
 
-    def _note(self, polled_at: float, epoch: int, distrust: float) -> None:
+    def _record_poll(self, polled_at: float, epoch: int, distrust: float) -> None:
         if epoch != self.epoch:
             self.epoch = epoch
             self._epoch_changed(epoch)
@@ -164,17 +164,17 @@ class CacheTrust:
         if self.is_bypassed(time.monotonic(), seconds):
             return
         if self._beginning is None:
-            self._beginning = asyncio.get_running_loop().create_task(self._begin())
+            self._beginning = asyncio.get_running_loop().create_task(self._begin_epoch())
             self._beginning.add_done_callback(ignore_failure)
         await asyncio.shield(self._beginning)
 
-    async def _begin(self) -> None:
+    async def _begin_epoch(self) -> None:
         try:
             polled_at = time.monotonic()
             rows = await self._database.fetch(_BEGIN, DISTRUST_SECONDS, seconds=TRUST_SECONDS, subject="access epoch")
             if not rows:
                 raise errors.StoreUnavailable("begin", "access epoch", "no ledger", "Run `tiering install`.")
-            self._note(polled_at, rows[0][0], rows[0][1])
+            self._record_poll(polled_at, rows[0][0], rows[0][1])
             if not self.is_bypassed(time.monotonic(), 0.0):  # no earlier bypass is still in effect
                 await asyncio.sleep(TRUST_SECONDS)
             self._distrusted_until = polled_at + rows[0][1]

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tiering import errors
-from tiering.access.stores.journal.segments import FORMAT, is_ours, pack_record, read_segment, repair
+from tiering.access.stores.journal.segments import FORMAT, has_known_format, pack_record, read_segment, repair
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,7 @@ BLOCK_BYTES = 4 << 20
 _JOURNAL_NAME = re.compile(r"[0-9a-f]{32}")
 """A journal directory's name, as opposed to `lost+found`. It identifies the journal in the database even if moved."""
 
-Done = Callable[[int, errors.TieringError | None], None]
+AppendCallback = Callable[[int, errors.TieringError | None], None]
 """Called in the event loop with a record's number, and None once it is on disk or else the error."""
 
 
@@ -45,7 +45,7 @@ Done = Callable[[int, errors.TieringError | None], None]
 class _PendingAppend:
     number: int
     payload: bytes
-    done: Done
+    done: AppendCallback
 
 
 class WriteJournal:
@@ -74,10 +74,10 @@ class WriteJournal:
 
     # -- writing -------------------------------------------------------------------------------------------
 
-    def append(self, payloads: Sequence[bytes], done: Done) -> None:
-        """Queue records. Once all are on disk, `done` is called for each, in order.
+    def append(self, payloads: Sequence[bytes], on_written: AppendCallback) -> None:
+        """Queue records. Once all are on disk, `on_written` is called for each, in order.
 
-        If the disk write fails, `done` gets StoreFull or StoreUnavailable. None of the records is then acknowledged,
+        If the disk write fails, `on_written` gets StoreFull or StoreUnavailable. None of the records is then acknowledged,
         although they may still be recovered after a crash.
 
         Raises:
@@ -88,30 +88,30 @@ class WriteJournal:
         self._loop = self._loop or asyncio.get_running_loop()
         first, self._next = self._next, self._next + len(payloads)
         if self._thread is None:
-            self._thread = threading.Thread(target=self._write, name="journal", daemon=True)
+            self._thread = threading.Thread(target=self._write_loop, name="journal", daemon=True)
             self._thread.start()
-        self._queue.put([_PendingAppend(number, payload, done) for number, payload in enumerate(payloads, first)])
+        self._queue.put([_PendingAppend(number, payload, on_written) for number, payload in enumerate(payloads, first)])
 
-    def _write(self) -> None:
+    def _write_loop(self) -> None:
         while True:
             group = [self._queue.get()]
             with contextlib.suppress(queue.Empty):
                 while len(group) < GROUP_MAX:
                     group.append(self._queue.get_nowait())
-            records = [record for together in group if together is not None for record in together]
+            records = [record for batch in group if batch is not None for record in batch]
             problem: errors.TieringError | None = None
             if records:
                 try:
-                    self._put(records)
+                    self._write_records(records)
                 except OSError as exc:
-                    problem = self._mapped(exc)
+                    problem = self._translate_error(exc)
                 assert self._loop is not None
                 with contextlib.suppress(RuntimeError):  # the loop is closed, so there are no waiters
                     self._loop.call_soon_threadsafe(_acknowledge, records, problem)
             if None in group:
                 return
 
-    def _put(self, records: list[_PendingAppend]) -> None:
+    def _write_records(self, records: list[_PendingAppend]) -> None:
         begin, head = self._file_bytes, b""
         try:
             if self._file is None or self._file_bytes > SEGMENT_BYTES:
@@ -119,10 +119,10 @@ class WriteJournal:
                 self._begin_segment(records[0].number)
                 head = FORMAT
             assert self._file is not None
-            for block in _blocks(head, records):
-                rest = memoryview(block)
-                while rest:
-                    rest = rest[os.write(self._file, rest) :]  # durable on return (O_DSYNC)
+            for block in _pack_blocks(head, records):
+                unwritten = memoryview(block)
+                while unwritten:
+                    unwritten = unwritten[os.write(self._file, unwritten) :]  # durable on return (O_DSYNC)
                 self._file_bytes += len(block)
         except OSError:
             if self._file is not None:
@@ -143,7 +143,7 @@ class WriteJournal:
         self.is_long = len(self._segments()) > 1
         _sync_directory(self.directory)
 
-    def _mapped(self, exc: OSError) -> errors.TieringError:
+    def _translate_error(self, exc: OSError) -> errors.TieringError:
         if exc.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             return errors.StoreFull("journal", self.name, "the disk is full", "Free space on the journal's disk.")
         return errors.StoreUnavailable("journal", self.directory.name, exc.strerror or str(exc))
@@ -161,10 +161,10 @@ class WriteJournal:
         for path in segments:
             segment = read_segment(path.read_bytes())
             if segment.damaged:
-                kept = repair(path, segment.records)
+                backup_path = repair(path, segment.records)
                 log.error(
                     "journal %s is damaged at byte %s of %s: acknowledged rows may be missing; the file is kept as %s",
-                    self.name, ", ".join(map(str, segment.damaged)), path.name, kept.name,
+                    self.name, ", ".join(map(str, segment.damaged)), path.name, backup_path.name,
                 )  # fmt: skip
             elif segment.torn_at is not None:
                 with path.open("r+b") as file:
@@ -182,8 +182,8 @@ class WriteJournal:
     def release(self, position: int) -> None:
         """Delete the segments whose records are all in their database."""
         segments = self._segments()
-        for path, following in zip(segments, segments[1:], strict=False):
-            if int(following.stem) <= position + 1:
+        for path, next_path in zip(segments, segments[1:], strict=False):
+            if int(next_path.stem) <= position + 1:
                 path.unlink(missing_ok=True)
         self.is_long = len(self._segments()) > 1
 
@@ -214,7 +214,7 @@ class WriteJournal:
             self._lock = None
 
 
-def _blocks(head: bytes, records: Sequence[_PendingAppend]) -> Iterator[bytes]:
+def _pack_blocks(head: bytes, records: Sequence[_PendingAppend]) -> Iterator[bytes]:
     """Serialize records into blocks of about BLOCK_BYTES."""
     block, size = [head], 0
     for record in records:
@@ -253,20 +253,20 @@ def open_journals(root: Path) -> list[WriteJournal]:
         journals = [
             journal
             for path in sorted(root.iterdir())
-            if _JOURNAL_NAME.fullmatch(path.name) and (journal := _take(path))
+            if _JOURNAL_NAME.fullmatch(path.name) and (journal := _lock_journal(path))
         ]
         while not journals:  # another process may take over the new directory first
             directory = root / uuid.uuid4().hex
             directory.mkdir(mode=0o700)
             _sync_directory(root)
-            journals = [taken] if (taken := _take(directory)) else []
+            journals = [new_journal] if (new_journal := _lock_journal(directory)) else []
     except OSError as exc:
         hint = "Set TIERING_JOURNAL_DIR to a writable directory."
         raise errors.StoreUnavailable("open", "journal", exc.strerror or str(exc), hint) from exc
     return journals
 
 
-def _take(directory: Path) -> WriteJournal | None:
+def _lock_journal(directory: Path) -> WriteJournal | None:
     """Lock a journal directory. Return None if a running process holds it or its format is unknown."""
     descriptor = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600)
     try:
@@ -275,7 +275,7 @@ def _take(directory: Path) -> WriteJournal | None:
         os.close(descriptor)
         return None
     for path in directory.glob("*.log"):
-        if not is_ours(path):
+        if not has_known_format(path):
             problem = f"another version of this library wrote {path.name}, which holds acknowledged rows"
         elif path.stat().st_size > SEGMENT_BYTES_MAX:
             problem = f"{path.name} exceeds the segment limit of {SEGMENT_BYTES_MAX} bytes"

@@ -45,7 +45,7 @@ def pack_record(number: int, payload: bytes) -> bytes:
     return head + _SUM.pack(zlib.crc32(head)) + payload
 
 
-def is_ours(path: Path) -> bool:
+def has_known_format(path: Path) -> bool:
     """Return whether a segment has this format. A file that ends within the format line counts as empty."""
     with path.open("rb") as file:
         return FORMAT.startswith(file.read(len(FORMAT)))
@@ -55,40 +55,40 @@ def read_segment(data: bytes) -> JournalSegment:
     """Parse a segment."""
     records: list[tuple[int, bytes]] = []
     damaged: list[int] = []
-    at, search = len(FORMAT), _RecordSearch(data, _SEARCHED_TIMES * len(data))
-    if len(data) < at:
+    offset, search = len(FORMAT), _RecordSearch(data, _SEARCHED_TIMES * len(data))
+    if len(data) < offset:
         return JournalSegment([], 0 if data else None, [])
-    while at < len(data):
-        record = _record_at(data, at)
+    while offset < len(data):
+        record = _record_at(data, offset)
         if record is None:
-            following = search.next_record(at + 1)
-            if following is None and _is_torn(data, at):
-                return JournalSegment(records, at, damaged)
-            damaged.append(at)
-            if following is None:
+            next_offset = search.next_record(offset + 1)
+            if next_offset is None and _is_torn(data, offset):
+                return JournalSegment(records, offset, damaged)
+            damaged.append(offset)
+            if next_offset is None:
                 break
-            at = following
+            offset = next_offset
             continue
         records.append(record)
-        at += HEAD_BYTES + len(record[1])
+        offset += HEAD_BYTES + len(record[1])
     return JournalSegment(records, None, damaged)
 
 
-def _head_at(data: bytes, at: int) -> tuple[int, int, int] | None:
+def _head_at(data: bytes, offset: int) -> tuple[int, int, int] | None:
     """Return a header's length, checksum and record number; None if it is invalid."""
-    head = data[at : at + _HEAD.size]
-    if len(data) < at + HEAD_BYTES or _SUM.unpack_from(data, at + _HEAD.size)[0] != zlib.crc32(head):
+    head = data[offset : offset + _HEAD.size]
+    if len(data) < offset + HEAD_BYTES or _SUM.unpack_from(data, offset + _HEAD.size)[0] != zlib.crc32(head):
         return None
     marker, length, checksum, number = _HEAD.unpack(head)
     return (length, checksum, number) if marker == _MARKER else None
 
 
-def _record_at(data: bytes, at: int) -> tuple[int, bytes] | None:
-    head = _head_at(data, at)
+def _record_at(data: bytes, offset: int) -> tuple[int, bytes] | None:
+    head = _head_at(data, offset)
     if head is None:
         return None
     length, checksum, number = head
-    payload = data[at + HEAD_BYTES : at + HEAD_BYTES + length]
+    payload = data[offset + HEAD_BYTES : offset + HEAD_BYTES + length]
     return (number, payload) if len(payload) == length and zlib.crc32(payload) == checksum else None
 
 
@@ -102,31 +102,34 @@ class _RecordSearch:
     data: bytes
     left: int
 
-    def next_record(self, at: int) -> int | None:
-        while self.left > 0 and (at := self.data.find(_MARKER, at)) >= 0:
-            if (head := _head_at(self.data, at)) is not None:
-                self.left -= min(head[0], len(self.data) - at)
-                if _record_at(self.data, at) is not None:
-                    return at
-            at += 1
+    def next_record(self, offset: int) -> int | None:
+        while self.left > 0 and (offset := self.data.find(_MARKER, offset)) >= 0:
+            if (head := _head_at(self.data, offset)) is not None:
+                self.left -= min(head[0], len(self.data) - offset)
+                if _record_at(self.data, offset) is not None:
+                    return offset
+            offset += 1
         return None
 
 
-def _is_torn(data: bytes, at: int) -> bool:
-    if len(data) - at < HEAD_BYTES:
-        return data[at : at + len(_MARKER)] == _MARKER[: len(data) - at]
-    head = _head_at(data, at)
-    return head is not None and at + HEAD_BYTES + head[0] > len(data)
+def _is_torn(data: bytes, offset: int) -> bool:
+    if len(data) - offset < HEAD_BYTES:
+        return data[offset : offset + len(_MARKER)] == _MARKER[: len(data) - offset]
+    head = _head_at(data, offset)
+    return head is not None and offset + HEAD_BYTES + head[0] > len(data)
 
 
 def repair(path: Path, records: Sequence[tuple[int, bytes]]) -> Path:
     """Replace a damaged segment with its intact records, and return the path where the original is kept."""
-    kept, fresh = path.with_suffix(f".{zlib.crc32(path.read_bytes()):08x}.damaged"), path.with_suffix(".mended")
-    with fresh.open("wb") as file:
+    backup_path, repaired_path = (
+        path.with_suffix(f".{zlib.crc32(path.read_bytes()):08x}.damaged"),
+        path.with_suffix(".mended"),
+    )
+    with repaired_path.open("wb") as file:
         file.write(FORMAT + b"".join(pack_record(*record) for record in records))
         file.flush()
         os.fsync(file.fileno())
     with suppress(FileExistsError):  # from an interrupted repair; the name includes the content's checksum
-        os.link(path, kept)
-    os.replace(fresh, path)
-    return kept
+        os.link(path, backup_path)
+    os.replace(repaired_path, path)
+    return backup_path

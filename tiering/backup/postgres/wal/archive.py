@@ -47,12 +47,12 @@ class LogArchive:
     begins: int | None = None
 
     def __post_init__(self) -> None:
-        self._list()
+        self._list_ranges()
 
     @cached_property
     def histories(self) -> dict[int, str]:
         """Every history file, by timeline."""
-        return histories(self.catalogue, self.source, self.incarnation)
+        return read_histories(self.catalogue, self.source, self.incarnation)
 
     @cached_property
     def path(self) -> tuple[WalRange, ...]:
@@ -63,7 +63,7 @@ class LogArchive:
         """Return the LSN up to which WAL is archived without a gap from `begins`."""
         return wal.covered_until(self.spans, self.path, begins)
 
-    def pieces(self, timeline: int, begins: int) -> Iterator[tuple[int, bytes]]:
+    def read_pieces(self, timeline: int, begins: int) -> Iterator[tuple[int, bytes]]:
         """Yield the LSN and the bytes of each archived range of one timeline in the segment that starts at `begins`.
 
         Objects are fetched in parallel: with synchronous replication a segment consists of hundreds of them.
@@ -72,18 +72,18 @@ class LogArchive:
             CorruptCopy: an object is damaged.
             NotFound: a listed object is gone, and no other has replaced it.
         """
-        place = timeline, begins // self.segment_bytes
+        segment_key = timeline, begins // self.segment_bytes
         while True:
-            ranges = self._by_segment.get(place, [])
+            ranges = self._by_segment.get(segment_key, [])
             try:
                 with ThreadPoolExecutor(_READERS, "log") as pool:
-                    read = list(pool.map(self._read, ranges))
+                    contents = list(pool.map(self._read_range, ranges))
                 break
             except NotFound:
-                self._list()  # the listed objects may have been merged since
-                if self._by_segment.get(place, []) == ranges:
+                self._list_ranges()  # the listed objects may have been merged since
+                if self._by_segment.get(segment_key, []) == ranges:
                     raise
-        for span, data in zip(ranges, read, strict=True):
+        for span, data in zip(ranges, contents, strict=True):
             if len(data) != lsn_number(span.ends) - lsn_number(span.begins):
                 cause = (
                     f"it has {len(data)} bytes, but its name states {lsn_number(span.ends) - lsn_number(span.begins)}"
@@ -91,16 +91,16 @@ class LogArchive:
                 raise NotFound("read", span.stored.name, cause, "Choose an earlier recovery target.")
             yield lsn_number(span.begins), data
 
-    def _read(self, span: LogRange) -> bytes:
+    def _read_range(self, span: LogRange) -> bytes:
         # A segment that was switched early is mostly zeros, so it exceeds the usual compression ratio.
-        return self.catalogue.vault.read(span.stored.name, most=self.segment_bytes)
+        return self.catalogue.vault.read(span.stored.name, limit=self.segment_bytes)
 
-    def is_whole(self, timeline: int, begins: int) -> bool:
+    def is_segment_complete(self, timeline: int, begins: int) -> bool:
         """Return whether a segment of one timeline is completely archived."""
-        wal_range = WalRange(timeline, 0, wal.END)
+        wal_range = WalRange(timeline, 0, wal.LSN_MAX)
         return wal.covered_until(self.spans, [wal_range], begins) >= begins + self.segment_bytes
 
-    def segment(self, begins: int) -> dict[int, bytes]:
+    def read_segment(self, begins: int) -> dict[int, bytes]:
         """Assemble a segment along the timeline path, padded with zeros, and return it for each timeline it spans.
 
         If a timeline ended in the segment, recovery reads the newest version and the WAL summarizer reads the older
@@ -116,46 +116,46 @@ class LogArchive:
                 continue
             # A timeline's own bytes end where the next one begins. The next one repeats those before, except for a
             # tablespace that its restore redirected, so the earlier timeline's bytes are written last.
-            pieces = self.pieces(wal_range.timeline, begins)
-            own = [(start, data[: max(0, wal_range.ends - start)]) for start, data in pieces]
-            earlier = own + earlier
+            pieces = self.read_pieces(wal_range.timeline, begins)
+            own_pieces = [(start, data[: max(0, wal_range.ends - start)]) for start, data in pieces]
+            earlier = own_pieces + earlier
             for start, data in earlier:
                 buffer[start - begins : start - begins + len(data)] = data
-            if own:
+            if own_pieces:
                 by_timeline[wal_range.timeline] = bytes(buffer)
         if not by_timeline:
             hint = "Choose an earlier recovery target. `tiering backups` shows the gaps."
             raise NotFound("read", f"WAL at {lsn_text(begins)}", "no part of the segment is in the bucket", hint)
         return by_timeline
 
-    def has_switch(self, begins: int) -> bool:
+    def has_timeline_switch(self, begins: int) -> bool:
         """Return whether a timeline ended inside a segment."""
         return any(begins < wal_range.ends < begins + self.segment_bytes for wal_range in self.path)
 
-    def branch(self, timeline: int) -> LogArchive:
+    def along_timeline(self, timeline: int) -> LogArchive:
         """Return the same archive along another timeline, without listing it again."""
         other = copy.copy(self)
         other.timeline, other.histories = timeline, self.histories
         vars(other).pop("path", None)
         return other
 
-    def put_histories(self, directory: Path, following: int = 0) -> None:
+    def put_histories(self, directory: Path, next_timeline: int = 0) -> None:
         """Write all history files, from which PostgreSQL reads the timeline path and chooses the next timeline id.
 
-        With `following`, the recovered server starts the timeline with that id.
+        With `next_timeline`, the recovered server starts the timeline with that id.
         """
-        for timeline, text in (dict.fromkeys(range(2, following), RESERVED_HISTORY) | self.histories).items():
-            write_private(directory / f"{timeline:08X}.history", text.encode())
+        for timeline, text in (dict.fromkeys(range(2, next_timeline), RESERVED_HISTORY) | self.histories).items():
+            write_private_file(directory / f"{timeline:08X}.history", text.encode())
 
-    def _list(self) -> None:
-        where = (STORE, self.source, self.incarnation)
+    def _list_ranges(self) -> None:
+        archive_key = (STORE, self.source, self.incarnation)
         if self.begins is None:
-            self.ranges = self.catalogue.logs(*where)
+            self.ranges = self.catalogue.logs(*archive_key)
         else:
-            self.ranges = self.catalogue.logs_from(*where, self.timeline, lsn_text(self.begins))
+            self.ranges = self.catalogue.logs_from(*archive_key, self.timeline, lsn_text(self.begins))
         self.spans = wal.merge_spans(self.ranges)
         self._by_segment: dict[tuple[int, int], list[LogRange]] = {}
-        obsolete = {span.stored.name for span in wal.superseded(self.ranges)}
+        obsolete = {span.stored.name for span in wal.superseded_ranges(self.ranges)}
         for span in self.ranges:
             if span.stored.name not in obsolete:
                 key = (span.timeline, lsn_number(span.begins) // self.segment_bytes)
@@ -167,10 +167,10 @@ def stored_until(catalogue: Catalogue, source: str, incarnation: str, timeline: 
 
     Unlike `LogArchive`, this does not list the whole archive, which may span a month.
     """
-    path = wal.parse_history(timeline, histories(catalogue, source, incarnation).get(timeline, ""))
+    path = wal.parse_history(timeline, read_histories(catalogue, source, incarnation).get(timeline, ""))
     timelines = [wal_range.timeline for wal_range in path if wal_range.ends > begins]
-    where = (STORE, source, incarnation)
-    ranges = [span for number in timelines for span in catalogue.logs_from(*where, number, lsn_text(begins))]
+    archive_key = (STORE, source, incarnation)
+    ranges = [span for number in timelines for span in catalogue.logs_from(*archive_key, number, lsn_text(begins))]
     return wal.covered_until(wal.merge_spans(ranges), path, begins)
 
 
@@ -180,7 +180,7 @@ def store_history(catalogue: Catalogue, source: str, incarnation: str, timeline:
     Raises:
         PermanentError: another server has started a timeline with this id.
     """
-    name = f"{_histories(source, incarnation)}{timeline:08x}"
+    name = f"{_history_prefix(source, incarnation)}{timeline:08x}"
     # If the file is there under a lost key, it is stored again under a second name.
     for candidate in (name, f"{name}.{catalogue.vault.key_ids[0]}"):
         try:
@@ -194,47 +194,47 @@ def store_history(catalogue: Catalogue, source: str, incarnation: str, timeline:
                 raise PermanentError("store history", source, cause, NEW_TIMELINE) from None
 
 
-def histories(catalogue: Catalogue, source: str, incarnation: str) -> dict[int, str]:
+def read_histories(catalogue: Catalogue, source: str, incarnation: str) -> dict[int, str]:
     """Read the history files of a system, by timeline. A missing one is taken from that of a descendant."""
-    prefix, stored = _histories(source, incarnation), dict[int, str]()
-    for stat in catalogue.vault.names(prefix):
+    prefix, texts = _history_prefix(source, incarnation), dict[int, str]()
+    for stat in catalogue.vault.list_objects(prefix):
         with suppress(KeyMissing):
-            stored[int(stat.key.removeprefix(prefix)[:8], 16)] = catalogue.vault.read(stat.key).decode()
-    return wal.with_ancestors(stored)
+            texts[int(stat.key.removeprefix(prefix)[:8], 16)] = catalogue.vault.read(stat.key).decode()
+    return wal.with_ancestors(texts)
 
 
-def merge(catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int) -> int:
+def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int) -> int:
     """Merge the small objects of each segment into one, and return how many objects were deleted.
 
     A merged object is read back before its inputs are deleted. After a crash in between, the next run deletes them.
     """
     ranges = catalogue.logs(STORE, source, incarnation)
     for run in wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
-        joined = bytearray()
+        buffer = bytearray()
         first = lsn_number(run[0].begins)
         try:
             for span in run:
-                data = catalogue.vault.read(span.stored.name, most=segment_bytes)
-                joined += data[first + len(joined) - lsn_number(span.begins) :]
+                data = catalogue.vault.read(span.stored.name, limit=segment_bytes)
+                buffer += data[first + len(buffer) - lsn_number(span.begins) :]
         except KeyMissing:
             continue
-        where = (source, incarnation, run[0].timeline, run[0].begins, run[-1].ends)
-        merged = catalogue.put_log(STORE, *where, bytes(joined))
-        if catalogue.vault.read(merged.stored.name, most=segment_bytes) != joined:
+        archive_key = (source, incarnation, run[0].timeline, run[0].begins, run[-1].ends)
+        merged = catalogue.put_log(STORE, *archive_key, bytes(buffer))
+        if catalogue.vault.read(merged.stored.name, limit=segment_bytes) != buffer:
             cause = "it differs from what was written"
             raise PermanentError("merge WAL", merged.stored.name, cause, "Nothing was deleted.")
-    obsolete = wal.superseded(catalogue.logs(STORE, source, incarnation))
+    obsolete = wal.superseded_ranges(catalogue.logs(STORE, source, incarnation))
     catalogue.vault.discard([span.stored.name for span in obsolete])
     return len(obsolete)
 
 
 def inspect_archive(catalogue: Catalogue, source: str, incarnation: str, path: Sequence[WalRange]) -> wal.LogReport:
     """Find the gaps in a source's archived WAL along a timeline path, without contacting the server."""
-    entries, ranges = catalogue.readable(STORE, source), catalogue.covered(STORE, source, incarnation)
+    entries, ranges = catalogue.readable_entries(STORE, source), catalogue.covered_ranges(STORE, source, incarnation)
     return wal.evaluate_archive(entries, ranges, path, incarnation)
 
 
-def _histories(source: str, incarnation: str) -> str:
+def _history_prefix(source: str, incarnation: str) -> str:
     return f"history/{STORE}/{source}/{incarnation}/"
 
 
@@ -245,21 +245,21 @@ def readable_backups(catalogue: Catalogue, source: str) -> list[Backup]:
     raise NotFound("restore", f"{STORE}/{source}", "there is no readable backup", _TAKE_BACKUP)
 
 
-def newest_of(catalogue: Catalogue, source: str, incarnation: str | None = None) -> Backup:
+def newest_backup(catalogue: Catalogue, source: str, incarnation: str | None = None) -> Backup:
     """Return the newest readable backup of a cluster, by default the primary's; raise NotFound if there is none."""
     system_id = incarnation or find_primary(catalogue, STORE, source)
-    if own := [backup for backup in readable_backups(catalogue, source) if backup.incarnation == system_id]:
-        return own[-1]
+    if backups := [backup for backup in readable_backups(catalogue, source) if backup.incarnation == system_id]:
+        return backups[-1]
     raise NotFound("restore", f"{STORE}/{source}", f"there is no readable backup of cluster {system_id}", _TAKE_BACKUP)
 
 
 def segment_bytes_of(backup: Backup) -> int:
     """Return the WAL segment size that a backup recorded; raise CorruptCopy if it is invalid."""
-    stated = str(backup.facts.get("wal_segment_bytes"))
-    return check_segment_bytes(int(stated) if stated.isdecimal() else 0, backup.backup_id)
+    size_text = str(backup.facts.get("wal_segment_bytes"))
+    return check_segment_bytes(int(size_text) if size_text.isdecimal() else 0, backup.backup_id)
 
 
-def write_private(path: Path, data: bytes) -> None:
+def write_private_file(path: Path, data: bytes) -> None:
     """Write a file that only its owner may read."""
     with open(path, "wb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
         file.write(data)

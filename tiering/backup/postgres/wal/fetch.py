@@ -12,16 +12,16 @@ from contextlib import suppress
 from pathlib import Path
 
 from tiering.backup.catalogue import Catalogue
-from tiering.backup.plan.wal import END, WalRange, covered_until
+from tiering.backup.plan.wal import LSN_MAX, WalRange, covered_until
 from tiering.backup.postgres.wal.archive import (
     RESERVED_HISTORY,
     LogArchive,
-    histories,
-    newest_of,
+    newest_backup,
+    read_histories,
     segment_bytes_of,
-    write_private,
+    write_private_file,
 )
-from tiering.backup.stores.postgres.tablespaces import find_tablespaces, is_used_by_another
+from tiering.backup.stores.postgres.tablespaces import find_tablespaces, is_used_by_other_server
 from tiering.backup.stores.postgres.wal import HISTORY_NAME, SEGMENT_NAME, parse_segment_name, read_system_id
 from tiering.errors import NotFound, PermanentError, TransientError
 
@@ -30,7 +30,7 @@ ATTEMPTS = 5
 _PAUSE_SECONDS = 1.0
 
 
-def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
+def fetch_wal_file(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     """Write a WAL segment or history file to `path`. Return False if the archive ends before it.
 
     Raises:
@@ -39,46 +39,46 @@ def fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     """
     for attempt in range(1, ATTEMPTS):
         with suppress(TransientError):
-            return _fetch(catalogue, source, name, path)
+            return _fetch_once(catalogue, source, name, path)
         time.sleep(_PAUSE_SECONDS * attempt)
-    return _fetch(catalogue, source, name, path)
+    return _fetch_once(catalogue, source, name, path)
 
 
-def _fetch(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
+def _fetch_once(catalogue: Catalogue, source: str, name: str, path: Path) -> bool:
     data_directory, system_id = path.parent.parent, None
     with suppress(NotFound):  # outside a data directory, the primary's cluster is meant
         system_id = read_system_id(data_directory)
-    newest = newest_of(catalogue, source, system_id)
-    segment_bytes = segment_bytes_of(newest)
+    backup = newest_backup(catalogue, source, system_id)
+    segment_bytes = segment_bytes_of(backup)
     if history := HISTORY_NAME.fullmatch(name):
-        stored, timeline = histories(catalogue, source, newest.incarnation), int(history[1], 16)
-        text = stored.get(timeline, RESERVED_HISTORY if 1 < timeline < max(stored, default=0) else None)
+        texts, timeline = read_histories(catalogue, source, backup.incarnation), int(history[1], 16)
+        text = texts.get(timeline, RESERVED_HISTORY if 1 < timeline < max(texts, default=0) else None)
         if text is not None:
-            write_private(path, text.encode())
+            write_private_file(path, text.encode())
         return text is not None
     if not SEGMENT_NAME.fullmatch(name):
         return False
     timeline, begins = parse_segment_name(name, segment_bytes)
-    archive = LogArchive(catalogue, source, newest.incarnation, segment_bytes, timeline, begins)
-    reach = covered_until(archive.spans, [WalRange(timeline, 0, END)], begins)
-    is_later = any(spans[-1][1] > max(reach, begins) for spans in archive.spans.values())
-    if reach == begins and not is_later:
+    archive = LogArchive(catalogue, source, backup.incarnation, segment_bytes, timeline, begins)
+    reach = covered_until(archive.spans, [WalRange(timeline, 0, LSN_MAX)], begins)
+    has_later_wal = any(spans[-1][1] > max(reach, begins) for spans in archive.spans.values())
+    if reach == begins and not has_later_wal:
         return False
-    if reach < begins + segment_bytes and is_later:
+    if reach < begins + segment_bytes and has_later_wal:
         raise NotFound("fetch", name, "the archived WAL has a gap there", "Choose a recovery target before the gap.")
-    data = _assemble(archive, begins)
-    for record in find_tablespaces(data, lambda: _assemble(archive, begins + segment_bytes)):
+    data = _assemble_segment(archive, begins)
+    for record in find_tablespaces(data, lambda: _assemble_segment(archive, begins + segment_bytes)):
         # The WAL is not redirected as in a restore: a standby mixes these segments with those that it streams.
-        if is_used_by_another(record, data_directory):
+        if is_used_by_other_server(record, data_directory):
             cause = f"it creates tablespace {record.oid} in {record.location}, which another server uses"
             hint = "Use `tiering restore`, which keeps tablespaces inside the data directory, or another machine."
             raise PermanentError("fetch", name, cause, hint)
-    write_private(path, data)
+    write_private_file(path, data)
     return True
 
 
-def _assemble(archive: LogArchive, begins: int) -> bytes:
+def _assemble_segment(archive: LogArchive, begins: int) -> bytes:
     data = bytearray(archive.segment_bytes)
-    for start, piece in archive.pieces(archive.timeline, begins):
+    for start, piece in archive.read_pieces(archive.timeline, begins):
         data[start - begins : start - begins + len(piece)] = piece
     return bytes(data)

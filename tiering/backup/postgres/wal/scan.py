@@ -14,15 +14,22 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 
-from tiering.backup.plan.wal import END, RecoveryTarget, TargetKind, find_gaps, refuse_holes, refuse_late
-from tiering.backup.postgres.wal.archive import LogArchive, write_private
+from tiering.backup.plan.wal import (
+    LSN_MAX,
+    RecoveryTarget,
+    TargetKind,
+    find_gaps,
+    require_no_gaps,
+    target_too_late_error,
+)
+from tiering.backup.postgres.wal.archive import LogArchive, write_private_file
 from tiering.backup.stores.postgres.programs import PgTools, WalRecord
 from tiering.backup.stores.postgres.wal import segment_name
 from tiering.model.backup import lsn_number, lsn_text
 
 _CHUNK_SEGMENTS = 16
 _READERS = 4
-_NAMED_BY = 1
+_FILE_TIMELINE = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,15 +70,15 @@ class WalScan:
     directory: Path
     incarnation: str
     _here: dict[int, int] = field(default_factory=dict, init=False)
-    _searched: int = field(default=END, init=False)
+    _searched: int = field(default=LSN_MAX, init=False)
 
     @contextmanager
-    def along(self, timeline: int) -> Iterator[WalScan]:
+    def open_timeline(self, timeline: int) -> Iterator[WalScan]:
         """Search the same archive along another timeline. Its segments are deleted on exit."""
-        with tempfile.TemporaryDirectory(dir=self.directory) as private:
-            yield WalScan(self.archive.branch(timeline), self.tools, Path(private), self.incarnation)
+        with tempfile.TemporaryDirectory(dir=self.directory) as temp_dir:
+            yield WalScan(self.archive.along_timeline(timeline), self.tools, Path(temp_dir), self.incarnation)
 
-    def find(
+    def find_boundary(
         self, target: RecoveryTarget, begins: int, consistent: int, complete_at: datetime
     ) -> RecoveryBoundary | None:
         """Find the stop point for a restore from one base backup; return None if that backup cannot reach the target.
@@ -84,14 +91,14 @@ class WalScan:
         """
         ends = self.archive.covered_until(begins)
         if target.kind is TargetKind.LATEST:
-            refuse_holes(find_gaps(self.archive.spans, self.archive.path, begins), target)
-            boundary = self._latest(begins, ends)
+            require_no_gaps(find_gaps(self.archive.spans, self.archive.path, begins), target)
+            boundary = self._latest_boundary(begins, ends)
         elif target.kind is TargetKind.LSN:
-            boundary = self._at_position(target, begins, ends, consistent)
+            boundary = self._boundary_at_lsn(target, begins, ends, consistent)
         elif target.kind is TargetKind.TIME:
-            boundary = self._at_time(target, begins, ends, complete_at)
+            boundary = self._boundary_at_time(target, begins, ends, complete_at)
         else:
-            boundary = self._at_record(target, begins, min(ends, self._searched))
+            boundary = self._boundary_at_record(target, begins, min(ends, self._searched))
             self._searched = begins + self.archive.segment_bytes
         if boundary is None or (boundary.beyond and max(boundary.stop, boundary.beyond) < consistent):
             return None
@@ -105,43 +112,45 @@ class WalScan:
         """Return the first commit in an LSN range."""
         return next((_commit_of(record) for record in self._transactions(begins, ends) if record.is_commit), None)
 
-    def deliver(self, directory: Path, begins: int, ends: int, timeline: int) -> None:
+    def write_segments(self, directory: Path, begins: int, ends: int, timeline: int) -> None:
         """Write the segments of `[begins, ends)` as a recovery to `timeline` expects them.
 
         Raises:
             NotFound, CorruptCopy, StoreUnavailable: a segment cannot be read. None is skipped silently.
         """
-        archive = self.archive if timeline == self.archive.path[-1].timeline else self.archive.branch(timeline)
+        archive = self.archive if timeline == self.archive.path[-1].timeline else self.archive.along_timeline(timeline)
         starts = range(begins - begins % archive.segment_bytes, ends, archive.segment_bytes)
         if archive is self.archive:
             self._fetch_segments(starts)
 
-        def put(start: int) -> None:
-            if archive is self.archive and not archive.has_switch(start):
+        def write_segment(start: int) -> None:
+            if archive is self.archive and not archive.has_timeline_switch(start):
                 name = segment_name(self._here[start], start, archive.segment_bytes)
-                self._path(start).replace(directory / name)
+                self._segment_path(start).replace(directory / name)
                 return
-            for named_by, data in archive.segment(start).items():
-                write_private(directory / segment_name(named_by, start, archive.segment_bytes), data)
+            for file_timeline, data in archive.read_segment(start).items():
+                write_private_file(directory / segment_name(file_timeline, start, archive.segment_bytes), data)
 
         with ThreadPoolExecutor(_READERS, "log-put") as pool:
-            list(pool.map(put, starts))
+            list(pool.map(write_segment, starts))
         self._here.clear()
 
-    def _latest(self, begins: int, ends: int) -> RecoveryBoundary | None:
+    def _latest_boundary(self, begins: int, ends: int) -> RecoveryBoundary | None:
         last = self._record_before(ends + 1, begins, ends)
         return RecoveryBoundary(last.lsn, 0, self.last_commit_before(begins, ends), None) if last else None
 
-    def _at_position(self, target: RecoveryTarget, begins: int, ends: int, consistent: int) -> RecoveryBoundary | None:
-        wanted = lsn_number(target.value)
-        if wanted < consistent:
+    def _boundary_at_lsn(
+        self, target: RecoveryTarget, begins: int, ends: int, consistent: int
+    ) -> RecoveryBoundary | None:
+        target_lsn = lsn_number(target.value)
+        if target_lsn < consistent:
             return None
-        if wanted > ends or (wanted == ends and target.inclusive):
-            raise refuse_late(target, ends, None)
-        last = self._record_before(wanted + 1 if target.inclusive else wanted, begins, ends)
-        return self._around(last.lsn, begins, ends) if last else None
+        if target_lsn > ends or (target_lsn == ends and target.inclusive):
+            raise target_too_late_error(target, ends, None)
+        last = self._record_before(target_lsn + 1 if target.inclusive else target_lsn, begins, ends)
+        return self._boundary_after(last.lsn, begins, ends) if last else None
 
-    def _at_time(
+    def _boundary_at_time(
         self, target: RecoveryTarget, begins: int, ends: int, complete_at: datetime
     ) -> RecoveryBoundary | None:
         assert target.at is not None
@@ -154,37 +163,37 @@ class WalScan:
             last = _commit_of(record)
         if last is None or last.ended_at < target.at:
             if target.at <= complete_at:
-                return self._latest(begins, ends)
+                return self._latest_boundary(begins, ends)
             # Without a later commit, the archive may still lack commits from before the target.
-            raise refuse_late(target, ends, last.ended_at if last else None)
-        return self._around(last.lsn, begins, ends)
+            raise target_too_late_error(target, ends, last.ended_at if last else None)
+        return self._boundary_after(last.lsn, begins, ends)
 
-    def _at_record(self, target: RecoveryTarget, begins: int, ends: int) -> RecoveryBoundary | None:
+    def _boundary_at_record(self, target: RecoveryTarget, begins: int, ends: int) -> RecoveryBoundary | None:
         """Find the end of a transaction, or the last restore point with the given name."""
         match = None
         rmgr = "XLOG" if target.kind is TargetKind.NAME else "Transaction"
-        for record in self._forward(begins, ends, rmgr):
+        for record in self._scan_forward(begins, ends, rmgr):
             is_named = rmgr == "XLOG" and record.text == f"RESTORE_POINT {target.value}"
             if is_named or (rmgr == "Transaction" and record.ended_at and str(record.xid) == target.value):
                 match = record
         if match is None:
             return None
-        return self._around(match.lsn if target.inclusive else match.previous, begins, ends)
+        return self._boundary_after(match.lsn if target.inclusive else match.previous, begins, ends)
 
-    def _around(self, stop: int, begins: int, ends: int) -> RecoveryBoundary:
+    def _boundary_after(self, stop: int, begins: int, ends: int) -> RecoveryBoundary:
         """Build the boundary that follows the record at `stop`."""
         segment_bytes = self.archive.segment_bytes
         following = next((r for r in self._records(stop, min(ends, stop + 2 * segment_bytes)) if r.lsn > stop), None)
-        later = (r for r in self._transactions(stop, ends) if r.is_commit and r.lsn > stop)
-        excluded = next(later, None) if following else None
-        included = self.last_commit_before(begins, stop, and_at=True)
+        later_commits = (r for r in self._transactions(stop, ends) if r.is_commit and r.lsn > stop)
+        excluded = next(later_commits, None) if following else None
+        included = self.last_commit_before(begins, stop, inclusive=True)
         return RecoveryBoundary(
             stop, following.lsn if following else 0, included, _commit_of(excluded) if excluded else None
         )
 
     def _record_before(self, position: int, begins: int, ends: int) -> WalRecord | None:
         """Return the last complete record that starts before a position."""
-        for step in self._backwards(begins, min(position, ends)):
+        for step in self._backward_start_lsns(begins, min(position, ends)):
             last = None
             for record in self._records(step, ends):
                 if record.lsn >= position:
@@ -194,13 +203,13 @@ class WalScan:
                 return last
         return None
 
-    def last_commit_before(self, begins: int, position: int, and_at: bool = False) -> CommitRecord | None:
+    def last_commit_before(self, begins: int, position: int, inclusive: bool = False) -> CommitRecord | None:
         """Return the last commit before a position, searching back to `begins`, or for 0 to the nearest gap."""
-        for step in self._backwards(begins, position):
+        for step in self._backward_start_lsns(begins, position):
             last = None
-            until = position + 2 * self.archive.segment_bytes if and_at else position
+            until = position + 2 * self.archive.segment_bytes if inclusive else position
             for record in self._records(step, until, "Transaction"):
-                if record.lsn > position or (record.lsn == position and not and_at):
+                if record.lsn > position or (record.lsn == position and not inclusive):
                     break
                 last = _commit_of(record) if record.is_commit else last
             if last is not None:
@@ -208,9 +217,9 @@ class WalScan:
         return None
 
     def _transactions(self, begins: int, ends: int) -> Iterator[WalRecord]:
-        return self._forward(begins, ends, "Transaction")
+        return self._scan_forward(begins, ends, "Transaction")
 
-    def _forward(self, begins: int, ends: int, rmgr: str) -> Iterator[WalRecord]:
+    def _scan_forward(self, begins: int, ends: int, rmgr: str) -> Iterator[WalRecord]:
         """Yield records in order, fetching the WAL lazily in growing batches."""
         segment_bytes, count, last_lsn = self.archive.segment_bytes, 1, -1
         low = begins
@@ -223,7 +232,7 @@ class WalScan:
                     yield record
             low, count = high, min(2 * count, _CHUNK_SEGMENTS)
 
-    def _backwards(self, begins: int, position: int) -> Iterator[int]:
+    def _backward_start_lsns(self, begins: int, position: int) -> Iterator[int]:
         """Yield the start LSNs for a backward search: the position's own segment, then each earlier one."""
         segment_bytes = self.archive.segment_bytes
         step = (position - 1) - (position - 1) % segment_bytes
@@ -237,21 +246,21 @@ class WalScan:
         ends = min(ends, self.archive.covered_until(begins))
         segment_bytes = self.archive.segment_bytes
         self._fetch_segments(range(begins - begins % segment_bytes, ends, segment_bytes))
-        return self.tools.records(self.directory, _NAMED_BY, begins, ends, *rmgrs)
+        return self.tools.read_wal_records(self.directory, _FILE_TIMELINE, begins, ends, *rmgrs)
 
     def _fetch_segments(self, starts: range) -> None:
         """Fetch the segments that are not in the directory yet."""
 
         def fetch(start: int) -> None:
-            named_by, data = max(self.archive.segment(start).items())
-            write_private(self._path(start), data)
-            self._here[start] = named_by
+            file_timeline, data = max(self.archive.read_segment(start).items())
+            write_private_file(self._segment_path(start), data)
+            self._here[start] = file_timeline
 
         with ThreadPoolExecutor(_READERS, "log-read") as pool:
             list(pool.map(fetch, [start for start in starts if start not in self._here]))
 
-    def _path(self, start: int) -> Path:
-        return self.directory / segment_name(_NAMED_BY, start, self.archive.segment_bytes)
+    def _segment_path(self, start: int) -> Path:
+        return self.directory / segment_name(_FILE_TIMELINE, start, self.archive.segment_bytes)
 
 
 def _commit_of(record: WalRecord) -> CommitRecord:

@@ -35,12 +35,12 @@ def release_slot(catalogue: Catalogue, url: SecretStr, source: str, patroni: Pat
         return
     with closing(WalStream(url, f"{APPLICATION_NAME} check")) as stream:
         system_id = stream.identify().system_id
-    if not catalogue.covered(STORE, source, system_id):
+    if not catalogue.covered_ranges(STORE, source, system_id):
         yield f"the replication slot {SLOT} stays, because this backup location has no WAL from it. If unused: {DROP}"
         return
     if patroni:
         patroni.set_slot(SLOT, is_kept=False)  # or it would create the slot again
     server.drop_slot(SLOT)
     yield f"dropped the replication slot {SLOT}, which would retain WAL until the disk is full. The backups are kept."
-    if server.waits_for(APPLICATION_NAME):
+    if server.has_synchronous_standby(APPLICATION_NAME):
         yield f"ALARM: commits may wait for the archiver: remove {APPLICATION_NAME} from synchronous_standby_names"

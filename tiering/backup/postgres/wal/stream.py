@@ -1,4 +1,4 @@
-"""Archive WAL in the vault, by streaming replication (`WalReceiver`) or from `archive_command` (`push`).
+"""Archive WAL in the vault, by streaming replication (`WalReceiver`) or from `archive_command` (`push_wal_file`).
 
 A WAL range is stored as `log/postgresql/<source>/<system id>/<timeline>/<begins>-<ends>` and never crosses a segment
 boundary. A timeline history file is stored as `history/postgresql/<source>/<system id>/<timeline>`. Ranges may overlap,
@@ -26,7 +26,7 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
-from tiering.backup.postgres.wal.admit import admit
+from tiering.backup.postgres.wal.admit import admit_server
 from tiering.backup.postgres.wal.archive import STORE, LogArchive, store_history
 from tiering.backup.stores.postgres.wal import (
     HISTORY_NAME,
@@ -48,7 +48,7 @@ APPLICATION_NAME = "tiering"
 BATCH_BYTES = 1 << 20
 BATCH_SECONDS = 0.2
 MARK_SECONDS = 30.0
-_PUTS = 4
+_UPLOAD_THREADS = 4
 _WAITING_MAX = 12
 _CONFIRM_SECONDS = 5.0
 _RETRY_SECONDS = 0.5
@@ -126,12 +126,12 @@ class WalReceiver:
     def _stream(self, stop: threading.Event) -> None:
         stream = WalStream(self.url, self.application_name)
         try:
-            here, history = admit(self.catalogue, self.url, self.source, stream)
-            self.incarnation = here.system_id
-            for timeline, begins, ends in self._plan_ranges(here, history):
+            position, history = admit_server(self.catalogue, self.url, self.source, stream)
+            self.incarnation = position.system_id
+            for timeline, begins, ends in self._plan_ranges(position, history):
                 stream.start(self.slot, begins, timeline)
                 self.progress.timeline, self.progress.problem = timeline, ""
-                self._pump(stream, timeline, begins, ends, stop)
+                self._receive_range(stream, timeline, begins, ends, stop)
                 if stop.is_set():
                     return
                 # The end of a timeline ends the connection's copy mode, so the next one needs a new connection.
@@ -140,30 +140,30 @@ class WalReceiver:
         finally:
             stream.close()
 
-    def _plan_ranges(self, here: ServerPosition, history: str) -> list[tuple[int, int, int | None]]:
+    def _plan_ranges(self, position: ServerPosition, history: str) -> list[tuple[int, int, int | None]]:
         """Return the ranges to stream as (timeline, start, end). The end is None for the current timeline."""
-        ranges = self.catalogue.logs(STORE, self.source, here.system_id)
-        path, archived = wal.parse_history(here.timeline, history), {span.timeline for span in ranges}
-        if (highest := max(archived, default=0)) > here.timeline:
-            timelines = f"the server is on timeline {here.timeline}, and the archive also has timeline {highest}"
+        ranges = self.catalogue.logs(STORE, self.source, position.system_id)
+        path, archived = wal.parse_history(position.timeline, history), {span.timeline for span in ranges}
+        if (highest := max(archived, default=0)) > position.timeline:
+            timelines = f"the server is on timeline {position.timeline}, and the archive also has timeline {highest}"
             self.report(f"{self.source}: {timelines}; `tiering backups` shows which one is current")
         newest = max(archived & {wal_range.timeline for wal_range in path}, default=0)
         segment_bytes = self._server.segment_bytes()
         restart = self._ensure_slot(is_expected=bool(ranges))
-        if 0 < newest < here.timeline:
-            self._mark()  # a new timeline becomes `latest` with its first archived commit
+        if 0 < newest < position.timeline:
+            self._write_empty_commit()  # a new timeline becomes `latest` with its first archived commit
         if not newest or self._is_gap_accepted:
             self._is_gap_accepted = False
-            return [(here.timeline, restart - restart % segment_bytes, None)]
-        todo: list[tuple[int, int, int | None]] = []
+            return [(position.timeline, restart - restart % segment_bytes, None)]
+        stream_ranges: list[tuple[int, int, int | None]] = []
         for wal_range in path:
             if wal_range.timeline < newest:
                 continue
             is_last = wal_range is path[-1]
-            begins = wal.resume_at(ranges, wal_range, restart, segment_bytes)
+            begins = wal.resume_lsn(ranges, wal_range, restart, segment_bytes)
             if is_last or begins < wal_range.ends:
-                todo.append((wal_range.timeline, begins, None if is_last else wal_range.ends))
-        return todo
+                stream_ranges.append((wal_range.timeline, begins, None if is_last else wal_range.ends))
+        return stream_ranges
 
     def _ensure_slot(self, *, is_expected: bool) -> int:
         """Create the replication slot if it is missing or invalidated, and return its restart LSN."""
@@ -176,44 +176,46 @@ class WalReceiver:
             slot = None
         return (slot or self._server.create_slot(self.slot)).restart
 
-    def _pump(self, stream: WalStream, timeline: int, begins: int, ends: int | None, stop: threading.Event) -> None:
+    def _receive_range(
+        self, stream: WalStream, timeline: int, begins: int, ends: int | None, stop: threading.Event
+    ) -> None:
         """Upload incoming WAL in parallel batches, and confirm it to the server in order."""
         progress = self.progress
         progress.received = progress.stored = begins
-        is_waited_for = self._server.waits_for(self.application_name)
-        confirmed = marked = time.monotonic()
-        store = partial(self._store, timeline, stop)
-        with _WalUploader(store, begins, self._server.segment_bytes(), is_waited_for) as storing:
+        is_synchronous = self._server.has_synchronous_standby(self.application_name)
+        confirmed_at = marked_at = time.monotonic()
+        store = partial(self._store_range, timeline, stop)
+        with _WalUploader(store, begins, self._server.segment_bytes(), is_synchronous) as uploader:
             while True:
-                is_over = stop.is_set() or (ends is not None and progress.received >= ends)
-                if not is_over and storing.has_capacity:
+                is_finished = stop.is_set() or (ends is not None and progress.received >= ends)
+                if not is_finished and uploader.has_capacity:
                     # Poll more often during uploads, because commits may be waiting for the confirmation.
-                    storing.add(stream.read(0.003 if storing.is_busy else 0.05))
-                stored = storing.collect_stored(is_over)
+                    uploader.add(stream.read(0.003 if uploader.is_busy else 0.05))
+                stored = uploader.collect_stored(is_finished)
                 now = time.monotonic()
-                if stored > progress.stored or now - confirmed > _CONFIRM_SECONDS:
+                if stored > progress.stored or now - confirmed_at > _CONFIRM_SECONDS:
                     stream.confirm(stored)
-                    confirmed = now
-                progress.received, progress.stored, progress.objects = storing.received, stored, storing.count
+                    confirmed_at = now
+                progress.received, progress.stored, progress.objects = uploader.received, stored, uploader.count
                 progress.server = max(stream.server_end, stored)
-                if is_over:
+                if is_finished:
                     return
-                if now - marked > MARK_SECONDS:
-                    marked = now
-                    self._mark()
+                if now - marked_at > MARK_SECONDS:
+                    marked_at = now
+                    self._write_empty_commit()
 
-    def _mark(self) -> None:
+    def _write_empty_commit(self) -> None:
         try:
-            self._server.mark()
+            self._server.write_empty_commit()
         except TieringError as exc:
             self.report(f"{self.source}: the periodic empty commit failed: {exc}")
 
-    def _store(self, timeline: int, stop: threading.Event, begins: int, data: bytes) -> None:
+    def _store_range(self, timeline: int, stop: threading.Event, begins: int, data: bytes) -> None:
         """Store a range, retrying through a bucket outage. The server retains the WAL until it is confirmed."""
-        where = (self.source, self.incarnation, timeline, lsn_text(begins), lsn_text(begins + len(data)))
+        range_key = (self.source, self.incarnation, timeline, lsn_text(begins), lsn_text(begins + len(data)))
         while True:
             try:
-                self.catalogue.put_log(STORE, *where, data)
+                self.catalogue.put_log(STORE, *range_key, data)
                 return
             except TransientError as exc:
                 self.progress.problem = str(exc)
@@ -227,14 +229,16 @@ class WalReceiver:
 class _WalUploader:
     """Batches received WAL, uploads the batches in parallel, and tracks the contiguous range that is stored."""
 
-    def __init__(self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int, at_once: bool) -> None:
+    def __init__(
+        self, store: Callable[[int, bytes], None], begins: int, segment_bytes: int, is_synchronous: bool
+    ) -> None:
         self._store = store
         self._segment_bytes = segment_bytes
-        self._at_once = at_once
+        self._at_once = is_synchronous
         self._batch = bytearray()
         self._since = 0.0
         self._waiting: deque[tuple[int, Future[None]]] = deque()
-        self._pool = ThreadPoolExecutor(_PUTS, "log")
+        self._pool = ThreadPoolExecutor(_UPLOAD_THREADS, "log")
         self._stored = begins
         self.received = begins
         self.count = 0
@@ -265,15 +269,15 @@ class _WalUploader:
             if len(self._batch) >= BATCH_BYTES or self.received % self._segment_bytes == 0:
                 self._submit()
 
-    def collect_stored(self, everything: bool) -> int:
+    def collect_stored(self, flush: bool) -> int:
         """Submit the batch if it is due, and return the LSN up to which all is stored. Re-raises upload errors."""
         is_due = time.monotonic() - self._since >= BATCH_SECONDS or (self._at_once and not self._waiting)
-        if self._batch and (everything or is_due):
+        if self._batch and (flush or is_due):
             self._submit()
-        while self._waiting and (everything or not self.has_capacity or self._waiting[0][1].done()):
+        while self._waiting and (flush or not self.has_capacity or self._waiting[0][1].done()):
             ends, future = self._waiting[0]
             try:
-                future.result(None if everything else 1.0)
+                future.result(None if flush else 1.0)
             except FutureTimeout:
                 break
             self._waiting.popleft()
@@ -287,7 +291,7 @@ class _WalUploader:
         self.count += 1
 
 
-def fill(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, wal_range: wal.WalRange) -> None:
+def archive_range(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, wal_range: wal.WalRange) -> None:
     """Archive a WAL range without a replication slot. A backup uses this when no receiver is running.
 
     Raises:
@@ -297,19 +301,19 @@ def fill(catalogue: Catalogue, url: SecretStr, source: str, system_id: str, wal_
     begins = wal_range.begins - wal_range.begins % segment_bytes
 
     def store(position: int, data: bytes) -> None:
-        where = (source, system_id, wal_range.timeline, lsn_text(position), lsn_text(position + len(data)))
-        catalogue.put_log(STORE, *where, data)
+        range_key = (source, system_id, wal_range.timeline, lsn_text(position), lsn_text(position + len(data)))
+        catalogue.put_log(STORE, *range_key, data)
 
     with closing(WalStream(url, f"{APPLICATION_NAME} fill")) as stream:
         stream.start(None, begins, wal_range.timeline)
-        with _WalUploader(store, begins, segment_bytes, at_once=False) as storing:
-            while storing.received < wal_range.ends:
-                storing.add(stream.read(0.05))
-                storing.collect_stored(everything=False)
-            storing.collect_stored(everything=True)
+        with _WalUploader(store, begins, segment_bytes, is_synchronous=False) as uploader:
+            while uploader.received < wal_range.ends:
+                uploader.add(stream.read(0.05))
+                uploader.collect_stored(flush=False)
+            uploader.collect_stored(flush=True)
 
 
-def push(catalogue: Catalogue, source: str, path: Path) -> str:
+def push_wal_file(catalogue: Catalogue, source: str, path: Path) -> str:
     """Archive a completed file from pg_wal on behalf of `archive_command`, and return what was done.
 
     Ranges that are already archived are compared with the file and never replaced.
@@ -330,12 +334,12 @@ def push(catalogue: Catalogue, source: str, path: Path) -> str:
     archive = LogArchive(catalogue, source, header.system_id, header.segment_bytes, timeline, header.begins)
     ends = header.begins + len(data)
     with suppress(KeyMissing):
-        for begins, stored in archive.pieces(timeline, header.begins):
+        for begins, stored in archive.read_pieces(timeline, header.begins):
             if stored != data[begins - header.begins :][: len(stored)]:
                 hint = "Nothing was replaced. Two servers are archiving as the same source. Stop one of them."
                 raise AlreadyExists("push", path.name, f"different bytes are archived from {lsn_text(begins)} on", hint)
-    if archive.is_whole(timeline, header.begins):
+    if archive.is_segment_complete(timeline, header.begins):
         return "stored already"
-    where = (source, header.system_id, timeline, lsn_text(header.begins), lsn_text(ends))
-    catalogue.put_log(STORE, *where, data)
+    range_key = (source, header.system_id, timeline, lsn_text(header.begins), lsn_text(ends))
+    catalogue.put_log(STORE, *range_key, data)
     return "stored"

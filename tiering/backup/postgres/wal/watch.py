@@ -61,19 +61,21 @@ def check_wal_archive(
         StoreUnavailable: the server or the bucket is unreachable.
     """
     with closing(WalStream(url, "tiering check")) as stream:
-        here = stream.identify()
-        path = parse_history(here.timeline, stream.history(here.timeline) if here.timeline > 1 else "")
+        position = stream.identify()
+        path = parse_history(position.timeline, stream.history(position.timeline) if position.timeline > 1 else "")
     deadline, stop = time.monotonic() + patience_seconds, stop or threading.Event()
-    while (behind := _behind(catalogue, source, here.system_id, here.timeline, here.flushed)) > 0:
+    while (lag_bytes := _bytes_behind(catalogue, source, position.system_id, position.timeline, position.flushed)) > 0:
         if time.monotonic() > deadline or stop.wait(_POLL_SECONDS):
             break
-    report = archive.inspect_archive(catalogue, source, here.system_id, path)
+    report = archive.inspect_archive(catalogue, source, position.system_id, path)
     problems = [_gap_text(gap) for gap in report.gaps]
-    if behind > 0:
-        problems.append(f"the WAL archive is {behind} bytes behind; check that `tiering stream postgresql` is running")
+    if lag_bytes > 0:
+        problems.append(
+            f"the WAL archive is {lag_bytes} bytes behind; check that `tiering stream postgresql` is running"
+        )
     if report.needs_full:
         problems.append(f"a new full backup is needed: {report.needs_full}")
-    return LogCheck(report, here.system_id, max(0, behind), tuple(problems))
+    return LogCheck(report, position.system_id, max(0, lag_bytes), tuple(problems))
 
 
 @dataclass
@@ -103,36 +105,38 @@ class ArchiveWatch:
 
     def check(self, stop: threading.Event | None = None) -> LogCheck:
         """Check once, and act on the result unless `stop` was set in the meantime."""
-        checked = check_wal_archive(self.catalogue, self.url, self.source, self.patience_seconds, stop)
+        result = check_wal_archive(self.catalogue, self.url, self.source, self.patience_seconds, stop)
         if stop is not None and stop.is_set():
-            return checked
-        for problem in checked.problems:
+            return result
+        for problem in result.problems:
             if problem not in self._reported:
                 self.report(f"{self.source}: ALARM: {problem}")
-        if self._reported and not checked.problems:
+        if self._reported and not result.problems:
             self.report(f"{self.source}: the WAL archive is healthy again")
-        self._reported = set(checked.problems)
-        if checked.report.needs_full and self.take_full is not None:
+        self._reported = set(result.problems)
+        if result.report.needs_full and self.take_full is not None:
             self.take_full()
         segment_bytes = WalServer(self.url).segment_bytes()
-        archive.merge(self.catalogue, self.source, checked.system_id, segment_bytes)
-        return checked
+        archive.merge_small_ranges(self.catalogue, self.source, result.system_id, segment_bytes)
+        return result
 
 
-def _behind(catalogue: Catalogue, source: str, system_id: str, timeline: int, flushed: int) -> int:
+def _bytes_behind(catalogue: Catalogue, source: str, system_id: str, timeline: int, flushed: int) -> int:
     """Return how many bytes the newest contiguous range of the archive ends before `flushed`."""
-    where = (archive.STORE, source, system_id)
-    recent = catalogue.logs_from(*where, timeline, lsn_text(max(0, flushed - _RECENT_BYTES)))
+    archive_key = (archive.STORE, source, system_id)
+    recent_ranges = catalogue.logs_from(*archive_key, timeline, lsn_text(max(0, flushed - _RECENT_BYTES)))
     # List the whole archive, which may span a month, only if there is no recent WAL.
-    reached = _reached(recent, timeline, flushed) or _reached(catalogue.logs(*where), timeline, flushed)
-    return flushed - reached
+    end_lsn = _archived_end(recent_ranges, timeline, flushed) or _archived_end(
+        catalogue.logs(*archive_key), timeline, flushed
+    )
+    return flushed - end_lsn
 
 
-def _reached(ranges: Sequence[LogRange], timeline: int, flushed: int) -> int:
+def _archived_end(ranges: Sequence[LogRange], timeline: int, flushed: int) -> int:
     """Return the end of the newest range that starts by `flushed`. Older gaps are not lag, and are reported apart."""
     return max((high for low, high in merge_spans(ranges).get(timeline, ()) if low <= flushed), default=0)
 
 
 def _gap_text(gap: WalRange) -> str:
-    where = f"from {lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}"
-    return f"the WAL archive has a gap {where}: no target in it is recoverable"
+    archive_key = f"from {lsn_text(gap.begins)} to {lsn_text(gap.ends)} on timeline {gap.timeline}"
+    return f"the WAL archive has a gap {archive_key}: no target in it is recoverable"

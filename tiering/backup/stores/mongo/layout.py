@@ -13,7 +13,7 @@ from bson.errors import BSONError
 
 from tiering.errors import CorruptCopy
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.limits import over_limit, parse_json
+from tiering.stores.limits import over_limit_error, parse_json
 from tiering.stores.mongo.server.connection import CODEC, CollectionShape
 
 OPLOG = "oplog.bson"
@@ -34,7 +34,7 @@ def file_stem(collection: str) -> str:
     return f"{escaped[:_NAME_BYTES_KEPT]}%24{digest.decode()}"
 
 
-def metadata(shape: CollectionShape) -> bytes:
+def metadata_json(shape: CollectionShape) -> bytes:
     """Serialise a collection's definition as its `.metadata.json`, in canonical Extended JSON."""
     indexes = [dict(index) for index in shape.indexes]
     document: dict[str, Any] = {
@@ -49,44 +49,44 @@ def metadata(shape: CollectionShape) -> bytes:
 
 def shapes_to_json(shapes: Iterable[CollectionShape]) -> bytes:
     """Serialise the metadata of all collections as one JSON array."""
-    return b"[" + b",\n".join(b'["%s",%s]' % (s.database.encode(), metadata(s)) for s in shapes) + b"]"
+    return b"[" + b",\n".join(b'["%s",%s]' % (s.database.encode(), metadata_json(s)) for s in shapes) + b"]"
 
 
 def shapes_from_json(data: bytes) -> list[CollectionShape]:
     """Parse the output of `shapes_to_json`; raise CorruptCopy for anything else."""
     parse_json(data, "read", "shapes.json")  # enforces the limits on nesting and size
     try:
-        return [_shape(database, document) for database, document in json_util.loads(data, json_options=_JSON)]
+        return [_parse_shape(database, document) for database, document in json_util.loads(data, json_options=_JSON)]
     except (ValueError, KeyError, TypeError, AttributeError, ArithmeticError, BSONError) as exc:
         raise CorruptCopy("read", "shapes.json", f"it is not a list of collections: {type(exc).__name__}") from None
 
 
-def cut(stream: BinaryIO) -> Iterator[RawBatch]:
+def split_batches(stream: BinaryIO) -> Iterator[RawBatch]:
     """Split a stream of concatenated BSON documents into batches of a few megabytes.
 
     Raises:
         CorruptCopy: the stream is truncated or is not BSON.
     """
-    left = b""
+    remainder = b""
     while block := stream.read(_BLOCK_BYTES):
-        data, at = left + block, 0
-        while at + 4 <= len(data):
-            size = int.from_bytes(data[at : at + 4], "little", signed=True)
+        data, offset = remainder + block, 0
+        while offset + 4 <= len(data):
+            size = int.from_bytes(data[offset : offset + 4], "little", signed=True)
             if size < _DOCUMENT_BYTES_MIN:
                 raise CorruptCopy("read", "dump", "it is not a sequence of BSON documents")
             if size > DOCUMENT_BYTES_MAX:
-                raise over_limit("read", "dump", "bytes of a document", size, DOCUMENT_BYTES_MAX)
-            if at + size > len(data):
+                raise over_limit_error("read", "dump", "bytes of a document", size, DOCUMENT_BYTES_MAX)
+            if offset + size > len(data):
                 break
-            at += size
-        if at:
-            yield RawBatch.from_bytes(data[:at])
-        left = data[at:]
-    if left:
+            offset += size
+        if offset:
+            yield RawBatch.from_bytes(data[:offset])
+        remainder = data[offset:]
+    if remainder:
         raise CorruptCopy("read", "dump", "it ends within a document")
 
 
-def _shape(database: str, document: dict[str, Any]) -> CollectionShape:
+def _parse_shape(database: str, document: dict[str, Any]) -> CollectionShape:
     indexes = tuple(index for index in document["indexes"] if index["name"] != "_id_")
     name, kind = str(document["collectionName"]), str(document["type"])
     return CollectionShape(database, name, kind, document["options"], indexes, str(document["uuid"]))

@@ -13,10 +13,10 @@ from pymongo import CursorType
 
 from tiering.errors import StoreUnavailable, TransientError
 from tiering.stores.bson.batches import RawBatch
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.remove import raw
-from tiering.stores.mongo.server.connection import MongoServer, timestamp_of
-from tiering.stores.mongo.server.entries import OplogPosition, positions
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.remove import iter_raw_batches
+from tiering.stores.mongo.server.connection import MongoServer, to_bson_timestamp
+from tiering.stores.mongo.server.entries import OplogPosition, entry_positions
 
 AWAIT_MS = 100
 
@@ -33,7 +33,7 @@ class OplogCursor:
 
     def __init__(self, server: MongoServer, since: OplogPosition) -> None:
         self._name = server.name
-        query = {"ts": {"$gte": timestamp_of(since)}}
+        query = {"ts": {"$gte": to_bson_timestamp(since)}}
         self._cursor = server.oplog().find_raw_batches(query, cursor_type=CursorType.TAILABLE_AWAIT)
         self._cursor.max_await_time_ms(AWAIT_MS)
         self.through = since.preceding
@@ -47,10 +47,10 @@ class OplogCursor:
 
     def close(self) -> None:
         """Close the cursor."""
-        with mapped("close", self._name):
+        with map_errors("close", self._name):
             self._cursor.close()
 
-    def take(self, seconds: float, bytes_max: int = 16 << 20) -> list[RawEntry]:
+    def read_entries(self, seconds: float, bytes_max: int = 16 << 20) -> list[RawEntry]:
         """Return the entries that arrive within `seconds`, making at least one request.
 
         Raises:
@@ -61,7 +61,7 @@ class OplogCursor:
         deadline, size = time.monotonic() + seconds, 0
         while True:
             try:
-                batch = self._next()
+                batch = self._next_batch()
             except TransientError:
                 if not entries:
                     raise
@@ -69,15 +69,15 @@ class OplogCursor:
                 return entries
             self.has_all = batch is None
             if batch is not None:
-                entries += zip(positions(batch), batch.documents(), strict=True)
+                entries += zip(entry_positions(batch), batch.documents(), strict=True)
                 size += batch.size_bytes
                 self.through = entries[-1][0]
             if size >= bytes_max or time.monotonic() >= deadline:
                 return entries
 
-    def _next(self) -> RawBatch | None:
-        with mapped("read oplog", self._name):
-            data = next(raw(self._cursor), b"")
+    def _next_batch(self) -> RawBatch | None:
+        with map_errors("read oplog", self._name):
+            data = next(iter_raw_batches(self._cursor), b"")
         if not data and not self._cursor.alive:
             raise StoreUnavailable("read oplog", self._name, "the cursor was closed")
         return RawBatch.from_bytes(data) if data else None

@@ -21,27 +21,27 @@ import bson
 from tiering.errors import CorruptCopy, Unsupported
 from tiering.model.text import plural
 from tiering.stores.bson import edit
-from tiering.stores.bson.batches import RawBatch, hash_batches, ids
+from tiering.stores.bson.batches import RawBatch, document_ids, hash_batches
 from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import (
     CODEC,
-    INTERNAL,
-    RECOVERY,
+    INTERNAL_DATABASES,
+    RECOVERY_DATABASE,
     CollectionShape,
     MongoServer,
     split_namespace,
 )
-from tiering.stores.mongo.server.entries import OplogEntry, OplogPosition, inner, parse
+from tiering.stores.mongo.server.entries import OplogEntry, OplogPosition, nested_operations, parse_entry
 
 _CHUNK_ENTRIES, _CHUNK_BYTES = 1000, 16 << 20
-_KNOWN_BYTES = 64 << 20
-_IGNORED = ("startIndexBuild", "dbCheck", "importCollection")
+_CACHE_BYTES = 64 << 20
+_IGNORED_COMMANDS = ("startIndexBuild", "dbCheck", "importCollection")
 _VIEWS = "system.views"
 """MongoDB logs views as documents of this collection, which it creates itself and which clients cannot write."""
 _CAPS = {"cappedSize": "size", "cappedMax": "max"}
 """Maps the `collMod` names of a capped collection's limits to their `create` names."""
-_SUM = 2**64
+_HASH_MODULUS = 2**64
 
 
 @dataclass(slots=True)
@@ -62,7 +62,7 @@ class CollectionContent:
     total: int = 0
 
     @classmethod
-    def of(cls, shape: CollectionShape) -> CollectionContent:
+    def from_shape(cls, shape: CollectionShape) -> CollectionContent:
         """Return the content of an empty collection with this definition."""
         return cls(shape.kind, dict(shape.options), {str(index["name"]): index for index in shape.indexes})
 
@@ -95,23 +95,23 @@ class OplogReplay:
         self._transactions: dict[bytes, list[OplogEntry]] = {}
         self._may_be_newer = False
 
-    def begin(self, shape: CollectionShape) -> None:
+    def create_collection(self, shape: CollectionShape) -> None:
         """Create an empty collection. Views are created by `finish`, once their sources exist."""
-        self.contents[shape.namespace] = CollectionContent.of(shape)
+        self.contents[shape.namespace] = CollectionContent.from_shape(shape)
         if shape.kind == "collection":
-            dump.create(self._server, shape.namespace, shape.options)
+            dump.create_collection(self._server, shape.namespace, shape.options)
 
     def load(self, namespace: str, batch: RawBatch) -> list[Element]:
         """Insert documents from a dump, and return the `_id`s of the duplicates that were skipped."""
-        again = dump.insert(self._server, namespace, batch)
-        if again:
-            batch = _without(batch, again)
+        duplicates = dump.insert_documents(self._server, namespace, batch)
+        if duplicates:
+            batch = _without_duplicates(batch, duplicates)
         documents = batch.documents()
-        self._count(namespace, [], documents)
-        if self._known_bytes + batch.size_bytes < _KNOWN_BYTES:
-            for identity, document in zip(ids(batch), documents, strict=True):
-                self._remember((namespace, identity), document)
-        return again
+        self._update_fingerprint(namespace, [], documents)
+        if self._known_bytes + batch.size_bytes < _CACHE_BYTES:
+            for identity, document in zip(document_ids(batch), documents, strict=True):
+                self._cache_document((namespace, identity), document)
+        return duplicates
 
     def apply(self, entries: Iterable[tuple[OplogPosition, bytes]], *, may_be_newer: bool) -> None:
         """Apply raw entries in order. Their effects may stay buffered until `flush`.
@@ -126,19 +126,19 @@ class OplogReplay:
             self.flush()
             self._may_be_newer = may_be_newer
         for position, raw in entries:
-            entry = parse(raw)
-            self._enter(entry, len(raw))
+            entry = parse_entry(raw)
+            self._apply_entry(entry, len(raw))
             self.entries += 1
             self.at, self.written_at = position, entry.wall or self.written_at
 
     def flush(self) -> None:
         """Write the buffered changes."""
-        waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
+        pending, self._waiting, self._waiting_bytes = self._waiting, [], 0
         by_namespace: dict[str, list[OplogEntry]] = {}
-        for entry in waiting:
+        for entry in pending:
             by_namespace.setdefault(entry.namespace, []).append(entry)
         for namespace, entries in by_namespace.items():
-            self._write(namespace, entries)
+            self._write_batch(namespace, entries)
 
     def finish(self) -> None:
         """Build indexes and views, as they were at the last entry."""
@@ -149,7 +149,7 @@ class OplogReplay:
                 dump.set_late_options(self._server, namespace, content.options)
         for namespace, content in self.contents.items():
             if content.kind == "view":
-                dump.create(self._server, namespace, content.options)
+                dump.create_collection(self._server, namespace, content.options)
 
     def differences(self) -> list[str]:
         """Read all documents back, and describe each collection that differs from its expected contents.
@@ -159,19 +159,21 @@ class OplogReplay:
         problems = []
         for namespace, content in sorted(self.contents.items()):
             if content.kind == "collection" and not content.is_capped:
-                present = hash_batches(dump.documents(self._server, namespace))
-                if (present.row_count, present.columns[0].hash_sum) != (content.count, content.total):
-                    counts = f"found {plural(present.row_count, 'document')}, expected {content.count:,}"
+                fingerprint = hash_batches(dump.read_documents(self._server, namespace))
+                if (fingerprint.row_count, fingerprint.columns[0].hash_sum) != (content.count, content.total):
+                    counts = f"found {plural(fingerprint.row_count, 'document')}, expected {content.count:,}"
                     problems.append(f"{namespace}: the count or checksum differs: {counts}")
         return problems
 
-    def _enter(self, entry: OplogEntry, size: int) -> None:
-        if entry.kind == "c" and (entry.namespace == "admin.$cmd" or entry.database not in (*INTERNAL, RECOVERY)):
-            self._command(entry)
-        elif entry.kind == "n" or entry.database in (*INTERNAL, RECOVERY):
+    def _apply_entry(self, entry: OplogEntry, size: int) -> None:
+        if entry.kind == "c" and (
+            entry.namespace == "admin.$cmd" or entry.database not in (*INTERNAL_DATABASES, RECOVERY_DATABASE)
+        ):
+            self._apply_command(entry)
+        elif entry.kind == "n" or entry.database in (*INTERNAL_DATABASES, RECOVERY_DATABASE):
             return
         elif entry.namespace.endswith(f".{_VIEWS}"):
-            self._view(entry)
+            self._apply_view_change(entry)
         elif entry.kind in ("i", "u", "d"):
             self._waiting.append(entry)
             self._waiting_bytes += size
@@ -180,13 +182,13 @@ class OplogReplay:
         else:
             raise CorruptCopy("replay", str(entry.position), f"an entry has the unknown type {entry.kind!r}")
 
-    def _command(self, entry: OplogEntry) -> None:
+    def _apply_command(self, entry: OplogEntry) -> None:
         change = entry.change
         name = next(iter(change), b"").decode()
         if name in ("applyOps", "commitTransaction", "abortTransaction"):
-            self._transaction(entry, name)
+            self._apply_transaction(entry, name)
             return
-        if name in _IGNORED or (entry.database == "admin" and name != "renameCollection"):
+        if name in _IGNORED_COMMANDS or (entry.database == "admin" and name != "renameCollection"):
             return  # the target server keeps its own users and roles, and rejects writes to their collections
         self.flush()
         command = bson.decode(entry.document, CODEC)
@@ -197,27 +199,27 @@ class OplogReplay:
                 self._drop_all(entry.database, kinds=("view",))
             case "create":
                 if "timeseries" in command or str(command["create"]).startswith("system.buckets."):
-                    raise _time_series(f"{entry.database}.{command['create']}", entry.position)
-                self._create(f"{entry.database}.{command['create']}", command)
+                    raise _time_series_error(f"{entry.database}.{command['create']}", entry.position)
+                self._apply_create(f"{entry.database}.{command['create']}", command)
             case "drop":
-                self._drop(f"{entry.database}.{command['drop']}")
+                self._drop_namespace(f"{entry.database}.{command['drop']}")
             case "dropDatabase":
                 self._drop_all(entry.database, kinds=("view", "collection"))
             case "renameCollection":
-                self._rename(str(command["renameCollection"]), str(command["to"]))
+                self._rename_collection(str(command["renameCollection"]), str(command["to"]))
             case "createIndexes" | "commitIndexBuild":
-                self._index(f"{entry.database}.{command[name]}", command)
+                self._add_indexes(f"{entry.database}.{command[name]}", command)
             case "abortIndexBuild":  # a dump also lists indexes whose build is in progress
                 for index in command.get("indexes", ()):
-                    self._unindex(f"{entry.database}.{command[name]}", index["name"])
+                    self._drop_indexes(f"{entry.database}.{command[name]}", index["name"])
             case "dropIndexes" | "deleteIndexes":
-                self._unindex(f"{entry.database}.{command[name]}", command.get("index", "*"))
+                self._drop_indexes(f"{entry.database}.{command[name]}", command.get("index", "*"))
             case "collMod":
-                self._modify(f"{entry.database}.{command['collMod']}", command)
+                self._apply_coll_mod(f"{entry.database}.{command['collMod']}", command)
             case _:
                 raise CorruptCopy("replay", str(entry.position), f"unknown command {name}")
 
-    def _transaction(self, entry: OplogEntry, name: str) -> None:
+    def _apply_transaction(self, entry: OplogEntry, name: str) -> None:
         """Apply a transaction at its commit. MongoDB logs large ones in several entries, and prepared ones in two."""
         before = self._transactions.pop(entry.transaction, []) if entry.transaction else []
         if name == "abortTransaction":
@@ -230,10 +232,10 @@ class OplogReplay:
             self._transactions[entry.transaction] = [*before, entry]
             return
         for part in [*before, *([entry] if name == "applyOps" else [])]:
-            for operation in inner(part, part.change[b"applyOps"]):
-                self._enter(operation, len(operation.document))
+            for operation in nested_operations(part, part.change[b"applyOps"]):
+                self._apply_entry(operation, len(operation.document))
 
-    def _create(self, namespace: str, command: Mapping[str, Any]) -> None:
+    def _apply_create(self, namespace: str, command: Mapping[str, Any]) -> None:
         if namespace in self.contents:
             if not self._may_be_newer:
                 raise CorruptCopy("replay", namespace, "the oplog creates it, but it already exists")
@@ -242,168 +244,174 @@ class OplogReplay:
         if "viewOn" in options:
             options["pipeline"] = command.get("viewPipeline", command.get("pipeline", []))
         shape = CollectionShape(*split_namespace(namespace), "view" if "viewOn" in options else "collection", options)
-        self.begin(shape)
+        self.create_collection(shape)
 
-    def _view(self, entry: OplogEntry) -> None:
+    def _apply_view_change(self, entry: OplogEntry) -> None:
         self.flush()
         document = bson.decode(entry.document, CODEC)
-        namespace = str(document.get("_id", "")) or edit.text(entry.document_id)
+        namespace = str(document.get("_id", "")) or edit.decode_string(entry.document_id)
         self.contents.pop(namespace, None)
         if entry.kind != "d":
             options = {key: value for key, value in document.items() if key != "_id"}
             self.contents[namespace] = CollectionContent("view", options)
 
-    def _drop(self, namespace: str) -> None:
+    def _drop_namespace(self, namespace: str) -> None:
         content = self.contents.pop(namespace, None)
         if content is not None and content.kind == "collection":
             dump.drop(self._server, namespace)
-        self._forget(namespace)
+        self._evict_namespace(namespace)
 
     def _drop_all(self, database: str, kinds: tuple[str, ...]) -> None:
         for namespace, content in list(self.contents.items()):
             if namespace.startswith(f"{database}.") and content.kind in kinds:
-                self._drop(namespace)
+                self._drop_namespace(namespace)
 
-    def _rename(self, old: str, new: str) -> None:
+    def _rename_collection(self, old: str, new: str) -> None:
         if old not in self.contents:
             raise CorruptCopy("replay", old, "the oplog renames it, but it does not exist")
-        self._forget(old)
-        self._forget(new)
-        dump.rename(self._server, old, new)
+        self._evict_namespace(old)
+        self._evict_namespace(new)
+        dump.rename_collection(self._server, old, new)
         self.contents[new] = self.contents.pop(old)
 
-    def _index(self, namespace: str, command: Mapping[str, Any]) -> None:
-        flat = {key: value for key, value in command.items() if key not in ("createIndexes", "indexes")}
-        for spec in command.get("indexes", [flat]):
+    def _add_indexes(self, namespace: str, command: Mapping[str, Any]) -> None:
+        inline_spec = {key: value for key, value in command.items() if key not in ("createIndexes", "indexes")}
+        for spec in command.get("indexes", [inline_spec]):
             # Creating an index implicitly creates its collection.
             self._ensure_collection(namespace).indexes[str(spec["name"])] = dict(spec)
 
-    def _unindex(self, namespace: str, which: object) -> None:
+    def _drop_indexes(self, namespace: str, index_name: object) -> None:
         content = self.contents.setdefault(namespace, CollectionContent())
-        for name in list(content.indexes) if which == "*" else [str(which)]:
+        for name in list(content.indexes) if index_name == "*" else [str(index_name)]:
             content.indexes.pop(name, None)
 
-    def _modify(self, namespace: str, command: Mapping[str, Any]) -> None:
+    def _apply_coll_mod(self, namespace: str, command: Mapping[str, Any]) -> None:
         content = self._ensure_collection(namespace)
         for key, value in command.items():
             if key == "index":
                 index = content.indexes.get(str(value.get("name")))
                 if index is not None:
-                    content.indexes[str(value["name"])] = _modified(index, value)
+                    content.indexes[str(value["name"])] = _modified_index(index, value)
             elif key in _CAPS:  # applied immediately: the limits determine which later documents are kept
                 content.options[_CAPS[key]] = value
-                dump.modify(self._server, namespace, {key: value})
+                dump.modify_collection(self._server, namespace, {key: value})
             elif key != "collMod":
                 content.options[key] = value
 
     def _ensure_collection(self, namespace: str) -> CollectionContent:
         """Return a collection's content, creating the collection implicitly as an insert or an index would."""
         if namespace not in self.contents:
-            self.begin(CollectionShape(*split_namespace(namespace)))
+            self.create_collection(CollectionShape(*split_namespace(namespace)))
         return self.contents[namespace]
 
-    def _write(self, namespace: str, entries: list[OplogEntry]) -> None:
+    def _write_batch(self, namespace: str, entries: list[OplogEntry]) -> None:
         """Apply a batch of entries in memory, and write each affected document once."""
         content = self._ensure_collection(namespace)
         if content.is_capped and self._may_be_newer:
-            self._repeat(namespace, content, entries)
+            self._replay_capped(namespace, content, entries)
             return
-        before = self._before(namespace, entries)
-        now: dict[Element, bytes | None] = dict(before)
+        before = self._current_documents(namespace, entries)
+        after: dict[Element, bytes | None] = dict(before)
         for entry in entries:
-            now[entry.document_id] = self._changed(content, entry, now[entry.document_id])
+            after[entry.document_id] = self._apply_to_document(content, entry, after[entry.document_id])
         # New documents are inserted in oplog order, which becomes their natural order.
-        fresh = [doc for identity, doc in now.items() if doc is not None and before[identity] is None]
-        changed = {i: doc for i, doc in now.items() if doc is not None and before[i] not in (None, doc)}
-        removed = [i for i, doc in now.items() if doc is None and before[i] is not None]
+        new_docs = [doc for identity, doc in after.items() if doc is not None and before[identity] is None]
+        changed = {i: doc for i, doc in after.items() if doc is not None and before[i] not in (None, doc)}
+        removed = [i for i, doc in after.items() if doc is None and before[i] is not None]
         # Deletes go first: the server treats 1 and 1.0 as the same `_id`, and "a" and "A" under some collations.
-        dump.write(self._server, namespace, changed, removed)
-        if fresh:
-            again = dump.insert(self._server, namespace, RawBatch.from_documents(fresh))
-            if again:
-                raise CorruptCopy("replay", namespace, f"the oplog inserts {plural(len(again), 'existing document')}")
-        gone = [doc for i, doc in before.items() if doc is not None and (i in changed or now[i] is None)]
-        self._count(namespace, gone, [*fresh, *changed.values()])
-        for identity, document in now.items():
-            self._remember((namespace, identity), document)
+        dump.write_changes(self._server, namespace, changed, removed)
+        if new_docs:
+            duplicates = dump.insert_documents(self._server, namespace, RawBatch.from_documents(new_docs))
+            if duplicates:
+                raise CorruptCopy(
+                    "replay", namespace, f"the oplog inserts {plural(len(duplicates), 'existing document')}"
+                )
+        old_docs = [doc for i, doc in before.items() if doc is not None and (i in changed or after[i] is None)]
+        self._update_fingerprint(namespace, old_docs, [*new_docs, *changed.values()])
+        for identity, document in after.items():
+            self._cache_document((namespace, identity), document)
 
-    def _repeat(self, namespace: str, content: CollectionContent, entries: list[OplogEntry]) -> None:
+    def _replay_capped(self, namespace: str, content: CollectionContent, entries: list[OplogEntry]) -> None:
         """Apply entries one by one to a capped collection that was loaded from a dump.
 
         The oplog starts with documents that were evicted before the dump was read, and inserting them evicts documents
         of the dump. Reinserting every missing document in oplog order leaves the correct ones.
         """
-        self._forget(namespace)
+        self._evict_namespace(namespace)
         for is_new, group in groupby(entries, lambda entry: entry.kind == "i"):
             if is_new:
-                dump.insert(self._server, namespace, RawBatch.from_documents([entry.document for entry in group]))
+                dump.insert_documents(
+                    self._server, namespace, RawBatch.from_documents([entry.document for entry in group])
+                )
                 continue
             for entry in group:
-                before = dump.find(self._server, namespace, [entry.document_id]).get(entry.document_id)
-                after = self._changed(content, entry, before)
+                before = dump.find_documents(self._server, namespace, [entry.document_id]).get(entry.document_id)
+                after = self._apply_to_document(content, entry, before)
                 if after != before:
                     puts, removed = ({entry.document_id: after}, []) if after else ({}, [entry.document_id])
-                    dump.write(self._server, namespace, puts, removed)
+                    dump.write_changes(self._server, namespace, puts, removed)
 
-    def _before(self, namespace: str, entries: list[OplogEntry]) -> dict[Element, bytes | None]:
+    def _current_documents(self, namespace: str, entries: list[OplogEntry]) -> dict[Element, bytes | None]:
         """Return the current documents for a batch. Inserted ids are looked up only while a dump may contain them."""
-        wanted: dict[Element, bytes | None] = {}
-        unknown = []
+        documents: dict[Element, bytes | None] = {}
+        uncached_ids = []
         for entry in entries:
             identity = entry.document_id
-            if identity not in wanted:
-                wanted[identity] = self._known.get((namespace, identity))
-                if wanted[identity] is None and (self._may_be_newer or entry.kind != "i"):
-                    unknown.append(identity)
-        return wanted | dict(dump.find(self._server, namespace, unknown)) if unknown else wanted
+            if identity not in documents:
+                documents[identity] = self._known.get((namespace, identity))
+                if documents[identity] is None and (self._may_be_newer or entry.kind != "i"):
+                    uncached_ids.append(identity)
+        return (
+            documents | dict(dump.find_documents(self._server, namespace, uncached_ids)) if uncached_ids else documents
+        )
 
-    def _changed(self, content: CollectionContent, entry: OplogEntry, document: bytes | None) -> bytes | None:
+    def _apply_to_document(self, content: CollectionContent, entry: OplogEntry, document: bytes | None) -> bytes | None:
         if entry.kind == "i":
             if document is not None and not self._may_be_newer:
-                raise self._mismatch(entry, "the oplog inserts a document that already exists")
+                raise self._mismatch_error(entry, "the oplog inserts a document that already exists")
             return entry.document
         if document is None:
             # A capped collection may have evicted the document itself.
             if not self._may_be_newer and not (content.is_capped and entry.kind == "d"):
-                raise self._mismatch(entry, "the oplog changes a document that does not exist")
+                raise self._mismatch_error(entry, "the oplog changes a document that does not exist")
             return None
         if entry.kind == "d":
             return None
         return edit.apply_update(document, entry.change, may_be_newer=self._may_be_newer)
 
-    def _mismatch(self, entry: OplogEntry, text: str) -> CorruptCopy:
+    def _mismatch_error(self, entry: OplogEntry, text: str) -> CorruptCopy:
         hint = "An earlier oplog entry is missing, or the oplog belongs to another history. Replay was stopped."
         return CorruptCopy("replay", f"{entry.namespace} at {entry.position}", text, hint)
 
-    def _count(self, namespace: str, gone: list[bytes], added: list[bytes]) -> None:
+    def _update_fingerprint(self, namespace: str, old_docs: list[bytes], added: list[bytes]) -> None:
         content = self.contents[namespace]
-        for documents, sign in ((gone, -1), (added, 1)):
+        for documents, sign in ((old_docs, -1), (added, 1)):
             if documents:
-                fingerprint = hash_batches([RawBatch.from_documents(list(map(_id_first, documents)))])
+                fingerprint = hash_batches([RawBatch.from_documents(list(map(_move_id_first, documents)))])
                 content.count += sign * fingerprint.row_count
-                content.total = (content.total + sign * fingerprint.columns[0].hash_sum) % _SUM
+                content.total = (content.total + sign * fingerprint.columns[0].hash_sum) % _HASH_MODULUS
 
-    def _remember(self, key: tuple[str, Element], document: bytes | None) -> None:
+    def _cache_document(self, key: tuple[str, Element], document: bytes | None) -> None:
         old = self._known.pop(key, None)
         self._known_bytes -= len(old or b"")
         if document is not None:
             self._known[key] = document
             self._known_bytes += len(document)
-        while self._known_bytes > _KNOWN_BYTES:
+        while self._known_bytes > _CACHE_BYTES:
             self._known_bytes -= len(self._known.pop(next(iter(self._known))))
 
-    def _forget(self, namespace: str) -> None:
+    def _evict_namespace(self, namespace: str) -> None:
         for key in [key for key in self._known if key[0] == namespace]:
             self._known_bytes -= len(self._known.pop(key))
 
 
-def _time_series(namespace: str, position: OplogPosition) -> Unsupported:
+def _time_series_error(namespace: str, position: OplogPosition) -> Unsupported:
     cause = "the oplog creates a time series collection, which cannot be restored"
     hint = f"Restore to the point before it: --to {position.preceding}."
     return Unsupported("replay", f"{namespace} at {position}", cause, hint)
 
 
-def _modified(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, Any]:
+def _modified_index(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, Any]:
     """Return an index specification after `collMod`."""
     modified = {**index, **change}
     if modified.pop("forceNonUnique", False):
@@ -413,21 +421,21 @@ def _modified(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, 
     return modified
 
 
-def _id_first(document: bytes) -> bytes:
+def _move_id_first(document: bytes) -> bytes:
     """Return a document as mongod stores it. SecantusDB logged inserts with `_id` wherever the client had put it."""
     if document[5:9] == b"_id\0":
         return document
-    fields = edit.split(document)
-    return edit.join({b"_id": fields.pop(b"_id"), **fields}) if b"_id" in fields else document
+    fields = edit.split_fields(document)
+    return edit.join_fields({b"_id": fields.pop(b"_id"), **fields}) if b"_id" in fields else document
 
 
-def _without(batch: RawBatch, again: list[Element]) -> RawBatch:
+def _without_duplicates(batch: RawBatch, duplicates: list[Element]) -> RawBatch:
     """Remove the duplicates that were not inserted. The server kept the first occurrence of each `_id`."""
-    left = Counter(again)
-    kept: list[int] = []
-    for index, identity in reversed(list(enumerate(ids(batch)))):
-        if left[identity]:
-            left[identity] -= 1
+    to_skip = Counter(duplicates)
+    kept_indexes: list[int] = []
+    for index, identity in reversed(list(enumerate(document_ids(batch)))):
+        if to_skip[identity]:
+            to_skip[identity] -= 1
         else:
-            kept.append(index)
-    return batch.take(kept[::-1])
+            kept_indexes.append(index)
+    return batch.take(kept_indexes[::-1])

@@ -27,7 +27,7 @@ from tiering.errors import CorruptCopy, PermanentError
 from tiering.stores.native.compiled import compiled
 from tiering.stores.native.memory import copy_memory, load_u8
 from tiering.stores.postgres.copy.libpq import CopyStream
-from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
+from tiering.stores.postgres.copy.receive import MESSAGE, free_message, next_message
 
 _BUFFER, _AT, _LENGTH, _KIND = range(4)
 _ENDED, _FAILED = -1, -2
@@ -42,7 +42,7 @@ class BaseBackup(io.RawIOBase):
         self._connection, self._copy, self._in_use = connection, copy, threading.Lock()
         self._state, self._source = np.zeros(4, np.int64), copy.source()
         self._receive(memoryview(bytearray()))
-        self._enter(_ARCHIVE)
+        self._expect_message(_ARCHIVE)
 
     @override
     def readable(self) -> bool:
@@ -63,9 +63,9 @@ class BaseBackup(io.RawIOBase):
             TieringError: the server aborted the backup, or found a damaged page.
             CorruptCopy: the archive has not ended, or no manifest follows it.
         """
-        self._enter(_MANIFEST)
+        self._expect_message(_MANIFEST)
         data = self.readall()
-        self._enter(_ENDED)
+        self._expect_message(_ENDED)
         return data
 
     def close(self) -> None:
@@ -75,7 +75,7 @@ class BaseBackup(io.RawIOBase):
                 wire.shutdown(socket.SHUT_RDWR)
             self._in_use.acquire()
         if self._state[_BUFFER]:
-            release(self._source, int(self._state[_BUFFER]))
+            free_message(self._source, int(self._state[_BUFFER]))
             self._state[_BUFFER] = 0
         super().close()
         self._in_use.release()
@@ -85,12 +85,12 @@ class BaseBackup(io.RawIOBase):
         with self._in_use:
             if self.closed:
                 raise ValueError("read of a closed backup")
-            done = receive(self._source, self._state, view)
+            offset = receive_payloads(self._source, self._state, view)
             if self._state[_KIND] == _FAILED:
                 raise self._copy.error(None)
             if self._state[_KIND] == _ENDED:
                 self._finish()
-        return int(done)
+        return int(offset)
 
     def _finish(self) -> None:
         """Wait for the server to finish. It identifies damaged pages only in warnings."""
@@ -105,7 +105,7 @@ class BaseBackup(io.RawIOBase):
             hint = "These pages are damaged on the server. Older backups are not affected: docs/runbooks/restore.md."
             raise PermanentError(exc.operation, exc.subject, "; ".join(damaged[:3]), hint) from exc
 
-    def _enter(self, kind: int) -> None:
+    def _expect_message(self, kind: int) -> None:
         if self._state[_KIND] != kind:
             cause = "the server did not send exactly one archive and its manifest"
             raise CorruptCopy("back up", self._copy.subject, cause, "Repeat the backup.")
@@ -114,7 +114,7 @@ class BaseBackup(io.RawIOBase):
 
 
 @contextmanager
-def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None) -> Iterator[BaseBackup]:
+def open_base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None) -> Iterator[BaseBackup]:
     """Start a base backup, which is incremental if `parent_manifest` is given. The user must be allowed to replicate.
 
     Raises:
@@ -130,7 +130,7 @@ def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None
         if parent_manifest is None:
             copy.start(f"BASE_BACKUP ({options})", is_out=True)
         else:
-            _upload(CopyStream(connection, "back up", label), parent_manifest)
+            _upload_manifest(CopyStream(connection, "back up", label), parent_manifest)
             try:
                 copy.start(f"BASE_BACKUP ({options}, INCREMENTAL)", is_out=True)
             except PermanentError as exc:
@@ -142,7 +142,7 @@ def base_backup(url: SecretStr, label: str, parent_manifest: bytes | None = None
         connection.close()
 
 
-def _upload(copy: CopyStream, manifest: bytes) -> None:
+def _upload_manifest(copy: CopyStream, manifest: bytes) -> None:
     copy.start("UPLOAD_MANIFEST", is_out=False)
     data = np.frombuffer(manifest, np.uint8)
     copy.put(data.ctypes.data, data.size)
@@ -151,30 +151,30 @@ def _upload(copy: CopyStream, manifest: bytes) -> None:
 
 
 @compiled
-def receive(source, state, target):
+def receive_payloads(source, state, target):
     """Fill `target` with the payloads of data messages, and stop after consuming a message of another type.
 
     `state` records that type, or _DATA if more data follows.
     """
-    done = 0
+    offset = 0
     while True:
         if state[_BUFFER] == 0:
-            got = next_message(source)
-            if got < 0:
-                state[_KIND] = got
-                return done
-            state[_BUFFER], state[_AT], state[_LENGTH] = source[MESSAGE], 1, got
+            length = next_message(source)
+            if length < 0:
+                state[_KIND] = length
+                return offset
+            state[_BUFFER], state[_AT], state[_LENGTH] = source[MESSAGE], 1, length
             state[_KIND] = load_u8(source[MESSAGE])
         if state[_KIND] == _DATA:
-            size = min(target.size - done, state[_LENGTH] - state[_AT])
-            copy_memory(np.int64(target.ctypes.data) + done, state[_BUFFER] + state[_AT], size)
-            done += size
+            size = min(target.size - offset, state[_LENGTH] - state[_AT])
+            copy_memory(np.int64(target.ctypes.data) + offset, state[_BUFFER] + state[_AT], size)
+            offset += size
             state[_AT] += size
             if state[_AT] < state[_LENGTH]:
-                return done
-        release(source, state[_BUFFER])
+                return offset
+        free_message(source, state[_BUFFER])
         state[_BUFFER] = 0
         if state[_KIND] == _PROGRESS:  # the server interleaves one every second
             state[_KIND] = _DATA
         elif state[_KIND] != _DATA:
-            return done
+            return offset

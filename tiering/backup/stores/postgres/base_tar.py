@@ -13,17 +13,17 @@ import google_crc32c
 
 from tiering.backup.stores.postgres.incremental import PREFIX, SentBlocks
 from tiering.backup.stores.postgres.manifest import (
-    NAME,
+    MANIFEST_NAME,
     BackupManifest,
     HashedFile,
     ManifestFile,
-    compare,
+    compare_files,
     parse_manifest,
-    rehash,
+    rehash_manifest,
 )
 from tiering.backup.vault.encrypted import BLOCK_BYTES
 from tiering.errors import CorruptCopy
-from tiering.stores.limits import over_limit
+from tiering.stores.limits import over_limit_error
 
 _BLOCK = 512
 _UNLISTED_BYTES_MAX = 1 << 30
@@ -49,63 +49,63 @@ class HashedTar:
         self._is_over = False
         self.sent = SentBlocks()
 
-    def keep(self, block: memoryview) -> memoryview:
+    def consume_block(self, block: memoryview) -> memoryview:
         """Consume the next block of the tar stream, and return the part that precedes the end-of-archive marker.
 
         Raises:
             CorruptCopy: the stream is malformed or truncated.
         """
         if len(block) % _BLOCK:
-            raise self._truncated()
-        at = 0
-        while at < len(block) and not self._is_over:
+            raise self._truncated_error()
+        offset = 0
+        while offset < len(block) and not self._is_over:
             if self._left:
-                at += self._hash(block[at : at + self._left])
-            elif any(header := bytes(block[at : at + _BLOCK])):
-                self._begin(header)
-                at += _BLOCK
+                offset += self._hash_bytes(block[offset : offset + self._left])
+            elif any(header := bytes(block[offset : offset + _BLOCK])):
+                self._begin_file(header)
+                offset += _BLOCK
             else:
                 self._is_over = True
-        self._progress(at)
-        return block[:at]
+        self._progress(offset)
+        return block[:offset]
 
-    def end(self, server_manifest: bytes) -> tuple[bytes, bytes]:
+    def finish(self, server_manifest: bytes) -> tuple[bytes, bytes]:
         """Check every file against the server's manifest. Return the new manifest, and the tar trailer containing it.
 
         Raises:
             CorruptCopy: a file differs from what the server read, or the stream is truncated.
         """
         if not self._is_over:
-            raise self._truncated()
-        manifest = rehash(server_manifest, self._files, self._subject)
-        member = tarfile.TarInfo(NAME)
+            raise self._truncated_error()
+        manifest = rehash_manifest(server_manifest, self._files, self._subject)
+        member = tarfile.TarInfo(MANIFEST_NAME)
         member.size = len(manifest)
         padding = bytes(-len(manifest) % _BLOCK + 2 * _BLOCK)
         return manifest, member.tobuf(tarfile.USTAR_FORMAT) + manifest + padding
 
-    def _truncated(self) -> CorruptCopy:
+    def _truncated_error(self) -> CorruptCopy:
         return CorruptCopy("back up", self._subject, "its tar stream is truncated", "Repeat the backup.")
 
-    def _begin(self, header: bytes) -> None:
+    def _begin_file(self, header: bytes) -> None:
         name, is_directory, size = _parse_header(header, self._subject)
         if not is_directory:
             self._name, self._size, self._left = name, size, size
             self._digest, self._crc = hashlib.sha256(), 0
-            self._hash(memoryview(b""))  # completes an empty file
+            self._hash_bytes(memoryview(b""))  # completes an empty file
 
-    def _hash(self, plain: memoryview) -> int:
+    def _hash_bytes(self, data: memoryview) -> int:
         """Hash the next bytes of a file, and return their length in the stream, including padding."""
-        self._digest.update(plain)
-        self._crc = google_crc32c.extend(self._crc, plain)
+        self._digest.update(data)
+        self._crc = google_crc32c.extend(self._crc, data)
         if PREFIX in self._name:
-            self.sent.keep(self._name, plain)
-        self._left -= len(plain)
+            self.sent.consume_bytes(self._name, data)
+        self._left -= len(data)
         if not self._left:
             self._files[self._name] = HashedFile(self._size, self._digest.hexdigest(), self._crc)
-        return len(plain) + -len(plain) % _BLOCK
+        return len(data) + -len(data) % _BLOCK
 
 
-def unpack(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subject: str) -> None:
+def unpack_backup(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subject: str) -> None:
     """Extract a base backup, and check every file against the manifest. Without a directory, only check.
 
     Raises:
@@ -113,9 +113,9 @@ def unpack(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subj
     """
     manifest = parse_manifest(manifest_data, subject)
     files: dict[str, ManifestFile] = {}
-    while any(header := _exactly(stream, _BLOCK, subject)):
+    while any(header := _read_exactly(stream, _BLOCK, subject)):
         name, is_directory, size = _parse_header(header, subject)
-        path = _inside(directory, name) if directory is not None else os.devnull
+        path = _safe_path(directory, name) if directory is not None else os.devnull
         if not is_directory:
             _check_size(manifest, name, size, len(manifest_data), subject)
             files[name] = _unpack_file(stream, name, size, path, subject)
@@ -123,18 +123,20 @@ def unpack(stream: IO[bytes], manifest_data: bytes, directory: Path | None, subj
             os.makedirs(path, mode=0o700, exist_ok=True)
     while stream.read(1 << 20):
         pass  # only padding is left, but reading it authenticates it
-    own = files.pop(NAME, None)
-    if own is None or own.sha256 != hashlib.sha256(manifest_data).hexdigest():
+    inner_manifest = files.pop(MANIFEST_NAME, None)
+    if inner_manifest is None or inner_manifest.sha256 != hashlib.sha256(manifest_data).hexdigest():
         raise CorruptCopy("unpack", subject, "its manifest differs from the separate copy", "Choose another backup.")
-    compare(manifest, {path: file for path, file in files.items() if not path.startswith("pg_wal/")}, subject)
+    compare_files(manifest, {path: file for path, file in files.items() if not path.startswith("pg_wal/")}, subject)
 
 
 def _check_size(manifest: BackupManifest, name: str, size: int, manifest_bytes: int, subject: str) -> None:
     """Reject an oversized file before any of it is written."""
-    listed = manifest.files.get(name)
-    most = manifest_bytes if name == NAME else listed.size_bytes if listed else _UNLISTED_BYTES_MAX
-    if not 0 <= size <= most:
-        raise over_limit("unpack", subject, f"bytes of {name}", size, most, "Choose another backup: `tiering backups`.")
+    entry = manifest.files.get(name)
+    limit = manifest_bytes if name == MANIFEST_NAME else entry.size_bytes if entry else _UNLISTED_BYTES_MAX
+    if not 0 <= size <= limit:
+        raise over_limit_error(
+            "unpack", subject, f"bytes of {name}", size, limit, "Choose another backup: `tiering backups`."
+        )
 
 
 def _parse_header(header: bytes, subject: str) -> tuple[str, bool, int]:
@@ -159,24 +161,24 @@ def _unpack_file(stream: IO[bytes], name: str, size: int, path: str, subject: st
     target = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         for begin in range(0, size, BLOCK_BYTES):
-            block = _exactly(stream, min(size + -size % _BLOCK - begin, BLOCK_BYTES), subject)
-            plain = memoryview(block)[: size - begin]
-            digest.update(plain)
-            while plain:
-                plain = plain[os.write(target, plain) :]
+            block = _read_exactly(stream, min(size + -size % _BLOCK - begin, BLOCK_BYTES), subject)
+            data = memoryview(block)[: size - begin]
+            digest.update(data)
+            while data:
+                data = data[os.write(target, data) :]
     finally:
         os.close(target)
     return ManifestFile(name, size, digest.hexdigest())
 
 
-def _exactly(stream: IO[bytes], size: int, subject: str) -> bytes:
+def _read_exactly(stream: IO[bytes], size: int, subject: str) -> bytes:
     data = stream.read(size) if size else b""
     if len(data) != size:
         raise CorruptCopy("unpack", subject, "its tar stream is truncated", "Choose another backup.")
     return data
 
 
-def _inside(directory: Path, name: str) -> str:
+def _safe_path(directory: Path, name: str) -> str:
     """Reject path traversal: the vault is authenticated, but the file names come from the server."""
     if name.startswith("/") or ".." in name.split("/"):
         raise CorruptCopy("unpack", name, "its path points outside the directory", "Choose another backup.")

@@ -40,7 +40,7 @@ _REGROWN = """
 
 
 @dataclass(frozen=True, slots=True)
-class _SentBlocks:
+class _BlockBitmap:
     """The minimum length in blocks of the complete file, and a bitmap of the blocks that its incremental file has."""
 
     length: int
@@ -51,19 +51,19 @@ class SentBlocks:
     """Records which blocks each incremental file contains, while the tar stream is read."""
 
     def __init__(self) -> None:
-        self._files: dict[str, _SentBlocks] = {}
+        self._files: dict[str, _BlockBitmap] = {}
         self._head = bytearray()
 
-    def keep(self, name: str, plain: memoryview) -> None:
+    def consume_bytes(self, name: str, data: memoryview) -> None:
         """Consume the next bytes of a file; raise CorruptCopy if it lacks the header of an incremental file."""
-        while plain and name not in self._files:
+        while data and name not in self._files:
             count = _HEAD.unpack_from(self._head)[1] if len(self._head) >= _HEAD.size else 0
-            more = _HEAD.size + 4 * count - len(self._head)
-            self._head += plain[:more]
-            plain = plain[more:]
-            self._note(name)
+            missing_bytes = _HEAD.size + 4 * count - len(self._head)
+            self._head += data[:missing_bytes]
+            data = data[missing_bytes:]
+            self._parse_header(name)
 
-    def _note(self, name: str) -> None:
+    def _parse_header(self, name: str) -> None:
         if len(self._head) < _HEAD.size:
             return
         magic, count, length = _HEAD.unpack_from(self._head)
@@ -73,38 +73,40 @@ class SentBlocks:
             blocks = np.frombuffer(self._head, "<u4", count, _HEAD.size)
             bits = np.zeros(max(length, int(blocks.max(initial=0)) + 1), bool)
             bits[blocks] = True
-            self._files[name] = _SentBlocks(length, np.packbits(bits))
+            self._files[name] = _BlockBitmap(length, np.packbits(bits))
             self._head = bytearray()
 
-    def missing(self, needed: Mapping[tuple[int, int], Iterable[int]], file_blocks: int) -> Iterator[str]:
-        """Yield the files that lack a block. `needed` maps (database, relation) to blocks that are all in one file."""
-        for (database, relation), blocks in needed.items():
+    def files_missing_blocks(
+        self, needed_blocks: Mapping[tuple[int, int], Iterable[int]], file_blocks: int
+    ) -> Iterator[str]:
+        """Yield the files that lack a block. `needed_blocks` maps (database, relation) to blocks that are all in one file."""
+        for (database, relation), blocks in needed_blocks.items():
             directory = f"base/{database}" if database else "global"
             for block in blocks:
-                number, place = divmod(block, file_blocks)
+                number, index = divmod(block, file_blocks)
                 name = f"{directory}/{PREFIX}{relation}" + (f".{number}" if number else "")
                 sent = self._files.get(name)  # a file that was sent in full, or dropped, lacks nothing
-                if sent and place < sent.length and not sent.blocks[place // 8] & (128 >> place % 8):
+                if sent and index < sent.length and not sent.blocks[index // 8] & (128 >> index % 8):
                     yield name
                     break
 
 
 def regrown_blocks(rows: Iterable[tuple[int, int, int, bool]]) -> dict[tuple[int, int], set[int]]:
     """Merge summaries, oldest first, and return the blocks written after each truncated relation's truncation."""
-    found: dict[tuple[int, int], set[int]] = {}
+    by_relation: dict[tuple[int, int], set[int]] = {}
     for database, relation, block, is_limit in rows:
-        blocks = found.setdefault((database, relation), set())
+        blocks = by_relation.setdefault((database, relation), set())
         if is_limit:
-            found[database, relation] = {one for one in blocks if one < block}
+            by_relation[database, relation] = {number for number in blocks if number < block}
         else:
             blocks.add(block)
-    return found
+    return by_relation
 
 
 def incomplete_files(server: WalServer, sent: SentBlocks, parent: Backup, timeline: int, begins: int) -> list[str]:
     """Return the files of an incremental backup that lack blocks. `begins` is the backup's start LSN."""
-    with server.connected("check incremental backup") as connection:
+    with server.open_connection("check incremental backup") as connection:
         file_blocks = int(fetch(connection, "SELECT setting FROM pg_settings WHERE name = 'segment_size'")[0][0])
         window = (timeline, parent.begins, lsn_text(begins), file_blocks, file_blocks)
-        needed = regrown_blocks(fetch(connection, _REGROWN, window))
-    return list(sent.missing(needed, file_blocks))
+        needed_blocks = regrown_blocks(fetch(connection, _REGROWN, window))
+    return list(sent.files_missing_blocks(needed_blocks, file_blocks))

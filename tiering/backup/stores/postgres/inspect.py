@@ -19,15 +19,15 @@ from pydantic import SecretStr
 from tiering.errors import SettingsError
 from tiering.model.backup import lsn_number
 from tiering.model.text import plural
-from tiering.stores.postgres.connection import execute, fetch, mapped
+from tiering.stores.postgres.connection import execute, fetch, map_errors
 from tiering.stores.servers.scratch import SESSION_OPTIONS
 
 UNCHECKED_MAX = 20
 
-_OF_THIS_MACHINE = ("dfmgr.c", "pg_locale")
+_HOST_ERROR_SOURCES = ("dfmgr.c", "pg_locale")
 """The server's source files that load libraries and locales. A missing library has the SQLSTATE of a lost data file."""
 
-_DAMAGE = ("XX", "58")
+_DAMAGE_SQLSTATES = ("XX", "58")
 _NO_BINARY_OUTPUT = ("0A000", "42883")
 
 # A connection limit of -2 marks a database whose DROP was interrupted.
@@ -55,7 +55,7 @@ _INDEXES = """
       AND t.relkind IN ('r', 'm') AND t.relpersistence = 'p' AND t.relispopulated AND NOT x.indisexclusion
     ORDER BY i.oid"""
 
-_WALK = """
+_INDEX_SCAN = """
     SELECT count(*), count(*) FILTER (WHERE k < before)
     FROM (SELECT {key} k, lag({key}) OVER () before FROM ONLY {table} ORDER BY {key}) w"""
 
@@ -68,7 +68,7 @@ _AMCHECK_SCHEMA = (
     "SELECT nspname FROM pg_extension JOIN pg_namespace n ON n.oid = extnamespace WHERE extname = 'amcheck'"
 )
 
-_OURS = """
+_LEDGER_TABLES = """
     SELECT table_schema, table_name FROM information_schema.tables
     WHERE table_type = 'BASE TABLE' AND table_schema = 'tiering' ORDER BY 1, 2"""
 
@@ -87,12 +87,12 @@ class InspectionFindings:
     unchecked: list[str] = field(default_factory=list)
 
     @contextmanager
-    def checking(self, subject: str) -> Iterator[None]:
+    def record_errors(self, subject: str) -> Iterator[None]:
         """Record the server's error in the block, as a problem unless this machine is its cause."""
         try:
             yield
         except psycopg2.Error as exc:
-            is_of_machine = (exc.diag.source_file or "").startswith(_OF_THIS_MACHINE)
+            is_of_machine = (exc.diag.source_file or "").startswith(_HOST_ERROR_SOURCES)
             (self.unchecked if is_of_machine else self.problems).append(f"{subject}: {' '.join(str(exc).split())}")
 
     def facts(self) -> dict[str, object]:
@@ -103,14 +103,14 @@ class InspectionFindings:
         }  # fmt: skip
 
 
-def inspect(url: SecretStr) -> InspectionFindings:
+def inspect_server(url: SecretStr) -> InspectionFindings:
     """Check every database that accepts connections, on the scratch server of this superuser's URL.
 
     Raises:
         SettingsError: this machine lacks the locale of a database.
     """
     findings = InspectionFindings()
-    with mapped("prove", "restored server"):
+    with map_errors("prove", "restored server"):
         with _connect(url) as connection:
             databases = fetch(connection, _DATABASES)
         for name, encoding in databases:
@@ -121,17 +121,17 @@ def inspect(url: SecretStr) -> InspectionFindings:
     return findings
 
 
-def reached(url: SecretStr) -> tuple[int, str]:
+def read_replay_position(url: SecretStr) -> tuple[int, str]:
     """Return a server's last replayed LSN and its system identifier."""
     query = "SELECT pg_last_wal_replay_lsn()::text, system_identifier::text FROM pg_control_system()"
-    with mapped("prove", "restored server"), _connect(url) as connection:
+    with map_errors("prove", "restored server"), _connect(url) as connection:
         [(replayed, system_id)] = fetch(connection, query)
     return lsn_number(replayed or "0/0"), str(system_id)
 
 
-def _connect(url: SecretStr, **more: Any) -> closing[Any]:
+def _connect(url: SecretStr, **options: Any) -> closing[Any]:
     try:
-        connection = psycopg2.connect(url.get_secret_value(), options=SESSION_OPTIONS, **more)
+        connection = psycopg2.connect(url.get_secret_value(), options=SESSION_OPTIONS, **options)
     except psycopg2.OperationalError as exc:
         if "setlocale()" in str(exc):
             hint = "Install that locale on this machine."
@@ -144,28 +144,28 @@ def _connect(url: SecretStr, **more: Any) -> closing[Any]:
 def _inspect_database(connection: Any, name: str, findings: InspectionFindings) -> None:
     findings.databases += 1
     execute(connection, "SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'transaction_timeout'")
-    for (prepared,) in fetch(connection, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
-        execute(connection, "ROLLBACK PREPARED %s", (prepared,))  # nobody else would release its locks
+    for (gid,) in fetch(connection, "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()"):
+        execute(connection, "ROLLBACK PREPARED %s", (gid,))  # nobody else would release its locks
     for relation, kind, columns in fetch(connection, _RELATIONS):
-        with findings.checking(f"{name}: {relation}"):
+        with findings.record_errors(f"{name}: {relation}"):
             rows = _read_relation(connection, relation, columns if kind in "rm" else [])
             findings.rows += rows if kind in "rm" else 0
             findings.relations += 1
     if fetch(connection, "SELECT FROM pg_available_extensions WHERE name = 'amcheck'"):
-        with findings.checking(name):
+        with findings.record_errors(name):
             _check_with_amcheck(connection, name, findings)
     else:
         _check_indexes(connection, name, findings)
-    for schema, table in fetch(connection, _OURS):
-        with findings.checking(f"{name}: {schema}.{table}"):
-            counted = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, table))
-            findings.ours[f"{name}.{schema}.{table}"] = int(fetch(connection, counted)[0][0])
+    for schema, table in fetch(connection, _LEDGER_TABLES):
+        with findings.record_errors(f"{name}: {schema}.{table}"):
+            count_query = sql.SQL("SELECT count(*) FROM {}").format(sql.Identifier(schema, table))
+            findings.ours[f"{name}.{schema}.{table}"] = int(fetch(connection, count_query)[0][0])
 
 
 def _read_relation(connection: Any, name: str, columns: list[str]) -> int:
     """Read and count the rows. COPY has to output the TOAST values too. ONLY: a child may be a foreign table."""
-    listed = sql.SQL(", ").join(map(sql.SQL, columns))
-    copy = sql.SQL("COPY (SELECT {} FROM ONLY {}) TO '/dev/null'").format(listed, sql.SQL(name))
+    column_list = sql.SQL(", ").join(map(sql.SQL, columns))
+    copy = sql.SQL("COPY (SELECT {} FROM ONLY {}) TO '/dev/null'").format(column_list, sql.SQL(name))
     with connection.cursor() as cursor:
         try:
             cursor.execute(copy + sql.SQL(" (FORMAT binary)"))
@@ -187,11 +187,11 @@ def _check_with_amcheck(connection: Any, database: str, findings: InspectionFind
             sql.SQL("SELECT {}({}::regclass").format(function, sql.Literal(oid)),
             f"{database}: index {index}",
         )
-        with findings.checking(subject):
+        with findings.record_errors(subject):
             try:
                 execute(connection, call + sql.SQL(", true)"))
             except psycopg2.Error as exc:
-                if not exc.pgcode or exc.pgcode.startswith(_DAMAGE):
+                if not exc.pgcode or exc.pgcode.startswith(_DAMAGE_SQLSTATES):
                     raise
                 # The comparison with the table evaluates the index's expressions, which may depend on the session.
                 execute(connection, call + sql.SQL(")"))
@@ -213,17 +213,17 @@ def _check_indexes(connection: Any, database: str, findings: InspectionFindings)
                     cursor.execute(sql.SQL("SELECT count(*) FROM ONLY {}").format(name))
                     counts[schema, table] = int(cursor.fetchall()[0][0])
                 cursor.execute("SET enable_indexscan = on; SET enable_indexonlyscan = on; SET enable_seqscan = off")
-                statement = sql.SQL(_WALK).format(key=key, table=name)
+                statement = sql.SQL(_INDEX_SCAN).format(key=key, table=name)
                 cursor.execute(sql.SQL("EXPLAIN {}").format(statement))
                 if not any(f" {index} on " in str(line) for (line,) in cursor.fetchall()):
                     continue  # the planner chose another index with the same order, which is checked separately
                 cursor.execute(statement)
-                walked, wrong = cursor.fetchall()[0]
+                scanned, misordered = cursor.fetchall()[0]
         except psycopg2.Error as exc:
             if exc.pgcode != "42883":  # the key's type has no < operator
                 findings.problems.append(f"{database}: index {schema}.{index}: {' '.join(str(exc).split())}")
             continue
         findings.indexes += 1
-        if walked != counts[schema, table] or wrong:
-            cause = f"returns {plural(walked, 'row')}, {wrong} out of order, and the table has {counts[schema, table]}"
+        if scanned != counts[schema, table] or misordered:
+            cause = f"returns {plural(scanned, 'row')}, {misordered} out of order, and the table has {counts[schema, table]}"
             findings.problems.append(f"{database}: index {schema}.{index} {cause}")

@@ -19,9 +19,9 @@ from tiering.errors import CorruptCopy, PermanentError
 from tiering.model.backup import lsn_number
 from tiering.stores.limits import parse_json
 
-NAME = "backup_manifest"
+MANIFEST_NAME = "backup_manifest"
 # Written by pg_combinebackup or when recovery is configured, and never listed in a manifest.
-UNLISTED = (NAME, "postgresql.auto.conf", "standby.signal", "recovery.signal")
+UNLISTED = (MANIFEST_NAME, "postgresql.auto.conf", "standby.signal", "recovery.signal")
 _CHECKSUM = b'"Manifest-Checksum"'
 _ALGORITHM = "Checksum-Algorithm"
 
@@ -69,33 +69,33 @@ def parse_manifest(data: bytes, subject: str) -> BackupManifest:
         CorruptCopy: it is damaged.
         PermanentError: its version is unknown, or its file checksums are not SHA-256.
     """
-    manifest = _checked(data, subject)
+    manifest = _load_verified_json(data, subject)
     try:
-        files = {file.path: file for file in map(lambda entry: _file(entry, subject), manifest["Files"])}
+        files = {file.path: file for file in map(lambda entry: _parse_file_entry(entry, subject), manifest["Files"])}
         ranges = tuple(
             WalRange(int(span["Timeline"]), lsn_number(span["Start-LSN"]), lsn_number(span["End-LSN"]))
             for span in manifest["WAL-Ranges"]
         )
     except (ValueError, KeyError, TypeError, AttributeError) as exc:
-        raise _corrupt(subject, f"the manifest cannot be parsed: {exc}") from exc
+        raise _corrupt_error(subject, f"the manifest cannot be parsed: {exc}") from exc
     if len(files) != len(manifest["Files"]):
-        raise _corrupt(subject, "the manifest lists a file twice")
+        raise _corrupt_error(subject, "the manifest lists a file twice")
     if not ranges:
-        raise _corrupt(subject, "the manifest lists no WAL range")
+        raise _corrupt_error(subject, "the manifest lists no WAL range")
     return BackupManifest(
         str(manifest.get("System-Identifier", "")), files, tuple(sorted(ranges, key=lambda log_range: log_range.begins))
     )
 
 
-def rehash(data: bytes, files: Mapping[str, HashedFile], subject: str) -> bytes:
+def rehash_manifest(data: bytes, files: Mapping[str, HashedFile], subject: str) -> bytes:
     """Rewrite a server's manifest, replacing each CRC32C with the SHA-256 of the received file.
 
     Raises:
         CorruptCopy: a listed file was not received, or differs from what the server read.
     """
-    manifest = _checked(data, subject)
+    manifest = _load_verified_json(data, subject)
     for entry in manifest["Files"]:
-        path = _path(entry)
+        path = _entry_path(entry)
         file = files.get(path)
         # PostgreSQL writes the four bytes in its native byte order.
         crc = file.crc32c.to_bytes(4, "little").hex() if file else None
@@ -107,70 +107,72 @@ def rehash(data: bytes, files: Mapping[str, HashedFile], subject: str) -> bytes:
     return head + f'"Manifest-Checksum": "{hashlib.sha256(head).hexdigest()}"}}\n'.encode()
 
 
-def compare(manifest: BackupManifest, files: Mapping[str, ManifestFile], subject: str) -> None:
+def compare_files(manifest: BackupManifest, files: Mapping[str, ManifestFile], subject: str) -> None:
     """Compare files with the manifest; raise CorruptCopy naming the first few that are missing, changed or unlisted."""
     problems = [f"{path} is missing" for path in manifest.files if path not in files]
     for path, file in files.items():
-        listed = manifest.files.get(path)
-        if listed is None:
+        entry = manifest.files.get(path)
+        if entry is None:
             if path not in UNLISTED and not path.startswith("pg_wal/"):
                 problems.append(f"{path} is not in the manifest")
-        elif listed.size_bytes != file.size_bytes:
-            problems.append(f"{path} has {file.size_bytes} bytes, not {listed.size_bytes}")
-        elif listed.sha256 != file.sha256:
+        elif entry.size_bytes != file.size_bytes:
+            problems.append(f"{path} has {file.size_bytes} bytes, not {entry.size_bytes}")
+        elif entry.sha256 != file.sha256:
             problems.append(f"{path} has a wrong checksum")
     if problems:
-        raise _corrupt(subject, "; ".join(problems[:5]) + (f"; and {len(problems) - 5} more" if problems[5:] else ""))
+        raise _corrupt_error(
+            subject, "; ".join(problems[:5]) + (f"; and {len(problems) - 5} more" if problems[5:] else "")
+        )
 
 
 def verify_directory(directory: Path, subject: str) -> BackupManifest:
-    """Check every file of an extracted backup against the manifest in its directory. Raises as `compare`."""
-    manifest = parse_manifest((directory / NAME).read_bytes(), subject)
-    compare(manifest, {file.path: file for file in _hashed(directory)}, subject)
+    """Check every file of an extracted backup against the manifest in its directory. Raises as `compare_files`."""
+    manifest = parse_manifest((directory / MANIFEST_NAME).read_bytes(), subject)
+    compare_files(manifest, {file.path: file for file in _hash_files(directory)}, subject)
     return manifest
 
 
-def _hashed(directory: Path) -> Iterator[ManifestFile]:
-    top = len(str(directory)) + 1
+def _hash_files(directory: Path) -> Iterator[ManifestFile]:
+    prefix_length = len(str(directory)) + 1
     for folder, folders, names in os.walk(directory):
         folders[:] = [name for name in folders if folder != str(directory) or name != "pg_wal"]
         for path in (f"{folder}/{name}" for name in names):
-            if path[top:] != NAME:
+            if path[prefix_length:] != MANIFEST_NAME:
                 with open(path, "rb", buffering=0) as file:
                     digest = hashlib.file_digest(file, "sha256").hexdigest()
-                    yield ManifestFile(path[top:], file.tell(), digest)
+                    yield ManifestFile(path[prefix_length:], file.tell(), digest)
 
 
-def _checked(data: bytes, subject: str) -> dict[str, Any]:
-    at = data.rfind(_CHECKSUM)
+def _load_verified_json(data: bytes, subject: str) -> dict[str, Any]:
+    offset = data.rfind(_CHECKSUM)
     manifest: dict[str, Any] = parse_json(data, "verify", subject)
     try:
-        claimed = str(manifest["Manifest-Checksum"])
+        checksum = str(manifest["Manifest-Checksum"])
     except (KeyError, TypeError):
-        raise _corrupt(subject, "the manifest cannot be read") from None
+        raise _corrupt_error(subject, "the manifest cannot be read") from None
     # The checksum covers everything before its own line.
-    if at < 0 or hashlib.sha256(data[:at]).hexdigest() != claimed:
-        raise _corrupt(subject, "the manifest's own checksum is wrong")
+    if offset < 0 or hashlib.sha256(data[:offset]).hexdigest() != checksum:
+        raise _corrupt_error(subject, "the manifest's own checksum is wrong")
     version = manifest.get("PostgreSQL-Backup-Manifest-Version")
     if version not in (1, 2):
         raise PermanentError("verify", subject, f"manifest version {version} is not supported", "Upgrade this program.")
     return manifest
 
 
-def _file(entry: Mapping[str, object], subject: str) -> ManifestFile:
-    path = _path(entry)
+def _parse_file_entry(entry: Mapping[str, object], subject: str) -> ManifestFile:
+    path = _entry_path(entry)
     if entry.get(_ALGORITHM) != "SHA256" or not path:
         hint = "Back up with `tiering backup`."
         raise PermanentError("verify", subject, f"{path or 'a file'} has no SHA-256 in the manifest", hint)
     if (size := int(str(entry["Size"]))) < 0:
-        raise _corrupt(subject, f"the manifest states {size} bytes of {path}")
+        raise _corrupt_error(subject, f"the manifest states {size} bytes of {path}")
     return ManifestFile(path, size, str(entry["Checksum"]))
 
 
-def _path(entry: Mapping[str, object]) -> str:
+def _entry_path(entry: Mapping[str, object]) -> str:
     encoded = entry.get("Encoded-Path")
     return bytes.fromhex(str(encoded)).decode("utf-8", "surrogateescape") if encoded else str(entry.get("Path", ""))
 
 
-def _corrupt(subject: str, cause: str) -> CorruptCopy:
+def _corrupt_error(subject: str, cause: str) -> CorruptCopy:
     return CorruptCopy("verify", subject, cause, "No server was started. Choose another backup: `tiering backups`.")

@@ -26,7 +26,7 @@ _RECORD = re.compile(
     r"rmgr: (?P<rmgr>\S+)\s+len \(rec/tot\):\s*\d+/\s*(?P<size>\d+), tx:\s*(?P<xid>\d+), "
     r"lsn: (?P<lsn>[0-9A-F]+/[0-9A-F]+), prev (?P<prev>[0-9A-F]+/[0-9A-F]+), desc: (?P<text>.*)"
 )
-_ENDED = re.compile(
+_TRANSACTION_END = re.compile(
     r"(?P<verb>COMMIT|ABORT)(?P<two>_PREPARED)? ?(?:(?P<xid>\d+): )?(?P<at>\d{4}-\d\d-\d\d [0-9:.]+) UTC"
 )
 _STDERR_BYTES = 4000
@@ -41,13 +41,13 @@ def find_programs(major: int, first: Path | None = None) -> Path | None:
     """Return the directory with the programs of a major version, or None if they are not installed."""
     places = (first, None, *(Path(place.format(major)) for place in PACKAGES))
     for directory in places:
-        if major_of(directory) == major:
+        if major_version(directory) == major:
             return directory or Path(str(shutil.which("postgres") or shutil.which("pg_waldump"))).resolve().parent
     return None
 
 
 @functools.cache
-def major_of(directory: Path | None) -> int:
+def major_version(directory: Path | None) -> int:
     """Return the major version of the programs in a directory or on PATH, or 0 if there are none."""
     program = shutil.which("pg_waldump", path=str(directory) if directory else None)
     if program is None:
@@ -55,8 +55,8 @@ def major_of(directory: Path | None) -> int:
     output = subprocess.run(
         [program, "--version"], capture_output=True, text=True, env=_clean_environment(), check=False
     ).stdout
-    found = re.search(r"\d+", output)
-    return int(found[0]) if found else 0
+    match = re.search(r"\d+", output)
+    return int(match[0]) if match else 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ class PgTools:
         Raises:
             TieringError: it failed. The cause is the end of its output.
         """
-        done = subprocess.run(
+        result = subprocess.run(
             [self.program(name), *map(str, arguments)],
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -116,10 +116,10 @@ class PgTools:
             env={**_clean_environment(), **secrets},
             check=False,
         )
-        if done.returncode != 0:
-            cause = " ".join((done.stderr or done.stdout).split())[-800:] or f"exit code {done.returncode}"
+        if result.returncode != 0:
+            cause = " ".join((result.stderr or result.stdout).split())[-800:] or f"exit code {result.returncode}"
             raise PermanentError(f"run {name}", subject, cause, "See the program's message. Nothing was published.")
-        return done.stdout
+        return result.stdout
 
     def clone(self, url: SecretStr, into: Path) -> None:
         """Copy a server's data directory and the WAL that it needs. A server started on the copy is a primary.
@@ -129,13 +129,13 @@ class PgTools:
         Raises:
             PermanentError: the server refused or aborted the copy.
         """
-        words = parse_dsn(url.get_secret_value())
-        password = {"PGPASSWORD": words.pop("password", "")}
-        where = make_dsn(**{key: word for key, word in words.items() if key != "dbname"})
-        self.run("pg_basebackup", "-d", where, "-w", "-X", "stream", "-c", "fast", "-D", into, secrets=password)
+        params = parse_dsn(url.get_secret_value())
+        password = {"PGPASSWORD": params.pop("password", "")}
+        dsn = make_dsn(**{key: value for key, value in params.items() if key != "dbname"})
+        self.run("pg_basebackup", "-d", dsn, "-w", "-X", "stream", "-c", "fast", "-D", into, secrets=password)
         (into / "standby.signal").unlink(missing_ok=True)
 
-    def combine(self, links: Sequence[Path], target: Path) -> None:
+    def combine_backups(self, links: Sequence[Path], target: Path) -> None:
         """Combine a full backup and its incremental backups into a data directory, hard-linking unchanged files.
 
         The inputs must be scratch copies, because changes to the target's files also change theirs.
@@ -144,7 +144,7 @@ class PgTools:
             PermanentError: the backups do not form a chain.
         """
         options = ["--manifest-checksums=SHA256", "--no-sync", "-o", str(target)]
-        options += ["--link"] if major_of(self.bin) >= LINKS_MIN else []
+        options += ["--link"] if major_version(self.bin) >= LINKS_MIN else []
         self.run("pg_combinebackup", *links, *options, subject=str(target))
 
     def of_version(self, server_version: int, subject: str) -> PgTools:
@@ -153,11 +153,13 @@ class PgTools:
         Raises:
             SettingsError: they are not installed.
         """
-        wanted = server_version // 10_000
-        if (found := find_programs(wanted, self.bin)) is not None:
-            return PgTools(found)
-        cause = f"it needs PostgreSQL {wanted}, but the programs in {self.bin or 'PATH'} are of {major_of(self.bin)}"
-        hint = f"Install PostgreSQL {wanted} on this machine, or put the directory of its programs first on PATH."
+        major = server_version // 10_000
+        if (directory := find_programs(major, self.bin)) is not None:
+            return PgTools(directory)
+        cause = (
+            f"it needs PostgreSQL {major}, but the programs in {self.bin or 'PATH'} are of {major_version(self.bin)}"
+        )
+        hint = f"Install PostgreSQL {major} on this machine, or put the directory of its programs first on PATH."
         raise SettingsError("read the WAL of", subject, cause, hint)
 
     def has_library(self, name: str) -> bool:
@@ -167,7 +169,9 @@ class PgTools:
             return any((directory / f"{name}{suffix}").is_file() for suffix in ("", ".so", ".dylib"))
         return False
 
-    def records(self, directory: Path, timeline: int, begins: int, ends: int, *rmgrs: str) -> Iterator[WalRecord]:
+    def read_wal_records(
+        self, directory: Path, timeline: int, begins: int, ends: int, *rmgrs: str
+    ) -> Iterator[WalRecord]:
         """Yield the records that start in `[begins, ends)`, stopping without an error at the end of the WAL.
 
         Args:
@@ -180,13 +184,13 @@ class PgTools:
         Raises:
             CorruptCopy: no valid record was found.
         """
-        where = ["-p", str(directory), "-t", str(timeline), "-s", lsn_text(begins), "-e", lsn_text(ends)]
-        arguments = [self.program("pg_waldump"), *where, *(f"--rmgr={rmgr}" for rmgr in rmgrs)]
-        with _StreamedProcess(arguments, _clean_environment()) as running:
-            for line in running.stdout:
+        options = ["-p", str(directory), "-t", str(timeline), "-s", lsn_text(begins), "-e", lsn_text(ends)]
+        arguments = [self.program("pg_waldump"), *options, *(f"--rmgr={rmgr}" for rmgr in rmgrs)]
+        with _StreamedProcess(arguments, _clean_environment()) as process:
+            for line in process.stdout:
                 if match := _RECORD.match(line.decode(errors="replace")):
-                    yield _record(match)
-            problem = running.wait()
+                    yield _parse_record(match)
+            problem = process.wait()
             # pg_waldump always reports an invalid record at the end of the WAL, so other errors are expected.
             if problem and "could not find a valid record" in problem:
                 hint = "The WAL is damaged there. Choose an earlier recovery target."
@@ -220,8 +224,8 @@ def configure_libraries(directory: Path, preloaded: str, tools: PgTools) -> None
     The setting may have been made outside the data directory, and TimescaleDB cannot run without its library.
     """
     names = [name.strip(' "').removeprefix("$libdir/") for name in preloaded.split(",")]
-    if found := [name for name in names if re.fullmatch(r"[\w.-]+", name) and tools.has_library(name)]:
-        file, line = directory / "postgresql.conf", f"shared_preload_libraries = '{','.join(found)}'"
+    if libraries := [name for name in names if re.fullmatch(r"[\w.-]+", name) and tools.has_library(name)]:
+        file, line = directory / "postgresql.conf", f"shared_preload_libraries = '{','.join(libraries)}'"
         file.write_bytes(f"{line}  # written by `tiering restore`; later lines win\n".encode() + file.read_bytes())
 
 
@@ -236,7 +240,7 @@ class _StreamedProcess:
         assert self._child.stdout is not None
         self.stdout: IO[bytes] = self._child.stdout
         self._stderr = bytearray()
-        self._listener = threading.Thread(target=self._listen, daemon=True)
+        self._listener = threading.Thread(target=self._read_stderr, daemon=True)
 
     def __enter__(self) -> _StreamedProcess:
         self._listener.start()
@@ -258,16 +262,16 @@ class _StreamedProcess:
         self._listener.join()
         return (self._stderr.decode(errors="replace").strip() or f"exit code {code}") if code else ""
 
-    def _listen(self) -> None:
+    def _read_stderr(self) -> None:
         assert self._child.stderr is not None
         for line in self._child.stderr:
             self._stderr += line
             del self._stderr[:-_STDERR_BYTES]
 
 
-def _record(match: re.Match[str]) -> WalRecord:
+def _parse_record(match: re.Match[str]) -> WalRecord:
     text, xid, ended_at = match["text"].rstrip("\n"), int(match["xid"]), None
-    if match["rmgr"] == "Transaction" and (ended := _ENDED.match(text)):
+    if match["rmgr"] == "Transaction" and (ended := _TRANSACTION_END.match(text)):
         ended_at = datetime.fromisoformat(ended["at"]).replace(tzinfo=UTC)
         xid = int(ended["xid"]) if ended["xid"] else xid
     positions = lsn_number(match["lsn"]), lsn_number(match["prev"])

@@ -73,11 +73,13 @@ def find_tablespaces(segment: bytes, read_next: Callable[[], bytes]) -> Iterator
         return
     pages = _Pages(page_bytes, len(segment))
     view = memoryview(segment)
-    stream = b"".join(view[pages.offset_of(pages.start_of(page)) : (page + 1) * page_bytes] for page in pages.all)
+    stream = b"".join(
+        view[pages.offset_of(pages.start_of(page)) : (page + 1) * page_bytes] for page in pages.page_numbers
+    )
     # A row can contain the same bytes, so a match only selects a page, whose records are then followed one by one.
-    selected = {pages.page_of(max(0, match.start() - _KIND.start - 1)) for match in _CANDIDATE.finditer(stream)}
-    for page in sorted(selected | {pages.all[-1]}):
-        start = pages.start_of(page) + _aligned(_read_number(segment, page * page_bytes + _REMAINING_AT))
+    matched_pages = {pages.page_of(max(0, match.start() - _KIND.start - 1)) for match in _CANDIDATE.finditer(stream)}
+    for page in sorted(matched_pages | {pages.page_numbers[-1]}):
+        start = pages.start_of(page) + _aligned_size(_read_number(segment, page * page_bytes + _REMAINING_AT))
         while start < pages.start_of(page + 1) and (size := _read_number(stream, start)) >= _RECORD_HEADER_BYTES:
             if size < page_bytes // 2 and _CREATE_TABLESPACE.startswith(stream[start : start + size][_KIND]):
                 data = stream[start : start + size]
@@ -88,7 +90,7 @@ def find_tablespaces(segment: bytes, read_next: Callable[[], bytes]) -> Iterator
                     record = TablespaceRecord(data, tuple(map(pages.offset_of, range(start, start + size))))
                     if record.location:
                         yield record
-            start += _aligned(size)
+            start += _aligned_size(size)
 
 
 def redirect_tablespaces(directory: Path, segment_bytes: int) -> list[str]:
@@ -98,25 +100,25 @@ def redirect_tablespaces(directory: Path, segment_bytes: int) -> list[str]:
         if SEGMENT_NAME.fullmatch(file.name):
             versions[parse_segment_name(file.name, segment_bytes)[1]].append(file)
 
-    def read(begins: int) -> bytes:
+    def read_segment(begins: int) -> bytes:
         return versions[begins][-1].read_bytes() if begins in versions else b""
 
     locations = []
     for begins in sorted(versions):
-        for record in list(find_tablespaces(read(begins), partial(read, begins + segment_bytes))):
-            _overwrite(versions, begins, segment_bytes, record)
+        for record in list(find_tablespaces(read_segment(begins), partial(read_segment, begins + segment_bytes))):
+            _overwrite_record(versions, begins, segment_bytes, record)
             locations.append(record.location)
     return locations
 
 
-def is_used_by_another(record: TablespaceRecord, data_directory: Path) -> bool:
+def is_used_by_other_server(record: TablespaceRecord, data_directory: Path) -> bool:
     """Return whether a record's location holds a tablespace on this machine that the data directory does not own."""
     location = Path(record.location)
     is_own = (data_directory / "pg_tblspc" / str(record.oid)).resolve() == location.resolve()
     return not is_own and any(location.glob("PG_*"))
 
 
-def _overwrite(
+def _overwrite_record(
     versions: Mapping[int, Sequence[Path]], begins: int, segment_bytes: int, record: TablespaceRecord
 ) -> None:
     """Replace a record in every file that has it. The file of a timeline that ended before it has zeros there."""
@@ -124,11 +126,11 @@ def _overwrite(
     for offset, old, new in zip(record.offsets, record.data, record.without_location(), strict=True):
         for file in versions[begins + offset - offset % segment_bytes]:
             changes[file].append((offset % segment_bytes, old, new))
-    for file, changed in changes.items():
-        with file.open("r+b") as opened:
-            if all(os.pread(opened.fileno(), 1, offset) == bytes([old]) for offset, old, _ in changed):
-                for offset, _, new in changed:
-                    os.pwrite(opened.fileno(), bytes([new]), offset)
+    for file, edits in changes.items():
+        with file.open("r+b") as handle:
+            if all(os.pread(handle.fileno(), 1, offset) == bytes([old]) for offset, old, _ in edits):
+                for offset, _, new in edits:
+                    os.pwrite(handle.fileno(), bytes([new]), offset)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,7 +141,7 @@ class _Pages:
     segment_bytes: int
 
     @property
-    def all(self) -> range:
+    def page_numbers(self) -> range:
         return range(self.segment_bytes // self.page_bytes)
 
     def start_of(self, page: int) -> int:
@@ -149,7 +151,7 @@ class _Pages:
         return (position + _LONG_HEADER_BYTES - _PAGE_HEADER_BYTES) // (self.page_bytes - _PAGE_HEADER_BYTES)
 
     def offset_of(self, position: int) -> int:
-        if (beyond := position - self.start_of(len(self.all))) >= 0:
+        if (beyond := position - self.start_of(len(self.page_numbers))) >= 0:
             return self.segment_bytes + _LONG_HEADER_BYTES + beyond
         return position + _LONG_HEADER_BYTES + self.page_of(position) * _PAGE_HEADER_BYTES
 
@@ -162,5 +164,5 @@ def _read_number(data: bytes, offset: int) -> int:
     return int.from_bytes(data[offset : offset + 4], "little")
 
 
-def _aligned(size: int) -> int:
+def _aligned_size(size: int) -> int:
     return size + -size % _ALIGNMENT

@@ -24,9 +24,9 @@ from pydantic import SecretStr
 
 from tiering.errors import AccessDenied, CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
-from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, mapped, translate
+from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, map_errors, translate_error
 from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
-from tiering.stores.postgres.sessions import track
+from tiering.stores.postgres.sessions import track_session
 
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 HISTORY_NAME = re.compile(r"([0-9A-F]{8})\.history")
@@ -80,14 +80,14 @@ class WalStream:
 
     def identify(self) -> ServerPosition:
         """Run IDENTIFY_SYSTEM."""
-        with mapped("stream log", "identify"):
+        with map_errors("stream log", "identify"):
             self._cursor.execute("IDENTIFY_SYSTEM")
             system_id, timeline, flushed, _ = self._cursor.fetchall()[0]
         return ServerPosition(str(system_id), int(timeline), lsn_number(flushed))
 
     def history(self, timeline: int) -> str:
         """Read a timeline's history file."""
-        with mapped("stream log", f"history of timeline {timeline}"):
+        with map_errors("stream log", f"history of timeline {timeline}"):
             self._cursor.execute(f"TIMELINE_HISTORY {int(timeline)}")
             content = self._cursor.fetchall()[0][1]
         return bytes(content).decode() if isinstance(content, bytes | memoryview) else str(content)
@@ -108,7 +108,7 @@ class WalStream:
             raise _start_error(exc, slot, position) from exc
         self.position = position
 
-    def read(self, patience_seconds: float) -> bytes:
+    def read(self, timeout_seconds: float) -> bytes:
         """Return the next WAL bytes from `position`, or b"" on timeout.
 
         Raises:
@@ -117,8 +117,8 @@ class WalStream:
         """
         try:
             message = self._cursor.read_message()
-            if message is None and patience_seconds:
-                select.select([self._connection], [], [], patience_seconds)
+            if message is None and timeout_seconds:
+                select.select([self._connection], [], [], timeout_seconds)
                 message = self._cursor.read_message()
         except psycopg2.Error as exc:
             raise _start_error(exc, None, self.position) from exc
@@ -134,11 +134,11 @@ class WalStream:
         self.server_end = max(self.server_end, message.wal_end)
         return payload
 
-    def confirm(self, stored: int) -> None:
+    def confirm(self, stored_lsn: int) -> None:
         """Report the archived LSN, so that the server can recycle earlier WAL and release waiting commits."""
-        with mapped("stream log", "confirm"):
+        with map_errors("stream log", "confirm"):
             # Never report WAL as applied: remote_apply promises visibility on a standby, which a bucket cannot give.
-            self._cursor.send_feedback(write_lsn=stored, flush_lsn=stored, apply_lsn=0, force=True)
+            self._cursor.send_feedback(write_lsn=stored_lsn, flush_lsn=stored_lsn, apply_lsn=0, force=True)
 
     def close(self) -> None:
         """Close the connection."""
@@ -152,21 +152,21 @@ class WalServer:
         self._url = url
 
     @contextmanager
-    def connected(self, operation: str) -> Iterator[Any]:
+    def open_connection(self, operation: str) -> Iterator[Any]:
         """Open a connection in autocommit."""
         options = {"application_name": "tiering log", "connect_timeout": 10, "options": _OPTIONS}
-        with mapped(operation, "server"), closing(psycopg2.connect(**(_dsn(self._url) | options))) as connection:
+        with map_errors(operation, "server"), closing(psycopg2.connect(**(_dsn(self._url) | options))) as connection:
             connection.autocommit = True
-            yield track(connection, self._url)
+            yield track_session(connection, self._url)
 
     def _query(self, operation: str, statement: str) -> Any:
         """Return the single value of a query."""
-        with self.connected(operation) as connection:
+        with self.open_connection(operation) as connection:
             return fetch(connection, statement)[0][0]
 
     def slot(self, name: str) -> ReplicationSlot | None:
         """Return the state of a replication slot, or None if it does not exist."""
-        with self.connected("inspect slot") as connection:
+        with self.open_connection("inspect slot") as connection:
             row = fetch_one(
                 connection,
                 "SELECT restart_lsn::text, wal_status, active FROM pg_replication_slots WHERE slot_name = %s",
@@ -178,7 +178,7 @@ class WalServer:
 
     def create_slot(self, name: str) -> ReplicationSlot:
         """Create a physical replication slot that reserves WAL immediately."""
-        with self.connected("create slot") as connection:
+        with self.open_connection("create slot") as connection:
             execute(connection, "SELECT pg_create_physical_replication_slot(%s, true)", (name,))
         slot = self.slot(name)
         if slot is None:
@@ -187,7 +187,7 @@ class WalServer:
 
     def drop_slot(self, name: str) -> None:
         """Drop a replication slot if it exists."""
-        with self.connected("drop slot") as connection:
+        with self.open_connection("drop slot") as connection:
             execute(
                 connection,
                 "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s",
@@ -198,7 +198,7 @@ class WalServer:
         """Return the size of a segment file."""
         return int(self._query("read settings of", "SELECT setting FROM pg_settings WHERE name = 'wal_segment_size'"))
 
-    def waits_for(self, application_name: str) -> bool:
+    def has_synchronous_standby(self, application_name: str) -> bool:
         """Return whether commits wait for a synchronous standby with this name."""
         names = self._query("read settings of", "SELECT current_setting('synchronous_standby_names')")
         return bool(re.search(rf"(?<![\w]){re.escape(application_name)}(?![\w])|\*", str(names)))
@@ -211,20 +211,20 @@ class WalServer:
         """Give a side copy the original server's settings back. The user must be a superuser."""
         if not self.is_side_copy():
             return
-        with self.connected("reconfigure") as connection:
+        with self.open_connection("reconfigure") as connection:
             query = "SELECT name, setting FROM pg_file_settings WHERE sourcefile ~ 'auto[.]conf$' ORDER BY seqno"
-            written = fetch(connection, query)
-            for name, ours in reversed(SIDE_COPY_SETTINGS.items()):  # the mark last, so that a retry finishes
-                values = [value for other, value in written if other == name]
-                if values[-1:] == [ours]:
-                    former = _as_value(name, values[-2]) if len(values) > 1 else sql.SQL("DEFAULT")
+            file_settings = fetch(connection, query)
+            for name, our_value in reversed(SIDE_COPY_SETTINGS.items()):  # the mark last, so that a retry finishes
+                values = [value for other, value in file_settings if other == name]
+                if values[-1:] == [our_value]:
+                    former = _quote_setting(name, values[-2]) if len(values) > 1 else sql.SQL("DEFAULT")
                     execute(connection, sql.SQL("ALTER SYSTEM SET {} TO {}").format(sql.Identifier(name), former))
             execute(connection, "SELECT pg_reload_conf()")
         deadline = time.monotonic() + _RELOAD_SECONDS
         while self.is_side_copy() and time.monotonic() < deadline:
             time.sleep(0.05)
 
-    def flushed(self) -> int:
+    def flush_lsn(self) -> int:
         """Return the server's flush LSN."""
         return lsn_number(self._query("read the LSN of", "SELECT pg_current_wal_flush_lsn()::text"))
 
@@ -232,13 +232,13 @@ class WalServer:
         """Return the time by the server's clock, which also stamps its commits."""
         return cast(datetime, self._query("read the clock of", "SELECT clock_timestamp()"))
 
-    def switch(self) -> int:
+    def switch_segment(self) -> int:
         """Switch to a new WAL segment, and return the end LSN of the previous one."""
         return lsn_number(self._query("switch WAL on", "SELECT pg_switch_wal()::text"))
 
-    def mark(self) -> None:
+    def write_empty_commit(self) -> None:
         """Write an empty commit, which advances the latest recoverable time of an idle server."""
-        with self.connected("commit on") as connection:
+        with self.open_connection("commit on") as connection:
             execute(connection, "SET synchronous_commit = off")
             execute(connection, "SELECT pg_logical_emit_message(true, 'tiering', '')")
 
@@ -248,10 +248,12 @@ class WalServer:
         Raises:
             PermanentError: it has user tablespaces, which do not fit into a single tar stream.
         """
-        with self.connected("inspect") as connection:
-            places = fetch(connection, "SELECT spcname FROM pg_tablespace WHERE oid NOT IN (1663, 1664) ORDER BY 1")
-            if places:
-                names = ", ".join(str(name) for (name,) in places)
+        with self.open_connection("inspect") as connection:
+            tablespaces = fetch(
+                connection, "SELECT spcname FROM pg_tablespace WHERE oid NOT IN (1663, 1664) ORDER BY 1"
+            )
+            if tablespaces:
+                names = ", ".join(str(name) for (name,) in tablespaces)
                 hint = "Move their tables to pg_default: ALTER DATABASE … SET TABLESPACE pg_default."
                 raise PermanentError("back up", "PostgreSQL", f"it has user tablespaces: {names}", hint)
             row = fetch_one(
@@ -276,8 +278,10 @@ class WalServer:
 
     def _extensions(self, database: str) -> dict[str, str]:
         dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "options": _OPTIONS}
-        with mapped("list extensions of", database), closing(psycopg2.connect(**dsn)) as connection:
-            rows = fetch(track(connection, self._url), "SELECT extname, extversion FROM pg_extension ORDER BY 1")
+        with map_errors("list extensions of", database), closing(psycopg2.connect(**dsn)) as connection:
+            rows = fetch(
+                track_session(connection, self._url), "SELECT extname, extversion FROM pg_extension ORDER BY 1"
+            )
         return {str(name): str(version) for name, version in rows}
 
 
@@ -291,8 +295,8 @@ def connect_replication(url: SecretStr, application_name: str) -> Any:
     options = {"application_name": application_name, "connect_timeout": 10, "options": ""}
     dsn: dict[str, Any] = KEEPALIVES | _dsn(url) | options
     try:
-        with mapped("connect for replication", application_name):
-            return track(psycopg2.connect(**dsn, connection_factory=PhysicalReplicationConnection), url)
+        with map_errors("connect for replication", application_name):
+            return track_session(psycopg2.connect(**dsn, connection_factory=PhysicalReplicationConnection), url)
     except TieringError as exc:
         if re.search("pg_hba.conf|start (WAL sender|walsender)", exc.cause):
             hint = "The role needs REPLICATION, and a `replication` line in pg_hba.conf; `tiering doctor` prints both."
@@ -300,7 +304,7 @@ def connect_replication(url: SecretStr, application_name: str) -> Any:
         raise
 
 
-def places_of(url: SecretStr) -> frozenset[str]:
+def addresses_of(url: SecretStr) -> frozenset[str]:
     """Return the `host:port` addresses in a URL, with the default port filled in."""
     dsn = _dsn(url)
     hosts = str(dsn.get("hostaddr") or dsn.get("host", "")).split(",")
@@ -322,15 +326,15 @@ def parse_segment_name(name: str, segment_bytes: int) -> tuple[int, int]:
     return timeline, (high << 32) + low * segment_bytes
 
 
-def check_segment_bytes(stated: int, subject: str) -> int:
-    """Return `stated` if it is a valid WAL segment size; raise CorruptCopy otherwise.
+def check_segment_bytes(size: int, subject: str) -> int:
+    """Return `size` if it is a valid WAL segment size; raise CorruptCopy otherwise.
 
     Source: https://www.postgresql.org/docs/18/app-initdb.html (--wal-segsize: a power of 2 from 1 to 1024 megabytes)
     """
-    if stated not in _SEGMENT_BYTES:
-        cause = f"it states WAL segments of {stated:,} bytes, but the size must be a power of two from 1 MiB to 1 GiB"
+    if size not in _SEGMENT_BYTES:
+        cause = f"it states WAL segments of {size:,} bytes, but the size must be a power of two from 1 MiB to 1 GiB"
         raise CorruptCopy("read", subject, cause, "Use another copy of it.")
-    return stated
+    return size
 
 
 def read_header(data: bytes, subject: str) -> SegmentHeader:
@@ -375,7 +379,7 @@ def read_segment_file(path: Path) -> tuple[SegmentHeader, bytes]:
     return header, data
 
 
-def _as_value(name: str, setting: str) -> sql.Composable:
+def _quote_setting(name: str, setting: str) -> sql.Composable:
     """Quote a setting for ALTER SYSTEM, which would take a list of directories in one literal for one directory."""
     if name == "unix_socket_directories":
         return sql.SQL(", ").join(sql.Literal(path.strip(' "')) for path in setting.split(","))
@@ -392,9 +396,9 @@ def _dsn(url: SecretStr) -> dict[str, Any]:
 
 def _start_error(exc: psycopg2.Error, slot: str | None, position: int) -> Exception:
     message = " ".join(str(exc).split())
-    lost = ("has already been removed", "can no longer", "cannot read from replication slot", "is ahead of the WAL",
+    lost_wal_texts = ("has already been removed", "can no longer", "cannot read from replication slot", "is ahead of the WAL",
             "not in this server's history", "invalidated")  # fmt: skip
-    if any(words in message for words in lost):
+    if any(words in message for words in lost_wal_texts):
         hint = "Take a new full backup. The missing WAL cannot be recovered."
         return NotFound("stream log", lsn_text(position), message, hint)
-    return translate(exc, "stream log", slot or lsn_text(position))
+    return translate_error(exc, "stream log", slot or lsn_text(position))

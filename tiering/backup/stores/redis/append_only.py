@@ -20,7 +20,7 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.stores.redis.errors import connect_node, redis_mapped
+from tiering.stores.redis.errors import connect_node, map_redis_errors
 
 QUIET_SECONDS_MAX = 60.0
 POLL_SECONDS = 0.02
@@ -57,8 +57,8 @@ class AofSet:
 
 
 @contextmanager
-def open_aof_files(url: SecretStr, subject: str, patience: float = QUIET_SECONDS_MAX) -> Iterator[AofSet]:
-    """Open a consistent set of a server's append-only files, waiting up to `patience` seconds for a rewrite to end.
+def open_aof_files(url: SecretStr, subject: str, timeout: float = QUIET_SECONDS_MAX) -> Iterator[AofSet]:
+    """Open a consistent set of a server's append-only files, waiting up to `timeout` seconds for a rewrite to end.
 
     The user must be allowed to read the server's configuration.
 
@@ -67,17 +67,17 @@ def open_aof_files(url: SecretStr, subject: str, patience: float = QUIET_SECONDS
         CommitConflict: a rewrite did not finish in time.
         StoreUnavailable: the server is unreachable, or failed to write the files.
     """
-    with redis_mapped("copy", subject), closing(connect_node(url)) as client:
-        manifest, uncounted = _manifest_path(client, subject), _Uncounted()
-        deadline = time.monotonic() + patience
+    with map_redis_errors("copy", subject), closing(connect_node(url)) as client:
+        manifest, uncounted = _manifest_path(client, subject), _UncountedBytes()
+        deadline = time.monotonic() + timeout
         while True:
             with ExitStack() as files:
-                aof_set = _try_open(client, manifest, files, uncounted, subject)
+                aof_set = _try_open_files(client, manifest, files, uncounted, subject)
                 if aof_set is not None:
                     held_open = files.pop_all()
                     break
             if time.monotonic() > deadline:
-                cause = f"its files were being rewritten for {patience:.0f} s"
+                cause = f"its files were being rewritten for {timeout:.0f} s"
                 raise errors.CommitConflict("copy", subject, cause, "Retry later.")
             time.sleep(POLL_SECONDS)
     with held_open:
@@ -86,7 +86,7 @@ def open_aof_files(url: SecretStr, subject: str, patience: float = QUIET_SECONDS
 
 def require_aof_files(url: SecretStr, subject: str) -> None:
     """Raise PermanentError unless the server's append-only files can be read on this machine."""
-    with redis_mapped("inspect", subject), closing(connect_node(url)) as client:
+    with map_redis_errors("inspect", subject), closing(connect_node(url)) as client:
         _manifest_path(client, subject)
 
 
@@ -121,7 +121,7 @@ def _manifest_path(client: Any, subject: str) -> Path:
     return path
 
 
-class _Uncounted:
+class _UncountedBytes:
     """The bytes that `aof_current_size` omits: none, or the first file's if the server created that at startup."""
 
     def __init__(self) -> None:
@@ -136,52 +136,54 @@ class _Uncounted:
         if manifest == self._manifest:
             low, high = max(low, self._low), min(high, self._high)
         self._manifest, self._low, self._high = manifest, low, high
-        fitting = {count for count in (0, first) if low <= count <= high}
-        if not fitting:
+        candidates = {count for count in (0, first) if low <= count <= high}
+        if not candidates:
             raise LookupError
-        return fitting.pop() if len(fitting) == 1 else None
+        return candidates.pop() if len(candidates) == 1 else None
 
 
-def _try_open(client: Any, manifest: Path, files: ExitStack, uncounted: _Uncounted, subject: str) -> AofSet | None:
+def _try_open_files(
+    client: Any, manifest: Path, files: ExitStack, uncounted: _UncountedBytes, subject: str
+) -> AofSet | None:
     """Open all files once; return None if they changed meanwhile, or a rewrite or a write is pending."""
     try:
         text = manifest.read_text()
-        lines = _lines(text, subject)
-        opened = [files.enter_context((manifest.parent / line[1]).open("rb")) for line in lines]
+        lines = _parse_manifest(text, subject)
+        handles = [files.enter_context((manifest.parent / line[1]).open("rb")) for line in lines]
     except FileNotFoundError:
         return None
     before = int(client.info("persistence")["aof_current_size"])
-    sizes = [file.seek(0, 2) for file in opened]
+    sizes = [file.seek(0, 2) for file in handles]
     info = client.info("persistence", "replication", "keyspace")
     if manifest.read_text() != text or int(info["aof_rewrite_in_progress"]) or int(info["aof_buffer_length"]):
         return None
     if "err" in (info["aof_last_write_status"], info["aof_last_bgrewrite_status"]):
         raise errors.StoreUnavailable("copy", subject, "it could not write its append-only files", "See its log.")
-    counted = int(info["aof_current_size"])
+    aof_size = int(info["aof_current_size"])
     try:
-        besides = uncounted.narrow(text, sum(sizes) - counted, sum(sizes) - before, sizes[0])
+        extra_bytes = uncounted.narrow(text, sum(sizes) - aof_size, sum(sizes) - before, sizes[0])
     except LookupError:
-        cause = f"the local files have {sum(sizes)} bytes but the server reports {counted}: they are another server's"
+        cause = f"the local files have {sum(sizes)} bytes but the server reports {aof_size}: they are another server's"
         raise errors.PermanentError("copy", subject, cause, _REMOTE_HINT) from None
-    if besides is None:
+    if extra_bytes is None:
         return None
-    lengths = [*sizes[:-1], counted + besides - sum(sizes[:-1])]
-    for file in opened:
+    lengths = [*sizes[:-1], aof_size + extra_bytes - sum(sizes[:-1])]
+    for file in handles:
         file.seek(0)
     # A cluster uses only database 0, but a standalone server may use any.
     spaces = [info[name] for name in info if re.fullmatch(r"db\d+", name)]
-    named = zip(lines, lengths, opened, strict=True)
+    entries = zip(lines, lengths, handles, strict=True)
     return AofSet(
         manifest.name,
         "".join(line[0] + "\n" for line in lines).encode(),
-        tuple(AofFile(line[1], length, file) for line, length, file in named),
+        tuple(AofFile(line[1], length, file) for line, length, file in entries),
         sum(int(space["keys"]) for space in spaces),
         sum(int(space["expires"]) for space in spaces),
         int(info["master_repl_offset"]),
     )
 
 
-def _lines(text: str, subject: str) -> list[re.Match[str]]:
+def _parse_manifest(text: str, subject: str) -> list[re.Match[str]]:
     matches = [_LINE.fullmatch(line) for line in text.splitlines()]
     lines = [match for match in matches if match]
     if not lines or len(lines) != len(matches):

@@ -11,70 +11,70 @@ from typing import Any, TypeVar
 
 from tiering import errors
 
-PART = 1000
+BATCH_SIZE = 1000
 """The number of elements read and written at a time."""
 
 Words = tuple[Any, ...]
 T = TypeVar("T")
 
 
-def write_by_type(source: Any, target: Any, key: bytes, until: int, version: str) -> None:
+def write_by_type(source: Any, target: Any, key: bytes, expires_ms: int, version: str) -> None:
     """Copy one value, replacing the target's. The source must not change it meanwhile.
 
-    `until` is the expiry time in Unix milliseconds, or not positive for none. `version` is the target's Redis version.
+    `expires_ms` is the expiry time in Unix milliseconds, or not positive for none. `version` is the target's Redis version.
 
     Raises:
         PermanentError: the target's version does not support this value.
     """
-    writing = target.pipeline(transaction=False)
-    writing.execute_command("DEL", key)
-    for number, words in enumerate(_commands(source, key, tuple(int(part) for part in version.split(".")[:2]))):
+    pipeline = target.pipeline(transaction=False)
+    pipeline.execute_command("DEL", key)
+    for number, command in enumerate(_value_commands(source, key, tuple(int(part) for part in version.split(".")[:2]))):
         # redis-py parses the reply to XCLAIM as full entries unless parse_justid is set.
-        writing.execute_command(*words, **({"parse_justid": True} if words[0] == "XCLAIM" else {}))
+        pipeline.execute_command(*command, **({"parse_justid": True} if command[0] == "XCLAIM" else {}))
         if number % 100 == 99:
-            writing.execute()
-    if until > 0:
-        writing.execute_command("PEXPIREAT", key, until)
-    writing.execute()
+            pipeline.execute()
+    if expires_ms > 0:
+        pipeline.execute_command("PEXPIREAT", key, expires_ms)
+    pipeline.execute()
 
 
-def _commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
+def _value_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
     kind = source.type(key).decode()
     if kind == "string":
         yield "SET", key, source.get(key)
     elif kind == "list":
-        for begin in range(0, source.llen(key), PART):
-            yield "RPUSH", key, *source.lrange(key, begin, begin + PART - 1)
+        for begin in range(0, source.llen(key), BATCH_SIZE):
+            yield "RPUSH", key, *source.lrange(key, begin, begin + BATCH_SIZE - 1)
     elif kind == "set":
-        for members in _parts(source.sscan_iter(key, count=PART)):
+        for members in _batches(source.sscan_iter(key, count=BATCH_SIZE)):
             yield "SADD", key, *members
     elif kind == "zset":
-        for scored in _parts(source.zscan_iter(key, count=PART)):
+        for scored in _batches(source.zscan_iter(key, count=BATCH_SIZE)):
             yield "ZADD", key, *(word for member, score in scored for word in (repr(score), member))
     elif kind == "hash":
         yield from _hash_commands(source, key, version)
     elif kind == "stream":
         yield from _stream_commands(source, key, version)
     elif kind != "none":  # "none": the key has expired since it was listed
-        raise _unknown(key, f"the module type {kind}")
+        raise _unsupported_error(key, f"the module type {kind}")
 
 
 def _hash_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
-    for pairs in _parts(source.hscan_iter(key, count=PART)):
+    for pairs in _batches(source.hscan_iter(key, count=BATCH_SIZE)):
         yield "HSET", key, *(word for pair in pairs for word in pair)
         fields = [field for field, _ in pairs]
         ends = source.execute_command("HPEXPIRETIME", key, "FIELDS", len(fields), *fields)
         for field, end in zip(fields, ends, strict=True):
             if end > 0:
                 if version < (7, 4):
-                    raise _unknown(key, "per-field expiry in hashes")
+                    raise _unsupported_error(key, "per-field expiry in hashes")
                 yield "HPEXPIREAT", key, end, "FIELDS", 1, field
 
 
 def _stream_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Iterator[Words]:
     """Recreate a stream's entries, counters, consumer groups and pending entries, as an AOF rewrite does."""
     info, after = source.xinfo_stream(key), "-"
-    while entries := source.xrange(key, after, "+", count=PART):
+    while entries := source.xrange(key, after, "+", count=BATCH_SIZE):
         for entry_id, fields in entries:
             yield "XADD", key, entry_id, *(word for pair in fields.items() for word in pair)
         after = b"(" + entries[-1][0]
@@ -94,20 +94,20 @@ def _stream_commands(source: Any, key: bytes, version: tuple[int, ...]) -> Itera
 
 def _pending_commands(source: Any, key: bytes, group: bytes) -> Iterator[Words]:
     after: Any = "-"
-    while waiting := source.xpending_range(key, group, after, "+", PART):
-        for one in waiting:
-            times = ("IDLE", one["time_since_delivered"], "RETRYCOUNT", one["times_delivered"])
-            yield "XCLAIM", key, group, one["consumer"], 0, one["message_id"], *times, "JUSTID", "FORCE"
-        after = b"(" + waiting[-1]["message_id"]
+    while entries := source.xpending_range(key, group, after, "+", BATCH_SIZE):
+        for entry in entries:
+            times = ("IDLE", entry["time_since_delivered"], "RETRYCOUNT", entry["times_delivered"])
+            yield "XCLAIM", key, group, entry["consumer"], 0, entry["message_id"], *times, "JUSTID", "FORCE"
+        after = b"(" + entries[-1]["message_id"]
 
 
-def _parts(elements: Iterable[T]) -> Iterator[list[T]]:
+def _batches(elements: Iterable[T]) -> Iterator[list[T]]:
     rest = iter(elements)
-    while part := list(islice(rest, PART)):
+    while part := list(islice(rest, BATCH_SIZE)):
         yield part
 
 
-def _unknown(key: bytes, what: str) -> errors.PermanentError:
+def _unsupported_error(key: bytes, feature: str) -> errors.PermanentError:
     name = key.decode("utf-8", "backslashreplace")
     hint = "Restore into the Redis version that was backed up, or delete the key from a restored copy."
-    return errors.PermanentError("restore", name, f"the server does not support {what}", hint)
+    return errors.PermanentError("restore", name, f"the server does not support {feature}", hint)

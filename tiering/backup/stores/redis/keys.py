@@ -12,11 +12,11 @@ from redis import RedisCluster
 from redis.exceptions import ResponseError
 
 from tiering.backup.stores.redis.by_type import write_by_type
-from tiering.stores.redis.errors import connect_node, connect_redis, redis_mapped
+from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.topology import own_node
 
 BATCH = 512
-SECONDS = 30.0
+TIMEOUT_SECONDS = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,9 +36,9 @@ class LoadedKeys:
     keys: int
 
 
-def loaded(url: SecretStr) -> LoadedKeys:
+def read_loaded_keys(url: SecretStr) -> LoadedKeys:
     """Query what a server loaded from its snapshot."""
-    with redis_mapped("inspect", "restored Redis"), closing(connect_node(url, SECONDS)) as node:
+    with map_redis_errors("inspect", "restored Redis"), closing(connect_node(url, TIMEOUT_SECONDS)) as node:
         info = node.info("persistence")
         ranges = own_node(node).slots if int(node.info("cluster").get("cluster_enabled", 0)) else ()
         return LoadedKeys(
@@ -51,7 +51,7 @@ def loaded(url: SecretStr) -> LoadedKeys:
 
 def count_keys(url: SecretStr) -> int:
     """Count the keys of a server, or of all masters of its cluster."""
-    with redis_mapped("count keys of", "Redis"), closing(connect_redis(url, SECONDS, retry=None)) as client:
+    with map_redis_errors("count keys of", "Redis"), closing(connect_redis(url, TIMEOUT_SECONDS, retry=None)) as client:
         return int(
             client.dbsize(target_nodes=client.PRIMARIES) if isinstance(client, RedisCluster) else client.dbsize()
         )
@@ -65,39 +65,39 @@ def copy_keys(source: SecretStr, target: SecretStr, takes_dumps: bool = True) ->
     """
     count, cursor = 0, 0
     with (
-        redis_mapped("copy keys to", "Redis"),
-        closing(connect_node(source, SECONDS, decode_responses=False)) as node,
-        closing(connect_redis(target, SECONDS, decode_responses=False, retry=None)) as client,
+        map_redis_errors("copy keys to", "Redis"),
+        closing(connect_node(source, TIMEOUT_SECONDS, decode_responses=False)) as node,
+        closing(connect_redis(target, TIMEOUT_SECONDS, decode_responses=False, retry=None)) as client,
     ):
         _copy_functions(node, client)
-        version = _version(client)
+        version = _server_version(client)
         while True:
             cursor, keys = node.scan(cursor, count=BATCH)
-            reading = node.pipeline(transaction=False)
+            pipeline = node.pipeline(transaction=False)
             for key in keys:
-                reading.dump(key)
-                reading.pexpiretime(key)
-            answers = reading.execute()
+                pipeline.dump(key)
+                pipeline.pexpiretime(key)
+            replies = pipeline.execute()
             # A key without a value has expired since it was listed.
             values = [
-                (k, value, until) for k, value, until in zip(keys, answers[::2], answers[1::2], strict=True) if value
+                (k, value, expiry) for k, value, expiry in zip(keys, replies[::2], replies[1::2], strict=True) if value
             ]
-            takes_dumps = takes_dumps and _restore(client, values)
+            takes_dumps = takes_dumps and _restore_dumps(client, values)
             if not takes_dumps:
-                for key, _, until in values:
-                    write_by_type(node, client, key, until, version)
+                for key, _, expiry in values:
+                    write_by_type(node, client, key, expiry, version)
             count += len(values)
             if cursor == 0:
                 return count
 
 
-def _restore(client: Any, values: Sequence[tuple[bytes, bytes, int]]) -> bool:
+def _restore_dumps(client: Any, values: Sequence[tuple[bytes, bytes, int]]) -> bool:
     """Write values with RESTORE; return False if the server rejects their format version."""
-    writing = client.pipeline(transaction=False)
-    for key, value, until in values:
-        writing.restore(key, max(until, 0), value, replace=True, absttl=until > 0)
+    pipeline = client.pipeline(transaction=False)
+    for key, value, expiry in values:
+        pipeline.restore(key, max(expiry, 0), value, replace=True, absttl=expiry > 0)
     try:
-        writing.execute()
+        pipeline.execute()
     except ResponseError as exc:
         if "payload version" not in str(exc):
             raise
@@ -105,14 +105,14 @@ def _restore(client: Any, values: Sequence[tuple[bytes, bytes, int]]) -> bool:
     return True
 
 
-def _version(client: Any) -> str:
+def _server_version(client: Any) -> str:
     """Return the Redis version that a server is compatible with, which Valkey also reports."""
-    where = {"target_nodes": RedisCluster.RANDOM} if isinstance(client, RedisCluster) else {}
-    return str(client.info("server", **where)["redis_version"])
+    routing = {"target_nodes": RedisCluster.RANDOM} if isinstance(client, RedisCluster) else {}
+    return str(client.info("server", **routing)["redis_version"])
 
 
 def _copy_functions(node: Any, client: Any) -> None:
     library = node.execute_command("FUNCTION DUMP")
     if node.execute_command("FUNCTION LIST"):
-        where = {"target_nodes": client.PRIMARIES} if isinstance(client, RedisCluster) else {}
-        client.execute_command("FUNCTION RESTORE", library, "REPLACE", **where)
+        routing = {"target_nodes": client.PRIMARIES} if isinstance(client, RedisCluster) else {}
+        client.execute_command("FUNCTION RESTORE", library, "REPLACE", **routing)

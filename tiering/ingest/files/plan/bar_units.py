@@ -78,7 +78,7 @@ class BarSample(NamedTuple):
         """Whether it was written too soon after trading for a large adjustment."""
         return self.written is not None and self.written.date() - self.day <= RECENT
 
-    def fits(self, units: BarUnits, *, any_adjustment: bool = False) -> bool:
+    def fits_units(self, units: BarUnits, *, any_adjustment: bool = False) -> bool:
         """Return whether these units put the average price near the range or, with `any_adjustment`, above it."""
         average = self.amount * units.amount / (self.volume * units.volume)
         slack = ADJUSTED_SLACK if units.is_adjusted else UNADJUSTED_SLACK
@@ -94,55 +94,57 @@ def decide_batches(read: Callable[[], Iterable[BarSample]]) -> Batches:
 
     The bars are read twice, in any order. Daily syncs leave a batch for each bar, too many to keep them all in memory.
     """
-    newest: dict[Hashable, list[BarSample]] = {bar.batch: [] for bar in read() if _shown(bar) is None}
+    newest: dict[Hashable, list[BarSample]] = {bar.batch: [] for bar in read() if _evident_units(bar) is None}
     for bar in read() if newest else ():
-        if bar.has_average and (kept := newest.get(bar.batch)) is not None:
-            kept[:] = sorted((*kept, bar))[-NEWEST_BARS:]
-    return {batch: _decide(bars) for batch, bars in newest.items() if bars}
+        if bar.has_average and (samples := newest.get(bar.batch)) is not None:
+            samples[:] = sorted((*samples, bar))[-NEWEST_BARS:]
+    return {batch: _decide_batch_units(bars) for batch, bars in newest.items() if bars}
 
 
 def units_of(bar: BarSample, batches: Batches) -> BarUnits | None:
     """Return a bar's units, or None if they are uncertain."""
     if not bar.has_average:
-        return batches.get(bar.batch, _by_convention(bar))
+        return batches.get(bar.batch, _conventional_units(bar))
     if bar.batch not in batches:
-        return _shown(bar) or _decide([bar])
+        return _evident_units(bar) or _decide_batch_units([bar])
     units = batches[bar.batch]
-    return units if units and bar.fits(units, any_adjustment=True) else _shown(bar)
+    return units if units and bar.fits_units(units, any_adjustment=True) else _evident_units(bar)
 
 
 def source_of(bar: BarSample, units: BarUnits) -> str:
     """Return the `source` of a bar. Adjusted and unadjusted prices of one share are separate series."""
-    return UNADJUSTED if bar.vendor == "tushare" and (not units.is_adjusted or _is_early(bar)) else bar.vendor
+    return (
+        UNADJUSTED if bar.vendor == "tushare" and (not units.is_adjusted or _predates_adjustment(bar)) else bar.vendor
+    )
 
 
-def _possible(bar: BarSample) -> list[BarUnits]:
-    usual, is_old = bar.candidates[0], not bar.is_recent
-    return [units for units in bar.candidates if bar.fits(units, any_adjustment=is_old and units == usual)]
+def _possible_units(bar: BarSample) -> list[BarUnits]:
+    usual_units, is_old = bar.candidates[0], not bar.is_recent
+    return [units for units in bar.candidates if bar.fits_units(units, any_adjustment=is_old and units == usual_units)]
 
 
-def _shown(bar: BarSample) -> BarUnits | None:
+def _evident_units(bar: BarSample) -> BarUnits | None:
     """Return the units that a bar shows by itself: they fit its prices, and no others can."""
-    possible = _possible(bar) if bar.has_average else []
-    return possible[0] if len(possible) == 1 and bar.fits(possible[0]) else None
+    candidates = _possible_units(bar) if bar.has_average else []
+    return candidates[0] if len(candidates) == 1 and bar.fits_units(candidates[0]) else None
 
 
-def _decide(newest: Sequence[BarSample]) -> BarUnits | None:
-    if shown := Counter(filter(None, map(_shown, newest))):
-        units, count = shown.most_common(1)[0]
-        return units if 2 * count > shown.total() else None
-    usual = newest[0].candidates[0]
-    return usual if all(_possible(bar) == [usual] for bar in newest) else None
+def _decide_batch_units(newest: Sequence[BarSample]) -> BarUnits | None:
+    if votes := Counter(filter(None, map(_evident_units, newest))):
+        units, count = votes.most_common(1)[0]
+        return units if 2 * count > votes.total() else None
+    usual_units = newest[0].candidates[0]
+    return usual_units if all(_possible_units(bar) == [usual_units] for bar in newest) else None
 
 
-def _by_convention(bar: BarSample) -> BarUnits | None:
+def _conventional_units(bar: BarSample) -> BarUnits | None:
     """Return the units of a batch without any average price, if every version writes the same."""
     if bar.market != "CN":
         return SHARES
     if bar.vendor == "tushare":
-        return TUSHARE_RAW if _is_early(bar) else None
+        return TUSHARE_RAW if _predates_adjustment(bar) else None
     return bar.candidates[0] if bar.vendor in VENDORS or not (bar.volume or bar.amount) else None
 
 
-def _is_early(bar: BarSample) -> bool:
+def _predates_adjustment(bar: BarSample) -> bool:
     return bar.written is not None and bar.written < TUSHARE_ADJUSTED_AT

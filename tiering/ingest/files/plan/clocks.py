@@ -22,27 +22,30 @@ _EPOCH, _MICROSECOND = datetime(1970, 1, 1), timedelta(microseconds=1)  # noqa: 
 _FIRST, _LAST = ((day - _EPOCH) // _MICROSECOND for day in (datetime.min, datetime.max))
 
 
-def offsets(local: Any, zone: tzinfo) -> tuple[Any, Any]:
+def utc_offsets(local: Any, zone: tzinfo) -> tuple[Any, Any]:
     """Return the UTC offsets of local times before and after a change of clocks.
 
     The first is larger for a time that occurs twice, and smaller for one that is skipped. Otherwise they are equal.
     """
-    days, places = np.unique(local // DAY, return_inverse=True)
-    ends = np.array([(*_offsets(day * DAY, zone), *_offsets(day * DAY + DAY, zone)) for day in days.tolist()], np.int64)
+    days, indexes = np.unique(local // DAY, return_inverse=True)
+    ends = np.array(
+        [(*_utc_offsets_at(day * DAY, zone), *_utc_offsets_at(day * DAY + DAY, zone)) for day in days.tolist()],
+        np.int64,
+    )
     ends = ends.reshape(-1, 4)
-    before, after = ends[places, 0], ends[places, 0]
-    for row in np.flatnonzero((ends.min(axis=1) != ends.max(axis=1))[places]):
-        before[row], after[row] = _offsets(int(local[row]), zone)
+    before, after = ends[indexes, 0], ends[indexes, 0]
+    for row in np.flatnonzero((ends.min(axis=1) != ends.max(axis=1))[indexes]):
+        before[row], after[row] = _utc_offsets_at(int(local[row]), zone)
     return before, after
 
 
-def _offsets(local: int, zone: tzinfo) -> tuple[int, int]:
+def _utc_offsets_at(local: int, zone: tzinfo) -> tuple[int, int]:
     time = _EPOCH + min(max(local, _FIRST), _LAST) * _MICROSECOND
     before, after = (zone.utcoffset(time.replace(fold=fold)) or timedelta() for fold in (0, 1))
     return before // _MICROSECOND, after // _MICROSECOND
 
 
-def second_pass(local: Sequence[int], shifts: Sequence[int], bar: int | None) -> list[bool] | None:
+def second_pass_flags(local: Sequence[int], shifts: Sequence[int], bar: int | None) -> list[bool] | None:
     """Decide which rows of one series belong to the second pass through a repeated hour.
 
     Args:
@@ -53,44 +56,44 @@ def second_pass(local: Sequence[int], shifts: Sequence[int], bar: int | None) ->
     Returns:
         A flag for each row of the repeated hour, or None if the order of the rows allows no reading or several.
     """
-    rising = _splits(local, shifts, bar)
-    falling = [flags[::-1] for flags in _splits(local[::-1], shifts[::-1], bar)]
+    rising = _ascending_readings(local, shifts, bar)
+    falling = [flags[::-1] for flags in _ascending_readings(local[::-1], shifts[::-1], bar)]
     readings = {tuple(flags) for flags in (*rising, *falling)}
     return list(readings.pop()) if len(readings) == 1 else None
 
 
-def _splits(local: Sequence[int], shifts: Sequence[int], bar: int | None) -> list[list[bool]]:
+def _ascending_readings(local: Sequence[int], shifts: Sequence[int], bar: int | None) -> list[list[bool]]:
     """List the readings in which the rows ascend."""
     rows = [row for row, shift in enumerate(shifts) if shift]
     first, end, shift = rows[0], rows[-1] + 1, shifts[rows[0]]
     hour, before, after = local[first:end], local[max(first - 1, 0) : first], local[end : end + 1]
-    if len(hour) != len(rows) or any(one > hour[0] for one in before) or any(one < hour[-1] for one in after):
+    if len(hour) != len(rows) or any(time > hour[0] for time in before) or any(time < hour[-1] for time in after):
         return []
-    backward = [place for place, (one, following) in enumerate(pairwise(hour), 1) if following <= one]
+    backward = [index for index, (time, later) in enumerate(pairwise(hour), 1) if later <= time]
     if len(backward) == 1:
         (split,) = backward
         is_doubled_row = hour[split] == hour[split - 1] and len(hour) > 2
-        return [] if is_doubled_row else [[place >= split for place in range(len(hour))]]
+        return [] if is_doubled_row else [[index >= split for index in range(len(hour))]]
     if backward or bar is None:
         return []
     # One pass is missing. The other is the one that continues its neighbour without a gap.
     is_first, is_second = (
-        any(hour[0] - one <= bar for one in before),
-        any(one - hour[-1] <= bar for one in after),
+        any(hour[0] - time <= bar for time in before),
+        any(time - hour[-1] <= bar for time in after),
     )
-    is_unbroken = all(following - one < shift for one, following in pairwise(hour))
+    is_unbroken = all(later - time < shift for time, later in pairwise(hour))
     readings = [[False] * len(hour)] * is_first + [[True] * len(hour)] * is_second
     return readings if is_unbroken else []
 
 
-def since_midnight(digits: str, width: int) -> timedelta:
+def parse_clock_number(digits: str, width: int) -> timedelta:
     """Read a time of day that may have lost its leading zeros. Raises ParseError if it is out of range."""
-    full = f"{digits.zfill(width):0<9}"
-    hour, minute, second = int(full[:2]), int(full[2:4]), int(full[4:6])
-    since = timedelta(hours=hour, minutes=minute, seconds=second, milliseconds=int(full[6:9]))
-    if len(digits) > width or minute > 59 or second > 59 or since > timedelta(days=1):
+    padded = f"{digits.zfill(width):0<9}"
+    hour, minute, second = int(padded[:2]), int(padded[2:4]), int(padded[4:6])
+    time_of_day = timedelta(hours=hour, minutes=minute, seconds=second, milliseconds=int(padded[6:9]))
+    if len(digits) > width or minute > 59 or second > 59 or time_of_day > timedelta(days=1):
         raise ParseError(f"expected a time of day as {format_of(width)}", "Correct these lines, or use --time-format")
-    return since
+    return time_of_day
 
 
 def format_of(width: int) -> str:
@@ -109,27 +112,27 @@ def choose_width(numbers: Collection[str], bar_seconds: int | None) -> int:
     """
     longest = max(map(len, numbers))
     shortest, *longer = (width for width in CLOCKS.values() if width >= longest)
-    usual = _reading(numbers, shortest)
+    usual_times = _parse_clock_numbers(numbers, shortest)
     is_padded = any(len(digits) == shortest and digits.startswith("0") for digits in numbers)
-    if usual and (is_padded or (bar_seconds or 0) * SECOND >= DAY or not usual[-1]):
+    if usual_times and (is_padded or (bar_seconds or 0) * SECOND >= DAY or not usual_times[-1]):
         return shortest
     grid = timedelta(seconds=min(bar_seconds or 60, 60))
     for width in longer:
-        times = _reading(numbers, width)
-        gaps = [later - one for one, later in pairwise(times)]
+        times = _parse_clock_numbers(numbers, width)
+        gaps = [later - earlier for earlier, later in pairwise(times)]
         if not times or any(time % grid for time in times) or any(gap.seconds < (bar_seconds or 0) for gap in gaps):
             continue
-        if not usual:
+        if not usual_times:
             return width
         digits = max(numbers, key=int)
-        both = [f"{since_midnight(digits, one)} ({format_of(one)})" for one in (shortest, width)]
-        options = [f"--time-format {format_of(one).lower()}" for one in (shortest, width)]
-        raise ParseError(f"the time {digits} could be {' or '.join(both)}", f"Use {' or '.join(options)}")
+        readings = [f"{parse_clock_number(digits, size)} ({format_of(size)})" for size in (shortest, width)]
+        options = [f"--time-format {format_of(size).lower()}" for size in (shortest, width)]
+        raise ParseError(f"the time {digits} could be {' or '.join(readings)}", f"Use {' or '.join(options)}")
     return shortest  # any invalid values are reported with their lines
 
 
-def _reading(numbers: Collection[str], width: int) -> list[timedelta]:
+def _parse_clock_numbers(numbers: Collection[str], width: int) -> list[timedelta]:
     try:
-        return sorted({since_midnight(digits, width) for digits in numbers})
+        return sorted({parse_clock_number(digits, width) for digits in numbers})
     except ParseError:
         return []

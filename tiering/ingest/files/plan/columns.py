@@ -31,7 +31,7 @@ _CUT = re.compile(r"[_. :]")
 _NO_SYMBOLS = ("adj", "adjusted", "pre", "prev", "previous", "next", "interest", "int", "time", "date", "price")
 _OF_BARS = {alias for column in (*PRICES, "volume") for alias in (column, *ALIASES[column]) if len(alias) > 1}
 
-Described = Sequence[tuple[str, str, bool]]
+TableColumns = Sequence[tuple[str, str, bool]]
 """The name, type and NOT NULL flag of each column of a table."""
 
 
@@ -89,9 +89,9 @@ class ColumnMapping:
     source: SourceFormat | None
     unfilled: tuple[str, ...] = ()
 
-    def of(self, column: str) -> ColumnInput | None:
+    def input_for(self, column: str) -> ColumnInput | None:
         """Return the origin of a table column, or None if the file does not fill it."""
-        return next((one for one in self.inputs if one.column == column), None)
+        return next((item for item in self.inputs if item.column == column), None)
 
 
 def normalise_header(name: str) -> str:
@@ -115,9 +115,9 @@ def without_symbol(header: Sequence[str]) -> tuple[list[str], str]:
     for position, name in enumerate(header):
         pair = re.fullmatch(r"""\(['"](.*)['"], ['"](.*)['"]\)""", name)
         splits = [pair.groups()] if pair else [(name[: cut.start()], name[cut.end() :]) for cut in _CUT.finditer(name)]
-        for one, other in (*splits, *(split[::-1] for split in splits)):
-            if normalise_header(one) in _OF_BARS or (pair and not other):
-                parts.setdefault(position, (one, other))
+        for part, other_part in (*splits, *(split[::-1] for split in splits)):
+            if normalise_header(part) in _OF_BARS or (pair and not other_part):
+                parts.setdefault(position, (part, other_part))
     prices = [(normalise_header(name), word) for name, word in parts.values() if word]
     words = {word for name, word in prices if name in (*PRICES, "last") and normalise_header(word) not in _NO_SYMBOLS}
     is_plain = any(normalise_header(name) in ("close", *ALIASES["close"]) for name in header)
@@ -125,27 +125,27 @@ def without_symbol(header: Sequence[str]) -> tuple[list[str], str]:
         return list(header), ""
     (word,) = words
     is_symbol = re.fullmatch(r"\^?[A-Z0-9][A-Z0-9.=-]*", word) and word not in ("PX", "BID", "ASK", "MID", "RAW")
-    if not is_symbol and sum(one == word for _, one in prices) < len(PRICES):
+    if not is_symbol and sum(part == word for _, part in prices) < len(PRICES):
         return list(header), ""
-    kept = {position: name for position, (name, one) in parts.items() if one in (word, "")}
-    return [kept.get(position, name) for position, name in enumerate(header)], word if is_symbol else ""
+    short_names = {position: name for position, (name, part) in parts.items() if part in (word, "")}
+    return [short_names.get(position, name) for position, name in enumerate(header)], word if is_symbol else ""
 
 
-def recognise(header: Sequence[str], kind: str = "") -> SourceFormat | None:
+def recognise_source(header: Sequence[str], kind: str = "") -> SourceFormat | None:
     """Return the source named by `kind`, or else recognised by its columns. Raises BadArgument for an unknown kind."""
-    there = {normalise_header(name) for name in header}
-    by_signature = [source for source in SOURCES if source.signature and there.issuperset(source.signature)]
+    columns = {normalise_header(name) for name in header}
+    by_signature = [source for source in SOURCES if source.signature and columns.issuperset(source.signature)]
     if not kind:
         return by_signature[0] if by_signature else None
-    named = [source for source in SOURCES if source.name == kind.lower()]
-    if not named:
+    by_name = [source for source in SOURCES if source.name == kind.lower()]
+    if not by_name:
         raise BadArgument("read --source-kind", repr(kind), "unknown source", f"Use one of {', '.join(KINDS)}.")
-    return next((source for source in by_signature if source in named), named[0])
+    return next((source for source in by_signature if source in by_name), by_name[0])
 
 
-def match(
+def match_columns(
     header: Sequence[str],
-    table: Described,
+    table: TableColumns,
     options: ColumnOptions,
     subject: str,
     dataset: str,
@@ -153,7 +153,7 @@ def match(
 ) -> ColumnMapping:
     """Map columns. The user's options take precedence over exact names, and exact names over aliases.
 
-    Once the prices of bars are certain, unknown columns are left out; see `_doubtful`. `rows` are the first rows.
+    Once the prices of bars are certain, unknown columns are left out; see `_doubtful_columns`. `rows` are the first rows.
 
     Raises:
         SchemaMismatch: columns are unknown, duplicated or missing.
@@ -162,45 +162,47 @@ def match(
     types = {name: pg_type for name, pg_type, _ in table}
     is_bars = "close" in types
     names, symbol = without_symbol(header) if is_bars else (list(header), "")
-    source = recognise(names, options.kind)
-    inputs, left_out = _from_options(header, types, options)
+    source = recognise_source(names, options.kind)
+    inputs, left_out = _inputs_from_options(header, types, options)
     free = [n for n in range(len(header)) if n not in left_out and not _is_used(n, inputs)]
-    own = {n: names[n].strip("\ufeff \t").lower() for n in free}
+    lower_names = {n: names[n].strip("\ufeff \t").lower() for n in free}
     for position in free:
-        column = next((column for column in types if column.lower() == own[position]), None)
+        column = next((column for column in types if column.lower() == lower_names[position]), None)
         if column and column not in inputs:
             inputs[column] = ColumnInput(column, types[column], (position,), header[position])
     duplicated = [column for column in options.constants if column in inputs]
     for column, pg_type in types.items():
         free = [n for n in free if not _is_used(n, inputs)]
         if column not in inputs and column not in options.constants:
-            if found := _alias(column, names, free, source):
+            if positions := _find_alias(column, names, free, source):
                 inputs[column] = ColumnInput(
-                    column, pg_type, found, " + ".join(header[n] or "(no name)" for n in found)
+                    column, pg_type, positions, " + ".join(header[n] or "(no name)" for n in positions)
                 )
-            elif is_number(pg_type) and column not in PRICES and (suffixed := _with_suffix(column, names, free)):
+            elif is_number(pg_type) and column not in PRICES and (suffixed := _find_unit_suffix(column, names, free)):
                 inputs[column] = ColumnInput(column, pg_type, (suffixed[0],), header[suffixed[0]], unit=suffixed[1])
     free = [n for n in free if not _is_used(n, inputs)]
-    used = {own[n] for n in own if n not in free and own[n]}
-    duplicated += [header[n] for n in free if own[n] in used]
-    known = {normalise_header(alias) for column in types for alias in (column, *ALIASES.get(column, ()))}
-    unrecognised = [n for n in free if normalise_header(names[n]) not in known | (EXTRAS if is_bars else set())]
+    used = {lower_names[n] for n in lower_names if n not in free and lower_names[n]}
+    duplicated += [header[n] for n in free if lower_names[n] in used]
+    known_names = {normalise_header(alias) for column in types for alias in (column, *ALIASES.get(column, ()))}
+    unrecognised = [n for n in free if normalise_header(names[n]) not in known_names | (EXTRAS if is_bars else set())]
     explicit = {column: (value, "--set") for column, value in options.constants.items()}
-    for column, (value, origin) in (_implied(source, options, types, symbol) | explicit).items():
+    for column, (value, origin) in (_implied_constants(source, options, types, symbol) | explicit).items():
         if column in types and (column in explicit or column not in inputs):
             inputs[column] = ColumnInput(column, types[column], (), origin, constant=value)
     missing = [name for name, _, required in table if required and name not in inputs]
     unfilled = tuple(name for name in types if name not in inputs)
-    doubtful = _doubtful(unrecognised, names, rows, inputs, unfilled) if is_bars else unrecognised
+    doubtful = _doubtful_columns(unrecognised, names, rows, inputs, unfilled) if is_bars else unrecognised
     unknown = [header[n] for n in doubtful] + sorted(options.constants.keys() - types)
     skipped = [header[n] for n in unrecognised if n not in doubtful]
-    _refuse(subject, dataset, table, {"unknown": unknown, "duplicate": duplicated, "missing": missing}, skipped)
+    _refuse_column_problems(
+        subject, dataset, table, {"unknown": unknown, "duplicate": duplicated, "missing": missing}, skipped
+    )
     ordered = tuple(_with_header_unit(inputs[name], header) for name in types if name in inputs)
-    shown = tuple(header[n] for n in (*left_out, *free) if header[n].strip())
-    return ColumnMapping(ordered, shown, source, unfilled if skipped else ())
+    unused_names = tuple(header[n] for n in (*left_out, *free) if header[n].strip())
+    return ColumnMapping(ordered, unused_names, source, unfilled if skipped else ())
 
 
-def _doubtful(
+def _doubtful_columns(
     unknown: Sequence[int],
     names: Sequence[str],
     rows: Sequence[Sequence[str]],
@@ -217,35 +219,37 @@ def _doubtful(
     def cells(position: int) -> list[str]:
         return [cell for row in rows for cell in row[position : position + 1] if cell]
 
-    wanted = list(unfilled)
+    missing_columns = list(unfilled)
     if any(normalise_header(names[n]) in LAST_PRICES for n in inputs["close"].positions):
-        wanted.append("close")
+        missing_columns.append("close")
     time = inputs["ts"].positions if "ts" in inputs else ()
     lacks_time = len(time) == 1 and not any(":" in cell or len(cell) > 10 for cell in cells(time[0]))
     if lacks_time and (seconds_of(inputs["timeframe"].constant or "") or 0 if "timeframe" in inputs else 0) < DAY:
-        wanted.append("ts")
+        missing_columns.append("ts")
     has_prices = not set(PRICES) & set(unfilled)
     doubtful = []
     for position in unknown:
         if _are_words(cells(position)) or re.search(INDICATOR, names[position].lower()):
             continue
-        is_time = "ts" in wanted and any(re.match(r"\d{1,2}:\d\d", cell) for cell in cells(position))
-        if not has_prices or is_time or any(_resembles(names[position], column) for column in wanted):
+        is_time = "ts" in missing_columns and any(re.match(r"\d{1,2}:\d\d", cell) for cell in cells(position))
+        if not has_prices or is_time or any(_resembles_column(names[position], column) for column in missing_columns):
             doubtful.append(position)
     return doubtful
 
 
-def _resembles(name: str, column: str) -> bool:
-    plain = normalise_header(name)
+def _resembles_column(name: str, column: str) -> bool:
+    normalised = normalise_header(name)
     aliases = [alias for alias in (column, *ALIASES.get(column, ())) if len(alias) > 2]
-    return bool(re.search(SIMILAR.get(column, re.escape(column)), plain) or get_close_matches(plain, aliases, 1, 0.75))
+    return bool(
+        re.search(SIMILAR.get(column, re.escape(column)), normalised) or get_close_matches(normalised, aliases, 1, 0.75)
+    )
 
 
 def _are_words(cells: Sequence[str]) -> bool:
     return any(cells) and not any(map(is_figure, cells))
 
 
-def _from_options(
+def _inputs_from_options(
     header: Sequence[str], types: Mapping[str, str], options: ColumnOptions
 ) -> tuple[dict[str, ColumnInput], list[int]]:
     inputs = {}
@@ -255,54 +259,56 @@ def _from_options(
             cause = "unknown target column" if column not in types else "the multiplier is not a positive number"
             hint = f"Write --map FILE_COLUMN=COLUMN, and append *100 for lots. The columns are {', '.join(types)}."
             raise BadArgument("read --map", f"{name}={target}", cause, hint)
-        position, factor = _position(header, name, "--map"), Decimal(times) if times else None
+        position, factor = _column_position(header, name, "--map"), Decimal(times) if times else None
         inputs[column] = ColumnInput(column, types[column], (position,), f"{name} (--map)", factor=factor)
-    return inputs, [_position(header, name, "--ignore") for name in options.ignored]
+    return inputs, [_column_position(header, name, "--ignore") for name in options.ignored]
 
 
-def _position(header: Sequence[str], name: str, option: str) -> int:
+def _column_position(header: Sequence[str], name: str, option: str) -> int:
     for normalise in (str.strip, normalise_header):
-        wanted, names = normalise(name), [*map(normalise, header)]
-        if wanted in names:
-            return names.index(wanted)
+        target, names = normalise(name), [*map(normalise, header)]
+        if target in names:
+            return names.index(target)
     raise BadArgument(f"read {option}", repr(name), "the file has no such column", f"It has {', '.join(header)}.")
 
 
 def _is_used(position: int, inputs: Mapping[str, ColumnInput]) -> bool:
-    return any(position in one.positions for one in inputs.values())
+    return any(position in item.positions for item in inputs.values())
 
 
-def _alias(column: str, header: Sequence[str], free: Sequence[int], source: SourceFormat | None) -> tuple[int, ...]:
+def _find_alias(
+    column: str, header: Sequence[str], free: Sequence[int], source: SourceFormat | None
+) -> tuple[int, ...]:
     """Find the best unused file column that is an alias of `column`. For `ts`, this can be a date and a time."""
-    places: dict[str, int] = {}
+    positions: dict[str, int] = {}
     for n in free:
-        places.setdefault(normalise_header(header[n]), n)
+        positions.setdefault(normalise_header(header[n]), n)
     special = [name for name, target in (source.columns if source else {}).items() if target == column]
-    names = [name for name in (*special, normalise_header(column), *ALIASES.get(column, ())) if name in places]
+    names = [name for name in (*special, normalise_header(column), *ALIASES.get(column, ())) if name in positions]
     if column == "ts":
-        day = next((name for name in DATES[:8] if name in places), None)
-        hour = next((name for name in TIMES if name in places and name != day), None)
+        day = next((name for name in DATES[:8] if name in positions), None)
+        hour = next((name for name in TIMES if name in positions and name != day), None)
         if day and hour:
-            return places[day], places[hour]
+            return positions[day], positions[hour]
         if not names:
-            names = [name for name in ("", "index", "indexlevel0", "unnamed:0") if name in places]
-    return (places[names[0]],) if names else ()
+            names = [name for name in ("", "index", "indexlevel0", "unnamed:0") if name in positions]
+    return (positions[names[0]],) if names else ()
 
 
-def _with_suffix(column: str, header: Sequence[str], free: Sequence[int]) -> tuple[int, str] | None:
+def _find_unit_suffix(column: str, header: Sequence[str], free: Sequence[int]) -> tuple[int, str] | None:
     """Find the one file column that is `column` followed by a unit without brackets: `成交额/万元`, `Volume 000s`."""
-    found = {}
+    units = {}
     for position in free:
         name = unicodedata.normalize("NFKC", header[position])
         for cut in range(2, len(name)):
             unit = name[cut:].strip("/_- ")
             is_named = normalise_header(name[:cut]) in (normalise_header(column), *ALIASES.get(column, ()))
             if is_named and unit and not re.fullmatch(r"[a-zA-Z]|[1-9]\d*", unit) and parse_unit(unit):
-                found[position] = unit
-    return found.popitem() if len(found) == 1 else None
+                units[position] = unit
+    return units.popitem() if len(units) == 1 else None
 
 
-def _implied(
+def _implied_constants(
     source: SourceFormat | None, options: ColumnOptions, types: Mapping[str, str], symbol: str
 ) -> dict[str, tuple[str, str]]:
     """Return the constants implied by the source, header, title or file name, each with its origin."""
@@ -317,15 +323,17 @@ def _implied(
     return implied
 
 
-def _with_header_unit(one: ColumnInput, header: Sequence[str]) -> ColumnInput:
+def _with_header_unit(item: ColumnInput, header: Sequence[str]) -> ColumnInput:
     """Record what the header of a column of numbers has in brackets."""
-    name = unicodedata.normalize("NFKC", header[one.positions[0]]) if one.positions and is_number(one.pg_type) else ""
-    is_bracketed = not BRACKETS.sub("", name).strip() or name == one.column
-    return one if is_bracketed else replace(one, unit=" ".join((one.unit, *BRACKETS.findall(name))).strip())
+    name = (
+        unicodedata.normalize("NFKC", header[item.positions[0]]) if item.positions and is_number(item.pg_type) else ""
+    )
+    is_bracketed = not BRACKETS.sub("", name).strip() or name == item.column
+    return item if is_bracketed else replace(item, unit=" ".join((item.unit, *BRACKETS.findall(name))).strip())
 
 
-def _refuse(
-    subject: str, dataset: str, table: Described, problems: Mapping[str, Sequence[str]], skipped: Sequence[str]
+def _refuse_column_problems(
+    subject: str, dataset: str, table: TableColumns, problems: Mapping[str, Sequence[str]], skipped: Sequence[str]
 ) -> None:
     remedies = {
         "unknown": "Use --map NAME=COLUMN or --ignore NAME",
@@ -334,8 +342,8 @@ def _refuse(
         + (f", or --map NAME=COLUMN for one of {', '.join(skipped[:20])}" if skipped else ""),
     }
     for problem, names in problems.items():
-        if shown := [name or "(no name)" for name in dict.fromkeys(names)]:
-            more = f" and {len(shown) - 20} more" if len(shown) > 20 else ""
-            cause = f"{problem} {'column' if len(shown) == 1 else 'columns'}: {', '.join(shown[:20])}{more}"
+        if labels := [name or "(no name)" for name in dict.fromkeys(names)]:
+            suffix = f" and {len(labels) - 20} more" if len(labels) > 20 else ""
+            cause = f"{problem} {'column' if len(labels) == 1 else 'columns'}: {', '.join(labels[:20])}{suffix}"
             hint = f"{remedies[problem]}. The columns of {dataset} are {', '.join(name for name, _, _ in table)}."
             raise SchemaMismatch("load", subject, cause, hint)

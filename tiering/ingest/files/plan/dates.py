@@ -92,26 +92,28 @@ def parse_timestamp(
         ParseError: the text is invalid or ambiguous.
     """
     text = normalise_text(text)
-    if _NUMBER.fullmatch(text) and (counted := _from_number(text)):
-        return counted
+    if _NUMBER.fullmatch(text) and (numeric_time := _parse_numeric_time(text)):
+        return numeric_time
     text = re.sub(r"^(\d+)\.0+$", r"\1", text)  # pandas writes 20240105.0 if the column has a missing date
     text = _WEEKDAY.sub("", text, count=1).strip()
-    if numbered := _CLOCK_NUMBER.match(text):
-        digits = numbered["digits"]
+    if clock_match := _CLOCK_NUMBER.match(text):
+        digits = clock_match["digits"]
         width = clock_digits or min(width for width in (4, 6, 9) if width >= len(digits))
-        day = _day(text[: numbered.start("digits") - 1].strip(), order, first_year)[0]
-        return ParsedTimestamp(day + clocks.since_midnight(digits, width), None, has_time=True)
-    day, end, rest = _day(text, order, first_year)
-    if rest is not None:
-        return ParsedTimestamp(day + rest, None, has_time=True)
+        day = _parse_date_prefix(text[: clock_match.start("digits") - 1].strip(), order, first_year)[0]
+        return ParsedTimestamp(day + clocks.parse_clock_number(digits, width), None, has_time=True)
+    day, end, clock = _parse_date_prefix(text, order, first_year)
+    if clock is not None:
+        return ParsedTimestamp(day + clock, None, has_time=True)
     if not text[end:].strip():
         return ParsedTimestamp(day)
-    found = _TIME.match(text, end)
-    if found is None:
+    match = _TIME.match(text, end)
+    if match is None:
         raise ParseError
-    since, fraction = _clock(found)
-    named = text[found.end() :].strip()
-    return ParsedTimestamp(day + since, _zone(named, zone) if named else None, has_time=True, fraction=fraction)
+    offset, fraction = _parse_clock(match)
+    zone_text = text[match.end() :].strip()
+    return ParsedTimestamp(
+        day + offset, _resolve_zone(zone_text, zone) if zone_text else None, has_time=True, fraction=fraction
+    )
 
 
 def try_timestamp(text: str, order: str, first_year: int = 0) -> ParsedTimestamp | None:
@@ -128,18 +130,18 @@ def refuse_calendar_digits(texts: Collection[str]) -> None:
         return
     first = min(texts)
     unix = [try_timestamp(text, "") for text in texts]
-    if not all(unix) or not any(one.local.second or one.local.microsecond for one in unix if one):
+    if not all(unix) or not any(stamp.local.second or stamp.local.microsecond for stamp in unix if stamp):
         return  # only Unix times would all fall on whole minutes
     for form in _CALENDAR_DIGITS.get(len(first), ()):
         try:
-            read = {text: datetime.strptime(text[:8] + text[8:].zfill(6 * (len(text) == 13)), form) for text in texts}
+            parsed = {text: datetime.strptime(text[:8] + text[8:].zfill(6 * (len(text) == 13)), form) for text in texts}
         except ValueError:
             continue
-        cause = f"{first} could be {read[first]} or the Unix time {parse_timestamp(first).local}"
+        cause = f"{first} could be {parsed[first]} or the Unix time {parse_timestamp(first).local}"
         raise ParseError(cause, "Use --time-format unix, or write the times as in 2024-03-06 09:31")
 
 
-def _from_number(text: str) -> ParsedTimestamp | None:
+def _parse_numeric_time(text: str) -> ParsedTimestamp | None:
     """Parse a Unix timestamp or a spreadsheet's serial date. Return None for digits that may be a compact date."""
     digits, _, part = text.partition(".")
     if len(digits) == 5 and _EXCEL_DAYS[0] <= int(digits) < _EXCEL_DAYS[1]:
@@ -149,82 +151,84 @@ def _from_number(text: str) -> ParsedTimestamp | None:
         )
     if part.strip("0"):
         if len(digits) in (9, 10):
-            since = timedelta(seconds=int(digits), microseconds=int(f"{part:0<6}"[:6]))
-            return ParsedTimestamp(datetime(1970, 1, 1) + since, UTC, has_time=True, fraction=part[6:].rstrip("0"))
+            offset = timedelta(seconds=int(digits), microseconds=int(f"{part:0<6}"[:6]))
+            return ParsedTimestamp(datetime(1970, 1, 1) + offset, UTC, has_time=True, fraction=part[6:].rstrip("0"))
         raise ParseError
     if _is_compact(digits) or len(digits) not in _EPOCHS:
         return None
-    seconds, rest = divmod(int(digits), _EPOCHS[len(digits)])
-    microseconds, lost = divmod(rest * 1_000_000, _EPOCHS[len(digits)])
+    seconds, ticks = divmod(int(digits), _EPOCHS[len(digits)])
+    microseconds, remainder = divmod(ticks * 1_000_000, _EPOCHS[len(digits)])
     local = datetime(1970, 1, 1) + timedelta(seconds=seconds, microseconds=microseconds)
-    return ParsedTimestamp(local, UTC, has_time=True, fraction=f"{lost // 1_000_000:03}".rstrip("0"))
+    return ParsedTimestamp(local, UTC, has_time=True, fraction=f"{remainder // 1_000_000:03}".rstrip("0"))
 
 
 def _is_compact(digits: str) -> bool:
-    found = _COMPACT.fullmatch(digits)
-    return bool(found) and 1 <= int(found[2]) <= 12 and 1 <= int(found[3]) <= 31 and int(found[4] or 0) < 24  # type: ignore[index]
+    match = _COMPACT.fullmatch(digits)
+    return bool(match) and 1 <= int(match[2]) <= 12 and 1 <= int(match[3]) <= 31 and int(match[4] or 0) < 24  # type: ignore[index]
 
 
-def _day(text: str, order: str, first_year: int) -> tuple[datetime, int, timedelta | None]:
+def _parse_date_prefix(text: str, order: str, first_year: int) -> tuple[datetime, int, timedelta | None]:
     """Parse the date at the start of a text. Return its midnight, its end position, and the time in a compact form."""
-    if found := _YEAR_FIRST.match(text):
-        return _date(found[1], found[3] or found[5], found[4] or found[6]), found.end(), None
-    if (found := _SERIAL.match(text)) and (serial := _from_number(found[1])):
-        return serial.local, found.end(), None
-    if found := _COMPACT.match(text):
-        rest = None
-        if found[4]:
-            rest = _since(int(found[4]), int(found[5]), int(found[6] or 0)) + timedelta(milliseconds=int(found[7] or 0))
-            if text[found.end() :].strip(" 0"):
+    if match := _YEAR_FIRST.match(text):
+        return _make_date(match[1], match[3] or match[5], match[4] or match[6]), match.end(), None
+    if (match := _SERIAL.match(text)) and (serial := _parse_numeric_time(match[1])):
+        return serial.local, match.end(), None
+    if match := _COMPACT.match(text):
+        clock = None
+        if match[4]:
+            clock = _time_of_day(int(match[4]), int(match[5]), int(match[6] or 0)) + timedelta(
+                milliseconds=int(match[7] or 0)
+            )
+            if text[match.end() :].strip(" 0"):
                 raise ParseError
-        return _date(found[1], found[2], found[3]), found.end(), rest
+        return _make_date(match[1], match[2], match[3]), match.end(), clock
     for pattern, (y, m, d) in ((_DAY_MONTH, (3, 2, 1)), (_MONTH_DAY, (3, 1, 2))):
-        if (found := pattern.match(text)) and found[m][:3].lower() in MONTHS:
-            month = str(MONTHS.index(found[m][:3].lower()) + 1)
-            return _date(found[y], month, found[d], first_year), found.end(), None
-    if found := _AMBIGUOUS_DATE.match(text):
+        if (match := pattern.match(text)) and match[m][:3].lower() in MONTHS:
+            month = str(MONTHS.index(match[m][:3].lower()) + 1)
+            return _make_date(match[y], month, match[d], first_year), match.end(), None
+    if match := _AMBIGUOUS_DATE.match(text):
         if not order:
             raise ParseError("the order of day and month is ambiguous")
-        parts = dict(zip(order, (found[1], found[3], found[4]), strict=True))
+        parts = dict(zip(order, (match[1], match[3], match[4]), strict=True))
         if len(parts["d"]) > 2:
             raise ParseError(f"expected {ORDERS[order]}")
-        return _date(parts["y"], parts["m"], parts["d"], first_year), found.end(), None
+        return _make_date(parts["y"], parts["m"], parts["d"], first_year), match.end(), None
     raise ParseError
 
 
-def _date(year: str, month: str, day: str, first_year: int = 0) -> datetime:
+def _make_date(year: str, month: str, day: str, first_year: int = 0) -> datetime:
     first = first_year or FIRST_YEAR
-    full = int(year) if len(year) == 4 else first + (int(year) - first) % 100
+    full_year = int(year) if len(year) == 4 else first + (int(year) - first) % 100
     try:
-        return datetime(full, int(month), int(day))
+        return datetime(full_year, int(month), int(day))
     except ValueError:
         raise ParseError("day or month out of range") from None
 
 
-def _since(hour: int, minute: int, second: int) -> timedelta:
+def _time_of_day(hour: int, minute: int, second: int) -> timedelta:
     if minute > 59 or second > 60 or hour > 24 or (hour == 24 and (minute or second)):
         raise ParseError("time of day out of range")
     return timedelta(hours=hour, minutes=minute, seconds=second)
 
 
-def _clock(found: re.Match[str]) -> tuple[timedelta, str]:
-    hour, half = int(found[2]), (found[8] or "").lower()
-    if half or found[1]:
-        is_later = half == "p" or found[1] == "下午"
+def _parse_clock(match: re.Match[str]) -> tuple[timedelta, str]:
+    hour, half = int(match[2]), (match[8] or "").lower()
+    if half or match[1]:
+        is_later = half == "p" or match[1] == "下午"
         if hour > 12 or (half and not hour):
             raise ParseError("time of day out of range")
         hour = hour % 12 + 12 * is_later
-    digits = found[5] or ""
-    since = _since(hour, int(found[3] or found[6] or 0), int(found[4] or found[7] or 0))
-    return since + timedelta(microseconds=int(f"{digits:0<6}"[:6])), digits[6:].rstrip("0")
+    digits = match[5] or ""
+    offset = _time_of_day(hour, int(match[3] or match[6] or 0), int(match[4] or match[7] or 0))
+    return offset + timedelta(microseconds=int(f"{digits:0<6}"[:6])), digits[6:].rstrip("0")
 
 
-def _zone(text: str, otherwise: tzinfo | None) -> tzinfo:
+def _resolve_zone(text: str, fallback: tzinfo | None) -> tzinfo:
     name = text.strip("[]() ")
     if name.upper() in AMBIGUOUS:
-        if otherwise is None:
+        if fallback is None:
             raise ParseError(*explain_ambiguity(name))
-        return otherwise
+        return fallback
     if (zone := parse_zone(name)) is None or name[:1].isdigit():
         raise ParseError
     return zone
@@ -254,12 +258,12 @@ class DateOrderEvidence:
     def add(self, texts: Iterable[str | None]) -> None:
         """Add values of the column."""
         cleaned = [_WEEKDAY.sub("", normalise_text(text), count=1).strip() for text in texts if text]
-        new = {found[0] for text in cleaned if (found := _AMBIGUOUS_DATE.match(text))} - self.ambiguous
-        self.ambiguous |= new
-        self.orders = tuple(order for order in self.orders if all(_reads(text, order) for text in new))
-        named = {found[0] for text in cleaned if (found := _DAY_MONTH.match(text))}
-        self.short |= {text for text in new | named if not re.search(r"\d{4}$", text)}
-        self.clock_numbers |= {found["digits"] for text in cleaned if (found := _CLOCK_NUMBER.match(text))}
+        new_dates = {match[0] for text in cleaned if (match := _AMBIGUOUS_DATE.match(text))} - self.ambiguous
+        self.ambiguous |= new_dates
+        self.orders = tuple(order for order in self.orders if all(_parses_in_order(text, order) for text in new_dates))
+        named_dates = {match[0] for text in cleaned if (match := _DAY_MONTH.match(text))}
+        self.short |= {text for text in new_dates | named_dates if not re.search(r"\d{4}$", text)}
+        self.clock_numbers |= {match["digits"] for text in cleaned if (match := _CLOCK_NUMBER.match(text))}
 
     @property
     def is_ambiguous(self) -> bool:
@@ -280,21 +284,21 @@ class DateOrderEvidence:
             return self.orders[0]
         if len(lengths := {days_between(timeframe) for timeframe in timeframes}) == 1 and (length := lengths.pop()):
             days = {order: sorted({parse_timestamp(t, order).local for t in self.ambiguous}) for order in self.orders}
-            near = {order: _share_near(days[order], length) for order in self.orders}
-            best = max(near, key=lambda order: near[order])
-            if near[best] > 0.5 and all(share < 0.25 for order, share in near.items() if order != best):
+            scores = {order: _share_of_fitting_gaps(days[order], length) for order in self.orders}
+            best = max(scores, key=lambda order: scores[order])
+            if scores[best] > 0.5 and all(share < 0.25 for order, share in scores.items() if order != best):
                 self.reason = ", inferred from the intervals between bars"
                 return best
-        read = {text: {order: parse_timestamp(text, order).local for order in self.orders} for text in self.ambiguous}
-        doubtful = sorted(text for text, days in read.items() if len(set(days.values())) > 1)
+        parsed = {text: {order: parse_timestamp(text, order).local for order in self.orders} for text in self.ambiguous}
+        doubtful = sorted(text for text, days in parsed.items() if len(set(days.values())) > 1)
         if not doubtful:
             return self.orders[0]  # 06/06/2024
         first = doubtful[0]
-        readings = [f"{day:%Y-%m-%d} ({ORDERS[order]})" for order, day in read[first].items()]
+        readings = [f"{day:%Y-%m-%d} ({ORDERS[order]})" for order, day in parsed[first].items()]
         raise ParseError(f"{first} could be {' or '.join(readings)}")
 
 
-def _reads(text: str, order: str) -> bool:
+def _parses_in_order(text: str, order: str) -> bool:
     if order == "mdy" and "." in text:
         return False  # dates with dots never have the month first
     try:
@@ -330,7 +334,7 @@ def choose_first_year(texts: Collection[str], order: str) -> int:
     raise ParseError(cause, f"Name the year of the earliest date, as in --first-year {1900 + first} or {2000 + first}")
 
 
-def _share_near(days: list[datetime], length: tuple[int, int]) -> float:
+def _share_of_fitting_gaps(days: list[datetime], length: tuple[int, int]) -> float:
     """Return the fraction of intervals that fit the timeframe; an inconclusive 0.3 if there are too few."""
     low, high = length
     gaps = [(later - day).days for day, later in pairwise(days)]

@@ -13,7 +13,7 @@ from tiering.ingest.files.plan import dates, numbers
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.units import SLACK, SURE
 
-USUAL = (1, 2)
+USUAL_HIGH_LOW = (1, 2)
 """The places of high and low in open, high, low, close."""
 
 Cells = Sequence[str]
@@ -28,39 +28,45 @@ def name_columns(rows: Sequence[Cells]) -> tuple[str, ...]:
     columns = [[cell.strip() for cell in column] for column in zip(*rows, strict=True)]
     names: list[str] = []
     for cells in columns:
-        if "date" not in names and _share(cells, _is_date) > 0.5:
+        if "date" not in names and _matching_share(cells, _is_date) > 0.5:
             names.append("date")
-        elif "date" in names and "time" not in names and _share(cells, re.compile(r"\d{1,2}:\d\d").match) > 0.5:
+        elif (
+            "date" in names and "time" not in names and _matching_share(cells, re.compile(r"\d{1,2}:\d\d").match) > 0.5
+        ):
             names.append("time")
         elif "symbol" not in names and _are_symbols(cells, is_first=not names):
             names.append("symbol")
         else:
             break
-    values = _floats(columns[len(names) :])
-    if "time" not in names and _high_and_low(values[:4]) != USUAL and _may_be_times(columns[len(names) :], values):
+    values = _parse_floats(columns[len(names) :])
+    if (
+        "time" not in names
+        and _high_and_low(values[:4]) != USUAL_HIGH_LOW
+        and _may_be_times(columns[len(names) :], values)
+    ):
         names.append("time")
         values = values[1:]
     extremes = _high_and_low(values[:4])
     if "date" not in names or extremes is None:
-        raise _refusal("they are not a date followed by four prices")
+        raise _header_error("they are not a date followed by four prices")
     keys = [columns[names.index(name)] if name in names else [""] * len(rows) for name in ("symbol", "date", "time")]
-    prices, swapped = _prices(values[:4], extremes, _directions(*keys))
-    rest = _trailing(values[4:], values[extremes[1]], values[extremes[0]])
+    prices, swapped = _name_prices(values[:4], extremes, _successor_pairs(*keys))
+    tail = _name_trailing_columns(values[4:], values[extremes[1]], values[extremes[0]])
     if swapped:
-        readings = [",".join((*names, *one, *(rest or ["…"] * len(values[4:])))) for one in (prices, swapped)]
-        raise _refusal(f"they could be {' or '.join(readings)}", readings[0])
-    if rest is None:
+        readings = [",".join((*names, *order, *(tail or ["…"] * len(values[4:])))) for order in (prices, swapped)]
+        raise _header_error(f"they could be {' or '.join(readings)}", readings[0])
+    if tail is None:
         start = ",".join((*names, *prices))
         cause = f"they begin with {start}, but any later column could be the volume, an amount or another price"
-        raise _refusal(cause, f"{start},volume{',-' * len(values[5:])}")
-    return (*names, *prices, *rest)
+        raise _header_error(cause, f"{start},volume{',-' * len(values[5:])}")
+    return (*names, *prices, *tail)
 
 
-def _refusal(cause: str, example: str = "date,open,high,low,close,volume") -> ParseError:
+def _header_error(cause: str, example: str = "date,open,high,low,close,volume") -> ParseError:
     return ParseError(cause, f"Name the columns, as in --header {example}, with - for one to skip")
 
 
-def _share(cells: Cells, test: Any) -> float:
+def _matching_share(cells: Cells, test: Any) -> float:
     return sum(bool(test(cell)) for cell in cells) / len(cells)
 
 
@@ -77,10 +83,10 @@ def _may_be_times(columns: Sequence[Cells], values: Sequence[Any]) -> bool:
     """Return whether the first column is a time of day as a number, such as 93100, rather than a price."""
     if not columns or not all(cell.isdecimal() for cell in columns[0]) or not (later := _high_and_low(values[1:5])):
         return False
-    return later == USUAL or _high_and_low(values[:4]) is None
+    return later == USUAL_HIGH_LOW or _high_and_low(values[:4]) is None
 
 
-def _floats(columns: Sequence[Cells]) -> list[Any]:
+def _parse_floats(columns: Sequence[Cells]) -> list[Any]:
     evidence = numbers.DecimalEvidence()
     evidence.add(cell for cells in columns for cell in cells)
     decimal = next(iter(evidence.signs), ".")
@@ -105,13 +111,13 @@ def _high_and_low(prices: Sequence[Any]) -> tuple[int, int] | None:
     top, bottom = table.max(axis=0), table.min(axis=0)
     if np.median(top - bottom) > 2 * np.median(np.abs(bottom)):
         return None  # too far apart to be the prices of one bar
-    pairs = [USUAL, *permutations(range(4), 2)]
+    pairs = [USUAL_HIGH_LOW, *permutations(range(4), 2)]
     shares = [np.mean((table[pair[0]] == top) & (table[pair[1]] == bottom)) for pair in pairs]
     high, low = pairs[int(np.argmax(shares))]
     return (high, low) if max(shares) >= SURE else None
 
 
-def _directions(symbols: Cells, days: Cells, times: Cells) -> list[tuple[int, int]]:
+def _successor_pairs(symbols: Cells, days: Cells, times: Cells) -> list[tuple[int, int]]:
     """Pair the rows of each symbol with their successors in time."""
     evidence = dates.DateOrderEvidence()
     evidence.add(days)
@@ -122,35 +128,35 @@ def _directions(symbols: Cells, days: Cells, times: Cells) -> list[tuple[int, in
         if (parsed := dates.try_timestamp(day, order))
     ]
     keys.sort()
-    return [(one[3], later[3]) for one, later in zip(keys, keys[1:], strict=False) if one[0] == later[0]]
+    return [(key[3], later[3]) for key, later in zip(keys, keys[1:], strict=False) if key[0] == later[0]]
 
 
-def _prices(
+def _name_prices(
     prices: Sequence[Any], extremes: tuple[int, int], pairs: Sequence[tuple[int, int]]
 ) -> tuple[list[str], list[str] | None]:
     """Name four prices. Also return the reading with open and close swapped, unless the values rule it out.
 
     A bar opens near the close of the one before. The usual order is accepted unless that speaks against it.
     """
-    one, other = (place for place in range(4) if place not in extremes)
-    names = dict(zip((*extremes, one, other), ("high", "low", "open", "close"), strict=True))
-    straight = [names[place] for place in range(4)]
-    swapped = [(names | {one: "close", other: "open"})[place] for place in range(4)]
+    left, right = (index for index in range(4) if index not in extremes)
+    names = dict(zip((*extremes, left, right), ("high", "low", "open", "close"), strict=True))
+    unswapped = [names[index] for index in range(4)]
+    swapped = [(names | {left: "close", right: "open"})[index] for index in range(4)]
     earlier, later = np.array(pairs, int).reshape(-1, 2).T
     with np.errstate(invalid="ignore"):
-        gaps = np.abs([prices[one][later] - prices[other][earlier], prices[other][later] - prices[one][earlier]])
+        gaps = np.abs([prices[left][later] - prices[right][earlier], prices[right][later] - prices[left][earlier]])
     gaps = gaps[:, np.isfinite(gaps).all(axis=0)]
     votes = np.sign(gaps[1] - gaps[0])
     is_clear = abs(votes.sum()) > 3 * np.sqrt(np.count_nonzero(votes))  # three standard deviations of a sign test
-    if extremes == USUAL:
+    if extremes == USUAL_HIGH_LOW:
         is_doubtful = (is_clear and votes.sum() < 0) or (len(votes) > 1 and gaps[1].sum() * 4 < gaps[0].sum())
-        return straight, swapped if is_doubtful else None
+        return unswapped, swapped if is_doubtful else None
     if is_clear:
-        return straight if votes.sum() > 0 else swapped, None
-    return straight, swapped
+        return unswapped if votes.sum() > 0 else swapped, None
+    return unswapped, swapped
 
 
-def _trailing(columns: Sequence[Any], low: Any, high: Any) -> list[str] | None:
+def _name_trailing_columns(columns: Sequence[Any], low: Any, high: Any) -> list[str] | None:
     """Name the columns after the prices; None if that would be a guess. Empty ones, and later zeros, get no name."""
     if not columns:
         return []

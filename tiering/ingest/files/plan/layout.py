@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from tiering.errors import SchemaMismatch
 from tiering.ingest.files.plan.headerless import name_columns
-from tiering.ingest.files.plan.names import ParseError, coded_name, normalise_name
+from tiering.ingest.files.plan.names import ParseError, find_stock_code, normalise_name
 from tiering.ingest.files.plan.sources import PRICES, SOURCES
 
 SEPARATORS = {",": "comma", "\t": "tab", ";": "semicolon", "|": "pipe"}
@@ -47,24 +47,24 @@ def choose_separator(lines: Sequence[str]) -> str:
     """Choose the delimiter that gives the most lines the same number of fields; the default is a comma."""
     if lines and (declared := re.fullmatch(r"\ufeff?\"?sep=(.)\"?", lines[0].strip("\r\n "), re.IGNORECASE)):
         return declared[1]
-    best, chosen = (0, 0), ","
+    best, best_separator = (0, 0), ","
     for separator in SEPARATORS:
         widths = Counter(len(row) for row in csv.reader(lines, delimiter=separator) if any(row))
         widths.pop(1, None)
         if widths:
             width, count = max(widths.items(), key=lambda item: (item[1], item[0]))
             if (count, width) > best:
-                best, chosen = (count, width), separator
-    widths = Counter(len(row) for line in lines if _is_spaced(row := line.replace('"', "").split()))
+                best, best_separator = (count, width), separator
+    widths = Counter(len(row) for line in lines if _is_space_separated(row := line.replace('"', "").split()))
     width, count = max(widths.items(), key=lambda item: (item[1], item[0]), default=(0, 0))
-    has_decimal_commas = chosen == "," and count == best[0] > 0 and width >= best[1]
-    return " " if count > best[0] or has_decimal_commas else chosen
+    has_decimal_commas = best_separator == "," and count == best[0] > 0 and width >= best[1]
+    return " " if count > best[0] or has_decimal_commas else best_separator
 
 
-def _is_spaced(words: Row) -> bool:
+def _is_space_separated(words: Row) -> bool:
     """Return whether spaces separate values in a line, rather than occur in fields that have another delimiter."""
-    others = [word for word in words if not _is_lone_value(word)]
-    return len(words) - len(others) > 1 and not any(mark in word for word in others for mark in SEPARATORS)
+    non_values = [word for word in words if not _is_lone_value(word)]
+    return len(words) - len(non_values) > 1 and not any(mark in word for word in non_values for mark in SEPARATORS)
 
 
 def _is_lone_value(cell: str) -> bool:
@@ -85,27 +85,27 @@ def find_table(rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, 
     if width > COLUMNS_MAX:
         hint = f"The limit is {COLUMNS_MAX:,}. Check that the file has one record per row."
         raise SchemaMismatch("load", subject, f"the file has {width:,} columns", hint)
-    filled = [sum(bool(cell.strip()) for cell in row) for row in rows]
-    wanted = max(filled, default=0) // 2 + 1
+    counts = [sum(bool(cell.strip()) for cell in row) for row in rows]
+    majority = max(counts, default=0) // 2 + 1
     index = next(
-        (number for number, count in enumerate(filled) if count >= min(wanted, 2) and count * 2 >= wanted), None
+        (number for number, count in enumerate(counts) if count >= min(majority, 2) and count * 2 >= majority), None
     )
     if index is None:
         raise SchemaMismatch("load", subject, "the file is empty", "Expected a header line followed by rows.")
-    has_values = is_grid and sum(_is_value(cell.strip()) for cell in rows[index]) * 2 > filled[index]
-    above = " ".join(cell for row in rows[:index] for cell in row if cell.strip())
-    first = [normalise_name(cell).lower() for row in rows[index : index + 2] for cell in row[:1]]
-    if sorted(first) == ["price", "ticker"]:
-        layout = _of_yfinance(rows, index, subject)
+    has_values = is_grid and sum(_is_value(cell.strip()) for cell in rows[index]) * 2 > counts[index]
+    title = " ".join(cell for row in rows[:index] for cell in row if cell.strip())
+    first_cells = [normalise_name(cell).lower() for row in rows[index : index + 2] for cell in row[:1]]
+    if sorted(first_cells) == ["price", "ticker"]:
+        layout = _yfinance_layout(rows, index, subject)
     elif has_values:
         while index and len(rows[index - 1]) == len(rows[index]) and _DATE.match(rows[index - 1][0]):
             index -= 1  # a bar without prices is not a title
-        header, is_inferred = (tuple(rows[index]), False) if names else _missing_header(rows, index, subject)
-        layout = SheetLayout(header, index, coded_name(above), above, is_inferred)
+        header, is_inferred = (tuple(rows[index]), False) if names else _infer_header(rows, index, subject)
+        layout = SheetLayout(header, index, find_stock_code(title), title, is_inferred)
     else:
-        index = _last_title(rows, index)
-        above = " ".join(cell for row in rows[:index] for cell in row if cell.strip())
-        layout = SheetLayout(_fitted_header(rows[index], rows[index + 1 :]), index + 1, coded_name(above), above)
+        index = _skip_title_rows(rows, index)
+        title = " ".join(cell for row in rows[:index] for cell in row if cell.strip())
+        layout = SheetLayout(_fit_header(rows[index], rows[index + 1 :]), index + 1, find_stock_code(title), title)
     if names and len(names) != len(layout.header):
         cause = f"--header has {len(names)} names, but the file has {len(layout.header)} columns"
         raise SchemaMismatch("load", subject, cause, "Name every column, with - for one to skip.")
@@ -118,7 +118,7 @@ def _is_value(cell: str) -> bool:
     )
 
 
-def _last_title(rows: Sequence[Row], index: int) -> int:
+def _skip_title_rows(rows: Sequence[Row], index: int) -> int:
     """Skip lines of words that are not as wide as the table, if a header of bars that is follows them."""
     width = _usual_width(rows[index + 1 :])
     for number, row in enumerate(rows[index:], index):
@@ -129,13 +129,13 @@ def _last_title(rows: Sequence[Row], index: int) -> int:
     return index
 
 
-def _fitted_header(row: Row, below: Sequence[Row]) -> tuple[str, ...]:
+def _fit_header(row: Row, below: Sequence[Row]) -> tuple[str, ...]:
     """Fit a header to rows that have one field more or less: a trailing delimiter, or a space inside a field."""
     header, width = [cell.strip() for cell in row], _usual_width(below) or len(row)
     lower = [name.lower() for name in header]
     if width == len(header) - 1 and "adj" in lower[:-1]:
-        place = lower.index("adj")
-        header[place : place + 2] = [" ".join(header[place : place + 2])]
+        position = lower.index("adj")
+        header[position : position + 2] = [" ".join(header[position : position + 2])]
     elif width == len(header) - 1 and not header[-1]:
         header.pop()
     elif width == len(header) + 1:
@@ -148,33 +148,37 @@ def _fitted_header(row: Row, below: Sequence[Row]) -> tuple[str, ...]:
     return tuple(header)
 
 
-def _missing_header(rows: Sequence[Row], index: int, subject: str) -> tuple[tuple[str, ...], bool]:
+def _infer_header(rows: Sequence[Row], index: int, subject: str) -> tuple[tuple[str, ...], bool]:
     """Name the columns of a table that begins with values. Also return whether the names are inferred from them."""
-    first = [cell.strip() for cell in rows[index]]
+    first_cells = [cell.strip() for cell in rows[index]]
     words = re.findall(r"[^\s\"',;|#]+", " ".join(rows[index - 1])) if index else []
-    if len(words) == len(first) and len({word.lower() for word in words} & set(PRICES)) > 1:
+    if len(words) == len(first_cells) and len({word.lower() for word in words} & set(PRICES)) > 1:
         return tuple(words), False  # a header with another delimiter
     for source in SOURCES:
-        beyond = first[len(source.positions) :]  # a trailing delimiter adds an empty field
-        if len(first) >= len(source.positions) > 0 and not any(beyond) and re.fullmatch(source.begins, first[0]):
-            return (*source.positions, *beyond), False
+        extra = first_cells[len(source.positions) :]  # a trailing delimiter adds an empty field
+        if (
+            len(first_cells) >= len(source.positions) > 0
+            and not any(extra)
+            and re.fullmatch(source.begins, first_cells[0])
+        ):
+            return (*source.positions, *extra), False
     try:
-        return name_columns([row for row in rows[index:] if len(row) == len(first) and not is_comment(row)]), True
+        return name_columns([row for row in rows[index:] if len(row) == len(first_cells) and not is_comment(row)]), True
     except ParseError as exc:
-        cause = f"the columns have no header ({', '.join(first[:4])} …), and {exc}"
+        cause = f"the columns have no header ({', '.join(first_cells[:4])} …), and {exc}"
         raise SchemaMismatch("load", subject, cause, f"{exc.remedy}; nothing was loaded.") from None
 
 
-def _of_yfinance(rows: Sequence[Row], index: int, subject: str) -> SheetLayout:
+def _yfinance_layout(rows: Sequence[Row], index: int, subject: str) -> SheetLayout:
     """Read the three header lines that `yfinance.download(…).to_csv()` writes."""
     prices, symbols = sorted(rows[index : index + 2], key=lambda row: normalise_name(row[0]).lower())
     tickers = list(dict.fromkeys(cell for cell in symbols[1:] if cell))
     if len(tickers) != 1:
         cause = f"expected the columns of one symbol, found {len(tickers)}: {', '.join(tickers[:5])}"
         raise SchemaMismatch("load", subject, cause, "Save the data in long format: frame.stack(level=1).to_csv(…).")
-    third = [row for row in rows[index + 2 : index + 3] if not any(row[1:])]  # absent if the index has no name
-    name = next((row[0] for row in third if row), "")
-    return SheetLayout((name or "Date", *prices[1:]), index + 2 + len(third), tickers[0])
+    index_rows = [row for row in rows[index + 2 : index + 3] if not any(row[1:])]  # absent if the index has no name
+    name = next((row[0] for row in index_rows if row), "")
+    return SheetLayout((name or "Date", *prices[1:]), index + 2 + len(index_rows), tickers[0])
 
 
 def is_comment(cells: Sequence[str | None]) -> bool:
@@ -188,4 +192,4 @@ def is_comment(cells: Sequence[str | None]) -> bool:
 def _usual_width(rows: Sequence[Row]) -> int:
     """Return the most common field count of rows with values; 0 if there are none."""
     widths = Counter(len(row) for row in rows if sum(map(bool, row)) > 1)
-    return max(widths, key=lambda one: widths[one], default=0)
+    return max(widths, key=lambda width: widths[width], default=0)

@@ -27,7 +27,7 @@ _CODED = re.compile(
 
 
 _FULL_WIDTH = re.compile("[\uff10-\uff19\uff21-\uff3a\uff41-\uff5a\uff0e]+")
-_USUAL = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)}
+_TO_HALF_WIDTH = {code: code - 0xFEE0 for code in range(0xFF01, 0xFF5F)}
 SPACES = " \t\xa0\u3000\ufeff"
 
 
@@ -42,7 +42,7 @@ class ParseError(ValueError):
 def normalise_name(text: str) -> str:
     """Normalise a full-width name, and strip whitespace and the apostrophe that marks text in spreadsheets."""
     name = re.sub(r"^'(?=\w+$)", "", text.strip(SPACES))
-    return name.translate(_USUAL) if _FULL_WIDTH.fullmatch(name) else name
+    return name.translate(_TO_HALF_WIDTH) if _FULL_WIDTH.fullmatch(name) else name
 
 
 def timeframe_of(text: str) -> str:
@@ -67,28 +67,28 @@ def symbol_of(text: str, market: str) -> str:
     """
     name = normalise_name(text)
     if market == "CN":
-        return _chinese(name)
-    if market == "HK" and (found := re.fullmatch(r"(?:hk\.?)?(\d{1,5})(?:\.hk)?", name, re.IGNORECASE)):
-        return found[1].zfill(5)
+        return _chinese_symbol(name)
+    if market == "HK" and (match := re.fullmatch(r"(?:hk\.?)?(\d{1,5})(?:\.hk)?", name, re.IGNORECASE)):
+        return match[1].zfill(5)
     if market == "US":
         name = re.sub(r"\.us$", "", name, flags=re.IGNORECASE)
         return name.upper() if re.fullmatch(r"[a-z][a-z0-9.-]{0,9}", name) else name
     return name
 
 
-def _chinese(name: str) -> str:
+def _chinese_symbol(name: str) -> str:
     name = re.sub(r"\.0$", "", name)  # saved as a number by a spreadsheet or pandas
-    found = _CODE.fullmatch(name)
-    if found is None:
+    match = _CODE.fullmatch(name)
+    if match is None:
         if re.fullmatch(r"[\W\d]+(\.[a-z]{1,4})?", name, re.IGNORECASE):
             raise ParseError("expected a six-digit code")  # such as 00700.HK, which belongs to another market
         return name
-    code, exchange = found[2].zfill(6), (found[1] or found[3] or "").lower()
+    code, exchange = match[2].zfill(6), (match[1] or match[3] or "").lower()
     is_index = _EXCHANGES.get(exchange, exchange) == "sh" and code.startswith("000")
     return f"{code}.SH" if is_index else code
 
 
-def coded_name(text: str) -> str | None:
+def find_stock_code(text: str) -> str | None:
     """Find a Chinese stock code at the start of a title or file name: `SH#600999.txt`, `600999 招商证券 日线`."""
-    found = _CODED.match(name := normalise_name(text))
-    return found[0] if found and not name[found.end() : found.end() + 1].isalnum() else None
+    match = _CODED.match(name := normalise_name(text))
+    return match[0] if match and not name[match.end() : match.end() + 1].isalnum() else None

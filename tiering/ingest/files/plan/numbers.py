@@ -71,11 +71,11 @@ class DecimalEvidence:
             raise ParseError(f"{self.signs['.']} has a decimal point, but {self.signs[',']} has a decimal comma")
         if self.signs:
             return next(iter(self.signs))
-        doubtful = self.ambiguous.get(",") or (self.ambiguous.get(".") if separator == ";" else None)
-        if doubtful is None:
+        example = self.ambiguous.get(",") or (self.ambiguous.get(".") if separator == ";" else None)
+        if example is None:
             return "." if self.ambiguous else ""
-        digits = re.sub(r"[.,]", "", doubtful)
-        raise ParseError(f"{doubtful} could be {digits} or {re.sub(r'[.,]', '.', doubtful)}")
+        digits = re.sub(r"[.,]", "", example)
+        raise ParseError(f"{example} could be {digits} or {re.sub(r'[.,]', '.', example)}")
 
 
 def parse_number(text: str, decimal: str = ".") -> str | None:
@@ -89,16 +89,16 @@ def parse_number(text: str, decimal: str = ".") -> str | None:
     if _PLAIN.fullmatch(text) and decimal != ",":
         return text
     if not decimal:
-        (alone := DecimalEvidence()).add([text])
-        decimal = alone.choose(",") or "."
-    plain = _SPACES.sub("", unicodedata.normalize("NFKC", text)).replace("−", "-")
-    if plain.lower() in MISSING:
+        (evidence := DecimalEvidence()).add([text])
+        decimal = evidence.choose(",") or "."
+    cleaned = _SPACES.sub("", unicodedata.normalize("NFKC", text)).replace("−", "-")
+    if cleaned.lower() in MISSING:
         return None
-    is_negative = plain.startswith("(") and plain.endswith(")")
-    found = _SHAPE.fullmatch(plain.strip("()").lstrip("¥$€£"))
-    if found is None:
+    is_negative = cleaned.startswith("(") and cleaned.endswith(")")
+    match = _SHAPE.fullmatch(cleaned.strip("()").lstrip("¥$€£"))
+    if match is None:
         raise ParseError
-    sign, digits, exponent, magnitude = found.groups()
+    sign, digits, exponent, magnitude = match.groups()
     grouping = "," if decimal == "." else "."
     whole, _, part = digits.partition(decimal)
     if grouping in part or decimal in part or (grouping in whole and not _GROUPED.fullmatch(whole)):
@@ -114,24 +114,24 @@ def parse_number(text: str, decimal: str = ".") -> str | None:
     return f"-{value}" if is_negative or sign == "-" else value
 
 
-def multiplied(number: str, factor: int | Decimal) -> str:
+def multiply_exactly(number: str, factor: int | Decimal) -> str:
     """Multiply, keeping every digit."""
     with localcontext(prec=500):
         return f"{Decimal(number) * factor:f}"
 
 
-def rounded(number: str, scale: int) -> str:
+def round_to_scale(number: str, scale: int) -> str:
     """Round to `scale` decimal places, half away from zero like PostgreSQL."""
     with localcontext(prec=500):
         return f"{Decimal(number).quantize(Decimal(1).scaleb(-scale), ROUND_HALF_UP):f}"
 
 
-def trimmed(number: str, scale: int) -> str:
+def trim_zeros(number: str, scale: int) -> str:
     """Remove trailing zeros if a number has more than `scale` decimal places."""
-    return number.rstrip("0").rstrip(".") if places_of(number) > scale else number
+    return number.rstrip("0").rstrip(".") if decimal_places(number) > scale else number
 
 
-def places_of(number: str) -> int:
+def decimal_places(number: str) -> int:
     """Count the decimal places."""
     return len(number.partition(".")[2])
 
@@ -143,13 +143,13 @@ def without_noise(number: str, scale: int, *, is_computed: bool = False) -> str:
     places, and `0.009869999` is the float32 next to 0.00987. If `is_computed`, long numbers were computed from float32
     values, so their digits beyond that precision are noise too. `values.read_numbers` restores whole float32 columns.
     """
-    value, digits = float(number), _digits(number)
+    value, digits = float(number), _significant_digits(number)
     if digits < 7 or not 1e-30 < abs(value) < 1e30:
         return number
-    short, exact = trimmed(rounded(number, scale), 0), Decimal(number)
+    short, exact = trim_zeros(round_to_scale(number, scale), 0), Decimal(number)
     error = abs(exact - Decimal(short))
     if error <= abs(exact) * _FLOAT32_ERROR and (
-        (is_computed and digits >= 10) or (digits == 7 and _digits(short) <= 4 < scale)
+        (is_computed and digits >= 10) or (digits == 7 and _significant_digits(short) <= 4 < scale)
     ):
         return short
     is_tiny = error <= min(abs(exact) * _FLOAT64_ERROR, Decimal(1).scaleb(-scale - 3))
@@ -157,10 +157,10 @@ def without_noise(number: str, scale: int, *, is_computed: bool = False) -> str:
         return short
     narrow, short = _float32(value), f"{Decimal(f'{value:.{min(digits - 5, 7)}g}'):f}"
     is_printed = digits >= 11 and Decimal(f"{narrow:.{digits}g}") == exact != Decimal(narrow)
-    return short if is_printed and _float32(float(short)) == narrow and places_of(short) <= scale else number
+    return short if is_printed and _float32(float(short)) == narrow and decimal_places(short) <= scale else number
 
 
-def _digits(number: str) -> int:
+def _significant_digits(number: str) -> int:
     return len(number.replace(".", "").lstrip("-0"))
 
 

@@ -28,13 +28,13 @@ _MONTHS_OR_MINUTES = re.compile(r"[mM]|(?:1|2|3|4|6|12) ?(?:M|mn)")
 def seconds_of(timeframe: str) -> int | None:
     """Return the nominal length of a bar, or None if the spelling is unknown or may mean months or minutes."""
     name = _DECORATION.sub("", unicodedata.normalize("NFKC", timeframe).lower())
-    found = re.fullmatch(r"(\d{0,6})(\D+?)(\d{0,6})", name)
-    if found is None or (found[1] and found[3]) or is_months_or_minutes(timeframe):
+    match = re.fullmatch(r"(\d{0,6})(\D+?)(\d{0,6})", name)
+    if match is None or (match[1] and match[3]) or is_months_or_minutes(timeframe):
         return None
-    unit = _SECONDS.get(found[2]) or (_SECONDS.get(found[2].removesuffix("s")) if len(found[2]) > 2 else None)
-    if found[2] == "mn" and found[1]:
+    unit = _SECONDS.get(match[2]) or (_SECONDS.get(match[2].removesuffix("s")) if len(match[2]) > 2 else None)
+    if match[2] == "mn" and match[1]:
         unit = MINUTE  # MetaTrader's month is MN1
-    return (unit or 0) * int(found[1] or found[3] or 1) or None
+    return (unit or 0) * int(match[1] or match[3] or 1) or None
 
 
 def is_months_or_minutes(timeframe: str) -> bool:

@@ -14,7 +14,7 @@ import pyarrow.compute as pc
 
 from tiering.ingest.files.plan import clocks, dates, timeframes
 from tiering.ingest.files.plan.names import ParseError
-from tiering.ingest.files.plan.values import Notation, ParseProblems, cast, parse_distinct
+from tiering.ingest.files.plan.values import Notation, ParseProblems, parse_distinct, try_cast
 from tiering.ingest.files.plan.zones import EXCHANGES, LOCAL_BY_DEFAULT, parse_zone
 
 ZONED = "timestamp with time zone"
@@ -36,26 +36,28 @@ class BarGroup:
     has_days: bool = False
 
 
-def by_bars(markets: Any, lengths: Any, notation: Notation) -> Iterator[tuple[BarGroup, Any]]:
+def group_bars(markets: Any, lengths: Any, notation: Notation) -> Iterator[tuple[BarGroup, Any]]:
     """Group rows by market and timeframe. Yield each group with its row mask, which is None for a single group."""
     encoded = [texts.fill_null("").dictionary_encode() for texts in (markets, lengths)]
-    known = [market.upper() if market.upper() in EXCHANGES else "" for market in encoded[0].dictionary.to_pylist()]
+    codes = [market.upper() if market.upper() in EXCHANGES else "" for market in encoded[0].dictionary.to_pylist()]
     has_days = [is_of_whole_days(timeframe, notation) for timeframe in encoded[1].dictionary.to_pylist()]
-    if len(set(known)) == len(set(has_days)) == 1:
-        yield BarGroup(known[0], has_days[0]), None
+    if len(set(codes)) == len(set(has_days)) == 1:
+        yield BarGroup(codes[0], has_days[0]), None
         return
-    of_market = pa.array(known, pa.string()).take(encoded[0].indices)
-    of_days = pa.array(has_days, pa.bool_()).take(encoded[1].indices)
-    for kind in pa.table({"market": of_market, "days": of_days}).group_by(["market", "days"]).aggregate([]).to_pylist():
+    row_markets = pa.array(codes, pa.string()).take(encoded[0].indices)
+    row_days = pa.array(has_days, pa.bool_()).take(encoded[1].indices)
+    for kind in (
+        pa.table({"market": row_markets, "days": row_days}).group_by(["market", "days"]).aggregate([]).to_pylist()
+    ):
         bars = BarGroup(kind["market"], kind["days"])
-        yield bars, pc.and_(pc.equal(of_market, bars.market), pc.equal(of_days, bars.has_days))
+        yield bars, pc.and_(pc.equal(row_markets, bars.market), pc.equal(row_days, bars.has_days))
 
 
 def bar_seconds(timeframe: str, notation: Notation) -> int | None:
     """Return the length of a bar, by the spelling of its timeframe or else by what the file's times showed."""
     inferred = dict(notation.bar_seconds).get(timeframe)
-    usual = timeframes.MONTH if timeframes.is_months_or_minutes(timeframe) else None
-    return timeframes.seconds_of(timeframe) or inferred or usual
+    default = timeframes.MONTH if timeframes.is_months_or_minutes(timeframe) else None
+    return timeframes.seconds_of(timeframe) or inferred or default
 
 
 def is_of_whole_days(timeframe: str, notation: Notation) -> bool:
@@ -66,7 +68,7 @@ def is_of_whole_days(timeframe: str, notation: Notation) -> bool:
 
 def zone_of(market: str, notation: Notation) -> tzinfo:
     """Return the zone of timestamps that have none."""
-    return notation.zone or (_exchange(market) if market in LOCAL_BY_DEFAULT else None) or UTC
+    return notation.zone or (_exchange_zone(market) if market in LOCAL_BY_DEFAULT else None) or UTC
 
 
 def zone_name(zone: tzinfo) -> str:
@@ -75,7 +77,7 @@ def zone_name(zone: tzinfo) -> str:
 
 
 @lru_cache
-def _exchange(market: str) -> tzinfo | None:
+def _exchange_zone(market: str) -> tzinfo | None:
     return parse_zone(EXCHANGES[market]) if market else None
 
 
@@ -95,27 +97,27 @@ def read_times(
         return texts
 
     def read(text: str) -> str:
-        written, is_rounded = _time(text, pg_type, bars, notation)
+        iso_text, is_rounded = _to_iso_timestamp(text, pg_type, bars, notation)
         if is_rounded:
             problems.remark("rounded to microseconds", column)
-        return written
+        return iso_text
 
     return parse_distinct(texts, lines, read, column, pg_type, problems)
 
 
 def _is_iso(texts: Any, bars: BarGroup) -> bool:
     for kind in (pa.timestamp("us", "UTC"), pa.timestamp("us")):
-        if (instants := cast(texts, kind)) is not None:
-            return not bars.has_days or not np.any(_microseconds(instants) % clocks.DAY)
+        if (instants := try_cast(texts, kind)) is not None:
+            return not bars.has_days or not np.any(_to_microseconds(instants) % clocks.DAY)
     return False
 
 
-def _microseconds(instants: Any) -> Any:
+def _to_microseconds(instants: Any) -> Any:
     return instants.cast(pa.int64()).fill_null(0).to_numpy()
 
 
 @lru_cache(maxsize=100_000)
-def _time(text: str, pg_type: str, bars: BarGroup, notation: Notation) -> tuple[str, bool]:
+def _to_iso_timestamp(text: str, pg_type: str, bars: BarGroup, notation: Notation) -> tuple[str, bool]:
     """Return a timestamp in ISO 8601, and whether it was rounded."""
     if dates.POSTGRESQL_ONLY.fullmatch(text.strip()):
         return text, False
@@ -124,7 +126,7 @@ def _time(text: str, pg_type: str, bars: BarGroup, notation: Notation) -> tuple[
     if pg_type == "date":
         return local.date().isoformat(), False
     if pg_type == ZONED and bars.has_days:
-        return _trading_day(parsed, _exchange(bars.market), notation.zone).date().isoformat(), False
+        return _trading_day(parsed, _exchange_zone(bars.market), notation.zone).date().isoformat(), False
     if parsed.fraction and not notation.is_rounded:
         raise ParseError("would be rounded to microseconds", "Use --round to round them")
     local += timedelta(microseconds=parsed.fraction >= "5")
@@ -135,26 +137,28 @@ def _time(text: str, pg_type: str, bars: BarGroup, notation: Notation) -> tuple[
     return f"{(local - (offset or timedelta())).isoformat(' ')}+00", bool(parsed.fraction)
 
 
-def _trading_day(parsed: dates.ParsedTimestamp, exchange: tzinfo | None, given: tzinfo | None) -> datetime:
+def _trading_day(parsed: dates.ParsedTimestamp, exchange: tzinfo | None, given_zone: tzinfo | None) -> datetime:
     """Return a time on the day that a daily bar belongs to. Raises ParseError if that depends on an unknown zone."""
     local = parsed.local
     if local.time() == time():
         return local
     if parsed.zone is None:
         # The exchange's midnight, converted to another zone that the file does not name.
-        there = local.replace(tzinfo=given or UTC).astimezone(exchange) if exchange else None
-        if there is None or there.time() != time() or there.date() == local.date():
+        at_exchange = local.replace(tzinfo=given_zone or UTC).astimezone(exchange) if exchange else None
+        if at_exchange is None or at_exchange.time() != time() or at_exchange.date() == local.date():
             return local
-        if given is None and local.weekday() == dates.SUNDAY:
-            cause = f"could be the bar of Sunday, {local:%Y-%m-%d}, or in UTC that of {there:%Y-%m-%d}"
-            raise ParseError(cause, f"Use --zone UTC, or --zone {zone_name(there.tzinfo or UTC)} to keep the dates")
-        return there if given else local
+        if given_zone is None and local.weekday() == dates.SUNDAY:
+            cause = f"could be the bar of Sunday, {local:%Y-%m-%d}, or in UTC that of {at_exchange:%Y-%m-%d}"
+            raise ParseError(
+                cause, f"Use --zone UTC, or --zone {zone_name(at_exchange.tzinfo or UTC)} to keep the dates"
+            )
+        return at_exchange if given_zone else local
     instant = local.replace(tzinfo=parsed.zone).astimezone(UTC)
     is_utc = not parsed.zone.utcoffset(local)
     if instant.time() == time() or local.time() >= time(23, 59):
         return instant if instant.time() == time() else local  # the start or the end of a calendar day
-    if home := given or exchange:
-        return instant.astimezone(home)
+    if zone := given_zone or exchange:
+        return instant.astimezone(zone)
     if is_utc:
         remedy = "Name the exchange's zone, as in --zone Europe/Berlin, or use --zone UTC to keep the UTC dates"
         raise ParseError("is a UTC time, and the day of its bar depends on the exchange's time zone", remedy)
@@ -168,7 +172,7 @@ def local_times(texts: Any) -> tuple[Any, Any]:
     """Return a mask of the results of `read_times` that have no zone, and their local times."""
     naive = pc.match_substring_regex(texts, _NAIVE).fill_null(False)
     instants = pc.if_else(naive, texts, pa.scalar(None, pa.string())).cast(pa.timestamp("us"))
-    return naive.to_numpy(zero_copy_only=False), _microseconds(instants)
+    return naive.to_numpy(zero_copy_only=False), _to_microseconds(instants)
 
 
 def to_utc(
@@ -184,14 +188,14 @@ def to_utc(
     naive, local = local_times(encoded.dictionary)
     if not naive.any():
         return texts
-    before, after = clocks.offsets(local, zone)
-    first = pc.if_else(pa.array(naive), _written(local - before), encoded.dictionary)
-    changing = np.flatnonzero(naive & (before != after))
-    if not changing.size:
+    before, after = clocks.utc_offsets(local, zone)
+    first = pc.if_else(pa.array(naive), _format_utc(local - before), encoded.dictionary)
+    changing_codes = np.flatnonzero(naive & (before != after))
+    if not changing_codes.size:
         return first.take(encoded.indices)
     codes = encoded.indices.fill_null(-1).to_numpy()
     is_second = np.zeros(len(texts), bool)
-    for row in np.flatnonzero(np.isin(codes, changing)).tolist():
+    for row in np.flatnonzero(np.isin(codes, changing_codes)).tolist():
         code, line = codes[row], lines[row].as_py()
         subject, where = f"{column} {texts[row].as_py()!r}", f"in {zone_name(zone)}, where the clocks went"
         if before[code] < after[code]:
@@ -202,9 +206,11 @@ def to_utc(
         else:
             cause = f"{subject} occurs twice {where} back, and the order of the rows does not show which is meant"
             problems.add(line, cause, "Use --repeated-hour first or second, or add the UTC offset to these times")
-    return pc.if_else(pa.array(is_second), _written(local - after).take(encoded.indices), first.take(encoded.indices))
+    return pc.if_else(
+        pa.array(is_second), _format_utc(local - after).take(encoded.indices), first.take(encoded.indices)
+    )
 
 
-def _written(instants: Any) -> Any:
+def _format_utc(instants: Any) -> Any:
     texts = pa.array(instants, pa.timestamp("us")).cast(pa.string())
     return pc.binary_join_element_wise(pc.replace_substring(texts, ".000000", ""), "+00", "")

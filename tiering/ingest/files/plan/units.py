@@ -58,19 +58,19 @@ class HeaderUnit:
 def parse_unit(text: str) -> HeaderUnit | None:
     """Parse a unit such as `万手`, `百万元`, `USD millions` or `'000`. Return None if any part of it is unknown."""
     text = re.sub(r"(?<=\d)[,'’](?=\d)", "", unicodedata.normalize("NFKC", text).lower())
-    counted, *per = text.split("/")
-    words, below = (_WORD.findall(re.sub(r"[,.:;'’*×_-]", " ", part)) for part in (counted, " ".join(per)))
+    numerator, *per = text.split("/")
+    words, divisor = (_WORD.findall(re.sub(r"[,.:;'’*×_-]", " ", part)) for part in (numerator, " ".join(per)))
     if any(word not in _PLAIN and word not in _FACTORS and word not in _LOTS for word in words):
         return None
-    if any(word not in _PLAIN for word in below) or sum(word.isascii() and word in _FACTORS for word in words) > 1:
+    if any(word not in _PLAIN for word in divisor) or sum(word.isascii() and word in _FACTORS for word in words) > 1:
         return None
     return HeaderUnit(prod(_FACTORS.get(word, 1) for word in words), any(word in _LOTS for word in words))
 
 
 def unit_in_title(title: str) -> str:
     """Return the words of a title that scale the numbers below it, such as `单位：万元`; empty if there are none."""
-    found = _TITLE.search(title)
-    return found[0] if found else ""
+    match = _TITLE.search(title)
+    return match[0] if match else ""
 
 
 def is_stock(symbol: str) -> bool:
@@ -107,15 +107,15 @@ def infer_units(
         ParseError: the file mixes units.
     """
     with np.errstate(all="ignore"):
-        known = (volume > 0) & (amount > 0) & (low > 0) & (high >= low)
-        if not known.any():
+        is_valid = (volume > 0) & (amount > 0) & (low > 0) & (high >= low)
+        if not is_valid.any():
             return None
-        price = amount[known] / volume[known]
+        price = amount[is_valid] / volume[is_valid]
         shares = {}
         for lots, money in pairs:
             mean = price * money / lots
-            fits = (mean >= low[known] * (1 - SLACK)) & (mean <= high[known] * (1 + SLACK))
-            shares[lots, money] = float(fits.mean())
+            in_range = (mean >= low[is_valid] * (1 - SLACK)) & (mean <= high[is_valid] * (1 + SLACK))
+            shares[lots, money] = float(in_range.mean())
     first, second = sorted(shares, key=lambda pair: shares[pair], reverse=True)[:2]
     if shares[first] >= SURE:
         return first

@@ -104,14 +104,14 @@ def parse_notation(
     repeated_hour: str = "",
 ) -> Notation:
     """Validate the command-line options; empty ones are inferred later. Raises BadArgument for an unknown value."""
-    for option, word, known in (
+    for option, word, choices in (
         ("--decimal", decimal, numbers.DECIMAL_SEPARATORS),
         ("--date-order", order, dates.ORDERS),
         ("--time-format", time_format.lower(), (*clocks.CLOCKS, "unix")),
         ("--repeated-hour", repeated_hour, PASSES),
     ):
-        if word and word not in known:
-            raise BadArgument(f"read {option}", repr(word), "unknown value", f"Use one of {', '.join(known)}.")
+        if word and word not in choices:
+            raise BadArgument(f"read {option}", repr(word), "unknown value", f"Use one of {', '.join(choices)}.")
     sign, digits = numbers.DECIMAL_SEPARATORS.get(decimal, ""), clocks.CLOCKS.get(time_format.lower(), 0)
     return Notation(sign, order, zone, is_rounded, first_year, digits, time_format.lower() == "unix", repeated_hour)
 
@@ -121,32 +121,32 @@ def parse_distinct(
 ) -> Any:
     """Parse each distinct value once. A value that raises ValueError is recorded as a problem and becomes NULL."""
     encoded = texts.dictionary_encode()
-    made: list[str | None] = []
-    bad: dict[int, Exception] = {}
-    different = encoded.dictionary.to_pylist()
-    for code, text in enumerate(different):
+    results: list[str | None] = []
+    failures: dict[int, Exception] = {}
+    distinct = encoded.dictionary.to_pylist()
+    for code, text in enumerate(distinct):
         try:
-            made.append(read(text))
+            results.append(read(text))
         except (ValueError, OverflowError) as exc:
-            made.append(None)
-            bad[code] = exc
-    if bad:
+            results.append(None)
+            failures[code] = exc
+    if failures:
         codes = encoded.indices.fill_null(-1).to_numpy()
-        rows = np.flatnonzero(np.isin(codes, list(bad)))
+        rows = np.flatnonzero(np.isin(codes, list(failures)))
         problems.count += len(rows[PROBLEMS_KEPT:])
         for row in rows[:PROBLEMS_KEPT]:
-            text, cause = encoded.dictionary[int(codes[row])].as_py(), bad[int(codes[row])]
+            text, cause = encoded.dictionary[int(codes[row])].as_py(), failures[int(codes[row])]
             problems.add(
-                lines[int(row)].as_py(), _problem(column, kind, text, str(cause)), getattr(cause, "remedy", "")
+                lines[int(row)].as_py(), _describe_problem(column, kind, text, str(cause)), getattr(cause, "remedy", "")
             )
-    return texts if made == different else pa.array(made, pa.string()).take(encoded.indices)
+    return texts if results == distinct else pa.array(results, pa.string()).take(encoded.indices)
 
 
-def _problem(column: str, kind: str, text: str, cause: str) -> str:
-    shown = repr(text if len(text) < 80 else f"{text[:80]}…")
+def _describe_problem(column: str, kind: str, text: str, cause: str) -> str:
+    excerpt = repr(text if len(text) < 80 else f"{text[:80]}…")
     if cause.startswith(("would ", "could ", "is ")):
-        return f"{column} {shown} {cause}"
-    return f"{column} {shown} is not a valid {kind}{f' ({cause})' if cause else ''}"
+        return f"{column} {excerpt} {cause}"
+    return f"{column} {excerpt} is not a valid {kind}{f' ({cause})' if cause else ''}"
 
 
 # -- numbers ----------------------------------------------------------------------------------------------------
@@ -156,8 +156,8 @@ def scale_of(pg_type: str) -> int | None:
     """Return the number of decimal places that a type holds, or None if it is not fixed."""
     if pg_type in INTEGERS:
         return 0
-    found = re.fullmatch(r"numeric\(\d+,(\d+)\)", pg_type)
-    return int(found[1]) if found else None
+    match = re.fullmatch(r"numeric\(\d+,(\d+)\)", pg_type)
+    return int(match[1]) if match else None
 
 
 def are_exact(pg_types: Iterable[str]) -> bool:
@@ -181,40 +181,40 @@ def read_numbers(
 ) -> Any:
     """Parse a column of numbers and multiply them by `factor`, in decimal arithmetic."""
     scale = scale_of(pg_type)
-    values = cast(texts, pa.int64() if pg_type in INTEGERS else pa.float64()) if notation.decimal != "," else None
+    values = try_cast(texts, pa.int64() if pg_type in INTEGERS else pa.float64()) if notation.decimal != "," else None
     if notation.decimal == "" and values is not None and pc.any(pc.match_substring(texts, ".")).as_py():
         values = None  # the file has not shown its decimal separator
     if values is not None and factor == 1 and _are_canonical(texts, values, pg_type, scale):
         problems.numbers[column] = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False)
         return texts
     plain = _plain_numbers(texts, lines, column, pg_type, notation.decimal, factor, problems)
-    written = None if scale is None else scale + Decimal(factor).adjusted()  # the places that the file may have
-    if written and written > 0 and (restored := _as_narrow_floats(plain, written)) is not None:
+    places = None if scale is None else scale + Decimal(factor).adjusted()  # the places that the file may have
+    if places and places > 0 and (restored := _restore_float32(plain, places)) is not None:
         plain = restored
         problems.remark(NOISE, column)
     if pg_type in INTEGERS:
         plain = pc.replace_substring_regex(plain, r"^\+?(-?\d+)\.0*$", r"\1")  # as pandas writes integers beside NaN
-    if factor == 1 and (scale is None or fits(plain, scale)):
+    if factor == 1 and (scale is None or fit_scale(plain, scale)):
         return plain
 
     is_computed = notation.has_float32 and column in PRICES
 
-    def fitted(text: str) -> str:
+    def fit_number(text: str) -> str:
         number = numbers.parse_number(text) or ""
-        if written is not None and numbers.places_of(number := numbers.trimmed(number, written)) > written:
-            noisy, number = number, numbers.without_noise(number, max(written, 0), is_computed=is_computed)
+        if places is not None and numbers.decimal_places(number := numbers.trim_zeros(number, places)) > places:
+            noisy, number = number, numbers.without_noise(number, max(places, 0), is_computed=is_computed)
             if number != noisy:
                 problems.remark(NOISE, column)
-        number = number if factor == 1 else numbers.multiplied(number, factor)
-        if scale is None or numbers.places_of(number := numbers.trimmed(number, scale)) <= scale:
+        number = number if factor == 1 else numbers.multiply_exactly(number, factor)
+        if scale is None or numbers.decimal_places(number := numbers.trim_zeros(number, scale)) <= scale:
             return number
         if notation.is_rounded:
             problems.remark(ROUNDED, column)
-            return numbers.rounded(number, scale)
+            return numbers.round_to_scale(number, scale)
         cause = f"would be rounded to {pg_type}" if scale else "not a whole number"
         raise ParseError(cause, "Use --round to round them")
 
-    return parse_distinct(plain, lines, fitted, column, pg_type, problems)
+    return parse_distinct(plain, lines, fit_number, column, pg_type, problems)
 
 
 def _are_canonical(texts: Any, values: Any, pg_type: str, scale: int | None) -> bool:
@@ -224,7 +224,7 @@ def _are_canonical(texts: Any, values: Any, pg_type: str, scale: int | None) -> 
     is_finite = pc.all(pc.is_finite(values), min_count=0).as_py()
     if not is_finite or scale is None:
         return bool(is_finite)
-    return (longest <= scale + 1 and not _has_exponent(texts)) or fits(texts, scale)
+    return (longest <= scale + 1 and not _has_exponent(texts)) or fit_scale(texts, scale)
 
 
 def _has_exponent(texts: Any) -> bool:
@@ -237,7 +237,7 @@ def _plain_numbers(
     texts: Any, lines: Any, column: str, pg_type: str, decimal: str, factor: int | Decimal, problems: ParseProblems
 ) -> Any:
     """Rewrite numbers in PostgreSQL's input syntax, with all their digits."""
-    values = cast(texts, pa.float64()) if decimal == "." else None
+    values = try_cast(texts, pa.float64()) if decimal == "." else None
     if values is not None and not pc.any(pc.is_inf(values)).as_py():
         return pc.if_else(pc.is_nan(values), pa.scalar(None, pa.string()), texts)
 
@@ -257,45 +257,47 @@ def are_ticks(values: Any) -> Any:
 
 def are_float32(texts: Any, scale: int) -> bool:
     """Return whether all numbers are float32 values, and some have the noise of being printed as float64."""
-    wide = floats(texts)
-    return bool(np.all(_are_narrow(wide) | np.isnan(wide))) and _as_narrow_floats(texts, scale) is not None
+    wide = to_floats(texts)
+    return bool(np.all(_float32_mask(wide) | np.isnan(wide))) and _restore_float32(texts, scale) is not None
 
 
-def _are_narrow(wide: Any) -> Any:
+def _float32_mask(wide: Any) -> Any:
     with np.errstate(all="ignore"):
         return np.abs(wide.astype(np.float32) - wide) <= np.abs(wide) * 1e-14  # spreadsheets keep 15 digits
 
 
-def _as_narrow_floats(texts: Any, scale: int) -> Any:
+def _restore_float32(texts: Any, scale: int) -> Any:
     """Restore float32 values that were printed as float64, such as `10.109999656677246` for 10.11.
 
     Return None if there are none. A binary fraction keeps its digits, unless the column has such values and the
     fraction is too long for the column or the float32 of a price in cents.
     """
-    too_long = _exceed(texts, scale).fill_null(False).to_numpy(zero_copy_only=False)
+    too_long = _exceed_scale(texts, scale).fill_null(False).to_numpy(zero_copy_only=False)
     if not too_long.any():
         return None
-    wide = np.where(_are_narrow(wide := floats(texts)), wide, np.nan)
+    wide = np.where(_float32_mask(wide := to_floats(texts)), wide, np.nan)
     # If the float32 itself fits the column, the further digits are those of a float64: 88728383.99999999.
     too_long = too_long & (wide.astype(np.float32).astype(np.float64) * 2.0 ** min(scale, 200) % 1 != 0)
     short = pa.array(wide.astype(np.float32), from_pandas=True).cast(pa.string())
-    is_cents = ~_exceed(short, 2).fill_null(True).to_numpy(zero_copy_only=False) & (np.abs(wide) < CENTS_BELOW)
-    is_shorter = ~_exceed(short, scale).fill_null(True).to_numpy(zero_copy_only=False) & (floats(short) != wide)
+    is_cents = ~_exceed_scale(short, 2).fill_null(True).to_numpy(zero_copy_only=False) & (np.abs(wide) < CENTS_BELOW)
+    is_shorter = ~_exceed_scale(short, scale).fill_null(True).to_numpy(zero_copy_only=False) & (
+        to_floats(short) != wide
+    )
     if not np.any(is_shorter & too_long & (is_cents | ~are_ticks(wide))):
         return None
     return pc.if_else(pa.array(is_shorter & (too_long | is_cents)), short, texts)
 
 
-def _exceed(texts: Any, scale: int) -> Any:
+def _exceed_scale(texts: Any, scale: int) -> Any:
     return pc.match_substring_regex(texts, rf"\.\d{{{scale}}}\d*[1-9]|[eE]")
 
 
-def fits(texts: Any, scale: int) -> bool:
+def fit_scale(texts: Any, scale: int) -> bool:
     """Return whether every number has at most `scale` decimal places, ignoring trailing zeros."""
-    return not pc.any(_exceed(texts, scale)).as_py()
+    return not pc.any(_exceed_scale(texts, scale)).as_py()
 
 
-def cast(texts: Any, kind: Any) -> Any:
+def try_cast(texts: Any, kind: Any) -> Any:
     """Cast an array, or return None if a value does not fit."""
     try:
         return texts.cast(kind)
@@ -303,9 +305,9 @@ def cast(texts: Any, kind: Any) -> Any:
         return None
 
 
-def floats(texts: Any) -> Any:
+def to_floats(texts: Any) -> Any:
     """Convert parsed numbers to floats, for comparisons only. NULL becomes NaN, as does a column that fails."""
-    values = cast(texts, pa.float64())
+    values = try_cast(texts, pa.float64())
     return np.full(len(texts), np.nan) if values is None else values.to_numpy(zero_copy_only=False)
 
 

@@ -48,11 +48,11 @@ def parse_zone(text: str) -> tzinfo | None:
     if name.upper() in _ABBREVIATED:
         hours = _ABBREVIATED[name.upper()]
         return timezone(timedelta(hours=hours)) if hours else UTC
-    if found := _OFFSET.fullmatch(name):
-        offset = timedelta(hours=int(found[2]), minutes=int(found[3] or 0))
+    if match := _OFFSET.fullmatch(name):
+        offset = timedelta(hours=int(match[2]), minutes=int(match[3] or 0))
         if offset > timedelta(hours=15):
             return None
-        return timezone(-offset if found[1] == "-" else offset) if offset else UTC
+        return timezone(-offset if match[1] == "-" else offset) if offset else UTC
     if name.upper() in AMBIGUOUS:
         return None
     try:

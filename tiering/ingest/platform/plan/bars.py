@@ -20,7 +20,7 @@ from tiering.ingest.platform.plan.values import (
     market_of,
     midnight,
     number_of,
-    omitted_from,
+    omitted_fields,
     written_at,
 )
 
@@ -50,10 +50,10 @@ def bars_in(documents: Iterable[Document]) -> Iterator[BarSample]:
     """Yield what each document shows of its units, except for those without a date or symbol."""
     for document in documents:
         with suppress(Unusable):
-            yield _parse(document)
+            yield _parse_sample(document)
 
 
-def bar(document: Document, batches: Batches) -> ConvertedDocument:
+def convert_bar(document: Document, batches: Batches) -> ConvertedDocument:
     """Convert a bar to a row of `index_bars`.
 
     Raises:
@@ -62,48 +62,48 @@ def bar(document: Document, batches: Batches) -> ConvertedDocument:
     """
     if document.get("data_source") == "example":
         raise Unusable("sample data from the platform's installer")
-    parsed = _parse(document)
-    prices = {name: _price(document, name) for name in PRICES}
+    sample = _parse_sample(document)
+    prices = {name: _format_price(document, name) for name in PRICES}
     if prices["close"] is None:
         raise Unusable("bar without a close")
-    units = units_of(parsed, batches)
+    units = units_of(sample, batches)
     if units is None:
         raise Unusable(IN_DOUBT)
     row: dict[str, Any] = {
-        "symbol": parsed.symbol,
-        "market": parsed.market,
-        "timeframe": timeframe_of(parsed.period),
-        "ts": midnight(parsed.day),
+        "symbol": sample.symbol,
+        "market": sample.market,
+        "timeframe": timeframe_of(sample.period),
+        "ts": midnight(sample.day),
         **prices,
-        "volume": _whole(document.get("volume"), units.volume),
-        "amount": _money(document.get("amount"), units.amount),
-        "source": source_of(parsed, units),
+        "volume": _scale_volume(document.get("volume"), units.volume),
+        "amount": _format_amount(document.get("amount"), units.amount),
+        "source": source_of(sample, units),
     }
-    mended = []
+    repairs = []
     if units.volume != 1:
-        mended.append("volume in lots")
+        repairs.append("volume in lots")
     if units.amount != 1:
-        mended.append("amount in thousand yuan")
+        repairs.append("amount in thousand yuan")
     if row["source"] == UNADJUSTED:
-        mended.append("unadjusted Tushare prices, stored as a separate source")
-    return ConvertedDocument(row, tuple(mended), omitted_from(document, FIELDS))
+        repairs.append("unadjusted Tushare prices, stored as a separate source")
+    return ConvertedDocument(row, tuple(repairs), omitted_fields(document, FIELDS))
 
 
-def _parse(document: Document) -> BarSample:
+def _parse_sample(document: Document) -> BarSample:
     day, market = day_of(document.get("trade_date")), market_of(document)
     low, high, close, volume, amount = (
-        _float(document.get(name)) for name in ("low", "high", "close", "volume", "amount")
+        _to_float(document.get(name)) for name in ("low", "high", "close", "volume", "amount")
     )
     vendor, period = str(document.get("data_source") or "unknown"), str(document.get("period") or "daily")
     series = code_of(document, market), market, vendor, period
     return BarSample(*series, day, written_at(document), low or close, high or close, volume, amount)
 
 
-def _float(value: Any) -> float:
+def _to_float(value: Any) -> float:
     return value if type(value) is float and isfinite(value) else float(number_of(value) or 0)
 
 
-def _price(document: Document, name: str) -> str | None:
+def _format_price(document: Document, name: str) -> str | None:
     value = document.get(name)
     if type(value) is float and value > 0 and float(text := f"{value:.8f}") == value:
         return text  # fast path for nearly all prices; Decimal gives the same result ten times slower
@@ -113,15 +113,15 @@ def _price(document: Document, name: str) -> str | None:
     return None if price is None else str(price.quantize(PRICE))
 
 
-def _money(value: Any, times: int) -> str | None:
-    if type(value) is float and times == 1 and float(text := f"{value:.2f}") == value:
+def _format_amount(value: Any, factor: int) -> str | None:
+    if type(value) is float and factor == 1 and float(text := f"{value:.2f}") == value:
         return text
     amount = number_of(value)
-    return None if amount is None else str((amount * times).quantize(CENT))
+    return None if amount is None else str((amount * factor).quantize(CENT))
 
 
-def _whole(value: Any, times: int) -> int | None:
+def _scale_volume(value: Any, factor: int) -> int | None:
     if type(value) is float and value.is_integer():
-        return int(value) * times
+        return int(value) * factor
     volume = number_of(value)
-    return None if volume is None else int((volume * times).to_integral_value(ROUND_HALF_UP))
+    return None if volume is None else int((volume * factor).to_integral_value(ROUND_HALF_UP))

@@ -17,15 +17,15 @@ UPGRADED_AT = datetime(2025, 11, 6, tzinfo=UTC)
 Row = Mapping[str, Any]
 
 
-def bar(document: Document, _converted: Row | None) -> Row:
+def former_bar(document: Document, _converted: Row | None) -> Row:
     """Return the former key and the close of a bar. Raises Unusable if it was set aside."""
-    written, vendor = document.get("updated_at") or document.get("created_at"), document.get("data_source")
-    is_early = vendor == "tushare" and isinstance(written, datetime) and written < UPGRADED_AT
+    saved_at, vendor = document.get("updated_at") or document.get("created_at"), document.get("data_source")
+    is_early = vendor == "tushare" and isinstance(saved_at, datetime) and saved_at < UPGRADED_AT
     close = number_of(document.get("close"))
     if not close or vendor == "example":
         raise Unusable("it was never stored")
     return {
-        "symbol": _symbol(document, "CN"),
+        "symbol": _former_symbol(document, "CN"),
         "market": "CN",
         "timeframe": timeframe_of(str(document.get("period") or "daily")),
         "ts": midnight(day_of(document.get("trade_date"))),
@@ -34,15 +34,15 @@ def bar(document: Document, _converted: Row | None) -> Row:
     }
 
 
-def statement(document: Document, converted: Row | None) -> Row:
+def former_statement(document: Document, converted: Row | None) -> Row:
     """Return the former row of a financial statement, whose market was always China."""
-    return _with_symbol(converted, _symbol(document, "CN"))
+    return _with_symbol(converted, _former_symbol(document, "CN"))
 
 
-def position(document: Document, converted: Row | None) -> Row:
+def former_position(document: Document, converted: Row | None) -> Row:
     """Return the former row of a position, whose market was China unless it named another."""
     market = MARKETS.get(str(document.get("market_type") or document.get("market")), "CN")
-    return _with_symbol(converted, _symbol(document, market))
+    return _with_symbol(converted, _former_symbol(document, market))
 
 
 def _with_symbol(converted: Row | None, symbol: str) -> Row:
@@ -51,7 +51,7 @@ def _with_symbol(converted: Row | None, symbol: str) -> Row:
     return {**converted, "symbol": symbol}
 
 
-def _symbol(document: Document, market: str) -> str:
+def _former_symbol(document: Document, market: str) -> str:
     for code in filter(None, map(document.get, CODES)):
         with suppress(ParseError):
             return symbol_of(str(code), market)

@@ -37,40 +37,42 @@ class CollectionRoute:
 
 ROUTES = (
     CollectionRoute(BARS, "index_bars"),
-    CollectionRoute("stock_financial_data", "financial_statements", records.statement),
-    CollectionRoute(NEWS, "news", records.article),
-    CollectionRoute("social_media_messages", "social_posts", records.post),
-    CollectionRoute("analysis_tasks", "analysis_sessions", records.task),
-    CollectionRoute("analysis_reports", "research_reports", records.report, ("updated_at", "saved_at"), MIXED_ZONES),
-    CollectionRoute("operation_logs", "audit_log", records.operation, ()),
-    CollectionRoute("token_usage", "audit_log", records.usage, ()),
-    CollectionRoute("scheduler_executions", "audit_log", records.job),
-    CollectionRoute("paper_orders", users.ACTIVITY, users.order, ()),
-    CollectionRoute("paper_trades", users.ACTIVITY, users.trade, ()),
+    CollectionRoute("stock_financial_data", "financial_statements", records.convert_statement),
+    CollectionRoute(NEWS, "news", records.convert_article),
+    CollectionRoute("social_media_messages", "social_posts", records.convert_post),
+    CollectionRoute("analysis_tasks", "analysis_sessions", records.convert_task),
+    CollectionRoute(
+        "analysis_reports", "research_reports", records.convert_report, ("updated_at", "saved_at"), MIXED_ZONES
+    ),
+    CollectionRoute("operation_logs", "audit_log", records.convert_operation, ()),
+    CollectionRoute("token_usage", "audit_log", records.convert_usage, ()),
+    CollectionRoute("scheduler_executions", "audit_log", records.convert_job),
+    CollectionRoute("paper_orders", users.ACTIVITY, users.convert_order, ()),
+    CollectionRoute("paper_trades", users.ACTIVITY, users.convert_trade, ()),
 )
 """Collections with history, which go to tiered datasets."""
 
 STATE_ROUTES = (
-    CollectionRoute("users", users.CONFIGURATIONS, users.account),
-    CollectionRoute("user_favorites", users.CONFIGURATIONS, users.favourites),
-    CollectionRoute("user_tags", users.CONFIGURATIONS, users.tag),
-    CollectionRoute("paper_accounts", users.CONFIGURATIONS, users.cash),
-    CollectionRoute("paper_positions", users.POSITIONS, users.position),
+    CollectionRoute("users", users.CONFIGURATIONS, users.convert_account),
+    CollectionRoute("user_favorites", users.CONFIGURATIONS, users.convert_favourites),
+    CollectionRoute("user_tags", users.CONFIGURATIONS, users.convert_tag),
+    CollectionRoute("paper_accounts", users.CONFIGURATIONS, users.convert_cash),
+    CollectionRoute("paper_positions", users.POSITIONS, users.convert_position),
 )
 """Collections with users' current state. They are small, always read in full, and go to tables that stay hot."""
 
 DATASETS = tuple(dict.fromkeys(route.dataset for route in ROUTES))
-BECOMES = {route.collection: route.dataset for route in (*ROUTES, *STATE_ROUTES)}
+DATASET_OF = {route.collection: route.dataset for route in (*ROUTES, *STATE_ROUTES)}
 """Collection → target dataset."""
 
-OF_USERS = (users.ACTIVITY, *users.KEYS)
+USER_DATASETS = (users.ACTIVITY, *users.KEYS)
 """Datasets whose source documents may refer to a user by name instead of by id."""
 
 _PRESENT = "current state, not history: the platform overwrites it daily"
 _CACHE = "a cache that the platform rebuilds"
 _SETTINGS = "platform settings, which contain API keys"
 _EMPTY = "usually empty: the data is in user_favorites and user_tags"
-STAYS = {
+SKIP_REASONS = {
     **dict.fromkeys(("market_quotes", "market_quotes_hk", "market_quotes_us"), _PRESENT),
     **dict.fromkeys(("stock_basic_info", "stock_basic_info_hk", "stock_basic_info_us"), _PRESENT),
     **dict.fromkeys(("sync_status", "quotes_ingestion_status"), _PRESENT),
@@ -92,9 +94,9 @@ UNKNOWN = "not a known platform collection"
 
 def is_volatile(collection: str) -> bool:
     """Return whether a running platform overwrites a collection so often that a comparison would always differ."""
-    return STAYS.get(collection) in (_CACHE, _PRESENT)
+    return SKIP_REASONS.get(collection) in (_CACHE, _PRESENT)
 
 
 def is_watched(collection: str) -> bool:
     """Return whether a change means that the platform is running. Caches do not count: the server expires them."""
-    return STAYS.get(collection, "") != _CACHE
+    return SKIP_REASONS.get(collection, "") != _CACHE

@@ -22,8 +22,8 @@ from tiering.ingest.platform.plan.values import (
     instant_of,
     market_of,
     number_of,
-    omitted_from,
-    plain,
+    omitted_fields,
+    to_json_value,
     without_secrets,
 )
 
@@ -40,148 +40,154 @@ OLD_FAVOURITES = "favourites stored in the account by an old version"
 OLD_CASH = "cash without a currency, assumed to be CNY"
 
 
-def account(document: Document) -> ConvertedDocument:
+def convert_account(document: Document) -> ConvertedDocument:
     """Convert an account to the base of the user's row in `user_configurations`."""
-    own = fields_except(document, "favorite_stocks")
-    old = document.get("favorite_stocks")
-    settings = plain(without_secrets(own)) | (_listed(old) if old else {})
-    return ConvertedDocument(_part(str(document["_id"]), settings, document), (OLD_FAVOURITES,) if old else ())
+    fields = fields_except(document, "favorite_stocks")
+    stocks = document.get("favorite_stocks")
+    settings = to_json_value(without_secrets(fields)) | (_watchlist_settings(stocks) if stocks else {})
+    return ConvertedDocument(
+        _settings_row(str(document["_id"]), settings, document), (OLD_FAVOURITES,) if stocks else ()
+    )
 
 
-def favourites(document: Document) -> ConvertedDocument:
+def convert_favourites(document: Document) -> ConvertedDocument:
     """Convert a watch list. It replaces the one that old versions stored in the account."""
-    return ConvertedDocument(_part(_user(document), _listed(document.get("favorites")), document))
+    return ConvertedDocument(
+        _settings_row(_user_id(document), _watchlist_settings(document.get("favorites")), document)
+    )
 
 
-def tag(document: Document) -> ConvertedDocument:
+def convert_tag(document: Document) -> ConvertedDocument:
     """Convert one of a user's tags."""
-    kept = (
+    fields = (
         dict.fromkeys(("name", "color", "sort_order")) | {"_id": document["_id"]} | fields_except(document, "user_id")
     )
-    return ConvertedDocument(_part(_user(document), {"tags": [plain(without_secrets(kept))]}, document))
+    return ConvertedDocument(
+        _settings_row(_user_id(document), {"tags": [to_json_value(without_secrets(fields))]}, document)
+    )
 
 
-def cash(document: Document) -> ConvertedDocument:
+def convert_cash(document: Document) -> ConvertedDocument:
     """Convert the balances of a paper trading account."""
     sums = {name: document.get(name) for name in ("cash", "realized_pnl")}
-    are_old = [name for name, value in sums.items() if not isinstance(value, Mapping)]
-    sums |= {name: {"CNY": sums[name] or 0.0, "HKD": 0.0, "USD": 0.0} for name in are_old}
-    rest = fields_except(document, "user_id")
-    settings = {"paper_account": plain(without_secrets(rest | sums))}
-    return ConvertedDocument(_part(_user(document), settings, document), (OLD_CASH,) if are_old else ())
+    legacy_names = [name for name, value in sums.items() if not isinstance(value, Mapping)]
+    sums |= {name: {"CNY": sums[name] or 0.0, "HKD": 0.0, "USD": 0.0} for name in legacy_names}
+    fields = fields_except(document, "user_id")
+    settings = {"paper_account": to_json_value(without_secrets(fields | sums))}
+    return ConvertedDocument(_settings_row(_user_id(document), settings, document), (OLD_CASH,) if legacy_names else ())
 
 
-def position(document: Document) -> ConvertedDocument:
+def convert_position(document: Document) -> ConvertedDocument:
     """Convert a position to a row of `positions`."""
     market = market_of(document)
     quantity, price = number_of(document.get("quantity")), number_of(document.get("avg_cost"))
     if quantity is None or price is None:
         raise Unusable("position without a quantity or price")
-    changed = _changed(document)
+    updated_at = _updated_at(document)
     row = {
-        "user_id": _user(document),
+        "user_id": _user_id(document),
         "symbol": code_of(document, market),
         "quantity": quantity.quantize(QUANTITY),
         "avg_price": price.quantize(PRICE),
         "currency": str(document.get("currency") or CURRENCIES[market]),
-        "opened_at": getattr(document["_id"], "generation_time", changed),
-        "updated_at": changed,
+        "opened_at": getattr(document["_id"], "generation_time", updated_at),
+        "updated_at": updated_at,
     }
-    return ConvertedDocument(row, omitted=omitted_from(document, POSITION_FIELDS))
+    return ConvertedDocument(row, omitted=omitted_fields(document, POSITION_FIELDS))
 
 
-def order(document: Document) -> ConvertedDocument:
+def convert_order(document: Document) -> ConvertedDocument:
     """Convert an order to a row of `user_activity`."""
-    return _activity(document, "paper_order", document.get("created_at"))
+    return _convert_activity(document, "paper_order", document.get("created_at"))
 
 
-def trade(document: Document) -> ConvertedDocument:
+def convert_trade(document: Document) -> ConvertedDocument:
     """Convert a trade to a row of `user_activity`."""
-    return _activity(document, "paper_trade", document.get("timestamp"))
+    return _convert_activity(document, "paper_trade", document.get("timestamp"))
 
 
 def merge_rows(dataset: str, rows: Iterable[Row]) -> dict[Key, Row]:
     """Reduce rows to one per key: settings are merged, and in other tables the latest update wins."""
-    found: dict[Key, Row] = {}
+    by_key: dict[Key, Row] = {}
     for row in rows:
         key = tuple(row[name] for name in KEYS[dataset])
-        before = found.get(key)
-        if before is None:
-            found[key] = row
+        previous = by_key.get(key)
+        if previous is None:
+            by_key[key] = row
         elif dataset == CONFIGURATIONS:
-            tags = [*before["settings"].get("tags", ()), *row["settings"].get("tags", ())]
-            settings = before["settings"] | row["settings"] | ({"tags": tags} if tags else {})
-            changed = max(before["updated_at"], row["updated_at"])
-            found[key] = {**before, "settings": settings, "updated_at": changed}
-        elif row["updated_at"] >= before["updated_at"]:
-            found[key] = row
-    return found
+            tags = [*previous["settings"].get("tags", ()), *row["settings"].get("tags", ())]
+            settings = previous["settings"] | row["settings"] | ({"tags": tags} if tags else {})
+            updated_at = max(previous["updated_at"], row["updated_at"])
+            by_key[key] = {**previous, "settings": settings, "updated_at": updated_at}
+        elif row["updated_at"] >= previous["updated_at"]:
+            by_key[key] = row
+    return by_key
 
 
-def overlay(row: Row, existing: Row | None) -> Row:
+def overlay_settings(row: Row, existing: Row | None) -> Row:
     """Overlay partial settings on the user's existing row, if there is one."""
     if existing is None:
         return row
-    changed = max(row["updated_at"], existing["updated_at"])
-    return {**row, "settings": existing["settings"] | row["settings"], "updated_at": changed}
+    updated_at = max(row["updated_at"], existing["updated_at"])
+    return {**row, "settings": existing["settings"] | row["settings"], "updated_at": updated_at}
 
 
-def close_sold(
+def close_sold_positions(
     configurations: Mapping[Key, Row], positions: Mapping[Key, Row], existing: Mapping[Key, Row]
 ) -> dict[Key, Row]:
     """Set the quantity of existing positions to zero if the source lacks them: the platform deletes sold positions.
 
     A position that was updated here after its owner's last trade on the platform is newer, and is left unchanged.
     """
-    traded = {key: _traded(row["settings"].get("paper_account")) for key, row in configurations.items()}
-    found = {}
+    traded_at = {key: _last_trade_time(row["settings"].get("paper_account")) for key, row in configurations.items()}
+    closed_rows = {}
     for key, row in existing.items():
-        at = traded.get(key[:1])
+        at = traded_at.get(key[:1])
         if key not in positions and row["quantity"] and at and row["updated_at"] <= at:
-            found[key] = {**row, "quantity": Decimal(0), "updated_at": at}
-    return found
+            closed_rows[key] = {**row, "quantity": Decimal(0), "updated_at": at}
+    return closed_rows
 
 
-def _traded(paper: Any) -> datetime | None:
+def _last_trade_time(paper: Any) -> datetime | None:
     return instant_of(paper["updated_at"], is_local=False) if paper and paper.get("updated_at") else None
 
 
-def _activity(document: Document, action: str, at: Any) -> ConvertedDocument:
+def _convert_activity(document: Document, action: str, at: Any) -> ConvertedDocument:
     row = {
-        "user_id": _user(document),
+        "user_id": _user_id(document),
         "activity_id": event_id_of(document),
         "ts": instant_of(at, is_local=False),
         "action": action,
         "symbol": code_of(document),
-        "details": plain(without_secrets(fields_except(document))),
+        "details": to_json_value(without_secrets(fields_except(document))),
     }
     return ConvertedDocument(row)
 
 
-def _part(user: str, settings: Row, document: Document) -> Row:
-    return {"user_id": user, "settings": settings, "updated_at": _changed(document)}
+def _settings_row(user: str, settings: Row, document: Document) -> Row:
+    return {"user_id": user, "settings": settings, "updated_at": _updated_at(document)}
 
 
-def _user(document: Document) -> str:
+def _user_id(document: Document) -> str:
     if not document.get("user_id"):
         raise Unusable("document without a user id")
     return str(document["user_id"])
 
 
-def _changed(document: Document) -> datetime:
+def _updated_at(document: Document) -> datetime:
     """Return the time of a document's last update, or of its creation if it records none."""
     at = document.get("updated_at") or document.get("created_at")
     return instant_of(at or getattr(document["_id"], "generation_time", None), is_local=False)
 
 
-def _listed(found: Any) -> Row:
+def _watchlist_settings(favorites: Any) -> Row:
     """Return the favourites unchanged, plus their valid symbols as the `watchlist` that other features read."""
-    entries = [one for one in found or () if isinstance(one, Mapping)]
-    symbols = dict.fromkeys(filter(None, map(_symbol, entries)))
-    return {"favorites": plain(entries), "watchlist": list(symbols)}
+    entries = [entry for entry in favorites or () if isinstance(entry, Mapping)]
+    symbols = dict.fromkeys(filter(None, map(_symbol_or_empty, entries)))
+    return {"favorites": to_json_value(entries), "watchlist": list(symbols)}
 
 
-def _symbol(entry: Mapping[str, Any]) -> str:
+def _symbol_or_empty(entry: Mapping[str, Any]) -> str:
     try:
         return code_of(entry)
     except Unusable:

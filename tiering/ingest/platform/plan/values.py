@@ -65,7 +65,7 @@ class ConvertedDocument:
     omitted: tuple[str, ...] = ()
 
 
-def omitted_from(document: Document, used: frozenset[str]) -> tuple[str, ...]:
+def omitted_fields(document: Document, used: frozenset[str]) -> tuple[str, ...]:
     """List the fields of a document that its conversion has not used."""
     return tuple(sorted(document.keys() - used - _BOOKKEEPING))
 
@@ -107,12 +107,12 @@ def written_at(document: Document) -> datetime | None:
         return None
 
 
-def is_ahead(document: Document, value: Any) -> bool:
+def is_ahead_of_creation(document: Document, value: Any) -> bool:
     """Return whether a timestamp is so far ahead of its document's creation that it must be in Shanghai time."""
-    written = getattr(document.get("_id"), "generation_time", None)
-    if written is None or not isinstance(value, datetime):
+    created_at = getattr(document.get("_id"), "generation_time", None)
+    if created_at is None or not isinstance(value, datetime):
         return False
-    return bool(value.replace(tzinfo=value.tzinfo or UTC) - written > AHEAD_MIN)
+    return bool(value.replace(tzinfo=value.tzinfo or UTC) - created_at > AHEAD_MIN)
 
 
 def day_of(value: Any) -> date:
@@ -145,18 +145,18 @@ def number_of(value: Any) -> Decimal | None:
     if value is None or value == "" or isinstance(value, bool) or (isinstance(value, float) and not isfinite(value)):
         return None
     try:
-        found = Decimal(repr(value) if isinstance(value, float) else str(value))
+        number = Decimal(repr(value) if isinstance(value, float) else str(value))
     except InvalidOperation:
         return None
-    return found if found.is_finite() else None
+    return number if number.is_finite() else None
 
 
-def plain(value: Any) -> Any:
+def to_json_value(value: Any) -> Any:
     """Convert a value to JSON types: ObjectIds and timestamps become strings, NaN and infinity become null."""
     if isinstance(value, Mapping):
-        return {str(key): plain(item) for key, item in value.items()}
+        return {str(key): to_json_value(item) for key, item in value.items()}
     if isinstance(value, Sequence) and not isinstance(value, str | bytes):
-        return [plain(item) for item in value]
+        return [to_json_value(item) for item in value]
     if isinstance(value, datetime):
         return instant_of(value, is_local=False).isoformat().replace("+00:00", "Z")
     if isinstance(value, str):
@@ -208,23 +208,23 @@ def jsonb_text(value: Any) -> str:
 
 def market_of(document: Document) -> str:
     """Return the market that a document refers to. CN is the platform's default, so a Hong Kong code overrides it."""
-    stated = MARKETS.get(str(document.get("market_type") or document.get("market")))
-    if stated and stated != "CN":
-        return stated
+    market = MARKETS.get(str(document.get("market_type") or document.get("market")))
+    if market and market != "CN":
+        return market
     code = next(filter(None, map(document.get, CODES)), None)
     if not isinstance(code, str) or not _HONG_KONG.fullmatch(code.strip()):
         return "CN"
-    return "CN" if stated and _SHENZHEN_UNPADDED.fullmatch(code) else "HK"
+    return "CN" if market and _SHENZHEN_UNPADDED.fullmatch(code) else "HK"
 
 
 def parse_export_times(collection: str, document: Mapping[str, Any]) -> dict[str, Any]:
     """Parse the timestamps of an exported document, except those that the database also stores as strings."""
     if collection.startswith("paper_"):
         return dict(document)
-    found: dict[str, Any] = _parse_times(document)
+    parsed: dict[str, Any] = _parse_times(document)
     if collection == "token_usage" and "timestamp" in document:
-        found["timestamp"] = document["timestamp"]
-    return found
+        parsed["timestamp"] = document["timestamp"]
+    return parsed
 
 
 def _parse_times(value: Any, *, is_time: bool = False) -> Any:

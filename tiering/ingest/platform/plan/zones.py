@@ -42,14 +42,14 @@ def is_post_local(document: Document) -> bool:
 
 def _is_after_saving(document: Document) -> bool:
     """Return whether only Shanghai time puts the publication before the document was first saved."""
-    known = [at for at in (getattr(document.get("_id"), "generation_time", None), written_at(document)) if at]
-    return bool(known) and SKEW < _as_utc(document) - min(known) <= OFFSET + SKEW
+    saves = [at for at in (getattr(document.get("_id"), "generation_time", None), written_at(document)) if at]
+    return bool(saves) and SKEW < _as_utc(document) - min(saves) <= OFFSET + SKEW
 
 
 def _is_fetch_time(document: Document) -> bool:
     """Return whether the platform put its own clock, in UTC, for a missing time. Vendors give whole seconds."""
-    at, written = _as_utc(document), written_at(document)
-    return bool(at.microsecond and written and timedelta(0) <= written - at <= SKEW)
+    at, saved_at = _as_utc(document), written_at(document)
+    return bool(at.microsecond and saved_at and timedelta(0) <= saved_at - at <= SKEW)
 
 
 def _as_utc(document: Document) -> datetime:

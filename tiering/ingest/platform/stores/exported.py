@@ -12,7 +12,7 @@ from bson import decode_file_iter, encode, json_util
 from bson.errors import BSONError
 from bson.objectid import ObjectId
 
-from tiering.ingest.platform.stores.mongo import CODEC, HOME, CollectionStats, Filters
+from tiering.ingest.platform.stores.mongo import CODEC, MAIN_DATABASE, CollectionStats, Filters
 
 _EXTENDED: json_util.JSONOptions = json_util.JSONOptions(tz_aware=True)
 
@@ -24,7 +24,7 @@ class ExportedCollections:
         left_out: the number of documents in each collection that is not loaded.
     """
 
-    databases = (HOME,)
+    databases = (MAIN_DATABASE,)
 
     def __init__(self, directory: Path) -> None:
         self.left_out = Counter[str]()
@@ -59,7 +59,9 @@ class ExportedCollections:
         for file in self._files.values():
             file.flush()
         sizes = {name: self._path(name).stat().st_size for name in self._counts}
-        return [CollectionStats(HOME, name, count, sizes[name]) for name, count in sorted(self._counts.items())]
+        return [
+            CollectionStats(MAIN_DATABASE, name, count, sizes[name]) for name, count in sorted(self._counts.items())
+        ]
 
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
@@ -83,15 +85,15 @@ class ExportedCollections:
 def decode_extended_json(document: dict[str, Any]) -> dict[str, Any]:
     """Decode MongoDB Extended JSON, such as `{"$oid": "…"}` and `{"$date": "…"}`. Raises ValueError if invalid."""
     try:
-        return {name: _unwrapped(value) for name, value in document.items()}
+        return {name: _decode_value(value) for name, value in document.items()}
     except (BSONError, TypeError, KeyError, OverflowError) as exc:
         raise ValueError(str(exc)) from exc
 
 
-def _unwrapped(value: Any) -> Any:
+def _decode_value(value: Any) -> Any:
     if isinstance(value, list):
-        return [_unwrapped(item) for item in value]
+        return [_decode_value(item) for item in value]
     if not isinstance(value, dict):
         return value
-    inner = {name: _unwrapped(item) for name, item in value.items()}
-    return json_util.object_hook(inner, _EXTENDED) if any(name.startswith("$") for name in inner) else inner
+    fields = {name: _decode_value(item) for name, item in value.items()}
+    return json_util.object_hook(fields, _EXTENDED) if any(name.startswith("$") for name in fields) else fields

@@ -17,7 +17,7 @@ from tiering.stores.postgres.connection import execute
 
 SUBJECT = "the platform's database"
 
-exclusive = store.writing
+lock_migration = store.lock_originals
 """The migration lock, which admits one writer at a time."""
 
 
@@ -43,58 +43,63 @@ class FollowProgress:
 
 
 @contextmanager
-def writing(stores: Stores) -> Iterator[None]:
+def lock_for_writing(stores: Stores) -> Iterator[None]:
     """Hold the migration lock, and refuse to write after the switchover.
 
     Raises:
         LeaseHeld: another process holds the lock.
         PermanentError: the switchover is done.
     """
-    with exclusive(stores):
-        if done := switched(stores):
+    with lock_migration(stores):
+        if cutover := read_cutover(stores):
             hint = "The datasets are now newer than the platform. `tiering adopt back` undoes the switchover."
-            raise PermanentError("adopt", SUBJECT, f"already switched over at {done.at.isoformat()}", hint)
+            raise PermanentError("adopt", SUBJECT, f"already switched over at {cutover.at.isoformat()}", hint)
         yield
 
 
-def switched(stores: Stores) -> CutoverRecord | None:
+def read_cutover(stores: Stores) -> CutoverRecord | None:
     """Return the switchover, or None if there has been none."""
-    found = read_value(stores, ALL, "switched")
+    record = read_value(stores, ALL, "switched")
     return (
-        CutoverRecord(datetime.fromisoformat(found["at"]), found["digests"], found.get("ahead", {})) if found else None
+        CutoverRecord(datetime.fromisoformat(record["at"]), record["digests"], record.get("ahead", {}))
+        if record
+        else None
     )
 
 
-def put_switched(stores: Stores, done: CutoverRecord) -> None:
+def put_cutover(stores: Stores, cutover: CutoverRecord) -> None:
     """Record the switchover."""
     put_value(
-        stores, ALL, "switched", {"at": done.at.isoformat(), "digests": dict(done.digests), "ahead": dict(done.ahead)}
+        stores,
+        ALL,
+        "switched",
+        {"at": cutover.at.isoformat(), "digests": dict(cutover.digests), "ahead": dict(cutover.ahead)},
     )
 
 
-def forget_switched(stores: Stores) -> None:
+def delete_cutover(stores: Stores) -> None:
     """Delete the record of the switchover."""
     with stores.warm.transaction("record", SUBJECT) as connection:
         execute(connection, "DELETE FROM tiering.adopted WHERE platform = %s AND name = 'switched'", (ALL,))
 
 
-def followed(stores: Stores, address: str) -> FollowProgress:
+def read_progress(stores: Stores, address: str) -> FollowProgress:
     """Return the progress of following a source."""
-    found = read_value(stores, address, "followed")
-    if not found:
+    record = read_value(stores, address, "followed")
+    if not record:
         return FollowProgress()
     marks = {
-        collection: {database: Watermark.from_plain(mark) for database, mark in those.items()}
-        for collection, those in found["marks"].items()
+        collection: {database: Watermark.from_plain(mark) for database, mark in by_database.items()}
+        for collection, by_database in record["marks"].items()
     }
-    return FollowProgress(found["rounds"], marks)
+    return FollowProgress(record["rounds"], marks)
 
 
-def put_followed(stores: Stores, address: str, state: FollowProgress) -> None:
+def put_progress(stores: Stores, address: str, state: FollowProgress) -> None:
     """Record the progress of following a source."""
     marks = {
-        collection: {database: mark.as_plain() for database, mark in those.items()}
-        for collection, those in state.marks.items()
+        collection: {database: mark.as_plain() for database, mark in by_database.items()}
+        for collection, by_database in state.marks.items()
     }
     put_value(stores, address, "followed", {"rounds": state.rounds, "marks": marks})
 

@@ -27,10 +27,10 @@ from tiering.originals.stores.server import SourceServer
 from tiering.stores.bson import edit
 from tiering.stores.bson.encode import encode_document
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
-from tiering.stores.mongo.errors import mapped
-from tiering.stores.mongo.remove import raw
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.remove import iter_raw_batches
 
-HOME = "tradingagents"
+MAIN_DATABASE = "tradingagents"
 """The database that holds bars, news and posts, regardless of MONGODB_DATABASE."""
 
 BATCH, BATCH_BYTES = 1000, 2 << 20
@@ -74,11 +74,11 @@ class Watermark:
     total: int | None = None
 
     @classmethod
-    def from_plain(cls, found: Mapping[str, Any]) -> Watermark:
+    def from_plain(cls, data: Mapping[str, Any]) -> Watermark:
         """Deserialise the result of `as_plain`."""
-        changed = {name: datetime.fromisoformat(at) if at else None for name, at in found["changed"].items()}
-        newest = ObjectId(found["newest"]) if found["newest"] else None
-        return cls(newest, changed, timedelta(seconds=found["window_seconds"]), found["settled"], found.get("total"))
+        changed = {name: datetime.fromisoformat(at) if at else None for name, at in data["changed"].items()}
+        newest = ObjectId(data["newest"]) if data["newest"] else None
+        return cls(newest, changed, timedelta(seconds=data["window_seconds"]), data["settled"], data.get("total"))
 
     def as_plain(self) -> dict[str, Any]:
         """Serialise to JSON types."""
@@ -93,25 +93,25 @@ class Watermark:
         }
 
     @property
-    def old(self) -> dict[str, Any]:
+    def settled_filter(self) -> dict[str, Any]:
         """A filter for the documents that `settled` counts."""
         return {"_id": {"$lt": _id_at(self.newest.generation_time - self.window if self.newest else _FIRST)}}
 
     @property
-    def reached(self) -> dict[str, Any]:
+    def total_filter(self) -> dict[str, Any]:
         """A filter for the documents that `total` counts."""
         return {"_id": {"$not": {"$gt": self.newest or _id_at(_FIRST)}}}
 
     @property
-    def recent(self) -> dict[str, Any]:
+    def recent_filter(self) -> dict[str, Any]:
         """A filter for documents written after the watermark or within `window` before it."""
         if self.newest is None and not any(self.changed.values()):
             return {}
         dates = [{name: {"$gte": at - self.window} if at else _DATE} for name, at in self.changed.items()]
-        return {"$or": [{"_id": {"$gte": self.old["_id"]["$lt"]}}, *dates]}
+        return {"$or": [{"_id": {"$gte": self.settled_filter["_id"]["$lt"]}}, *dates]}
 
     @property
-    def later(self) -> dict[str, Any]:
+    def later_filter(self) -> dict[str, Any]:
         """A filter for documents written after the watermark."""
         dates = [{name: {"$gt": at} if at else _DATE} for name, at in self.changed.items()]
         return {"$or": [{"_id": {"$gt": self.newest or _id_at(_FIRST)}}, *dates]}
@@ -137,82 +137,87 @@ class PlatformServer:
     """The platform's MongoDB server. Connects on first use."""
 
     def __init__(self, url: SecretStr, databases: Sequence[str]) -> None:
-        self.databases = tuple(dict.fromkeys((HOME, *databases)))
+        self.databases = tuple(dict.fromkeys((MAIN_DATABASE, *databases)))
         self.address = urlsplit(url.get_secret_value()).netloc.rpartition("@")[2]
         self.server = SourceServer(url, "the platform's MongoDB", self.databases)
         self._kept = LazyClient(url, "the platform's MongoDB", appname="tiering adopt", serverSelectionTimeoutMS=10_000)
 
     def collections(self) -> list[CollectionStats]:
         """List the non-empty collections, sorted by name."""
-        client, found = self._kept.get(), []
-        with mapped("list collections", "the platform's MongoDB"):
+        client, stats = self._kept.get(), []
+        with map_errors("list collections", "the platform's MongoDB"):
             for name in self.databases:
                 database = client[name]
-                for one in database.list_collections(filter={"type": "collection"}):
-                    if one["name"].startswith("system.") or one.get("type", "collection") != "collection":
+                for info in database.list_collections(filter={"type": "collection"}):
+                    if info["name"].startswith("system.") or info.get("type", "collection") != "collection":
                         continue
                     size = 0
                     with suppress(PyMongoError):  # not every server supports collStats
-                        size = int(database.command("collStats", one["name"]).get("size", 0))
-                    count = database[one["name"]].estimated_document_count()
+                        size = int(database.command("collStats", info["name"]).get("size", 0))
+                    count = database[info["name"]].estimated_document_count()
                     if count:
-                        found.append(CollectionStats(name, one["name"], count, size))
-        return sorted(found, key=lambda one: (one.name, one.database))
+                        stats.append(CollectionStats(name, info["name"], count, size))
+        return sorted(stats, key=lambda info: (info.name, info.database))
 
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
         """Yield a collection's documents from each database: in `_id` order, or unordered if filtered."""
-        with mapped("read", collection):
-            for name, place in self._places(collection).items():
-                wanted = (filters or {}).get(name)
-                cursor = place.find(wanted or {}, fields, batch_size=_batch_size(place))
+        with map_errors("read", collection):
+            for name, coll in self._by_database(collection).items():
+                where = (filters or {}).get(name)
+                cursor = coll.find(where or {}, fields, batch_size=_batch_size(coll))
                 # The server would sort a filtered result in memory, which is limited.
-                yield from map(with_object_id, cursor if wanted else cursor.sort("_id", ASCENDING))
+                yield from map(with_object_id, cursor if where else cursor.sort("_id", ASCENDING))
 
     def marks(self, collection: str, changed_in: Sequence[str], window: timedelta) -> dict[str, Watermark]:
         """Take a collection's current watermark in each database. `changed_in` lists its update timestamp fields."""
-        with mapped("inspect", collection):
+        with map_errors("inspect", collection):
             # A future timestamp from a faulty clock would hide all writes until that time.
             latest = self._kept.get().admin.command("hello")["localTime"].replace(tzinfo=UTC) + WINDOW
-            found = {name: _mark(place, changed_in, window, latest) for name, place in self._places(collection).items()}
-        return {name: replace(mark, total=self._total(name, collection, mark)) for name, mark in found.items()}
+            marks = {
+                name: _take_watermark(coll, changed_in, window, latest)
+                for name, coll in self._by_database(collection).items()
+            }
+        return {name: replace(mark, total=self._count_total(name, collection, mark)) for name, mark in marks.items()}
 
     def growth(self, collection: str, marks: Mapping[str, Watermark]) -> int:
         """Return how many old documents a collection has gained since these marks; negative if it has lost any.
 
         Trims and recalls do not count, except of documents that no round has seen. Nor do slow writers, whose
-        documents `Watermark.recent` matches, unless the two cannot be told apart.
+        documents `Watermark.recent_filter` matches, unless the two cannot be told apart.
         """
-        old = self.count(collection, {name: mark.old for name, mark in marks.items()})
-        old -= sum(mark.settled for mark in marks.values())
-        totals = [self._total(name, collection, m) - m.total for name, m in marks.items() if m.total is not None]
+        old_growth = self.count(collection, {name: mark.settled_filter for name, mark in marks.items()})
+        old_growth -= sum(mark.settled for mark in marks.values())
+        totals = [self._count_total(name, collection, m) - m.total for name, m in marks.items() if m.total is not None]
         if not totals:
-            return old
+            return old_growth
         has_stubs = any(self.server.count_trimmed(f"{name}.{collection}") for name in marks)
-        return sum(totals) if sum(totals) <= 0 or old or has_stubs else 0
+        return sum(totals) if sum(totals) <= 0 or old_growth or has_stubs else 0
 
-    def _total(self, database: str, collection: str, mark: Watermark) -> int:
-        return self.server.count_trimmed(f"{database}.{collection}") + self.count(collection, {database: mark.reached})
+    def _count_total(self, database: str, collection: str, mark: Watermark) -> int:
+        return self.server.count_trimmed(f"{database}.{collection}") + self.count(
+            collection, {database: mark.total_filter}
+        )
 
     def count(self, collection: str, filters: Filters) -> int:
         """Count the matching documents in the databases that have a filter."""
-        with mapped("count", collection):
-            places = self._places(collection)
-            return sum(places[name].count_documents(wanted) for name, wanted in filters.items() if name in places)
+        with map_errors("count", collection):
+            colls = self._by_database(collection)
+            return sum(colls[name].count_documents(where) for name, where in filters.items() if name in colls)
 
     def digest(self, collection: str) -> str:
         """Hash the raw bytes of a whole collection, to detect any write to it."""
-        found = hashlib.blake2b(digest_size=16)
-        with mapped("read", collection):
-            for place in self._places(collection).values():
-                cursor = place.find_raw_batches({}, batch_size=_batch_size(place)).sort("_id", ASCENDING)
+        hasher = hashlib.blake2b(digest_size=16)
+        with map_errors("read", collection):
+            for coll in self._by_database(collection).values():
+                cursor = coll.find_raw_batches({}, batch_size=_batch_size(coll)).sort("_id", ASCENDING)
                 with closing(cursor):
-                    for documents in raw(cursor):
-                        found.update(documents)
-        return found.hexdigest()
+                    for documents in iter_raw_batches(cursor):
+                        hasher.update(documents)
+        return hasher.hexdigest()
 
-    def _places(self, collection: str) -> dict[str, Collection[dict[str, Any]]]:
+    def _by_database(self, collection: str) -> dict[str, Collection[dict[str, Any]]]:
         client = self._kept.get()
         return {name: client[name].get_collection(collection, codec_options=CODEC) for name in self.databases}
 
@@ -231,23 +236,23 @@ def with_object_id(document: dict[str, Any]) -> dict[str, Any]:
 
 def id_key(document: Mapping[str, Any]) -> bytes:
     """Return a document's raw `_id`."""
-    return edit.split(encode_document({"_id": document["_id"]}))[b"_id"]
+    return edit.split_fields(encode_document({"_id": document["_id"]}))[b"_id"]
 
 
-def _batch_size(place: Collection[dict[str, Any]]) -> int:
-    return min(BATCH, 1 + BATCH_BYTES // (mean_document_bytes(place) or 1))
+def _batch_size(collection: Collection[dict[str, Any]]) -> int:
+    return min(BATCH, 1 + BATCH_BYTES // (mean_document_bytes(collection) or 1))
 
 
-def _mark(
-    place: Collection[dict[str, Any]], changed_in: Sequence[str], window: timedelta, latest: datetime
+def _take_watermark(
+    collection: Collection[dict[str, Any]], changed_in: Sequence[str], window: timedelta, latest: datetime
 ) -> Watermark:
     changed: dict[str, datetime | None] = {}
     for name in changed_in:
-        found = place.find_one({name: _DATE | {"$lte": latest}}, {name: 1}, sort=[(name, DESCENDING)])
-        changed[name] = found[name] if found and isinstance(found[name], datetime) else None
-    newest = place.find_one({"_id": {"$lte": _id_at(latest)}}, {"_id": 1}, sort=[("_id", DESCENDING)])
+        document = collection.find_one({name: _DATE | {"$lte": latest}}, {name: 1}, sort=[(name, DESCENDING)])
+        changed[name] = document[name] if document and isinstance(document[name], datetime) else None
+    newest = collection.find_one({"_id": {"$lte": _id_at(latest)}}, {"_id": 1}, sort=[("_id", DESCENDING)])
     mark = Watermark(newest["_id"] if newest else None, changed, window)
-    return replace(mark, settled=place.count_documents(mark.old))
+    return replace(mark, settled=collection.count_documents(mark.settled_filter))
 
 
 def _id_at(instant: datetime) -> ObjectId:
@@ -279,20 +284,20 @@ def platform_at(url: SecretStr | None) -> PlatformServer:
     if url is None or not url.get_secret_value():
         hint = "Set TIERING_PLATFORM_URL: mongodb://user:password@host:27017/tradingagents?authSource=admin."
         raise SettingsError("find", "the platform's MongoDB", "no URL is configured", hint)
-    return PlatformServer(url, [urlsplit(url.get_secret_value()).path.strip("/") or HOME])
+    return PlatformServer(url, [urlsplit(url.get_secret_value()).path.strip("/") or MAIN_DATABASE])
 
 
 def _from_env_file(file: Path) -> PlatformServer:
-    given = {name: value for name, value in dotenv_values(file, encoding="utf-8-sig").items() if value}
-    database = given.get("MONGODB_DATABASE") or given.get("MONGODB_DATABASE_NAME") or HOME
-    if url := given.get("MONGODB_CONNECTION_STRING") or given.get("MONGODB_URL") or given.get("MONGO_URI"):
+    env = {name: value for name, value in dotenv_values(file, encoding="utf-8-sig").items() if value}
+    database = env.get("MONGODB_DATABASE") or env.get("MONGODB_DATABASE_NAME") or MAIN_DATABASE
+    if url := env.get("MONGODB_CONNECTION_STRING") or env.get("MONGODB_URL") or env.get("MONGO_URI"):
         return PlatformServer(SecretStr(url), [database])
-    if "MONGODB_HOST" not in given:
+    if "MONGODB_HOST" not in env:
         hint = "The file must set MONGODB_HOST or MONGODB_CONNECTION_STRING."
         raise BadArgument("read", str(file), "the address of the platform's MongoDB is missing", hint)
     login = ""
-    if user := given.get("MONGODB_USERNAME"):
-        login = f"{quote_plus(user)}:{quote_plus(given.get('MONGODB_PASSWORD', ''))}@"
-    place = f"{given['MONGODB_HOST']}:{given.get('MONGODB_PORT', '27017')}"
-    authority = f"?authSource={quote_plus(given.get('MONGODB_AUTH_SOURCE', 'admin'))}" if login else ""
-    return PlatformServer(SecretStr(f"mongodb://{login}{place}/{authority}"), [database])
+    if user := env.get("MONGODB_USERNAME"):
+        login = f"{quote_plus(user)}:{quote_plus(env.get('MONGODB_PASSWORD', ''))}@"
+    address = f"{env['MONGODB_HOST']}:{env.get('MONGODB_PORT', '27017')}"
+    authority = f"?authSource={quote_plus(env.get('MONGODB_AUTH_SOURCE', 'admin'))}" if login else ""
+    return PlatformServer(SecretStr(f"mongodb://{login}{address}/{authority}"), [database])

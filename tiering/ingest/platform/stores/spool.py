@@ -46,18 +46,18 @@ class SpoolTable:
         A part ends once it has reached `characters`. Rows with the same timestamp stay in one part.
         """
         first, size = None, 0
-        for at, more in self._database.execute("SELECT at, sum(characters) FROM rows GROUP BY at ORDER BY at"):
-            first, size = at if first is None else first, size + more
+        for at, length in self._database.execute("SELECT at, sum(characters) FROM rows GROUP BY at ORDER BY at"):
+            first, size = at if first is None else first, size + length
             if size >= characters:
-                yield self._between(first, at)
+                yield self._read_between(first, at)
                 first, size = None, 0
         if first is not None:
-            yield self._between(first, at)
+            yield self._read_between(first, at)
 
-    def _between(self, first: int, last: int) -> tuple[datetime, datetime, pa.Table]:
-        found = self._database.execute(f"SELECT {self._columns} FROM rows WHERE at BETWEEN ? AND ?", (first, last))
+    def _read_between(self, first: int, last: int) -> tuple[datetime, datetime, pa.Table]:
+        cursor = self._database.execute(f"SELECT {self._columns} FROM rows WHERE at BETWEEN ? AND ?", (first, last))
         batches = []
-        while rows := found.fetchmany(_BATCH_ROWS):
+        while rows := cursor.fetchmany(_BATCH_ROWS):
             batches.append(pa.record_batch(list(zip(*rows, strict=True)), schema=self._schema))
         return _EPOCH + first * _TICK, _EPOCH + last * _TICK, pa.Table.from_batches(batches)
 

@@ -16,13 +16,13 @@ from alembic.config import Config
 from psycopg2.extensions import connection as Connection
 
 from tiering.sql import LEDGER_VERSION, read
-from tiering.stores.ledger.version import read_version, require_known
-from tiering.stores.postgres.connection import Postgres, execute, fetch, mapped
+from tiering.stores.ledger.version import read_version, require_known_version
+from tiering.stores.postgres.connection import Postgres, execute, fetch, map_errors
 
 LOCK_TIMEOUT = "10s"
 """How long a migration may wait for a table. While it waits, it blocks that table's readers."""
 
-_alembic = threading.Lock()  # `alembic.op` and `alembic.context` are global
+_alembic_lock = threading.Lock()  # `alembic.op` and `alembic.context` are global
 
 _TABLES = "SELECT oid FROM pg_class WHERE relnamespace = 'tiering'::regnamespace AND relkind IN ('r', 'p', 'v')"
 _BECOME_OWNER = """SELECT set_config('role', pg_get_userbyid(relowner), true) FROM pg_class
@@ -44,12 +44,12 @@ def upgrade(database: Postgres, *, repair: bool = False) -> None:
         LedgerVersionMismatch: the ledger is newer than this program.
         CommitConflict: a long transaction holds a lock on a ledger table.
     """
-    with _alembic, mapped("migrate", "the ledger"), closing(database.connect("migrate")) as connection:
+    with _alembic_lock, map_errors("migrate", "the ledger"), closing(database.connect("migrate")) as connection:
         # A session lock, since `read_version` may roll back. It ends with the connection.
         execute(connection, "SELECT pg_advisory_lock(hashtextextended('tiering.install', 0))")
         version = read_version(connection)
         connection.rollback()
-        require_known(version)
+        require_known_version(version)
         if version == LEDGER_VERSION and not repair:  # another process was first
             return
         engine = sqlalchemy.create_engine(
@@ -67,7 +67,7 @@ def _run_revisions(connection: Connection, transaction: sqlalchemy.Connection, r
     execute(connection, "SELECT set_config('lock_timeout', %s, true)", (LOCK_TIMEOUT,))
     execute(connection, _BECOME_OWNER)
     execute(connection, "CREATE SCHEMA IF NOT EXISTS tiering")
-    before = set(fetch(connection, _TABLES))
+    old_tables = set(fetch(connection, _TABLES))
 
     config = Config(attributes={"connection": transaction})
     config.set_main_option("script_location", str(Path(__file__).parent).replace("%", "%%"))
@@ -75,8 +75,8 @@ def _run_revisions(connection: Connection, transaction: sqlalchemy.Connection, r
         command.stamp(config, "base")
     command.upgrade(config, str(LEDGER_VERSION))
 
-    new = [oid for (oid,) in set(fetch(connection, _TABLES)) - before]
-    for (grant,) in fetch(connection, _GRANTS, (new,)):
+    new_oids = [oid for (oid,) in set(fetch(connection, _TABLES)) - old_tables]
+    for (grant,) in fetch(connection, _GRANTS, (new_oids,)):
         execute(connection, grant)
     execute(connection, "GRANT SELECT ON tiering.schema_version TO PUBLIC")
 

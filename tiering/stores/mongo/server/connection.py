@@ -24,11 +24,11 @@ from pymongo.read_concern import ReadConcern
 
 from tiering.errors import PermanentError, StoreUnavailable
 from tiering.stores.mongo.client import LazyClient
-from tiering.stores.mongo.errors import mapped
+from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.entries import OplogPosition
 
-INTERNAL = ("admin", "local", "config")
-RECOVERY = "tiering_recovery"
+INTERNAL_DATABASES = ("admin", "local", "config")
+RECOVERY_DATABASE = "tiering_recovery"
 """The database that records the server's incarnation. It is never backed up."""
 
 DEFAULT_PORT = 27017
@@ -124,33 +124,33 @@ class MongoServer:
         database, name = split_namespace(namespace)
         return self.database(database)[name]
 
-    def facts(self) -> dict[str, object]:
+    def read_server_info(self) -> dict[str, object]:
         """Return the server's version and replica set name, for restores."""
-        with mapped("query", self.name):
-            built = self.client.admin.command("buildInfo")
+        with map_errors("query", self.name):
+            build_info = self.client.admin.command("buildInfo")
             hello = self.client.admin.command("hello")
-        return {"version": built["version"], "replica_set": str(hello.get("setName", ""))}
+        return {"version": build_info["version"], "replica_set": str(hello.get("setName", ""))}
 
     def is_standalone(self) -> bool:
         """Return whether the server is a `mongod` that runs without a replica set, and so has no oplog."""
-        with mapped("query", self.name):
+        with map_errors("query", self.name):
             hello = self.client.admin.command("hello")
         return not ("setName" in hello or hello.get("isreplicaset") or hello.get("msg") == "isdbgrid")
 
     def clock(self) -> datetime:
         """Return the time by the server's clock."""
-        with mapped("query", self.name):
-            at: datetime = self.client.admin.command("hello")["localTime"]
-        return at.replace(tzinfo=UTC)
+        with map_errors("query", self.name):
+            local_time: datetime = self.client.admin.command("hello")["localTime"]
+        return local_time.replace(tzinfo=UTC)
 
-    def now(self) -> OplogPosition:
+    def committed_position(self) -> OplogPosition:
         """Return the newest majority-committed oplog position, which no election can roll back.
 
         Raises:
             PermanentError: the server is not in a replica set, and so has no oplog.
             StoreUnavailable: it has just started, and has no majority commit point yet.
         """
-        with mapped("query", self.name):
+        with map_errors("query", self.name):
             hello = self.client.admin.command("hello")
         newest = hello.get("lastWrite", {}).get("majorityOpTime", {}).get("ts")
         if newest is None and ("setName" in hello or hello.get("isreplicaset")):
@@ -158,7 +158,7 @@ class MongoServer:
         if newest is None:
             hint = "Start mongod with --replSet (one member is enough): a standalone server has no oplog."
             raise PermanentError("back up", self.name, "the server is not in a replica set", hint)
-        return position_of(newest)
+        return to_oplog_position(newest)
 
     def await_majority(self) -> OplogPosition:
         """Wait until the primary's writes so far are majority-committed; return a position at or after them.
@@ -166,72 +166,72 @@ class MongoServer:
         Raises:
             StoreUnavailable: the other members make no progress.
         """
-        reached, since = self.now(), time.monotonic()
-        with mapped("query", self.name):
-            written = position_of(self.client.admin.command("hello")["lastWrite"]["opTime"]["ts"])
-        while (newest := self.now()) < written:
-            if newest > reached:
-                reached, since = newest, time.monotonic()
-            elif time.monotonic() - since > _MAJORITY_SECONDS:
+        last_position, advanced_at = self.committed_position(), time.monotonic()
+        with map_errors("query", self.name):
+            last_write = to_oplog_position(self.client.admin.command("hello")["lastWrite"]["opTime"]["ts"])
+        while (newest := self.committed_position()) < last_write:
+            if newest > last_position:
+                last_position, advanced_at = newest, time.monotonic()
+            elif time.monotonic() - advanced_at > _MAJORITY_SECONDS:
                 cause = f"replication to a majority made no progress for {_MAJORITY_SECONDS} s"
                 raise StoreUnavailable("wait for", self.name, cause, "`rs.status()` shows which members are lagging.")
             time.sleep(_POLL_SECONDS)
         return newest
 
-    def oldest(self) -> OplogPosition:
+    def oldest_position(self) -> OplogPosition:
         """Return the oldest position still in the oplog."""
-        with mapped("query", self.name):
-            first = self.oplog().find_one({}, {"ts": 1}, sort=[("$natural", 1)])
-        return position_of(first["ts"]) if first else self.now()
+        with map_errors("query", self.name):
+            entry = self.oplog().find_one({}, {"ts": 1}, sort=[("$natural", 1)])
+        return to_oplog_position(entry["ts"]) if entry else self.committed_position()
 
     def oldest_transaction(self) -> OplogPosition | None:
         """Return the oplog position where the oldest open transaction starts; None if there is none."""
-        with mapped("query", self.name):
+        with map_errors("query", self.name):
             transaction = self.client.get_database("config")["transactions"].find_one(
                 {"state": {"$in": ["prepared", "inProgress"]}, "startOpTime": {"$exists": True}},
                 sort=[("startOpTime.ts", 1)],
             )
-        return position_of(transaction["startOpTime"]["ts"]) if transaction else None
+        return to_oplog_position(transaction["startOpTime"]["ts"]) if transaction else None
 
     def databases(self) -> list[str]:
         """List the user databases."""
-        with mapped("list databases", self.name):
+        with map_errors("list databases", self.name):
             names = self.client.list_database_names()
-        return sorted(name for name in names if name not in (*INTERNAL, RECOVERY))
+        return sorted(name for name in names if name not in (*INTERNAL_DATABASES, RECOVERY_DATABASE))
 
-    def shapes(self) -> Iterator[CollectionShape]:
+    def collection_shapes(self) -> Iterator[CollectionShape]:
         """List the user collections and views, with their options and indexes.
 
         Raises:
             PermanentError: there is a time series collection, which cannot be backed up.
         """
         for database in self.databases():
-            with mapped("list collections", database):
-                listed = list(self.database(database).list_collections())
-            for listing in sorted(listed, key=lambda listing: str(listing["name"])):
-                if (shape := self._shape(database, listing)) is not None:
+            with map_errors("list collections", database):
+                listings = list(self.database(database).list_collections())
+            for listing in sorted(listings, key=lambda listing: str(listing["name"])):
+                if (shape := self._read_collection_shape(database, listing)) is not None:
                     yield shape
 
-    def _shape(self, database: str, listed: Mapping[str, Any]) -> CollectionShape | None:
-        name, kind = str(listed["name"]), str(listed.get("type", "collection"))
+    def _read_collection_shape(self, database: str, listing: Mapping[str, Any]) -> CollectionShape | None:
+        name, kind = str(listing["name"]), str(listing.get("type", "collection"))
         if name.startswith("system.") and not name.startswith(("system.js", "system.buckets")):
             return None
         if kind == "timeseries" or name.startswith("system.buckets"):
             hint = "Keep the series in an ordinary collection, or back the server up with its vendor's tool."
             raise PermanentError("back up", f"{database}.{name}", "time series collections are not supported", hint)
-        uuid = listed.get("info", {}).get("uuid")
+        uuid = listing.get("info", {}).get("uuid")
         indexes: tuple[Mapping[str, Any], ...] = ()
         if kind == "collection":
-            with mapped("list indexes", f"{database}.{name}"):
+            with map_errors("list indexes", f"{database}.{name}"):
                 all_indexes = [dict(index) for index in self.database(database)[name].list_indexes()]
             indexes = tuple(index for index in all_indexes if index["name"] != "_id_")
-        options = dict(listed.get("options", {}))
+        options = dict(listing.get("options", {}))
         return CollectionShape(database, name, kind, options, indexes, UUID(bytes=bytes(uuid)).hex if uuid else "")
 
     def incarnation(self) -> Incarnation | None:
         """Return the server's incarnation; None if none has been recorded."""
-        with mapped("query", self.name):
-            document = self._recovery().find_one({"_id": "current"})
+        with map_errors("query", self.name):
+            document = self._incarnation_collection().find_one({"_id": "current"})
         if document is None:
             return None
         flags = bool(document.get("is_restoring")), bool(document.get("is_side_copy"))
@@ -240,20 +240,20 @@ class MongoServer:
     def record_incarnation(self, incarnation: Incarnation, *, note: str, now: datetime) -> None:
         """Record a new incarnation."""
         document = {"_id": "current", **asdict(incarnation), "note": note, "at": now}
-        with mapped("name", self.name):
-            self._recovery().replace_one({"_id": "current"}, document, upsert=True)
+        with map_errors("name", self.name):
+            self._incarnation_collection().replace_one({"_id": "current"}, document, upsert=True)
 
-    def first_incarnation(self, name: str, now: datetime) -> Incarnation:
+    def ensure_incarnation(self, name: str, now: datetime) -> Incarnation:
         """Return the server's incarnation, recording one called `name` if it has none."""
         document = {"name": name, "is_restoring": False, "note": "first backup", "at": now}
-        with mapped("name", self.name):
-            self._recovery().update_one({"_id": "current"}, {"$setOnInsert": document}, upsert=True)
+        with map_errors("name", self.name):
+            self._incarnation_collection().update_one({"_id": "current"}, {"$setOnInsert": document}, upsert=True)
         incarnation = self.incarnation()
         assert incarnation is not None
         return incarnation
 
-    def _recovery(self) -> Collection[dict[str, Any]]:
-        return self.database(RECOVERY)["incarnation"]
+    def _incarnation_collection(self) -> Collection[dict[str, Any]]:
+        return self.database(RECOVERY_DATABASE)["incarnation"]
 
     def oplog(self) -> Collection[dict[str, Any]]:
         """Return the driver's handle for the oplog, with majority read concern."""
@@ -270,7 +270,7 @@ def split_namespace(namespace: str) -> tuple[str, str]:
     return database, name
 
 
-def places_of(url: SecretStr) -> frozenset[str]:
+def url_addresses(url: SecretStr) -> frozenset[str]:
     """Return the `host:port` addresses in a URL, filling in the default port."""
     hosts = urlsplit(url.get_secret_value()).netloc.rpartition("@")[2].lower().split(",")
     return frozenset(host if _PORT.search(host) else f"{host}:{DEFAULT_PORT}" for host in hosts)
@@ -282,11 +282,11 @@ def with_database(url: SecretStr, database: str) -> SecretStr:
     return SecretStr(urlunsplit(parts._replace(path=f"/{database}")))
 
 
-def position_of(moment: Timestamp) -> OplogPosition:
+def to_oplog_position(timestamp: Timestamp) -> OplogPosition:
     """Convert the driver's timestamp to a position."""
-    return OplogPosition(moment.time, moment.inc)
+    return OplogPosition(timestamp.time, timestamp.inc)
 
 
-def timestamp_of(position: OplogPosition) -> Timestamp:
+def to_bson_timestamp(position: OplogPosition) -> Timestamp:
     """Convert a position to the driver's timestamp."""
     return Timestamp(position.seconds, position.increment)

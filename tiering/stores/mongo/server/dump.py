@@ -13,10 +13,10 @@ from pymongo.errors import BulkWriteError, OperationFailure
 from pymongo.read_concern import ReadConcern
 
 from tiering.stores.bson import edit
-from tiering.stores.bson.batches import RawBatch, ids
+from tiering.stores.bson.batches import RawBatch, document_ids
 from tiering.stores.bson.edit import Element
-from tiering.stores.mongo.errors import DUPLICATE_KEY, mapped
-from tiering.stores.mongo.remove import Replacement, id_groups, raw, with_id, with_ids
+from tiering.stores.mongo.errors import DUPLICATE_KEY, map_errors
+from tiering.stores.mongo.remove import Replacement, id_filter, id_groups, ids_filter, iter_raw_batches
 from tiering.stores.mongo.server.connection import MAJORITY, MongoServer, split_namespace
 
 BATCH_DOCUMENTS = 2000
@@ -24,7 +24,7 @@ _WRITE_DOCUMENTS, _WRITE_BYTES = 1000, 16 << 20
 _DROPPED_CODES = (26, 43, 175, 237)
 """Error codes of a cursor whose collection was dropped: namespace or cursor not found, cursor or query plan killed."""
 
-SET_LAST = (
+LATE_OPTIONS = (
     "validator",
     "validationLevel",
     "validationAction",
@@ -33,7 +33,7 @@ SET_LAST = (
 )
 """Options that would reject, expire or copy documents during a load, and are therefore set afterwards."""
 _READ_ONLY_OPTIONS = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
-"""Collection options that the server reports but `create` does not accept."""
+"""Collection options that the server reports but `create_collection` does not accept."""
 _READ_ONLY_INDEX_FIELDS = ("ns", "background", "entryFormat", "multikey")
 """The same for indexes. The last two occur in oplog archives from SecantusDB."""
 
@@ -46,17 +46,17 @@ class CollectionDropped(Exception):
     """The collection was dropped while it was being read."""
 
 
-def documents(server: MongoServer, namespace: str, *, by_id: bool = False) -> Iterator[RawBatch]:
+def read_documents(server: MongoServer, namespace: str, *, by_id: bool = False) -> Iterator[RawBatch]:
     """Read a collection in natural or `_id` order, with majority read concern. This is not a snapshot.
 
     Raises:
         CollectionDropped: the collection was dropped during the read.
     """
     source = server.collection(namespace).with_options(read_concern=ReadConcern("majority"))
-    with mapped("dump", namespace):
+    with map_errors("dump", namespace):
         try:
             with closing(source.find_raw_batches(batch_size=BATCH_DOCUMENTS, hint="_id_" if by_id else None)) as cursor:
-                for data in raw(cursor):
+                for data in iter_raw_batches(cursor):
                     yield RawBatch.from_bytes(data)
         except OperationFailure as exc:
             if exc.code in _DROPPED_CODES:
@@ -64,80 +64,86 @@ def documents(server: MongoServer, namespace: str, *, by_id: bool = False) -> It
             raise
 
 
-def insert(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element]:
+def insert_documents(server: MongoServer, namespace: str, batch: RawBatch) -> list[Element]:
     """Insert documents in order; return the `_id`s that already existed, whose documents are left unchanged.
 
     Raises:
         PermanentError: the server rejects a document.
     """
-    existing: list[Element] = []
+    existing_ids: list[Element] = []
     target = server.collection(namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
     for piece in batch.parts(_WRITE_DOCUMENTS, _WRITE_BYTES):
         part = piece.documents()
-        with mapped("load", namespace):
+        with map_errors("load", namespace):
             try:
                 requests = [InsertOne(RawBSONDocument(document)) for document in part]
                 target.bulk_write(requests, ordered=False, bypass_document_validation=True)
             except BulkWriteError as exc:
-                existing += _known(exc, part)
-        stamped = {edit.split(document)[b"_id"]: document for document in filter(_has_empty_timestamp, part)}
-        write(server, namespace, {key: document for key, document in stamped.items() if key not in existing}, ())
-    return existing
+                existing_ids += _duplicate_ids(exc, part)
+        rewrites = {edit.split_fields(document)[b"_id"]: document for document in filter(_has_empty_timestamp, part)}
+        write_changes(
+            server, namespace, {key: document for key, document in rewrites.items() if key not in existing_ids}, ()
+        )
+    return existing_ids
 
 
-def write(server: MongoServer, namespace: str, puts: Mapping[Element, bytes], removed: Sequence[Element]) -> None:
+def write_changes(
+    server: MongoServer, namespace: str, puts: Mapping[Element, bytes], removed: Sequence[Element]
+) -> None:
     """Upsert the documents in `puts` and delete those in `removed`."""
     target = server.collection(namespace).with_options(codec_options=DEFAULT_RAW_BSON_OPTIONS)
-    removals: list[Any] = [DeleteOne(with_id(identity)) for identity in removed]
-    requests = removals + [_replacement(identity, document) for identity, document in puts.items()]
-    with mapped("replay", namespace):
+    removals: list[Any] = [DeleteOne(id_filter(identity)) for identity in removed]
+    requests = removals + [_upsert_request(identity, document) for identity, document in puts.items()]
+    with map_errors("replay", namespace):
         for i in range(0, len(requests), _WRITE_DOCUMENTS):
             target.bulk_write(requests[i : i + _WRITE_DOCUMENTS], ordered=False, bypass_document_validation=True)
 
 
-def find(server: MongoServer, namespace: str, wanted: Sequence[Element]) -> dict[Element, bytes]:
+def find_documents(server: MongoServer, namespace: str, wanted_ids: Sequence[Element]) -> dict[Element, bytes]:
     """Read the documents with these `_id`s. Missing ones are skipped."""
     by_id: dict[Element, bytes] = {}
     source = server.collection(namespace)
-    with mapped("read", namespace):
-        for part in id_groups(wanted):
-            query = with_id(part[0]) if len(part) == 1 else with_ids(part)
+    with map_errors("read", namespace):
+        for part in id_groups(wanted_ids):
+            query = id_filter(part[0]) if len(part) == 1 else ids_filter(part)
             with closing(source.find_raw_batches(query)) as cursor:
-                for data in raw(cursor):
+                for data in iter_raw_batches(cursor):
                     batch = RawBatch.from_bytes(data)
-                    by_id.update(zip(ids(batch), batch.documents(), strict=True))
+                    by_id.update(zip(document_ids(batch), batch.documents(), strict=True))
     return by_id
 
 
-def create(server: MongoServer, namespace: str, options: Mapping[str, Any], late: Sequence[str] = SET_LAST) -> None:
-    """Create a collection or view, without the `late` options, which the caller sets after the load."""
+def create_collection(
+    server: MongoServer, namespace: str, options: Mapping[str, Any], late_options: Sequence[str] = LATE_OPTIONS
+) -> None:
+    """Create a collection or view, without the `late_options` options, which the caller sets after the load."""
     database, name = split_namespace(namespace)
-    wanted = {key: value for key, value in options.items() if key not in (*late, *_READ_ONLY_OPTIONS)}
-    with mapped("create", namespace):
-        server.database(database).command("create", name, **wanted)
+    create_options = {key: value for key, value in options.items() if key not in (*late_options, *_READ_ONLY_OPTIONS)}
+    with map_errors("create", namespace):
+        server.database(database).command("create", name, **create_options)
 
 
 def drop(server: MongoServer, namespace: str) -> None:
     """Drop a collection and its indexes, if it exists."""
-    with mapped("drop", namespace):
+    with map_errors("drop", namespace):
         server.collection(namespace).drop()
 
 
 def drop_database(server: MongoServer, name: str) -> None:
     """Drop a database, if it exists."""
-    with mapped("drop", name):
+    with map_errors("drop", name):
         server.client.drop_database(name)
 
 
-def clear(server: MongoServer) -> None:
+def drop_user_databases(server: MongoServer) -> None:
     """Drop every user database."""
     for name in server.databases():
         drop_database(server, name)
 
 
-def rename(server: MongoServer, old: str, new: str) -> None:
+def rename_collection(server: MongoServer, old: str, new: str) -> None:
     """Rename a collection, possibly into another database, replacing any collection with the new name."""
-    with mapped("rename", old):
+    with map_errors("rename", old):
         server.client.admin.command("renameCollection", old, to=new, dropTarget=True, writeConcern=MAJORITY.document)
 
 
@@ -150,38 +156,38 @@ def create_indexes(
         specs = [{k: v for k, v in index.items() if k not in _READ_ONLY_INDEX_FIELDS} for index in indexes]
         if "collation" in options:  # listed without one, an index is binary; created without, it inherits one
             specs = [{"collation": {"locale": "simple"}} | spec for spec in specs]
-        with mapped("build indexes", namespace):
+        with map_errors("build indexes", namespace):
             server.database(database).command("createIndexes", name, indexes=specs)
 
 
 def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
-    """Set the collection options that `create` left out."""
-    if late := {key: options[key] for key in SET_LAST if key in options}:
-        modify(server, namespace, late)
+    """Set the collection options that `create_collection` left out."""
+    if late_options := {key: options[key] for key in LATE_OPTIONS if key in options}:
+        modify_collection(server, namespace, late_options)
 
 
-def modify(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
+def modify_collection(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:
     """Change a collection's options."""
     database, name = split_namespace(namespace)
-    with mapped("set options", namespace):
+    with map_errors("set options", namespace):
         server.database(database).command("collMod", name, **options)
 
 
-def _replacement(identity: Element, document: bytes) -> ReplaceOne[RawBSONDocument] | UpdateOne:
+def _upsert_request(identity: Element, document: bytes) -> ReplaceOne[RawBSONDocument] | UpdateOne:
     """Return the upsert of a document. Names starting with $ and empty timestamps need the slower pipeline form."""
-    has_dollar = b"$" in document and any(name.startswith(b"$") for name in edit.split(document))
+    has_dollar = b"$" in document and any(name.startswith(b"$") for name in edit.split_fields(document))
     if has_dollar or _has_empty_timestamp(document):
-        return UpdateOne(with_id(identity), [{"$replaceWith": {"$literal": RawBSONDocument(document)}}], upsert=True)
-    return ReplaceOne(with_id(identity), Replacement(document), upsert=True)
+        return UpdateOne(id_filter(identity), [{"$replaceWith": {"$literal": RawBSONDocument(document)}}], upsert=True)
+    return ReplaceOne(id_filter(identity), Replacement(document), upsert=True)
 
 
 def _has_empty_timestamp(document: bytes) -> bool:
-    return bool(_MAYBE_EMPTY_TIMESTAMP.search(document)) and _EMPTY_TIMESTAMP in edit.split(document).values()
+    return bool(_MAYBE_EMPTY_TIMESTAMP.search(document)) and _EMPTY_TIMESTAMP in edit.split_fields(document).values()
 
 
-def _known(exc: BulkWriteError, part: Sequence[bytes]) -> list[Element]:
+def _duplicate_ids(exc: BulkWriteError, part: Sequence[bytes]) -> list[Element]:
     details: dict[str, Any] = dict(exc.details or {})
-    failed = details.get("writeErrors") or []
-    if details.get("writeConcernErrors") or any(error.get("code") != DUPLICATE_KEY for error in failed):
+    failures = details.get("writeErrors") or []
+    if details.get("writeConcernErrors") or any(error.get("code") != DUPLICATE_KEY for error in failures):
         raise exc  # an election or a full disk must not be reported as a bad backup
-    return ids(RawBatch.from_documents([part[int(error["index"])] for error in failed]))
+    return document_ids(RawBatch.from_documents([part[int(error["index"])] for error in failures]))

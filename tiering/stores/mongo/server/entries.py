@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 
 from tiering.errors import CorruptCopy
 from tiering.stores.bson import edit
-from tiering.stores.bson.batches import RawBatch, locate
+from tiering.stores.bson.batches import RawBatch, locate_values
 from tiering.stores.bson.edit import Element, Fields
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -95,35 +95,35 @@ class OplogEntry:
         return identity
 
 
-def positions(batch: RawBatch) -> list[OplogPosition]:
+def entry_positions(batch: RawBatch) -> list[OplogPosition]:
     """Return the positions of raw entries; CorruptCopy if one has no `ts`."""
-    cells = locate(batch, ["ts"])
+    cells = locate_values(batch, ["ts"])
     if len(batch) and not (cells.kinds[0] == edit.TIMESTAMP).all():
         raise CorruptCopy("read oplog", f"{len(batch)} entries", "one has no ts")
     starts = cells.starts[0].tolist()
-    return [_position(bytes(batch.data[at : at + 8])) for at in starts]
+    return [_parse_position(bytes(batch.data[start : start + 8])) for start in starts]
 
 
-def parse(raw: bytes) -> OplogEntry:
+def parse_entry(raw: bytes) -> OplogEntry:
     """Parse one raw entry; CorruptCopy if it is not an oplog entry."""
-    fields = edit.split(raw)
+    fields = edit.split_fields(raw)
     if b"ts" not in fields or fields[b"ts"][0] != edit.TIMESTAMP or b"op" not in fields:
         raise CorruptCopy("read oplog", f"{len(raw)} bytes", "not an oplog entry")
-    return _entry(fields, _position(fields[b"ts"][1:]), wall_of(fields), _transaction(fields))
+    return _build_entry(fields, _parse_position(fields[b"ts"][1:]), wall_time(fields), _transaction_id(fields))
 
 
 def is_command(raw: bytes, name: bytes) -> bool:
     """Return whether a raw entry is the given command, without parsing most other entries."""
-    return name + b"\0" in raw and (entry := parse(raw)).kind == "c" and name in entry.change
+    return name + b"\0" in raw and (entry := parse_entry(raw)).kind == "c" and name in entry.change
 
 
-def inner(outer: OplogEntry, operations: Element) -> Iterator[OplogEntry]:
+def nested_operations(outer: OplogEntry, operations: Element) -> Iterator[OplogEntry]:
     """Yield the operations of an `applyOps`, each with the outer entry's position and time."""
-    for operation in edit.items(operations):
-        yield _entry(edit.split(operation[1:]), outer.position, outer.wall, b"")
+    for operation in edit.split_array(operations):
+        yield _build_entry(edit.split_fields(operation[1:]), outer.position, outer.wall, b"")
 
 
-def wall_of(fields: Fields) -> datetime | None:
+def wall_time(fields: Fields) -> datetime | None:
     """Return an entry's wall-clock time."""
     wall = fields.get(b"wall")
     if wall is None or wall[0] != edit.DATE:
@@ -131,18 +131,18 @@ def wall_of(fields: Fields) -> datetime | None:
     return _EPOCH + timedelta(milliseconds=int.from_bytes(wall[1:], "little", signed=True))
 
 
-def wall_of_raw(raw: bytes) -> datetime | None:
+def raw_wall_time(raw: bytes) -> datetime | None:
     """Return a raw entry's wall-clock time."""
-    return wall_of(edit.split(raw))
+    return wall_time(edit.split_fields(raw))
 
 
-def merged(batches: Iterable[bytes]) -> list[tuple[OplogPosition, bytes]]:
+def merge_entries(batches: Iterable[bytes]) -> list[tuple[OplogPosition, bytes]]:
     """Merge overlapping oplog ranges into position order, without duplicates. Ties keep their stored order."""
     by_position: dict[OplogPosition, list[bytes]] = {}
     for data in batches:
         in_batch: dict[OplogPosition, list[bytes]] = {}
         batch = RawBatch.from_bytes(data)
-        for position, raw in zip(positions(batch), batch.documents(), strict=True):
+        for position, raw in zip(entry_positions(batch), batch.documents(), strict=True):
             in_batch.setdefault(position, []).append(raw)
         # Entries with the same position belong to one transaction and were stored together.
         for position, raws in in_batch.items():
@@ -150,50 +150,52 @@ def merged(batches: Iterable[bytes]) -> list[tuple[OplogPosition, bytes]]:
     return [(position, raw) for position in sorted(by_position) for raw in by_position[position]]
 
 
-def touched(entries: Iterable[bytes]) -> set[tuple[str, Element]]:
+def affected_documents(entries: Iterable[bytes]) -> set[tuple[str, Element]]:
     """Return the namespace and `_id` of every document that raw entries affect."""
     documents: set[tuple[str, Element]] = set()
     for raw in entries:
-        outer = parse(raw)
-        parts = inner(outer, outer.change[b"applyOps"]) if b"applyOps" in outer.change else [outer]
+        outer = parse_entry(raw)
+        parts = nested_operations(outer, outer.change[b"applyOps"]) if b"applyOps" in outer.change else [outer]
         documents |= {
             (operation.namespace, operation.document_id) for operation in parts if operation.kind in ("i", "u", "d")
         }
     return documents
 
 
-def joined(entries: Sequence[tuple[OplogPosition, bytes]]) -> bytes:
+def join_entries(entries: Sequence[tuple[OplogPosition, bytes]]) -> bytes:
     """Concatenate raw entries, as they are stored."""
     return b"".join(raw for _, raw in entries)
 
 
-def _entry(fields: Fields, position: OplogPosition, wall: datetime | None, transaction: bytes) -> OplogEntry:
+def _build_entry(fields: Fields, position: OplogPosition, wall: datetime | None, transaction: bytes) -> OplogEntry:
     change, target = fields.get(b"o", b""), fields.get(b"o2", b"")
     previous = fields.get(b"prevOpTime", b"")
-    continues = bool(previous[:1] == bytes([edit.DOCUMENT]) and any(edit.split(previous[1:]).get(b"ts", b"\0")[1:]))
+    continues = bool(
+        previous[:1] == bytes([edit.DOCUMENT]) and any(edit.split_fields(previous[1:]).get(b"ts", b"\0")[1:])
+    )
     return OplogEntry(
         position,
         wall,
-        edit.text(fields[b"op"]) if b"op" in fields else "",
-        edit.text(fields[b"ns"]) if b"ns" in fields else "",
-        edit.split(change[1:]) if change[:1] == bytes([edit.DOCUMENT]) else {},
+        edit.decode_string(fields[b"op"]) if b"op" in fields else "",
+        edit.decode_string(fields[b"ns"]) if b"ns" in fields else "",
+        edit.split_fields(change[1:]) if change[:1] == bytes([edit.DOCUMENT]) else {},
         change[1:],
-        edit.split(target[1:]) if target[:1] == bytes([edit.DOCUMENT]) else {},
+        edit.split_fields(target[1:]) if target[:1] == bytes([edit.DOCUMENT]) else {},
         fields.get(b"ui", b""),
         transaction,
         continues,
     )
 
 
-def _transaction(fields: Fields) -> bytes:
+def _transaction_id(fields: Fields) -> bytes:
     # A large insertMany is logged in pieces that look like a transaction's but are applied separately.
     # Source: mongodb/mongo, src/mongo/db/repl/oplog_entry.idl, kApplyOpsAppliedSeparately.
     stands_alone = fields.get(b"multiOpType", b"")[1:5] == b"\1\0\0\0"
     if stands_alone or b"lsid" not in fields or b"txnNumber" not in fields:
         return b""
     # Only the session's id: MongoDB adds the user digest to some entries but not to others.
-    return edit.split(fields[b"lsid"][1:]).get(b"id", b"") + fields[b"txnNumber"]
+    return edit.split_fields(fields[b"lsid"][1:]).get(b"id", b"") + fields[b"txnNumber"]
 
 
-def _position(value: bytes) -> OplogPosition:
+def _parse_position(value: bytes) -> OplogPosition:
     return OplogPosition(int.from_bytes(value[4:8], "little"), int.from_bytes(value[:4], "little"))

@@ -17,7 +17,7 @@ from tiering.stores.native.memory import (
     load_u8,
     load_u64,
 )
-from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
+from tiering.stores.postgres.copy.receive import MESSAGE, free_message, next_message
 
 # Wire formats of columns.
 WIRE_INT, WIRE_TIMESTAMP, WIRE_DATE, WIRE_DECIMAL, WIRE_WIDE, WIRE_BYTES = range(6)
@@ -38,7 +38,7 @@ NUMERIC_SPECIAL = 0xC000
 _HEADER_BYTES = 19
 _ARRAY_HEADER_BYTES = 20
 """Dimensions, flags and element type; then the length and lower bound of the one dimension."""
-_TEN = np.array([10**i for i in range(19)], np.int64)
+_POWERS_OF_TEN = np.array([10**i for i in range(19)], np.int64)
 # Division is the most expensive step in decoding numerics, so quotients are precomputed or found by multiplication.
 _SCALED_MAX = np.array([(10**18 - 1) // 10**i for i in range(19)], np.int64)
 _INVERSE = np.array([-(-(2**32) // 10**i) for i in range(4)], np.int64)
@@ -53,24 +53,24 @@ def _read_decimal(at, scale):
     if count == 0:
         return value, True
     exponent = 4 * (weight - count + 1) + scale
-    whole = count if exponent >= 0 else count - 1
-    for i in range(whole):
+    whole_groups = count if exponent >= 0 else count - 1
+    for i in range(whole_groups):
         if value > 900_000_000_000_000:
             return value, False
         value = value * 10_000 + np.int64(load_be16(at + 8 + 2 * i))
     if exponent >= 0:
         if exponent > 18 or value > _SCALED_MAX[exponent]:
             return value, False
-        value *= _TEN[exponent]
+        value *= _POWERS_OF_TEN[exponent]
     else:
         # The last group extends beyond the scale, so its low digits must be zero.
         if exponent < -3 or value > _SCALED_MAX[4 + exponent]:
             return value, False
-        last = np.int64(load_be16(at + 8 + 2 * whole))
-        kept = (last * _INVERSE[-exponent]) >> 32
-        if kept * _TEN[-exponent] != last:
+        last = np.int64(load_be16(at + 8 + 2 * whole_groups))
+        kept_digits = (last * _INVERSE[-exponent]) >> 32
+        if kept_digits * _POWERS_OF_TEN[-exponent] != last:
             return value, False
-        value = value * _TEN[4 + exponent] + kept
+        value = value * _POWERS_OF_TEN[4 + exponent] + kept_digits
     negative = (np.int64(load_be16(at + 4)) & 0xFFFF) == NUMERIC_NEGATIVE
     return (-value if negative else value), True
 
@@ -86,7 +86,7 @@ def _multiply_add(limbs, factor, addend):
 
 
 @compiled
-def _read_wide(at, scale, limbs):
+def _read_wide_decimal(at, scale, limbs):
     """Read a finite numeric of at most 38 digits into four 32-bit limbs (two's complement); return whether it fits."""
     count, weight = np.int64(load_be16(at)), np.int64(load_be16(at + 2))
     limbs[:] = 0
@@ -95,9 +95,9 @@ def _read_wide(at, scale, limbs):
     for i in range(count):
         digit = np.int64(load_be16(at + 8 + 2 * i))
         if i == count - 1 and exponent < 0:
-            cut = _TEN[min(-exponent, 4)]
-            fits = fits and exponent >= -3 and digit % cut == 0
-            fits = _multiply_add(limbs, _TEN[max(4 + exponent, 0)], digit // cut) and fits
+            divisor = _POWERS_OF_TEN[min(-exponent, 4)]
+            fits = fits and exponent >= -3 and digit % divisor == 0
+            fits = _multiply_add(limbs, _POWERS_OF_TEN[max(4 + exponent, 0)], digit // divisor) and fits
         else:
             fits = _multiply_add(limbs, 10_000, digit) and fits
     if count > 0:
@@ -151,11 +151,11 @@ def _decode_cells(
         value = np.int64(0)
         is_special = False
         if kind == WIRE_BYTES:
-            used = state[HEAP_USED]
-            copy_memory(np.int64(heap.ctypes.data) + used, at, length)
-            value = used
+            heap_offset = state[HEAP_USED]
+            copy_memory(np.int64(heap.ctypes.data) + heap_offset, at, length)
+            value = heap_offset
             extra[slot[c], row] = length
-            state[HEAP_USED] = used + length
+            state[HEAP_USED] = heap_offset + length
         elif kind in (WIRE_DECIMAL, WIRE_WIDE):
             sign = np.int64(load_be16(at + 4)) & 0xFFFF
             if sign >= NUMERIC_SPECIAL:
@@ -166,7 +166,7 @@ def _decode_cells(
                 if not fits:
                     return np.int64(-INEXACT)
             else:
-                if not _read_wide(at, scale[c], limbs):
+                if not _read_wide_decimal(at, scale[c], limbs):
                     return np.int64(-INEXACT)
                 value = np.int64(limbs[0] | (limbs[1] << np.uint64(32)))
                 extra[slot[c], row] = np.int64(limbs[2] | (limbs[3] << np.uint64(32)))
@@ -183,11 +183,11 @@ def _decode_cells(
                 else:
                     value += UNIX_TO_PG_DAYS
         if is_special:
-            found = state[SPECIALS]
-            special[found, 0] = row
-            special[found, 1] = c
-            special[found, 2] = value
-            state[SPECIALS] = found + 1
+            index = state[SPECIALS]
+            special[index, 0] = row
+            special[index, 1] = c
+            special[index, 2] = value
+            state[SPECIALS] = index + 1
             valid[c, row] = 0
             values[c, row] = 0
             if slot[c] >= 0:
@@ -210,14 +210,14 @@ def _decode_segment(at, end, count, is_array, wire, scale, slot, values, extra, 
                 return np.int64(-MALFORMED)
             at += 4 + _ARRAY_HEADER_BYTES
         cells, repeats = (count, 1) if is_array[c] else (np.int64(1), 1 if wire[c] == WIRE_BYTES else count)
-        after = at
+        next_at = at
         for row in range(top, top + repeats):
-            after = _decode_cells(at, end, row, c, cells, down, *batch)
-            if after < 0:
-                return after
+            next_at = _decode_cells(at, end, row, c, cells, down, *batch)
+            if next_at < 0:
+                return next_at
         for row in range(top + cells * repeats, top + count):  # text is in the heap only once
             values[c, row], extra[slot[c], row], valid[c, row] = values[c, top], extra[slot[c], top], valid[c, top]
-        at = after
+        at = next_at
     return at
 
 
@@ -231,11 +231,11 @@ def decode_rows(source, state, is_array, wire, scale, slot, values, extra, valid
     capacity, has_segments, zero, one = values.shape[1], is_array.size > 0, np.int64(0), np.int64(1)
     while True:
         if state[BUFFER] == 0:
-            got = next_message(source)
-            if got < 0:
-                return ENDED if got == -1 else FAILED
+            length = next_message(source)
+            if length < 0:
+                return ENDED if length == -1 else FAILED
             state[BUFFER] = source[MESSAGE]
-            state[LENGTH] = got
+            state[LENGTH] = length
             state[POSITION] = 0
         base = state[BUFFER]
         end = base + state[LENGTH]
@@ -274,12 +274,12 @@ def decode_rows(source, state, is_array, wire, scale, slot, values, extra, valid
             state[ROWS] += count
             state[RECEIVED] += 1
             state[POSITION] = at - base
-        release(source, base)
+        free_message(source, base)
         state[BUFFER] = 0
 
 
 @compiled
-def _hash(at, length):
+def _hash_bytes(at, length):
     value = np.uint64(length) * np.uint64(0x9E3779B97F4A7C15)
     while length >= 8:
         value = (value ^ load_u64(at)) * np.uint64(0xFF51AFD7ED558CCD)
@@ -292,7 +292,7 @@ def _hash(at, length):
 
 
 @compiled
-def _same(a, b, length):
+def _bytes_equal(a, b, length):
     while length >= 8:
         if load_u64(a) != load_u64(b):
             return False
@@ -306,44 +306,44 @@ def _same(a, b, length):
 
 
 @compiled
-def encode_words(heap, starts, lengths, valid, count, codes, table, words, word_ends, used):
+def encode_words(heap, starts, lengths, valid, count, codes, table, words, word_ends, usage):
     """Encode values with a growing dictionary. Return False if it is full; the codes are then invalid.
 
     `table` is an open-addressing hash table of size 2**n that holds code + 1. `words` and `word_ends` hold the
-    dictionary, and `used` is [word count, byte count].
+    dictionary, and `usage` is [word count, byte count].
     """
     mask = np.uint64(table.size - 1)
     source, target = np.int64(heap.ctypes.data), np.int64(words.ctypes.data)
-    last = np.int64(-1)
+    last_code = np.int64(-1)
     for row in range(count):
         if valid[row] == 0:
             codes[row] = 0
             continue
-        at, length = source + starts[row], lengths[row]
-        if last >= 0:
-            begin = word_ends[last - 1] if last > 0 else 0
-            if word_ends[last] - begin == length and _same(target + begin, at, length):
-                codes[row] = last
+        address, length = source + starts[row], lengths[row]
+        if last_code >= 0:
+            begin = word_ends[last_code - 1] if last_code > 0 else 0
+            if word_ends[last_code] - begin == length and _bytes_equal(target + begin, address, length):
+                codes[row] = last_code
                 continue
-        place = _hash(at, np.int64(length)) & mask
+        bucket = _hash_bytes(address, np.int64(length)) & mask
         while True:
-            code = np.int64(table[place]) - 1
+            code = np.int64(table[bucket]) - 1
             if code < 0:
-                code = used[0]
-                if code >= word_ends.size or used[1] + length > words.size:
+                code = usage[0]
+                if code >= word_ends.size or usage[1] + length > words.size:
                     return False
-                copy_memory(target + used[1], at, length)
-                used[0] += 1
-                used[1] += length
-                word_ends[code] = used[1]
-                table[place] = code + 1
+                copy_memory(target + usage[1], address, length)
+                usage[0] += 1
+                usage[1] += length
+                word_ends[code] = usage[1]
+                table[bucket] = code + 1
                 break
             begin = word_ends[code - 1] if code > 0 else 0
-            if word_ends[code] - begin == length and _same(target + begin, at, length):
+            if word_ends[code] - begin == length and _bytes_equal(target + begin, address, length):
                 break
-            place = (place + np.uint64(1)) & mask
+            bucket = (bucket + np.uint64(1)) & mask
         codes[row] = code
-        last = code
+        last_code = code
     return True
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from tiering.stores.native.compiled import allocating, compiled
+from tiering.stores.native.compiled import compiled, compiled_allocating
 from tiering.stores.native.memory import (
     copy_memory,
     store_be16,
@@ -13,7 +13,7 @@ from tiering.stores.native.memory import (
     store_be64,
     store_u8,
 )
-from tiering.stores.postgres.copy.receive import MESSAGE, next_message, release
+from tiering.stores.postgres.copy.receive import MESSAGE, free_message, next_message
 
 # Wire formats of values.
 PUT_1, PUT_2, PUT_4, PUT_8, PUT_NUMERIC, PUT_BYTES, PUT_JSONB = range(7)
@@ -40,20 +40,20 @@ def split_decimal(low, high, scale, digits):
         low = ~low + 1
         high = ~high + (1 if low == 0 else 0)
     groups = np.int64(0)
-    odd = scale % 4
+    extra_digits = scale % 4
     if high == 0 and low >= 0:
-        rest = low
-        if odd:
-            cut = 10**odd
-            digits[0] = rest % cut * 10 ** (4 - odd)
-            rest //= cut
+        remainder = low
+        if extra_digits:
+            divisor = 10**extra_digits
+            digits[0] = remainder % divisor * 10 ** (4 - extra_digits)
+            remainder //= divisor
             groups = np.int64(1)
-        while rest:
-            digits[groups] = rest % 10_000
-            rest //= 10_000
+        while remainder:
+            digits[groups] = remainder % 10_000
+            remainder //= 10_000
             groups += 1
     else:
-        groups = _split_wide(low, high, odd, digits)
+        groups = _split_wide_decimal(low, high, extra_digits, digits)
     weight = groups - 1 - (scale + 3) // 4
     begin = np.int64(0)
     while begin < groups and digits[begin] == 0:
@@ -72,26 +72,26 @@ def split_decimal(low, high, scale, digits):
 
 
 @compiled
-def _split_wide(low, high, odd, digits):
+def _split_wide_decimal(low, high, extra_digits, digits):
     limbs = digits[GROUPS_MAX:]
     limbs[0], limbs[1] = low & 0xFFFFFFFF, (low >> 32) & 0xFFFFFFFF
     limbs[2], limbs[3] = high & 0xFFFFFFFF, (high >> 32) & 0xFFFFFFFF
     groups = np.int64(0)
-    cut, factor = (10**odd, 10 ** (4 - odd)) if odd else (10_000, 1)
+    divisor, factor = (10**extra_digits, 10 ** (4 - extra_digits)) if extra_digits else (10_000, 1)
     while limbs[0] | limbs[1] | limbs[2] | limbs[3]:
-        rest = np.int64(0)
+        remainder = np.int64(0)
         for i in range(3, -1, -1):
-            whole = (rest << 32) | limbs[i]
-            limbs[i] = whole // cut
-            rest = whole % cut
-        digits[groups] = rest * factor
+            dividend = (remainder << 32) | limbs[i]
+            limbs[i] = dividend // divisor
+            remainder = dividend % divisor
+        digits[groups] = remainder * factor
         groups += 1
-        cut, factor = 10_000, 1
+        divisor, factor = 10_000, 1
     return groups
 
 
 @compiled
-def _put_numeric(at, value, high, state, scale, digits):
+def _put_numeric(address, value, high, state, scale, digits):
     count, weight, sign = np.int64(0), np.int64(0), np.int64(0)
     if state == SPECIAL:
         sign = value
@@ -100,59 +100,59 @@ def _put_numeric(at, value, high, state, scale, digits):
         sign = np.int64(0x4000 if negative else 0)
     if count == 0:
         weight = np.int64(0)
-    store_be32(at, np.int32(8 + 2 * count))
-    store_be16(at + 4, np.int16(count))
-    store_be16(at + 6, np.int16(weight))
-    store_be16(at + 8, np.int16(sign))
-    store_be16(at + 10, np.int16(scale if state != SPECIAL else 0))
+    store_be32(address, np.int32(8 + 2 * count))
+    store_be16(address + 4, np.int16(count))
+    store_be16(address + 6, np.int16(weight))
+    store_be16(address + 8, np.int16(sign))
+    store_be16(address + 10, np.int16(scale if state != SPECIAL else 0))
     for i in range(count):
-        store_be16(at + 12 + 2 * i, np.int16(digits[i]))
-    return at + 12 + 2 * count
+        store_be16(address + 12 + 2 * i, np.int16(digits[i]))
+    return address + 12 + 2 * count
 
 
-@allocating
-def encode_rows(put, scale, values, extra, state, out):
+@compiled_allocating
+def encode_rows(encodings, scale, values, extra, state, out):
     """Encode all rows of a matrix and return the byte count. `out` must be large enough for the worst case."""
     begin = np.int64(out.ctypes.data)
-    at = begin
+    address = begin
     digits = np.zeros(DIGITS_SIZE, np.int64)
     for row in range(values.shape[1]):
-        store_be16(at, np.int16(put.size))
-        at += 2
-        for c in range(put.size):
-            kind, value = put[c], values[c, row]
+        store_be16(address, np.int16(encodings.size))
+        address += 2
+        for c in range(encodings.size):
+            kind, value = encodings[c], values[c, row]
             if state[c, row] == 0:
-                store_be32(at, np.int32(-1))
-                at += 4
+                store_be32(address, np.int32(-1))
+                address += 4
             elif kind == PUT_8:
-                store_be32(at, np.int32(8))
-                store_be64(at + 4, value)
-                at += 12
+                store_be32(address, np.int32(8))
+                store_be64(address + 4, value)
+                address += 12
             elif kind == PUT_4:
-                store_be32(at, np.int32(4))
-                store_be32(at + 4, np.int32(value))
-                at += 8
+                store_be32(address, np.int32(4))
+                store_be32(address + 4, np.int32(value))
+                address += 8
             elif kind == PUT_2:
-                store_be32(at, np.int32(2))
-                store_be16(at + 4, np.int16(value))
-                at += 6
+                store_be32(address, np.int32(2))
+                store_be16(address + 4, np.int16(value))
+                address += 6
             elif kind == PUT_1:
-                store_be32(at, np.int32(1))
-                store_u8(at + 4, np.uint8(value))
-                at += 5
+                store_be32(address, np.int32(1))
+                store_u8(address + 4, np.uint8(value))
+                address += 5
             elif kind == PUT_NUMERIC:
-                at = _put_numeric(at, value, extra[c, row], state[c, row], scale[c], digits)
+                address = _put_numeric(address, value, extra[c, row], state[c, row], scale[c], digits)
             else:
                 length = extra[c, row]
                 version = 1 if kind == PUT_JSONB else 0
-                store_be32(at, np.int32(length + version))
-                at += 4
+                store_be32(address, np.int32(length + version))
+                address += 4
                 if version:
-                    store_u8(at, np.uint8(1))
-                    at += 1
-                copy_memory(at, value, length)
-                at += length
-    return at - begin
+                    store_u8(address, np.uint8(1))
+                    address += 1
+                copy_memory(address, value, length)
+                address += length
+    return address - begin
 
 
 @compiled
@@ -165,14 +165,14 @@ def fill_chunk(source, state, chunk):
     state[BYTES] = 0
     while True:
         if state[BUFFER] == 0:
-            got = next_message(source)
-            if got < 0:
-                return 0 if got == -1 else -1
+            length = next_message(source)
+            if length < 0:
+                return 0 if length == -1 else -1
             state[BUFFER] = source[MESSAGE]
-            state[LENGTH] = got
+            state[LENGTH] = length
         if state[BYTES] + state[LENGTH] > chunk.size:
             return 1
         copy_memory(np.int64(chunk.ctypes.data) + state[BYTES], state[BUFFER], state[LENGTH])
         state[BYTES] += state[LENGTH]
-        release(source, state[BUFFER])
+        free_message(source, state[BUFFER])
         state[BUFFER] = 0

@@ -14,7 +14,7 @@ from __future__ import annotations
 import numpy as np
 from numba import uint32, uint64
 
-from tiering.stores.native.compiled import allocating, compiled
+from tiering.stores.native.compiled import compiled, compiled_allocating
 from tiering.stores.native.lookup3 import SHORT_BYTES_MAX, hash_bytes, hash_words
 from tiering.stores.native.memory import load_u8
 from tiering.stores.postgres.copy.encode import DIGITS_SIZE, GROUPS_MAX, split_decimal
@@ -44,7 +44,7 @@ def _hash_numeric(version, low, high, state, scale, digits, packed, seed):
 
 
 @compiled
-def _swap(value, size):
+def _swap_bytes(value, size):
     """Reverse the bytes of a 4- or 8-byte integer: binary forms are in network byte order."""
     swapped = uint64(0)
     bits = uint64(value)
@@ -59,14 +59,14 @@ def _pack_numeric(value, scale):
     """Pack a number's base-10000 groups into words, highest first; return them with their length and weight."""
     low, high, count, groups = uint64(0), uint64(0), np.int64(0), np.int64(0)
     if -_ALIGNED_MAX < value < _ALIGNED_MAX:
-        rest = uint64(abs(value))
-        odd = scale % 4
-        if odd:
-            rest *= uint64(1000 if odd == 1 else 100 if odd == 2 else 10)
-        while rest:
-            whole = rest // uint64(10_000)
-            group = rest - whole * uint64(10_000)
-            rest = whole
+        remainder = uint64(abs(value))
+        extra_digits = scale % 4
+        if extra_digits:
+            remainder *= uint64(1000 if extra_digits == 1 else 100 if extra_digits == 2 else 10)
+        while remainder:
+            quotient = remainder // uint64(10_000)
+            group = remainder - quotient * uint64(10_000)
+            remainder = quotient
             groups += 1
             if group or count:
                 high = (high << uint64(16)) | (low >> uint64(48))
@@ -78,20 +78,20 @@ def _pack_numeric(value, scale):
 
 
 @compiled
-def _pack_bytes(at, length):
+def _pack_bytes(address, length):
     """Pack a short string into zero-padded words."""
     low, high = uint64(0), uint64(0)
     for i in range(min(length, 8)):
-        low |= uint64(load_u8(at + i)) << uint64(8 * i)
+        low |= uint64(load_u8(address + i)) << uint64(8 * i)
     for i in range(8, length):
-        high |= uint64(load_u8(at + i)) << uint64(8 * i - 64)
+        high |= uint64(load_u8(address + i)) << uint64(8 * i - 64)
     return low, high
 
 
 @compiled
-def _pack(version, kind, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
+def _pack_column(version, kind, scale, values, extra, state, seeds, lengths, words, own_seeds, weights):
     """Pack a column's values into words. Nulls and values that are too long are marked `_LONG`."""
-    before, length_before, low, high = np.int64(0), np.int64(-1), uint64(0), uint64(0)
+    last_value, last_length, low, high = np.int64(0), np.int64(-1), uint64(0), uint64(0)
     for row in range(values.size):
         value, length, weight, seed = values[row], np.int64(4), np.int64(0), seeds[row]
         if kind == HASH_INT4:
@@ -110,12 +110,12 @@ def _pack(version, kind, scale, values, extra, state, seeds, lengths, words, own
             length = extra[row]
             if length > SHORT_BYTES_MAX or state[row] == 0:
                 length = np.int64(_LONG)
-            elif value != before or length != length_before:  # sorted rows often repeat the previous string
+            elif value != last_value or length != last_length:  # sorted rows often repeat the previous string
                 low, high = _pack_bytes(value, length)
-                before, length_before = value, length
+                last_value, last_length = value, length
         else:
             length = np.int64(8 if kind == HASH_BITS8 else 4)
-            low = _swap(value, length)
+            low = _swap_bytes(value, length)
         lengths[row] = length if state[row] != 0 else _LONG
         words[0, row] = uint32(low & uint64(0xFFFFFFFF))
         words[1, row] = uint32(low >> uint64(32))
@@ -128,8 +128,8 @@ def _pack(version, kind, scale, values, extra, state, seeds, lengths, words, own
 def _hash_vectorised(lengths, words, seeds, weights, hashes):
     """Hash the packed words. Rows must stay independent of each other, or the compiler cannot vectorise the loop."""
     for row in range(lengths.size):
-        hashed = hash_words(lengths[row], words[0, row], words[1, row], words[2, row], seeds[row])
-        hashes[row] = hashed ^ weights[row]
+        row_hash = hash_words(lengths[row], words[0, row], words[1, row], words[2, row], seeds[row])
+        hashes[row] = row_hash ^ weights[row]
 
 
 @compiled
@@ -152,7 +152,7 @@ def _hash_signs(values, extra, state, hashes):
         hashes[row] = hash_words(np.int32(4), uint32(sign), uint32(0), uint32(0), hashes[row])
 
 
-@allocating
+@compiled_allocating
 def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts, sums):
     """Add a matrix's rows to the counts and hash sums of its columns."""
     digits, packed = np.zeros(DIGITS_SIZE, np.int64), np.zeros(GROUPS_MAX, np.int16)
@@ -160,12 +160,12 @@ def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts
     lengths, words = np.zeros(rows, np.int32), np.zeros((3, rows), np.uint32)
     own_seeds, weights = np.zeros(rows, np.uint64), np.zeros(rows, np.uint64)
     seeds, hashes = np.zeros(rows, np.uint64), np.zeros(rows, np.uint64)
-    for place in range(keys.size + kinds.size):
-        c = keys[place] if place < keys.size else place - keys.size
-        is_seed = place < keys.size
+    for index in range(keys.size + kinds.size):
+        c = keys[index] if index < keys.size else index - keys.size
+        is_seed = index < keys.size
         if is_seed or not is_key[c]:
             kind, scale = kinds[c], scales[c]
-            _pack(version, kind, scale, values[c], extra[c], state[c], seeds, lengths, words, own_seeds, weights)
+            _pack_column(version, kind, scale, values[c], extra[c], state[c], seeds, lengths, words, own_seeds, weights)
             _hash_vectorised(lengths, words, own_seeds, weights, hashes)
             _hash_long(version, kind, scale, values[c], extra[c], state[c], seeds, lengths, digits, packed, hashes)
             if kind == HASH_NUMERIC and version > 1:
@@ -176,8 +176,8 @@ def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts
             continue
         count, total = 0, uint64(0)
         for row in range(rows):
-            is_there = state[c, row] != 0
-            count += 1 if is_there else 0
-            total += seeds[row] if is_key[c] else hashes[row] if is_there else uint64(0)
+            has_value = state[c, row] != 0
+            count += 1 if has_value else 0
+            total += seeds[row] if is_key[c] else hashes[row] if has_value else uint64(0)
         counts[c] += count
         sums[c] += total

@@ -21,10 +21,10 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.errors import StoreUnavailable, TieringError
-from tiering.stores.postgres.connection import SESSION, family_of, mapped
+from tiering.stores.postgres.connection import SESSION_SETTINGS, classify_sqlstate, map_errors
 from tiering.stores.postgres.copy import receive
 
-_OF_TEXT = ("client_encoding", "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output")
+_TEXT_SETTINGS = ("client_encoding", "TimeZone", "DateStyle", "IntervalStyle", "extra_float_digits", "bytea_output")
 """The session settings that affect the text form of values."""
 _COMMAND_OK, _TUPLES_OK, _COPY_OUT, _COPY_IN = 1, 2, 3, 4
 _CONNECTION_OK = 0
@@ -35,32 +35,36 @@ _lib = ctypes.CDLL(psycopg2._psycopg.__file__)
 _pointer, _text, _int = ctypes.c_void_p, ctypes.c_char_p, ctypes.c_int
 
 
-def _function(name: str, result: object, *arguments: object) -> ctypes._NamedFuncPointer:
+def _bind_function(name: str, result: object, *arguments: object) -> ctypes._NamedFuncPointer:
     function = getattr(_lib, name)
     function.restype, function.argtypes = result, arguments
     return function  # type: ignore[no-any-return]
 
 
-_send_query = _function("PQsendQuery", _int, _pointer, _text)
-_is_busy = _function("PQisBusy", _int, _pointer)
-_consume_input = _function("PQconsumeInput", _int, _pointer)
-_result_status = _function("PQresultStatus", _int, _pointer)
-_result_field = _function("PQresultErrorField", _text, _pointer, _int)
-_command_tuples = _function("PQcmdTuples", _text, _pointer)
-_get_result = _function("PQgetResult", _pointer, _pointer)
-_clear = _function("PQclear", None, _pointer)
-_status = _function("PQstatus", _int, _pointer)
-_error_message = _function("PQerrorMessage", _text, _pointer)
-_put_copy_data = _function("PQputCopyData", _int, _pointer, _pointer, _int)
-_put_copy_end = _function("PQputCopyEnd", _int, _pointer, _text)
+_send_query = _bind_function("PQsendQuery", _int, _pointer, _text)
+_is_busy = _bind_function("PQisBusy", _int, _pointer)
+_consume_input = _bind_function("PQconsumeInput", _int, _pointer)
+_result_status = _bind_function("PQresultStatus", _int, _pointer)
+_result_field = _bind_function("PQresultErrorField", _text, _pointer, _int)
+_command_tuples = _bind_function("PQcmdTuples", _text, _pointer)
+_get_result = _bind_function("PQgetResult", _pointer, _pointer)
+_clear_result = _bind_function("PQclear", None, _pointer)
+_status = _bind_function("PQstatus", _int, _pointer)
+_error_message = _bind_function("PQerrorMessage", _text, _pointer)
+_put_copy_data = _bind_function("PQputCopyData", _int, _pointer, _pointer, _int)
+_put_copy_end = _bind_function("PQputCopyEnd", _int, _pointer, _text)
 
-_CALLED = {receive.GET: _lib.PQgetCopyData, receive.FREE: _lib.PQfreemem, receive.POLL: ctypes.CDLL(None).poll}
+_KERNEL_FUNCTIONS = {
+    receive.GET: _lib.PQgetCopyData,
+    receive.FREE: _lib.PQfreemem,
+    receive.POLL: ctypes.CDLL(None).poll,
+}
 
 
 class CopyStream:
     """One COPY in progress, with exclusive use of its connection.
 
-    End it with `finish`; on any other exit, `copying` closes the connection.
+    End it with `finish`; on any other exit, `open_copy_stream` closes the connection.
     """
 
     def __init__(self, connection: Connection, operation: str, subject: str) -> None:
@@ -73,7 +77,7 @@ class CopyStream:
     def source(self) -> Any:
         """Return the `source` array for the kernels in `receive.py`."""
         slots = np.zeros(receive.SOURCE_SIZE, np.int64)
-        for slot, function in _CALLED.items():
+        for slot, function in _KERNEL_FUNCTIONS.items():
             slots[slot] = ctypes.cast(function, _pointer).value or 0
         slots[receive.CONNECTION], slots[receive.WATCHED] = self.address, self.socket | select.POLLIN << 32
         return slots
@@ -95,23 +99,23 @@ class CopyStream:
                 if status != _TUPLES_OK:  # BASE_BACKUP first returns its start position
                     raise self.error(result)
             finally:
-                _clear(result)
+                _clear_result(result)
 
     def _wait_result(self) -> int | None:
         """Wait for a result in Python, which handles signals, rather than in libpq."""
-        arrival = select.poll()  # `select.select` rejects descriptors from 1,024 up
-        arrival.register(self.socket, select.POLLIN)
+        poller = select.poll()  # `select.select` rejects descriptors from 1,024 up
+        poller.register(self.socket, select.POLLIN)
         while _is_busy(self.address):
-            arrival.poll()
+            poller.poll()
             if not _consume_input(self.address):
                 raise self.error(None)
         return _get_result(self.address)  # type: ignore[no-any-return]
 
     def put(self, address: int, length: int) -> None:
         """Send COPY IN data in pieces that libpq accepts; StoreUnavailable if the connection broke."""
-        piece = 1 << 30
-        for begin in range(0, length, piece):
-            if _put_copy_data(self.address, address + begin, min(piece, length - begin)) != 1:
+        chunk_bytes = 1 << 30
+        for begin in range(0, length, chunk_bytes):
+            if _put_copy_data(self.address, address + begin, min(chunk_bytes, length - begin)) != 1:
                 raise self.error(None)
 
     def end_input(self) -> None:
@@ -136,7 +140,7 @@ class CopyStream:
                     if _result_status(result) in (_COPY_OUT, _COPY_IN):
                         break  # still streaming: only closing the connection ends it
             finally:
-                _clear(result)
+                _clear_result(result)
         if failure is None and (rows is None or _status(self.address) != _CONNECTION_OK):
             failure = self.error(None)
         if failure is not None:
@@ -155,12 +159,12 @@ class CopyStream:
             return StoreUnavailable(
                 self.operation, self.subject, cause, "Check that the server is running: `tiering stack status`."
             )
-        family, hint = family_of((state or b"").decode())
+        family, hint = classify_sqlstate((state or b"").decode())
         return family(self.operation, self.subject, cause, hint)
 
 
 @contextmanager
-def copying(
+def open_copy_stream(
     connection: Connection, statement: sql.Composable, is_out: bool, operation: str, subject: str
 ) -> Iterator[CopyStream]:
     """Run one COPY, with session settings under which text output can be read back exactly.
@@ -170,7 +174,7 @@ def copying(
     Raises:
         TieringError: psycopg2's or libpq's error, mapped.
     """
-    with mapped(operation, subject):
+    with map_errors(operation, subject):
         prepare_session(connection)
         text = statement.as_string(connection)
     stream = CopyStream(connection, operation, subject)
@@ -184,7 +188,7 @@ def copying(
 
 def prepare_session(connection: Connection) -> None:
     """Fix the settings that affect the text form of values: exact, in UTC, and the same on every server."""
-    settings = {name: SESSION[name] for name in _OF_TEXT} | {"lc_monetary": "C"}
+    settings = {name: SESSION_SETTINGS[name] for name in _TEXT_SETTINGS} | {"lc_monetary": "C"}
     calls = [sql.SQL("set_config({}, {}, false)").format(sql.Literal(k), sql.Literal(v)) for k, v in settings.items()]
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("SELECT {}").format(sql.SQL(", ").join(calls)))

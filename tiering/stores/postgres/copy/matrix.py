@@ -15,8 +15,8 @@ import pyarrow as pa
 
 from tiering.errors import CorruptCopy, SchemaMismatch
 from tiering.model import EXACT_COLUMN, Column, Kind
-from tiering.stores.arrow.buffers import truths, valid_of
-from tiering.stores.arrow.exact import exact_raw
+from tiering.stores.arrow.buffers import boolean_values, validity_mask
+from tiering.stores.arrow.exact import parse_exact_value
 from tiering.stores.postgres.copy.decode import UNIX_TO_PG_DAYS, UNIX_TO_PG_MICROSECONDS
 
 NULL, PRESENT, SPECIAL = 0, 1, 2
@@ -39,39 +39,39 @@ class ColumnMatrix:
         self.state = np.ones((len(columns), count), np.uint8)
         self._alive: list[Any] = [batch]
         for i, column in enumerate(columns):
-            at = batch.schema.get_field_index(column.name)
-            if at < 0:
+            index = batch.schema.get_field_index(column.name)
+            if index < 0:
                 raise SchemaMismatch("convert rows", column.name, "the column is not in the batch")
-            array = batch.column(at)
+            array = batch.column(index)
             try:
-                self._fill(i, column, array)
+                self._fill_column(i, column, array)
             except (pa.ArrowException, ValueError, TypeError, AttributeError) as exc:
                 raise SchemaMismatch(
                     "convert rows", column.name, f"{array.type} does not match {column.kind}: {exc}"
                 ) from exc
             if array.null_count:
-                self.state[i] = valid_of(array)
-        at = batch.schema.get_field_index(EXACT_COLUMN)
-        if at >= 0 and batch.column(at).null_count < count:
-            self._fill_exact(columns, batch.column(at))
+                self.state[i] = validity_mask(array)
+        index = batch.schema.get_field_index(EXACT_COLUMN)
+        if index >= 0 and batch.column(index).null_count < count:
+            self._fill_exact(columns, batch.column(index))
 
-    def _fill(self, i: int, column: Column, array: pa.Array) -> None:
+    def _fill_column(self, i: int, column: Column, array: pa.Array) -> None:
         kind = column.kind
         if kind in (Kind.TEXT, Kind.EXACT_TEXT, Kind.BYTES, Kind.UUID):
             self._fill_bytes(i, array)
         elif kind is Kind.BOOL:
-            self.values[i] = truths(array.fill_null(False))
+            self.values[i] = boolean_values(array.fill_null(False))
         elif kind is Kind.DECIMAL:
             if array.type.scale != column.scale:
                 raise TypeError("different scale")
-            words = _words(array, np.int64)
+            words = _integer_view(array, np.int64)
             if pa.types.is_decimal128(array.type):
                 self.values[i], self.extra[i] = words[::2], words[1::2]
             else:
                 self.values[i], self.extra[i] = words, words >> 63
         else:
             width = {16: np.int16, 32: np.int32, 64: np.int64}[array.type.bit_width]
-            self.values[i] = _words(array, width)
+            self.values[i] = _integer_view(array, width)
             if kind is Kind.DATE:
                 self.values[i] -= UNIX_TO_PG_DAYS
             elif kind in (Kind.TIMESTAMP, Kind.TIMESTAMPTZ):
@@ -83,18 +83,18 @@ class ColumnMatrix:
         if isinstance(array, pa.ExtensionArray):
             array = array.storage
         if isinstance(array, pa.DictionaryArray):
-            starts, lengths = self._places(array.dictionary)
+            starts, lengths = self._value_spans(array.dictionary)
             if not len(starts):
                 return
             width = np.dtype(f"i{array.indices.type.bit_width // 8}")
-            codes = _words(array.indices, width)
+            codes = _integer_view(array.indices, width)
             if array.null_count:
-                codes = np.where(valid_of(array), codes, 0)
+                codes = np.where(validity_mask(array), codes, 0)
             self.values[i], self.extra[i] = starts[codes], lengths[codes]
         else:
-            self.values[i], self.extra[i] = self._places(array)
+            self.values[i], self.extra[i] = self._value_spans(array)
 
-    def _places(self, array: pa.Array) -> tuple[Any, Any]:
+    def _value_spans(self, array: pa.Array) -> tuple[Any, Any]:
         """Return the address and length of each value of a string or binary array."""
         count = len(array)
         if pa.types.is_fixed_size_binary(array.type):
@@ -114,19 +114,19 @@ class ColumnMatrix:
         """Write the values of `_exact` into their cells."""
         if isinstance(exact, pa.DictionaryArray):
             exact = exact.dictionary_decode()
-        places = {c.name: i for i, c in enumerate(columns)}
-        for row in np.flatnonzero(valid_of(exact)).tolist():
+        indices = {c.name: i for i, c in enumerate(columns)}
+        for row in np.flatnonzero(validity_mask(exact)).tolist():
             try:
                 for name, text in json.loads(exact[row].as_py()).items():
-                    if name in places:
-                        i = places[name]
-                        self.values[i, row] = exact_raw(columns[i].kind, text)
+                    if name in indices:
+                        i = indices[name]
+                        self.values[i, row] = parse_exact_value(columns[i].kind, text)
                         self.state[i, row] = SPECIAL if columns[i].kind is Kind.DECIMAL else PRESENT
             except (ValueError, KeyError, AttributeError) as exc:
                 raise CorruptCopy("convert rows", EXACT_COLUMN, f"unreadable: {exc}") from exc
 
 
-def _words(array: pa.Array, dtype: Any) -> Any:
+def _integer_view(array: pa.Array, dtype: Any) -> Any:
     """View a fixed-width array's memory as integers. A 128-bit decimal takes two words."""
     per_value = array.type.bit_width // (8 * np.dtype(dtype).itemsize)
     if array.buffers()[1] is None:

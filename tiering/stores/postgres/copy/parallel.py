@@ -13,8 +13,8 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column
-from tiering.stores.postgres.connection import mapped
-from tiering.stores.postgres.copy.read import ROWS_PER_BATCH, identify, read_batches
+from tiering.stores.postgres.connection import map_errors
+from tiering.stores.postgres.copy.read import ROWS_PER_BATCH, quote_relation, read_batches
 
 _READER_BYTES_MIN = 1 << 19
 
@@ -45,7 +45,7 @@ def read_parallel(
     """
     subject = ".".join(table) if isinstance(table, tuple) else table
     read = partial(read_batches, arrays=arrays, rows_per_batch=rows_per_batch, subject=subject)
-    with mapped("read", subject):
+    with map_errors("read", subject):
         leader = connect()
         try:
             blocks, size_bytes, snapshot = _export_snapshot(leader, table)
@@ -62,25 +62,25 @@ def read_parallel(
             if number == 0:
                 connection = leader
             else:
-                with mapped("read", "snapshot"):
+                with map_errors("read", "snapshot"):
                     connection = connect()
                     _import_snapshot(connection, snapshot)
             for batch in read(connection, through or table, columns, where=where):
-                if not _offer(results, batch, stop):
+                if not _put_unless_stopped(results, batch, stop):
                     return
-            _offer(results, None, stop)
+            _put_unless_stopped(results, None, stop)
         except BaseException as exc:
-            _offer(results, exc, stop)
+            _put_unless_stopped(results, exc, stop)
         finally:
             # The leader is closed last, below: its snapshot must exist until the others have imported it.
             if connection is not None and connection is not leader:
                 connection.close()
 
-    threads = [threading.Thread(target=read_range, args=one, name="read", daemon=True) for one in enumerate(ranges)]
+    threads = [threading.Thread(target=read_range, args=args, name="read", daemon=True) for args in enumerate(ranges)]
     for thread in threads:
         thread.start()
     try:
-        yield from _receive(results, len(threads))
+        yield from _receive_batches(results, len(threads))
     finally:
         stop.set()
         for thread in threads:
@@ -88,7 +88,7 @@ def read_parallel(
         leader.close()
 
 
-def _receive(results: queue.Queue[Any], readers: int) -> Iterator[pa.RecordBatch]:
+def _receive_batches(results: queue.Queue[Any], readers: int) -> Iterator[pa.RecordBatch]:
     """Yield batches until each reader has sent None; raise the first error."""
     while readers:
         item = results.get()
@@ -100,7 +100,7 @@ def _receive(results: queue.Queue[Any], readers: int) -> Iterator[pa.RecordBatch
             yield item
 
 
-def _offer(target: queue.Queue[Any], item: object, stop: threading.Event) -> bool:
+def _put_unless_stopped(target: queue.Queue[Any], item: object, stop: threading.Event) -> bool:
     """Put an item on the queue, unless the consumer has stopped."""
     while not stop.is_set():
         try:
@@ -113,7 +113,7 @@ def _offer(target: queue.Queue[Any], item: object, stop: threading.Event) -> boo
 
 def _export_snapshot(connection: Connection, table: str | tuple[str, ...]) -> tuple[int, int, str]:
     """Begin a snapshot. Return the table's blocks, its size including TOAST, and the snapshot's name."""
-    name = identify(table).as_string(connection)
+    name = quote_relation(table).as_string(connection)
     with connection.cursor() as cursor:
         connection.autocommit = True
         cursor.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")

@@ -16,12 +16,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import CorruptCopy, SchemaMismatch, TieringError
 from tiering.model import Column, Kind
-from tiering.stores.arrow.buffers import bitmap
-from tiering.stores.arrow.exact import exact_array, exact_text
+from tiering.stores.arrow.buffers import validity_bitmap
+from tiering.stores.arrow.exact import exact_array, format_exact_value
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX, batch_schema, batch_type
 from tiering.stores.postgres.copy import decode
-from tiering.stores.postgres.copy.libpq import CopyStream, copying
-from tiering.stores.postgres.copy.receive import release
+from tiering.stores.postgres.copy.libpq import CopyStream, open_copy_stream
+from tiering.stores.postgres.copy.receive import free_message
 
 ROWS_PER_BATCH = 32_768
 DICTIONARY_WORDS_MAX = 1 << 15
@@ -31,8 +31,8 @@ _HEAP_BYTES = 1 << 20
 _SPECIALS_MAX = 8_192
 _SEGMENT_ROWS_MAX = 1_024
 
-_VARIABLE = (Kind.TEXT, Kind.BYTES, Kind.UUID, Kind.EXACT_TEXT)
-_NARROW: dict[Kind, Any] = {
+_VARIABLE_KINDS = (Kind.TEXT, Kind.BYTES, Kind.UUID, Kind.EXACT_TEXT)
+_NARROW_DTYPES: dict[Kind, Any] = {
     Kind.INT2: np.int32,
     Kind.INT4: np.int32,
     Kind.FLOAT4: np.int32,
@@ -42,7 +42,7 @@ _NARROW: dict[Kind, Any] = {
 Relation: TypeAlias = str | tuple[str, ...] | sql.Composable
 
 
-def identify(relation: Relation) -> sql.Composable:
+def quote_relation(relation: Relation) -> sql.Composable:
     """Quote a relation, given as a name, a (schema, name) pair, or composed SQL."""
     if isinstance(relation, sql.Composable):
         return relation
@@ -51,10 +51,12 @@ def identify(relation: Relation) -> sql.Composable:
 
 def select_list(columns: Sequence[Column]) -> sql.Composable:
     """Return the select list for COPY, with EXACT_TEXT columns cast to text."""
-    return sql.SQL(", ").join(as_text(c) if c.kind is Kind.EXACT_TEXT else sql.Identifier(c.name) for c in columns)
+    return sql.SQL(", ").join(
+        text_expression(c) if c.kind is Kind.EXACT_TEXT else sql.Identifier(c.name) for c in columns
+    )
 
 
-def as_text(column: Column) -> sql.Composable:
+def text_expression(column: Column) -> sql.Composable:
     """Return a column's text. The cast drops trailing spaces, which only a `bpchar` with a length gets back."""
     return sql.SQL("textin(bpcharout({}))" if column.pg_type == "bpchar" else "{}::text").format(
         sql.Identifier(column.name)
@@ -91,10 +93,10 @@ def read_batches(
     """
     condition = sql.SQL(" WHERE {}").format(where) if where is not None else sql.SQL("")
     statement = sql.SQL("COPY (SELECT {}{} FROM {}{}) TO STDOUT (FORMAT binary)").format(
-        sql.SQL("" if arrays is None else "row_count, "), select_list(columns), identify(relation), condition
+        sql.SQL("" if arrays is None else "row_count, "), select_list(columns), quote_relation(relation), condition
     )
-    subject = subject or (relation if isinstance(relation, str) else identify(relation).as_string(connection))
-    with copying(connection, statement, True, "read", subject) as stream:
+    subject = subject or (relation if isinstance(relation, str) else quote_relation(relation).as_string(connection))
+    with open_copy_stream(connection, statement, True, "read", subject) as stream:
         yield from _Decoder(stream, columns, rows_per_batch, arrays).batches()
 
 
@@ -116,8 +118,8 @@ class _Dictionary:
             return None
         if self._array is None or len(self._array) != self.used[0]:
             self._array = self._build()
-        small = codes.astype(np.int16)
-        indices = pa.Array.from_buffers(pa.int16(), count, [bitmap(valid), pa.py_buffer(small)])
+        short_codes = codes.astype(np.int16)
+        indices = pa.Array.from_buffers(pa.int16(), count, [validity_bitmap(valid), pa.py_buffer(short_codes)])
         return pa.DictionaryArray.from_arrays(indices, self._array, safe=False)
 
     def _build(self) -> pa.Array:
@@ -136,7 +138,7 @@ class _Decoder:
     ) -> None:
         self.stream, self.columns, self.capacity = stream, tuple(columns), rows_per_batch
         self.schema = batch_schema(columns)
-        self.wire = np.array([_wire(c) for c in columns], np.int64)
+        self.wire = np.array([_wire_kind(c) for c in columns], np.int64)
         self.is_array = np.array([] if arrays is None else [c.name in arrays for c in columns], np.bool_)
         self.scale = np.array([c.scale for c in columns], np.int64)
         needs_extra = (self.wire == decode.WIRE_BYTES) | (self.wire == decode.WIRE_WIDE)
@@ -161,7 +163,7 @@ class _Decoder:
                     self.values, self.extra, self.valid, self.heap, self.special, limbs,
                 )  # fmt: skip
                 if reason in (decode.FAILED, decode.MALFORMED, decode.INEXACT):
-                    raise self._failure(reason)
+                    raise self._decode_error(reason)
                 if self.state[decode.ROWS]:
                     yield self._take_batch()
                 elif reason == decode.FULL:
@@ -171,11 +173,11 @@ class _Decoder:
                     break
         finally:
             if self.state[decode.BUFFER]:
-                release(source, int(self.state[decode.BUFFER]))
+                free_message(source, int(self.state[decode.BUFFER]))
                 self.state[decode.BUFFER] = 0
         self._check_end()
 
-    def _failure(self, reason: int) -> TieringError:
+    def _decode_error(self, reason: int) -> TieringError:
         if reason == decode.FAILED:
             return self.stream.error(None)
         subject, where = self.stream.subject, f"row {self.row_count + int(self.state[decode.ROWS]) + 1}"
@@ -185,24 +187,24 @@ class _Decoder:
         return CorruptCopy("read", subject, f"{where}: the COPY stream is malformed")
 
     def _check_end(self) -> None:
-        counted = self.stream.finish()
+        server_rows = self.stream.finish()
         if not self.state[decode.TRAILER]:
             raise CorruptCopy("read", self.stream.subject, "the COPY stream has no trailer")
-        if counted != (received := int(self.state[decode.RECEIVED])):
-            raise CorruptCopy("read", self.stream.subject, f"received {received} of {counted} rows")
+        if server_rows != (received_rows := int(self.state[decode.RECEIVED])):
+            raise CorruptCopy("read", self.stream.subject, f"received {received_rows} of {server_rows} rows")
 
     def _take_batch(self) -> pa.RecordBatch:
         count = int(self.state[decode.ROWS])
-        arrays = [self._array(i, column, count) for i, column in enumerate(self.columns)]
+        arrays = [self._column_array(i, column, count) for i, column in enumerate(self.columns)]
         arrays.append(self._exact_array(count))
         self.row_count += count
         self.state[decode.ROWS] = self.state[decode.HEAP_USED] = self.state[decode.SPECIALS] = 0
         fields = [f if f.type == a.type else f.with_type(a.type) for f, a in zip(self.schema, arrays, strict=True)]
         return pa.RecordBatch.from_arrays(arrays, schema=pa.schema(fields))
 
-    def _array(self, i: int, column: Column, count: int) -> pa.Array:
+    def _column_array(self, i: int, column: Column, count: int) -> pa.Array:
         values, valid = self.values[i, :count], self.valid[i, :count]
-        if column.kind in _VARIABLE:
+        if column.kind in _VARIABLE_KINDS:
             return self._variable_array(i, column, values, self.extra[self.slot[i], :count], valid, count)
         data: Any
         if column.kind is Kind.BOOL:
@@ -210,38 +212,38 @@ class _Decoder:
         elif column.kind is Kind.DECIMAL and column.precision > DECIMAL64_DIGITS_MAX:
             data = np.stack((values, self.extra[self.slot[i], :count]), axis=1)
         else:
-            data = values.astype(_NARROW.get(column.kind, np.int64))
-        return pa.Array.from_buffers(batch_type(column), count, [bitmap(valid), pa.py_buffer(data)])
+            data = values.astype(_NARROW_DTYPES.get(column.kind, np.int64))
+        return pa.Array.from_buffers(batch_type(column), count, [validity_bitmap(valid), pa.py_buffer(data)])
 
     def _variable_array(self, i: int, column: Column, starts: Any, lengths: Any, valid: Any, count: int) -> pa.Array:
         words = self.dictionaries.get(i)
         if words is not None:
-            encoded = words.encode(self.heap, starts, lengths, valid, count)
-            if encoded is not None:
-                return encoded
+            array = words.encode(self.heap, starts, lengths, valid, count)
+            if array is not None:
+                return array
             del self.dictionaries[i]
         if column.kind is Kind.UUID:
             lengths[:] = 16  # nulls also take space in a fixed-size layout
         size = int(lengths.sum())
         offsets, data = np.empty(count + 1, np.int32), np.empty(size, np.uint8)
-        present = np.ones(count, np.uint8) if column.kind is Kind.UUID else valid
-        decode.gather_bytes(self.heap, starts, lengths, present, count, offsets, data)
+        validity = np.ones(count, np.uint8) if column.kind is Kind.UUID else valid
+        decode.gather_bytes(self.heap, starts, lengths, validity, count, offsets, data)
         if column.kind is Kind.UUID:
-            stored = pa.Array.from_buffers(pa.binary(16), count, [bitmap(valid), pa.py_buffer(data)])
-            return pa.ExtensionArray.from_storage(pa.uuid(), stored)
+            storage = pa.Array.from_buffers(pa.binary(16), count, [validity_bitmap(valid), pa.py_buffer(data)])
+            return pa.ExtensionArray.from_storage(pa.uuid(), storage)
         return pa.Array.from_buffers(
-            batch_type(column), count, [bitmap(valid), pa.py_buffer(offsets), pa.py_buffer(data)]
+            batch_type(column), count, [validity_bitmap(valid), pa.py_buffer(offsets), pa.py_buffer(data)]
         )
 
     def _exact_array(self, count: int) -> pa.Array:
         rows: dict[int, dict[str, str]] = {}
-        for row, at, raw in self.special[: int(self.state[decode.SPECIALS])].tolist():
-            rows.setdefault(row, {})[self.columns[at].name] = exact_text(self.columns[at].kind, raw)
+        for row, index, raw in self.special[: int(self.state[decode.SPECIALS])].tolist():
+            rows.setdefault(row, {})[self.columns[index].name] = format_exact_value(self.columns[index].kind, raw)
         return exact_array(rows, count)
 
 
-def _wire(column: Column) -> int:
-    if column.kind in _VARIABLE:
+def _wire_kind(column: Column) -> int:
+    if column.kind in _VARIABLE_KINDS:
         return decode.WIRE_BYTES
     if column.kind is Kind.DECIMAL:
         return decode.WIRE_DECIMAL if column.precision <= DECIMAL64_DIGITS_MAX else decode.WIRE_WIDE

@@ -41,6 +41,6 @@ def next_message(source):
 
 
 @compiled
-def release(source, message):
+def free_message(source, message):
     """Free a message that libpq allocated."""
     call_free(source[FREE], message)

@@ -27,7 +27,7 @@ _ESCAPES = str.maketrans({"\\": "\\\\", "\t": "\\t", "\n": "\\n", "\r": "\\r"})
 _UNESCAPED = {"t": "\t", "n": "\n", "r": "\r"}
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _NULL = "\\N"
-_ENDS: dict[date, str] = {
+_INFINITIES: dict[date, str] = {
     datetime.min: "-infinity", date.min: "-infinity", datetime.max: "infinity", date.max: "infinity",
 }  # fmt: skip
 """Python's extreme dates represent infinity, as in asyncpg."""
@@ -54,16 +54,16 @@ class _Family(Enum):
 
 
 @lru_cache(maxsize=1024)
-def _family(pg_type: str) -> _Family:
+def _type_family(pg_type: str) -> _Family:
     if pg_type.endswith("[]"):
         return _Family.ARRAY
     if pg_type.startswith(("text", "character", "citext", "name")):
         return _Family.TEXT
     if re.fullmatch(r"timestamp(\(\d\))? with time zone", pg_type):
         return _Family.INSTANT
-    known = {"json": _Family.JSON, "jsonb": _Family.JSON}
-    known |= dict.fromkeys(("smallint", "integer", "bigint"), _Family.INTEGER)
-    return known.get(pg_type, _Family.OTHER)
+    families = {"json": _Family.JSON, "jsonb": _Family.JSON}
+    families |= dict.fromkeys(("smallint", "integer", "bigint"), _Family.INTEGER)
+    return families.get(pg_type, _Family.OTHER)
 
 
 def encode_rows(rows: Sequence[Sequence[Any]], types: Sequence[str], names: Sequence[str] = ()) -> bytes:
@@ -80,7 +80,7 @@ def encode_rows(rows: Sequence[Sequence[Any]], types: Sequence[str], names: Sequ
     columns: list[Iterable[str]] = []
     try:
         for values, pg_type in zip(zip(*rows, strict=True), types, strict=True):
-            columns.append(_texts(values, pg_type))  # noqa: PERF401 - its length tells which column failed
+            columns.append(_encode_column(values, pg_type))  # noqa: PERF401 - its length tells which column failed
         lines = ("\n".join(map("\t".join, zip(*columns, strict=True))) + "\n").encode()
     except (ValueError, TypeError, ArithmeticError) as exc:  # lone surrogate, year before 1, recursive list
         subject = names[len(columns)] if len(columns) < len(names) else "rows"
@@ -98,30 +98,30 @@ def decode_columns(lines: bytes) -> Sequence[Sequence[str | None]]:
     columns = [cells[first::width] for first in range(width)]
     if "\\" not in text:
         return columns
-    return [list(map(_unescaped, column)) if "\\" in "".join(column) else column for column in columns]
+    return [list(map(_unescape_cell, column)) if "\\" in "".join(column) else column for column in columns]
 
 
 def split_lines(lines: bytes, count: int) -> tuple[bytes, bytes]:
     """Split the lines after the first `count` rows."""
-    rest = lines.split(b"\n", count)[-1]
-    return lines[: len(lines) - len(rest)], rest
+    remainder = lines.split(b"\n", count)[-1]
+    return lines[: len(lines) - len(remainder)], remainder
 
 
-def _unescaped(text: str | None) -> str | None:
+def _unescape_cell(text: str | None) -> str | None:
     if text is None or text == _NULL:
         return None
     return _ESCAPE.sub(lambda match: _UNESCAPED.get(match[1], match[1]), text) if "\\" in text else text
 
 
-def _texts(values: Sequence[Any], pg_type: str) -> Iterable[str]:
+def _encode_column(values: Sequence[Any], pg_type: str) -> Iterable[str]:
     """Encode a column, in bulk if all its values have one simple type."""
-    kinds, family = set(map(type, values)), _family(pg_type)
+    kinds, family = set(map(type, values)), _type_family(pg_type)
     if type(None) in kinds:
-        others = iter(_texts([value for value in values if value is not None], pg_type))
-        return [_NULL if value is None else next(others) for value in values]
+        texts = iter(_encode_column([value for value in values if value is not None], pg_type))
+        return [_NULL if value is None else next(texts) for value in values]
     if kinds == {str} and family in (_Family.TEXT, _Family.OTHER):
-        together = "".join(values)
-        if not any(sign in together for sign in _SPECIAL):
+        all_text = "".join(values)
+        if not any(character in all_text for character in _SPECIAL):
             return values
     elif kinds == {datetime} and family is _Family.INSTANT:
         times = {value: str(value) for value in set(values)}  # many symbols share a minute
@@ -129,22 +129,22 @@ def _texts(values: Sequence[Any], pg_type: str) -> Iterable[str]:
             return map(times.__getitem__, values)
     elif (kinds <= _PLAIN and family is _Family.OTHER) or (kinds == {int} and family is _Family.INTEGER):
         return map(str, values)
-    return [_text(value, pg_type).translate(_ESCAPES) for value in values]
+    return [_format_value(value, pg_type).translate(_ESCAPES) for value in values]
 
 
-def _text(value: Any, pg_type: str) -> str:
+def _format_value(value: Any, pg_type: str) -> str:
     """Format one value of any type, without escaping."""
-    family = _family(pg_type)
+    family = _type_family(pg_type)
     if isinstance(value, str) and family not in (_Family.INSTANT, _Family.ARRAY, _Family.INTEGER):
         return str.__str__(value)
     if family is _Family.JSON:
         return json.dumps(value, default=str, allow_nan=False)
     if family is _Family.ARRAY and isinstance(value, list | tuple):
-        return _array(value, pg_type.removesuffix("[]"))
+        return _format_array(value, pg_type.removesuffix("[]"))
     if family is _Family.INSTANT and isinstance(value, date):
-        return _date_text(_instant(value))
+        return _date_text(_to_utc(value))
     if family is _Family.INTEGER and isinstance(value, Number | SupportsIndex):
-        return str(_whole(value))
+        return str(_to_exact_integer(value))
     if family is _Family.OTHER:
         if isinstance(value, datetime) and value.tzinfo is not None:
             raise errors.PermanentError("write", pg_type, "the column has no time zone", "Pass a naive datetime.")
@@ -158,7 +158,7 @@ def _text(value: Any, pg_type: str) -> str:
             return str(value if pg_type == "boolean" else int(value))
         if isinstance(value, _PLAIN_KINDS):
             return str(value)
-        if (text := _driver_text(value)) is not None:
+        if (text := _format_driver_value(value)) is not None:
             return text
     cause = f"a column of this type does not accept {type(value).__name__}"
     raise errors.PermanentError(
@@ -166,42 +166,44 @@ def _text(value: Any, pg_type: str) -> str:
     )
 
 
-def _driver_text(value: Any) -> str | None:
+def _format_driver_value(value: Any) -> str | None:
     """Format a range, a bit string or a composite value as asyncpg returns it. Return None for anything else."""
     kind = type(value).__name__  # by name, because moves use this module and do not import that driver
     if kind == "Range" and hasattr(value, "isempty"):
-        bounds = f"{'(['[value.lower_inc]}{_member(value.lower)},{_member(value.upper)}{')]'[value.upper_inc]}"
+        bounds = (
+            f"{'(['[value.lower_inc]}{_format_member(value.lower)},{_format_member(value.upper)}{')]'[value.upper_inc]}"
+        )
         return "empty" if value.isempty else bounds
     if kind == "BitString":
         return str(value.as_string()).replace(" ", "")
-    return f"({','.join(map(_member, value))})" if kind in ("Record", "tuple") else None
+    return f"({','.join(map(_format_member, value))})" if kind in ("Record", "tuple") else None
 
 
-def _member(value: Any) -> str:
+def _format_member(value: Any) -> str:
     """Format a bound of a range or a field of a composite value, whose type is known only from the value."""
     if value is None:
         return ""
     is_instant = isinstance(value, datetime) and value.tzinfo is not None
     pg_type = "timestamp with time zone" if is_instant else "unknown[]" if isinstance(value, list) else "unknown"
-    return _quoted(str(value) if isinstance(value, bool) else _text(value, pg_type))
+    return _quote_text(str(value) if isinstance(value, bool) else _format_value(value, pg_type))
 
 
-def _quoted(text: str) -> str:
+def _quote_text(text: str) -> str:
     return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
 
 
-def _instant(value: date) -> datetime:
+def _to_utc(value: date) -> datetime:
     """Convert a value of a `timestamptz` column to UTC. Drivers would read one without a zone as local time."""
     if not isinstance(value, datetime):
         raise ValueError(f"{value} is a date, not a timestamp; pass a timezone-aware datetime")
     if value.utcoffset() is not None:
         return value.astimezone(UTC)
-    if value not in _ENDS:
+    if value not in _INFINITIES:
         raise ValueError(f"{value} has no time zone; pass a timezone-aware datetime")
     return value
 
 
-def _whole(value: Any) -> int:
+def _to_exact_integer(value: Any) -> int:
     """Convert a value of an integer column. Drivers would drop a fraction."""
     if value != value or value in (inf, -inf) or value != int(value):
         raise ValueError(f"{value} is not a whole number; round it, or pass None")
@@ -214,12 +216,12 @@ def require_unambiguous(value: Any, column: str, pg_type: str) -> None:
     Raises:
         PermanentError: a time has no zone, or a number for an integer column has a fraction.
     """
-    family = _family(pg_type)
+    family = _type_family(pg_type)
     try:
         if family is _Family.INSTANT and isinstance(value, date):
-            _instant(value)
+            _to_utc(value)
         elif family is _Family.INTEGER and type(value) is not int and isinstance(value, Number):
-            _whole(value)
+            _to_exact_integer(value)
     except (ValueError, TypeError, ArithmeticError) as exc:
         raise errors.PermanentError("write", column, str(exc)) from exc
     if family is _Family.ARRAY and isinstance(value, list | tuple):
@@ -229,17 +231,17 @@ def require_unambiguous(value: Any, column: str, pg_type: str) -> None:
 
 def _date_text(value: date) -> str:
     """Format a datetime or date."""
-    return _ENDS.get(value.replace(tzinfo=None) if isinstance(value, datetime) else value) or str(value)
+    return _INFINITIES.get(value.replace(tzinfo=None) if isinstance(value, datetime) else value) or str(value)
 
 
-def _array(values: Sequence[Any], pg_type: str) -> str:
+def _format_array(values: Sequence[Any], pg_type: str) -> str:
     """Format an array literal, quoting every element."""
     parts = []
     for value in values:
         if isinstance(value, list | tuple):
-            parts.append(_array(value, pg_type))
+            parts.append(_format_array(value, pg_type))
         elif value is None:
             parts.append("NULL")
         else:
-            parts.append(_quoted(_text(value, pg_type)))
+            parts.append(_quote_text(_format_value(value, pg_type)))
     return "{" + ",".join(parts) + "}"

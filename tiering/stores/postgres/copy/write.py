@@ -16,12 +16,12 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import CorruptCopy
 from tiering.model import Column, Kind
-from tiering.stores.postgres.connection import mapped, names
+from tiering.stores.postgres.connection import column_list, map_errors
 from tiering.stores.postgres.copy import encode
-from tiering.stores.postgres.copy.libpq import CopyStream, copying
+from tiering.stores.postgres.copy.libpq import CopyStream, open_copy_stream
 from tiering.stores.postgres.copy.matrix import ColumnMatrix
-from tiering.stores.postgres.copy.read import Relation, identify
-from tiering.stores.postgres.copy.receive import release
+from tiering.stores.postgres.copy.read import Relation, quote_relation
+from tiering.stores.postgres.copy.receive import free_message
 
 _HEADER = b"PGCOPY\n\xff\r\n\0" + bytes(8)
 _TRAILER = b"\xff\xff"
@@ -29,7 +29,7 @@ _ENCODE_ROWS = 16_384
 _CHUNK_BYTES = 1 << 20
 _CHUNKS = 4
 
-_PUT: dict[Kind, int] = {
+_ENCODINGS: dict[Kind, int] = {
     Kind.BOOL: encode.PUT_1,
     Kind.INT2: encode.PUT_2,
     Kind.INT4: encode.PUT_4,
@@ -64,61 +64,62 @@ def write_rows(
     Raises:
         TieringError: the server rejected a row or is unreachable, or a batch does not match `columns`.
     """
-    if all(_is_direct(c) for c in columns):
+    if all(_copies_directly(c) for c in columns):
         return _copy_in(connection, table, columns, batches)
-    with mapped("write", "staging table"):
+    with map_errors("write", "staging table"):
         stage = _create_stage(connection, table, columns)
-    count = _copy_in(connection, stage, [_staged(c) for c in columns], batches)
-    subject = identify(table).as_string(connection)
+    count = _copy_in(connection, stage, [_staging_column(c) for c in columns], batches)
+    subject = quote_relation(table).as_string(connection)
     try:
-        with mapped("write", subject), connection.cursor() as cursor:
-            cursor.execute(_insert_from(stage, table, columns))
-            inserted = cursor.rowcount
+        with map_errors("write", subject), connection.cursor() as cursor:
+            cursor.execute(_insert_statement(stage, table, columns))
+            inserted_rows = cursor.rowcount
             cursor.execute(sql.SQL("DROP TABLE {}").format(stage))
     except BaseException:
         connection.close()
         raise
-    if inserted != count:
+    if inserted_rows != count:
         connection.close()
-        raise CorruptCopy("write", subject, f"inserted {inserted} of {count} rows")
+        raise CorruptCopy("write", subject, f"inserted {inserted_rows} of {count} rows")
     return count
 
 
-def _is_direct(column: Column) -> bool:
+def _copies_directly(column: Column) -> bool:
     is_text = column.kind is Kind.EXACT_TEXT
     return not is_text or column.pg_type == "jsonb" or _TEXT_ON_WIRE.fullmatch(column.pg_type) is not None
 
 
-def _staged(column: Column) -> Column:
+def _staging_column(column: Column) -> Column:
     """Return the column's definition in the staging table."""
-    return column if _is_direct(column) else Column(column.name, "text", Kind.TEXT, field_id=column.field_id)
+    return column if _copies_directly(column) else Column(column.name, "text", Kind.TEXT, field_id=column.field_id)
 
 
 def _create_stage(connection: Connection, table: Relation, columns: Sequence[Column]) -> sql.Identifier:
     """Create a temporary table like the target, with text columns for the values that PostgreSQL must parse."""
     stage = sql.Identifier(f"tiering_rows_{secrets.token_hex(6)}")
-    empty = sql.SQL("CREATE TEMPORARY TABLE {} AS SELECT {} FROM {} WHERE false").format(
+    statement = sql.SQL("CREATE TEMPORARY TABLE {} AS SELECT {} FROM {} WHERE false").format(
         stage,
         sql.SQL(", ").join(
-            sql.SQL("{0}" if _is_direct(c) else "{0}::text AS {0}").format(sql.Identifier(c.name)) for c in columns
+            sql.SQL("{0}" if _copies_directly(c) else "{0}::text AS {0}").format(sql.Identifier(c.name))
+            for c in columns
         ),
-        identify(table),
+        quote_relation(table),
     )
     with connection.cursor() as cursor:
-        cursor.execute(empty)
+        cursor.execute(statement)
     return stage
 
 
-def _insert_from(stage: sql.Identifier, table: Relation, columns: Sequence[Column]) -> sql.Composable:
+def _insert_statement(stage: sql.Identifier, table: Relation, columns: Sequence[Column]) -> sql.Composable:
     # pg_type is format_type() output, already quoted by PostgreSQL.
     values = sql.SQL(", ").join(
         sql.SQL("{}").format(sql.Identifier(c.name))
-        if _is_direct(c)
+        if _copies_directly(c)
         else sql.SQL("{}::" + c.pg_type).format(sql.Identifier(c.name))
         for c in columns
     )
     return sql.SQL("INSERT INTO {} ({}) OVERRIDING SYSTEM VALUE SELECT {} FROM {}").format(
-        identify(table), names([c.name for c in columns]), values, stage
+        quote_relation(table), column_list([c.name for c in columns]), values, stage
     )
 
 
@@ -126,10 +127,10 @@ def _copy_in(
     connection: Connection, table: Relation, columns: Sequence[Column], batches: Iterable[pa.RecordBatch]
 ) -> int:
     statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT binary)").format(
-        identify(table), names([c.name for c in columns])
+        quote_relation(table), column_list([c.name for c in columns])
     )
     count = 0
-    with copying(connection, statement, False, "write", identify(table).as_string(connection)) as stream:
+    with open_copy_stream(connection, statement, False, "write", quote_relation(table).as_string(connection)) as stream:
         encoder = _Encoder(columns)
         _put_bytes(stream, _HEADER)
         for batch in batches:
@@ -140,10 +141,10 @@ def _copy_in(
                 count += part.num_rows
         _put_bytes(stream, _TRAILER)
         stream.end_input()
-        counted = stream.finish()
-        if counted != count:
+        server_rows = stream.finish()
+        if server_rows != count:
             stream.is_done = False  # closes the connection, so that nothing can be committed
-            raise CorruptCopy("write", stream.subject, f"the server received {counted} of {count} rows")
+            raise CorruptCopy("write", stream.subject, f"the server received {server_rows} of {count} rows")
     return count
 
 
@@ -157,7 +158,7 @@ class _Encoder:
 
     def __init__(self, columns: Sequence[Column]) -> None:
         self.columns = tuple(columns)
-        self.put = np.array([_put_of(c) for c in columns], np.int64)
+        self.put = np.array([_column_encoding(c) for c in columns], np.int64)
         self.scale = np.array([c.scale for c in columns], np.int64)
         self.out = np.empty(_CHUNK_BYTES, np.uint8)
 
@@ -172,8 +173,8 @@ class _Encoder:
         return size
 
 
-def _put_of(column: Column) -> int:
-    return encode.PUT_JSONB if column.pg_type == "jsonb" else _PUT.get(column.kind, encode.PUT_BYTES)
+def _column_encoding(column: Column) -> int:
+    return encode.PUT_JSONB if column.pg_type == "jsonb" else _ENCODINGS.get(column.kind, encode.PUT_BYTES)
 
 
 def stream_table(
@@ -193,14 +194,16 @@ def stream_table(
     Raises:
         TieringError: either side failed. Both connections are then closed, so nothing can be committed.
     """
-    listed = names([c.name for c in columns])
-    read = sql.SQL("COPY (SELECT {} FROM {}) TO STDOUT (FORMAT binary)").format(listed, identify(source_table))
-    write = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT binary)").format(identify(target_table), listed)
-    source_subject = identify(source_table).as_string(source)
-    target_subject = identify(target_table).as_string(target)
+    columns_sql = column_list([c.name for c in columns])
+    read = sql.SQL("COPY (SELECT {} FROM {}) TO STDOUT (FORMAT binary)").format(
+        columns_sql, quote_relation(source_table)
+    )
+    write = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT binary)").format(quote_relation(target_table), columns_sql)
+    source_subject = quote_relation(source_table).as_string(source)
+    target_subject = quote_relation(target_table).as_string(target)
     with (
-        copying(target, write, False, "stream into", target_subject) as sink,
-        copying(source, read, True, "stream from", source_subject) as reader,
+        open_copy_stream(target, write, False, "stream into", target_subject) as sink,
+        open_copy_stream(source, read, True, "stream from", source_subject) as reader,
     ):
         chunks = _Chunks(reader)
         total = 0
@@ -208,16 +211,16 @@ def stream_table(
             for chunk, size in chunks:
                 sink.put(chunk.ctypes.data, size)
                 total += size
-                chunks.give_back(chunk)
+                chunks.recycle_chunk(chunk)
         finally:
             chunks.close()
-        sent = reader.finish()
+        rows_sent = reader.finish()
         sink.end_input()
-        arrived = sink.finish()
-        if sent != arrived:
+        rows_received = sink.finish()
+        if rows_sent != rows_received:
             sink.is_done = False
-            raise CorruptCopy("stream into", target_subject, f"the server received {arrived} of {sent} rows")
-    return arrived, total
+            raise CorruptCopy("stream into", target_subject, f"the server received {rows_received} of {rows_sent} rows")
+    return rows_received, total
 
 
 class _Chunks:
@@ -238,7 +241,7 @@ class _Chunks:
                 raise item
             yield item
 
-    def give_back(self, chunk: Any) -> None:
+    def recycle_chunk(self, chunk: Any) -> None:
         """Return a chunk for reuse."""
         self._free.put(chunk)
 
@@ -267,4 +270,4 @@ class _Chunks:
             self._full.put(exc)
         finally:
             if state[encode.BUFFER]:
-                release(source, int(state[encode.BUFFER]))
+                free_message(source, int(state[encode.BUFFER]))

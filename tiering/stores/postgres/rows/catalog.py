@@ -35,7 +35,7 @@ def moves_by_rows(connection: Connection, dataset: Dataset) -> bool:
     return bool(dataset.table) and partitions.partition_column(connection, dataset.table) != dataset.time_column
 
 
-def references(connection: Connection, table: str) -> list[ForeignKey]:
+def referencing_keys(connection: Connection, table: str) -> list[ForeignKey]:
     """List the foreign keys that refer to a table or to its partitions."""
     rows = fetch(
         connection,
@@ -65,7 +65,7 @@ def has_index(connection: Connection, table: str, columns: Sequence[str]) -> boo
     return bool(fetch(connection, statement, (regclass(table), list(columns))))
 
 
-def signature(connection: Connection, names: Sequence[str]) -> str:
+def schema_signature(connection: Connection, names: Sequence[str]) -> str:
     """Return a text that changes with the tables' files, columns, triggers, rules, publications and foreign keys."""
     statement = """SELECT string_agg(concat(c.oid, '/', relfilenode, relhasrules,
                        ARRAY(SELECT xmin FROM pg_attribute WHERE attrelid = c.oid ORDER BY attnum),

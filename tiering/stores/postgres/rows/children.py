@@ -15,7 +15,7 @@ from tiering import errors
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
-from tiering.stores.postgres.rows.catalog import ForeignKey, references
+from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
 
 _INHERITED_ATTNUM = 2000
 """Above the number of any real column."""
@@ -24,66 +24,69 @@ _INHERITED_ATTNUM = 2000
 def foreign_key(connection: Connection, child: Dataset) -> ForeignKey:
     """Return a child's foreign key to its parent. Raises SchemaMismatch unless there is exactly one."""
     assert child.parent is not None
-    keys = [key for key in references(connection, child.parent.table) if key.table == child.table]
+    keys = [key for key in referencing_keys(connection, child.parent.table) if key.table == child.table]
     if len(keys) != 1:
         cause = f"{child.table} needs one foreign key to {child.parent.table}, and has {len(keys)}"
         raise errors.SchemaMismatch("find parent of", child.name, cause, "Run `tiering doctor`.")
     return keys[0]
 
 
-def equal(one: str, columns: Sequence[str], other: str, others: Sequence[str] = ()) -> sql.Composed:
-    """Return the condition that columns of one alias equal the same columns of another, or its `others`."""
-    pairs = zip(columns, others or columns, strict=True)
-    tests = [sql.SQL("{} = {}").format(sql.Identifier(one, a), sql.Identifier(other, b)) for a, b in pairs]
+def columns_equal(left: str, columns: Sequence[str], right: str, right_columns: Sequence[str] = ()) -> sql.Composed:
+    """Return the condition that columns of one alias equal the same columns of another, or its `right_columns`."""
+    pairs = zip(columns, right_columns or columns, strict=True)
+    tests = [sql.SQL("{} = {}").format(sql.Identifier(left, a), sql.Identifier(right, b)) for a, b in pairs]
     return sql.SQL(" AND ").join(tests)
 
 
-def with_ancestors(connection: Connection, dataset: Dataset, join: str = "JOIN") -> sql.Composed:
+def join_ancestors(connection: Connection, dataset: Dataset, join: str = "JOIN") -> sql.Composed:
     """Join a dataset's table with those above it. Each has its dataset's name as its alias."""
-    joined = sql.SQL("{} {}").format(identifier(dataset.table), sql.Identifier(dataset.name))
+    joins = sql.SQL("{} {}").format(identifier(dataset.table), sql.Identifier(dataset.name))
     while parent := dataset.parent:
         key = foreign_key(connection, dataset)
-        on = equal(dataset.name, key.columns, parent.name, key.referenced)
-        joined += sql.SQL(" {} {} {} ON {}").format(
-            sql.SQL(join), identifier(parent.table), sql.Identifier(parent.name), on
+        condition = columns_equal(dataset.name, key.columns, parent.name, key.referenced)
+        joins += sql.SQL(" {} {} {} ON {}").format(
+            sql.SQL(join), identifier(parent.table), sql.Identifier(parent.name), condition
         )
         dataset = parent
-    return joined
+    return joins
 
 
 def hot_columns(connection: Connection, dataset: Dataset) -> list[tuple[int, str, str, bool]]:
     """Like `numbered_columns` of any dataset's hot table, followed by the columns that a child inherits."""
-    own = partitions.numbered_columns(connection, dataset.hot_table)
-    if not own or not dataset.parent:
-        return own
+    columns = partitions.numbered_columns(connection, dataset.hot_table)
+    if not columns or not dataset.parent:
+        return columns
     types = {name: pg_type for name, pg_type, _ in partitions.described_columns(connection, dataset.root.table)}
     for number, (name, source) in enumerate(dataset.inherited.items(), _INHERITED_ATTNUM):
         if source not in types:
             cause = f"the policy names a column that {dataset.root.table} lacks: {source}"
             raise errors.SchemaMismatch("describe", dataset.name, cause, "Correct the policy file.")
-        if any(column[1] == name for column in own):
+        if any(column[1] == name for column in columns):
             cause = f"{dataset.table} has a column {name}, which is the name for its parent's {source}"
             raise errors.SchemaMismatch("describe", dataset.name, cause, f"Rename the dataset {dataset.root.name}.")
-        own.append((number, name, types[source], False))
-    return own
+        columns.append((number, name, types[source], False))
+    return columns
 
 
 def hot_relation(connection: Connection, dataset: Dataset) -> sql.Composable:
     """Return any dataset's hot table with the `hot_columns`."""
     if not dataset.parent:
         return identifier(dataset.hot_table)
-    inherited = [
+    parent_columns = [
         sql.SQL("{} AS {}").format(sql.Identifier(dataset.root.name, source), sql.Identifier(name))
         for name, source in dataset.inherited.items()
     ]
-    listed, joined = sql.SQL(", ").join(inherited), with_ancestors(connection, dataset, "LEFT JOIN")
-    return sql.SQL("(SELECT {}.*, {} FROM {}) AS dated").format(sql.Identifier(dataset.name), listed, joined)
+    columns_sql, joins = sql.SQL(", ").join(parent_columns), join_ancestors(connection, dataset, "LEFT JOIN")
+    return sql.SQL("(SELECT {}.*, {} FROM {}) AS dated").format(sql.Identifier(dataset.name), columns_sql, joins)
 
 
 def count_child_rows(connection: Connection, child: Dataset, where: sql.Composable | None) -> int:
     """Count the matching rows of a child's table and of its late table."""
-    late = map(identifier, partitions.existing(connection, [partitions.late_partition(connection, child)]))
+    late_tables = map(
+        identifier, partitions.existing_relations(connection, [partitions.late_partition(connection, child)])
+    )
     count, condition = sql.SQL("SELECT count(*) FROM {} WHERE {}"), where or sql.SQL("true")
     return sum(
-        fetch_value(connection, count.format(one, condition)) for one in (hot_relation(connection, child), *late)
+        fetch_value(connection, count.format(table, condition))
+        for table in (hot_relation(connection, child), *late_tables)
     )

@@ -61,17 +61,20 @@ def find_obstacles(
 
     `children` are the tables that move with it. Each needs a call of its own, with an empty `time_column`.
     """
-    found = [
-        *_of_definition(connection, table),
-        *_of_references(connection, table, children),
-        *_of_listeners(connection, table),
-        *_of_indexes(connection, table, time_column, key),
+    obstacles = [
+        *_definition_obstacles(connection, table),
+        *_reference_obstacles(connection, table, children),
+        *_listener_obstacles(connection, table),
+        *_index_obstacles(connection, table, time_column, key),
     ]
-    return sorted((one for one in found if one.name not in acknowledged), key=lambda one: not one.is_blocking)
+    return sorted(
+        (obstacle for obstacle in obstacles if obstacle.name not in acknowledged),
+        key=lambda obstacle: not obstacle.is_blocking,
+    )
 
 
-def _of_definition(connection: Connection, table: str) -> Iterator[TableObstacle]:
-    [(is_table, is_unlogged, is_limited, role, rights, rules, wider)] = fetch(
+def _definition_obstacles(connection: Connection, table: str) -> Iterator[TableObstacle]:
+    [(is_table, is_unlogged, is_limited, role, rights, rules, wider_tables)] = fetch(
         connection, _FACTS, {"table": regclass(table)}
     )
     if not is_table:
@@ -80,44 +83,46 @@ def _of_definition(connection: Connection, table: str) -> Iterator[TableObstacle
         yield TableObstacle(
             f"{table} is unlogged, so a crash loses the rows that return to it", "Make it LOGGED.", False
         )
-    if listed := ", ".join(rights):
-        grant = f"GRANT {listed} ON {regclass(table)} TO {role}"
-        yield TableObstacle(f"the role {role} lacks {listed} on {table}", f"Run `{grant}`.")
+    if privileges := ", ".join(rights):
+        grant = f"GRANT {privileges} ON {regclass(table)} TO {role}"
+        yield TableObstacle(f"the role {role} lacks {privileges} on {table}", f"Run `{grant}`.")
     if is_limited:
         cause = f"row-level security on {table} hides rows from the role {role}"
         yield TableObstacle(cause, f"Run `ALTER ROLE {role} BYPASSRLS`.")
     if rules:
         cause = f"rules rewrite DELETE or INSERT on {table}: {', '.join(rules)}"
         yield TableObstacle(cause, "Replace them with triggers.")
-    if wider:
-        cause = f"tables that inherit from {table} have columns that it lacks: {', '.join(wider)}"
+    if wider_tables:
+        cause = f"tables that inherit from {table} have columns that it lacks: {', '.join(wider_tables)}"
         yield TableObstacle(cause, "Make each of those tables a dataset instead.")
-    if virtual := partitions.virtual_columns(connection, table):
-        cause = f"{table} has virtual generated columns, which cannot be copied: {', '.join(virtual)}"
+    if virtual_names := partitions.virtual_columns(connection, table):
+        cause = f"{table} has virtual generated columns, which cannot be copied: {', '.join(virtual_names)}"
         yield TableObstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
 
 
-def _of_references(connection: Connection, table: str, children: Collection[str]) -> Iterator[TableObstacle]:
-    keys = catalog.references(connection, table)
-    if others := [f"{key.table}: {key.name}" for key in keys if key.table not in children]:
+def _reference_obstacles(connection: Connection, table: str, children: Collection[str]) -> Iterator[TableObstacle]:
+    keys = catalog.referencing_keys(connection, table)
+    if foreign_keys := [f"{key.table}: {key.name}" for key in keys if key.table not in children]:
         yield TableObstacle(
-            f"foreign keys refer to {table}, whose rows will move to other tiers: {', '.join(others)}",
+            f"foreign keys refer to {table}, whose rows will move to other tiers: {', '.join(foreign_keys)}",
             "Add each of those tables to the policy with `parent:`, so that its rows move too, or drop its constraint.",
         )
     for child in children:
-        own = [key for key in keys if key.table == child]
-        if len(own) != 1:
-            cause = f"{child} needs one foreign key to {table}, and has {', '.join(key.name for key in own) or 'none'}"
+        child_keys = [key for key in keys if key.table == child]
+        if len(child_keys) != 1:
+            cause = f"{child} needs one foreign key to {table}, and has {', '.join(key.name for key in child_keys) or 'none'}"
             yield TableObstacle(cause, "Keep or add the one that says which row is the parent. It may be NOT VALID.")
         elif not catalog.is_heap(connection, table) or not catalog.is_heap(connection, child):
             cause = f"{child} cannot move with {table}, because one of them has partitions or chunks"
-            yield TableObstacle(cause, f"Drop the constraint {own[0].name}, and tier each table by a time of its own.")
-        elif not catalog.has_index(connection, child, own[0].columns):
-            cause = f"{child} has no index for {own[0].name}, so PostgreSQL scans it for every row that leaves {table}"
-            yield TableObstacle(cause, _create_index(child, own[0].columns), False)
+            yield TableObstacle(
+                cause, f"Drop the constraint {child_keys[0].name}, and tier each table by a time of its own."
+            )
+        elif not catalog.has_index(connection, child, child_keys[0].columns):
+            cause = f"{child} has no index for {child_keys[0].name}, so PostgreSQL scans it for every row that leaves {table}"
+            yield TableObstacle(cause, _create_index_hint(child, child_keys[0].columns), False)
 
 
-def _of_listeners(connection: Connection, table: str) -> Iterator[TableObstacle]:
+def _listener_obstacles(connection: Connection, table: str) -> Iterator[TableObstacle]:
     arguments = {"table": regclass(table)}
     for name, is_on_delete in fetch(connection, _TRIGGERS, arguments):
         rows = "leave it, as if they were deleted" if is_on_delete else "return to it, as if they were new"
@@ -132,16 +137,18 @@ def _of_listeners(connection: Connection, table: str) -> Iterator[TableObstacle]
         yield TableObstacle(cause, f"Run `GRANT pg_read_all_stats TO {role}`.", False)
 
 
-def _of_indexes(connection: Connection, table: str, time_column: str, key: Sequence[str]) -> Iterator[TableObstacle]:
+def _index_obstacles(
+    connection: Connection, table: str, time_column: str, key: Sequence[str]
+) -> Iterator[TableObstacle]:
     if time_column and not catalog.has_index(connection, table, [time_column]):
         cause = f"no index of {table} begins with {time_column}, so each plan and each unit's move scans the table"
-        yield TableObstacle(cause, _create_index(table, [time_column]), False)
+        yield TableObstacle(cause, _create_index_hint(table, [time_column]), False)
     if not partitions.unique_key_covers(connection, table, [*key, time_column]):
         cause = f"no unique index on NOT NULL columns of {table} guarantees the key ({', '.join(key)})"
         effect = ", so a unit with a duplicate is quarantined" if time_column else ""
         yield TableObstacle(cause + effect, "Name the primary key as `key`, or create such an index.", not time_column)
 
 
-def _create_index(table: str, columns: Sequence[str]) -> str:
-    listed = ", ".join('"' + name.replace('"', '""') + '"' for name in columns)
-    return f"Run `CREATE INDEX CONCURRENTLY ON {regclass(table)} ({listed})`."
+def _create_index_hint(table: str, columns: Sequence[str]) -> str:
+    columns_sql = ", ".join('"' + name.replace('"', '""') + '"' for name in columns)
+    return f"Run `CREATE INDEX CONCURRENTLY ON {regclass(table)} ({columns_sql})`."

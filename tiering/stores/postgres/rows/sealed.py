@@ -10,7 +10,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column, Dataset, Unit
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import execute, execute_format, fetch_value, names
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch_value
 from tiering.stores.postgres.locks import lock_exclusively
 from tiering.stores.postgres.rows.children import foreign_key
 
@@ -23,22 +23,24 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
 
     They have none of the owner's defaults, constraints or indexes, so they depend on no sequence or function.
     """
-    listed = sql.SQL(", ").join(
+    columns_sql = sql.SQL(", ").join(
         sql.SQL("{} {}" if c.nullable else "{} {} NOT NULL").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
         for c in columns
     )
-    sealed, late = partitions.sealed_parent(dataset.name), partitions.late_partition(connection, dataset)
-    if not partitions.exists(connection, sealed):
+    sealed_table, late_table = partitions.sealed_parent(dataset.name), partitions.late_partition(connection, dataset)
+    if not partitions.relation_exists(connection, sealed_table):
         time = sql.Identifier(dataset.time_column)
-        execute_format(connection, "CREATE TABLE {} ({}) PARTITION BY RANGE ({})", sealed, listed, time)
-        partitions.copy_collations(connection, sealed, dataset.table)
-    if dataset.parent and not partitions.exists(connection, late):
-        key = names(list(dict.fromkeys((dataset.time_column, *dataset.key))))
-        execute_format(connection, "CREATE TABLE {} (LIKE {})", late, sealed)
-        execute_format(connection, "CREATE UNIQUE INDEX ON {} ({})", late, key)
-        execute_format(connection, "CREATE INDEX ON {} ({})", late, names(foreign_key(connection, dataset).columns))
-        execute_format(connection, _DELETABLE, late)
-    return [sealed, late] if dataset.parent else [sealed]
+        execute_format(connection, "CREATE TABLE {} ({}) PARTITION BY RANGE ({})", sealed_table, columns_sql, time)
+        partitions.copy_collations(connection, sealed_table, dataset.table)
+    if dataset.parent and not partitions.relation_exists(connection, late_table):
+        key = column_list(list(dict.fromkeys((dataset.time_column, *dataset.key))))
+        execute_format(connection, "CREATE TABLE {} (LIKE {})", late_table, sealed_table)
+        execute_format(connection, "CREATE UNIQUE INDEX ON {} ({})", late_table, key)
+        execute_format(
+            connection, "CREATE INDEX ON {} ({})", late_table, column_list(foreign_key(connection, dataset).columns)
+        )
+        execute_format(connection, _DELETABLE, late_table)
+    return [sealed_table, late_table] if dataset.parent else [sealed_table]
 
 
 def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
@@ -50,13 +52,13 @@ def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
     return table
 
 
-def unfence(connection: Connection, table: str) -> None:
+def allow_writes(connection: Connection, table: str) -> None:
     """Allow writes to a sealed table again."""
     execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {}", table)
     execute_format(connection, _DELETABLE, table)
 
 
-def add_key(connection: Connection, table: str, key: Sequence[str]) -> bool:
+def add_primary_key(connection: Connection, table: str, key: Sequence[str]) -> bool:
     """Give a table a primary key, unless it has one. Return False if its rows have a duplicate or NULL key."""
     if partitions.unique_key_covers(connection, table, key):
         return True
@@ -64,7 +66,7 @@ def add_key(connection: Connection, table: str, key: Sequence[str]) -> bool:
     execute(connection, "SAVEPOINT add_key")
     try:
         # In two steps, because only the short second one blocks readers.
-        execute_format(connection, "CREATE UNIQUE INDEX {} ON {} ({})", index, table, names(key))
+        execute_format(connection, "CREATE UNIQUE INDEX {} ON {} ({})", index, table, column_list(key))
         execute_format(connection, "ALTER TABLE {} ADD PRIMARY KEY USING INDEX {}", table, index)
     except psycopg2.IntegrityError:
         execute(connection, "ROLLBACK TO SAVEPOINT add_key")
