@@ -276,7 +276,8 @@ class DeployPlan:
             if not owner.may_equal(self.installation)
         ]
         if other_owners and not take_over:
-            cause = f"it has the deployments of the installation in {other_owners[0]}, and this one is in {self.installation}"
+            their_dir = other_owners[0]
+            cause = f"it has the deployments of the installation in {their_dir}, and this one is in {self.installation}"
             hint = "Each installation needs its own server or workspace. If it has moved: `tiering deploy --take-over`."
             raise errors.AlreadyExists(*where, cause, hint)
         clashes = [

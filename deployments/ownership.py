@@ -55,7 +55,9 @@ def choose_pool(pools: Iterable[Entry], deployments: Collection[Entry], *, if_un
     is_taken = any(pool["name"] == DEFAULT_POOL and not is_our_pool(pool) for pool in pools)
     if if_unused and not any(deployment["work_pool_name"] == DEFAULT_POOL for deployment in deployments):
         is_taken = False
-    return used_pools[0] if used_pools else SECOND_POOL if is_taken else DEFAULT_POOL
+    if used_pools:
+        return used_pools[0]
+    return SECOND_POOL if is_taken else DEFAULT_POOL
 
 
 def is_our_unmarked_deployment(

@@ -43,7 +43,9 @@ def publish_table(rows: Sequence[Mapping[str, Any]], key: str, text: str) -> Non
 
 
 def _escape_cell(value: Any) -> Any:
-    return markdown(value) if isinstance(value, str) else str(value) if isinstance(value, Link) else value
+    if isinstance(value, str):
+        return markdown(value)
+    return str(value) if isinstance(value, Link) else value
 
 
 def publish_page(page: str, key: str, text: str | None = None) -> None:

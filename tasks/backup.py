@@ -177,11 +177,12 @@ def show_backups(entries: Sequence[CatalogueEntry]) -> None:
 
 def show_retention(results: Sequence[RetentionResult], dry_run: bool) -> None:
     """Publish a table that shows why each backup is kept or expires."""
+    expiry_label = "would expire" if dry_run else "expired"
     rows = [
         {
             "source": f"{result.plan.store}/{result.plan.source}",
             "backup": verdict.entry.backup.backup_id,
-            "verdict": "kept" if verdict.is_kept else "would expire" if dry_run else "expired",
+            "verdict": "kept" if verdict.is_kept else expiry_label,
             "why": "; ".join(verdict.reasons),
         }
         for result in results

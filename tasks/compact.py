@@ -43,6 +43,7 @@ def show_compacted(results: Sequence[CompactionResult], dry_run: bool) -> str:
         }
         for result in results
     ]
-    text = f"{plural(sum(result.files for result in results), 'file')} {'would become' if dry_run else 'became'} {len(results)}"
+    file_count = sum(result.files for result in results)
+    text = f"{plural(file_count, 'file')} {'would become' if dry_run else 'became'} {len(results)}"
     publish_table(rows, artifact_key("compact", "all"), f"{text}.")
     return text

@@ -135,7 +135,8 @@ def show_swept(flow_name: str, results: Sequence[SweepResult], dry_run: bool) ->
     size = sum(item.size_bytes for item in results)
     kept_count = sum(item.is_kept for item in results)
     copies = f"{plural(len(rows) - kept_count, 'copy', 'copies')}{_truncation_note(len(rows))}"
-    text = f"{copies}, {plural(size, 'byte')} {'to delete' if dry_run else 'deleted'}{f'; {kept_count:,} kept' if kept_count else ''}."
+    kept_note = f"; {kept_count:,} kept" if kept_count else ""
+    text = f"{copies}, {plural(size, 'byte')} {'to delete' if dry_run else 'deleted'}{kept_note}."
     publish_table(rows, artifact_key(flow_name), text)
 
 

@@ -36,7 +36,7 @@ def resource_scope() -> Iterator[None]:
 
 
 def hold_resource(manager: AbstractContextManager[T]) -> T:
-    """Open a resource until the end of the flow's `resource_scope` block. Call such a task directly, without `submit`."""
+    """Open a resource until the flow's `resource_scope` block ends. Call such a task directly, without `submit`."""
     stack, open_resources = _resources.get()
     open_resources.append(resource := stack.enter_context(manager))
     return resource

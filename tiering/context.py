@@ -103,7 +103,7 @@ def open_current_stores() -> Iterator[Stores]:
 
 @contextmanager
 def reuse_stores() -> Iterator[None]:
-    """Let `open_current_stores` reuse the stores of its earlier calls in this block: connecting costs more than most steps.
+    """Let `open_current_stores` reuse its stores within this block: connecting costs more than most steps.
 
     This includes the calls in threads that have a copy of this context, as Prefect's have.
     """

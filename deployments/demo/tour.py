@@ -71,12 +71,16 @@ def _move_through_tiers(demo: Demo, source: Sequence[DailyBar]) -> None:
     say(f"fsck --deep: {data.require_clean_fsck(demo.stores, demo.now)}.")
 
 
+def _tier_of_year(year: int, hot_from: int, warm_from: int) -> Tier:
+    if year >= hot_from:
+        return Tier.HOT
+    return Tier.WARM if year >= warm_from else Tier.COLD
+
+
 def _require_tiers(demo: Demo, source: Sequence[DailyBar], hot_from: int, warm_from: int) -> None:
     """Check that each year is in the tier of its age, with as many bars as the source has; print where they are."""
     counts = Counter(bar.day.year for bar in source)
-    expected = {
-        year: Tier.HOT if year >= hot_from else Tier.WARM if year >= warm_from else Tier.COLD for year in counts
-    }
+    expected = {year: _tier_of_year(year, hot_from, warm_from) for year in counts}
     residences, _ = lifecycle.survey_dataset(demo.stores, lifecycle.require_dataset(demo.stores, INDEX))
     by_year = {residence.unit.begin.year: residence for residence in residences}
     for year, tier in expected.items():

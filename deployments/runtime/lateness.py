@@ -38,7 +38,9 @@ def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
         newest = max([run, *late_runs], key=_expected_start)
         for sibling in [run, *late_runs]:
             if sibling is not newest:
-                text = f"Due at {_expected_start(sibling):%F %H:%M}Z; the run of {_expected_start(newest):%F %H:%M}Z does the same work."
+                due_at = _expected_start(sibling)
+                newest_due_at = _expected_start(newest)
+                text = f"Due at {due_at:%F %H:%M}Z; the run of {newest_due_at:%F %H:%M}Z does the same work."
                 client.set_flow_run_state(sibling.id, Cancelled(name="Skipped", message=text))
         return newest is not run
 

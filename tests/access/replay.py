@@ -233,7 +233,8 @@ def _lives(day: Day) -> list[list[tuple[float, float]]]:
     midnight = datetime.combine(day.day, time(), ZONES["CN"])
     return [
         [
-            (mean_ttl_seconds(kind, panel.endswith(BEFORE), sessions, midnight + timedelta(seconds=slot * SLOT_SECONDS)),
+            (mean_ttl_seconds(kind, panel.endswith(BEFORE), sessions,
+                              midnight + timedelta(seconds=slot * SLOT_SECONDS)),
              float(kind.stale_seconds))
             for panel, kind in zip(PANELS, KIND_OF, strict=True)
         ]

@@ -313,4 +313,6 @@ def unit_at(locations: Sequence[UnitLocation], at: datetime) -> UnitLocation | N
 def tier_of(locations: Sequence[UnitLocation], begin: datetime, end: datetime) -> Tier:
     """Return the coldest tier that a range touches."""
     tiers = {unit.tier for unit in locations if unit.begin < end and unit.end > begin}
-    return Tier.COLD if Tier.COLD in tiers else Tier.WARM if Tier.WARM in tiers else Tier.HOT
+    if Tier.COLD in tiers:
+        return Tier.COLD
+    return Tier.WARM if Tier.WARM in tiers else Tier.HOT

@@ -22,7 +22,7 @@ POLICY_SECONDS = 5.0
 
 
 class ArchiverSupervisor(Service):
-    """Runs the service that `make_service` returns while the store has a server and `log: continuous`, and idles otherwise.
+    """Runs the service from `make_service` while the store has a server and `log: continuous`, and idles otherwise.
 
     The policy file is read again every `POLICY_SECONDS`. An unreadable or invalid one never stops the archiving.
     """

@@ -184,7 +184,8 @@ class Catalogue:
         """
         if state is BackupState.UPLOADED:
             raise ValueError("UPLOADED is written by publish()")
-        name = f"{_record_prefix(backup.store, backup.source, backup.backup_id)}{state}-{at.astimezone(UTC):{_RECORD_TIME}}"
+        prefix = _record_prefix(backup.store, backup.source, backup.backup_id)
+        name = f"{prefix}{state}-{at.astimezone(UTC):{_RECORD_TIME}}"
         record = {"state": state, "at": at.isoformat(), "details": dict(details), "problem": problem}
         self._put_once(name, json.dumps(record, sort_keys=True).encode())
 

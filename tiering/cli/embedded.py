@@ -226,6 +226,12 @@ def _show_servers(stack: Stack, as_json: bool) -> bool:
     return all(row["up"] for row in document["servers"])
 
 
+def _server_state(is_up: bool, is_stopped: bool) -> str:
+    if is_up:
+        return "up"
+    return "stopped" if is_stopped else "down"
+
+
 def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[str, Any], output.Table]:
     """Return the state of the servers as a JSON document and as a table; `with_prefect` lists all that `up` runs."""
     from tiering.embedded.expected_processes import read_status
@@ -237,7 +243,7 @@ def describe_servers(stack: Stack, *, with_prefect: bool = False) -> tuple[dict[
         for prefix, site in stacks
         for name, process in (read_status(site) if with_prefect else site.status()).items()
     ]
-    states = ["up" if row["up"] else "stopped" if row["is_stopped"] else "down" for row in rows]
+    states = [_server_state(bool(row["up"]), bool(row["is_stopped"])) for row in rows]
     cells = [
         (row["server"], state, str(row["pid"] or ""), str(row["port"] or ""))
         for row, state in zip(rows, states, strict=True)

@@ -81,7 +81,12 @@ def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool
 
     if path == STDOUT and as_json:
         raise typer.BadParameter("cannot be combined with `--out -`, which also writes to stdout", param_hint="--json")
-    form = None if path is None else ExportFormat() if path == STDOUT else format_of(path)
+    if path is None:
+        form = None
+    elif path == STDOUT:
+        form = ExportFormat()
+    else:
+        form = format_of(path)
     if bom and not (form and form.is_delimited):
         raise typer.BadParameter("needs --out with a CSV or TSV file", param_hint="--bom")
     return replace(form, is_raw=raw, has_bom=bom) if form else None
@@ -99,8 +104,9 @@ def _export_result(result: pa.Table, path: Path, form: ExportFormat, as_json: bo
         document = summary | {"format": form.name, "guarded_cells": guarded_cells} | extra
         output.emit(document, as_json, output.record_table("written", summary))
     if guarded_cells:
+        cell_count = plural(guarded_cells, "cell")
         output.note(
-            f"Guarded {plural(guarded_cells, 'cell')} with a leading apostrophe, because a spreadsheet would run such text "
+            f"Guarded {cell_count} with a leading apostrophe, because a spreadsheet would run such text "
             "as a formula. Use --raw for a file that a program or `tiering load` will read."
         )
 

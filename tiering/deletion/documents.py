@@ -324,7 +324,8 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
     with open_engine(stores, "512MB", 2) as engine, duck.map_errors("search", cold[0].unit.dataset):
         duck.connect_to_files(engine, stores.objects, by_location)
         engine.register("wanted", pa.table({"_id": list(map(format_id, keys))}))
-        files = f"read_parquet([{', '.join(map(quote_literal, by_location))}], filename = 'delete file', union_by_name = true)"
+        quoted_locations = ", ".join(map(quote_literal, by_location))
+        files = f"read_parquet([{quoted_locations}], filename = 'delete file', union_by_name = true)"
         for location, text in engine.execute(
             f'SELECT "delete file", _id FROM {files} JOIN wanted USING (_id)'
         ).fetchall():

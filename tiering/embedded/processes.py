@@ -33,7 +33,7 @@ _rlimit_lock = threading.Lock()
 
 @dataclass(frozen=True)
 class ProcessIdentity:
-    """The identity of a process: `started` (see `read_start_token`) distinguishes it from a later one with the same pid."""
+    """A process's identity: `started` (see `read_start_token`) distinguishes it from a later one with the same pid."""
 
     pid: int
     started: str

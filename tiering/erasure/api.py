@@ -224,7 +224,7 @@ def _purge_regions(stores: Stores, registry: ErasureRegistry, erasure: RunningEr
 def _record_clean_objects(
     stores: Stores, old_registry: ErasureRegistry, new_registry: ErasureRegistry, unclean_places: Collection[str]
 ) -> None:
-    """Note which lake objects and whether Redis are free of erased people, so that `reapply_erasures` need not read them."""
+    """Note which lake objects and whether Redis are free of erased people, so that `reapply_erasures` can skip them."""
     keys = (key for dataset in subject_datasets(stores) for key in lake.object_keys(stores, dataset))
     clean_keys = {key for key in keys if stores.location(key) not in unclean_places}
     if old_registry.requests:

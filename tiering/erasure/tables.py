@@ -241,8 +241,12 @@ def _rebuild_warm_unit(
         after = pghash.fingerprint(connection, identifier(stage), columns, dataset.key)
         require_equal_fingerprints(str(unit), subtract_fingerprint(before, erased_part), after)
         _swap_warm_table(stores, connection, dataset, record, stage, after.row_count, erasure)
-        details = {"before": _fingerprint_digest(before), "after": _fingerprint_digest(after), "rows_before": before.row_count,
-                   "rows_after": after.row_count}  # fmt: skip
+        details = {
+            "before": _fingerprint_digest(before),
+            "after": _fingerprint_digest(after),
+            "rows_before": before.row_count,
+            "rows_after": after.row_count,
+        }
         erasures.record_outcome(connection, erasure, record.location, details)
         append_audit(connection, actor, "erase-rebuild", dataset.name, unit.begin,
               {"erasure": erasure.erasure_id, "rows": erased_part.row_count})  # fmt: skip

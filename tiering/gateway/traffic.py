@@ -19,8 +19,8 @@ _SERVERS = ("NetworkInterface", "MongoDB Internal Client")
 class RunningCommands:
     """The sessions' running commands. Each change is one operation on a dict or list, and needs no lock.
 
-    A session registers a command before it looks for stubs, and a trim claims its stubs before it calls `reach_in_use`. So
-    at least one of the two sees the other.
+    A session registers a command before it looks for stubs, and a trim claims its stubs before it calls `reach_in_use`.
+    So at least one of the two sees the other.
 
     Attributes:
         connections: session → the number that the server gave its connection.

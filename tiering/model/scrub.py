@@ -58,4 +58,5 @@ class ScrubReport:
         )
         if not self.damaged:
             return f"{read_text}, no damage"
-        return f"{read_text}, {len(self.damaged):,} missing or damaged, {len(self.damaged) - len(self.unrepaired):,} repaired"
+        repaired_count = len(self.damaged) - len(self.unrepaired)
+        return f"{read_text}, {len(self.damaged):,} missing or damaged, {repaired_count:,} repaired"

@@ -112,10 +112,11 @@ def _select_rows(
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in select_list)
     scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
     # Literals, because binding thousands of parameters takes longer than the query.
-    conditions = [
-        f"{quote_identifier(b.column)} {'IN' if b.operator == '=' else b.operator} ({','.join(map(quote_literal, map(str, b.values)))})"
-        for b in bounds
-    ]
+    conditions = []
+    for bound in bounds:
+        operator = "IN" if bound.operator == "=" else bound.operator
+        literals = ",".join(quote_literal(str(value)) for value in bound.values)
+        conditions.append(f"{quote_identifier(bound.column)} {operator} ({literals})")
     with open_stored_view(stores, scan, memory_limit=MEMORY, threads=THREADS, may_use_replica=False) as engine:
         if among[1]:
             engine.register("among", pa.table({"wanted": among[1]}))

@@ -16,7 +16,7 @@ CHILD_KEYS = ("parent", "table", "key", "fingerprint", "suite", "sort", "acknowl
 def read_datasets(
     bodies: Mapping[Any, Any], read_dataset: Callable[[Any, Any], Dataset], at: PolicyKey
 ) -> tuple[Dataset, ...]:
-    """Read each dataset with `read_dataset`. A child follows its parent in the result, which is the order of their moves."""
+    """Read each dataset with `read_dataset`. A child follows its parent in the result, as it does in their moves."""
     parents = {
         name: (at / name / "parent").read_choice(body["parent"], list(map(str, bodies)), "dataset")
         for name, body in bodies.items()

@@ -64,9 +64,16 @@ def read_schedules(body: object, at: PolicyKey) -> dict[str, tuple[Schedule, ...
     return {str(name): _read_schedule_list(value, at / name) for name, value in body.items()}
 
 
+def _step_field(step: int, period: int) -> str:
+    """Write the cron field that matches every `step` of its `period` values."""
+    if step == 1:
+        return "*"
+    return "0" if step == period else f"*/{step}"
+
+
 def cron_every_hours(hours: int, minute: int = 0) -> str:
     """Write the cron expression for every so many hours from midnight. `hours` must divide the day."""
-    return f"{minute} {'*' if hours == 1 else '0' if hours == 24 else f'*/{hours}'} * * *"
+    return f"{minute} {_step_field(hours, 24)} * * *"
 
 
 def _read_schedule_list(value: object, at: PolicyKey) -> tuple[Schedule, ...]:
@@ -112,7 +119,7 @@ def _interval_cron(count: int, unit: str, at: PolicyKey) -> str:
         return cron_every_hours(count)
     if count == 0 or 60 % count:
         raise at.error(f"{count} minutes do not divide an hour", "Use 1, 2, 3, 4, 5, 6, 10, 12, 15, 20 or 30 minutes.")
-    return f"{'*' if count == 1 else '0' if count == 60 else f'*/{count}'} * * * *"
+    return f"{_step_field(count, 60)} * * * *"
 
 
 def _read_cron(words: list[str], at: PolicyKey) -> str:

@@ -62,7 +62,8 @@ def warn_of_unknown_values(engine: Any, scan: DatasetScan) -> None:
     """Warn of each column of the dataset's view that is NULL in a row whose value is unknown."""
     dataset = scan.dataset
     for column, until in ((c, c.unknown_until) for c in scan.columns if c.unknown_until):
-        condition = f"{quote_identifier(column.name)} IS NULL AND {quote_identifier(dataset.time_column)} < {time_literal(dataset, until)}"
+        time_column = quote_identifier(dataset.time_column)
+        condition = f"{quote_identifier(column.name)} IS NULL AND {time_column} < {time_literal(dataset, until)}"
         with duck.map_errors("read", dataset.name):
             statement = f"SELECT 1 FROM {quote_identifier(dataset.name)} WHERE {condition} LIMIT 1"
             if engine.execute(statement).fetchone():

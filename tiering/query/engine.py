@@ -143,10 +143,11 @@ class DatasetScan(ABC):
     @property
     def condition(self) -> tuple[str, list[Any]]:
         """The bounds as a condition for DuckDB, and its parameters."""
-        tests = [
-            f"{quote_identifier(b.column)} {'IN' if len(b.values) > 1 else b.operator} ({', '.join('?' * len(b.values))})"
-            for b in self.bounds
-        ]
+        tests = []
+        for bound in self.bounds:
+            operator = "IN" if len(bound.values) > 1 else bound.operator
+            placeholders = ", ".join("?" * len(bound.values))
+            tests.append(f"{quote_identifier(bound.column)} {operator} ({placeholders})")
         return " AND ".join(tests) or "true", [value for bound in self.bounds for value in bound.values]
 
     @property
@@ -256,7 +257,7 @@ def open_engine(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any
 
 @contextmanager
 def single_threaded(engine: Any) -> Iterator[None]:
-    """Stop DuckDB's other threads for a series of `fill_table`s. A batch is inserted by one, while the others would spin."""
+    """Stop DuckDB's other threads for calls of `fill_table`. One inserts a batch, while the others would spin."""
     with duck.map_errors("set threads of", "DuckDB"):
         (threads,) = engine.execute("SELECT current_setting('threads')").fetchone()
         engine.execute("SET threads = 1")
@@ -357,7 +358,8 @@ def _read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: Column
         fields.append((RAW_FIELD_ID, RAW_COLUMN, "BLOB"))
     fields += [(EXACT_FIELD_ID, EXACT_COLUMN, "VARCHAR")] if scan.wants_exact or scan.exact_identity else []
     schema = ", ".join(
-        f"{number}: {{name: {quote_literal(name)}, type: {quote_literal(kind)}, default_value: {defaults.value_of(name)}}}"
+        f"{number}: {{name: {quote_literal(name)}, type: {quote_literal(kind)}, "
+        f"default_value: {defaults.value_of(name)}}}"
         for number, name, kind in fields
     )
     call = f"read_parquet([{', '.join(map(quote_literal, files))}], schema = MAP {{{schema}}})"

@@ -88,8 +88,9 @@ class Macros:
         parts, values = ["SELECT unnest(?::VARCHAR[]) AS x"], [sorted(origin.constants)]
         for dataset, column in sorted(origin.columns):
             condition, bounds = self.views[dataset].scan.condition
+            quoted_column = quote_identifier(column)
             parts.append(
-                f"SELECT {quote_identifier(column)} FROM {quote_identifier(dataset)} WHERE {quote_identifier(column)} NOTNULL AND {condition}"
+                f"SELECT {quoted_column} FROM {quote_identifier(dataset)} WHERE {quoted_column} NOTNULL AND {condition}"
             )
             values += bounds
         return " UNION ALL ".join(parts), values
@@ -120,7 +121,8 @@ class Macros:
         other_ranks = {text: number for number, group in enumerate(groups) for text in group[1:]}
         if not other_ranks:
             return rank
-        return f"coalesce({rank}, {list(other_ranks.values())}[{self._index_expression(f'{macro.name}_other', list(other_ranks))} + 1])"
+        other_index = self._index_expression(f"{macro.name}_other", list(other_ranks))
+        return f"coalesce({rank}, {list(other_ranks.values())}[{other_index} + 1])"
 
     def _index_expression(self, name: str, texts: Sequence[str]) -> str:
         """Return an expression for the index of `x` in a list of texts, which takes constant time."""

@@ -22,7 +22,8 @@ def find_reused_keys(stores: Stores) -> Iterator[FsckFinding]:
         if not units or any(map(is_deep_archived, units)):
             continue
         key = ", ".join(map(quote_identifier, dataset.table_key))
-        statement = f"""SELECT {key}, count(*) OVER () FROM {quote_identifier(dataset.name)} GROUP BY {key} HAVING count(*) > 1
+        view_name = quote_identifier(dataset.name)
+        statement = f"""SELECT {key}, count(*) OVER () FROM {view_name} GROUP BY {key} HAVING count(*) > 1
                         ORDER BY {key} LIMIT {EXAMPLES_MAX}"""
         try:
             rows = [list(row.values()) for row in query(stores, statement).to_pylist()]

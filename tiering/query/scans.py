@@ -57,7 +57,12 @@ def _evaluate_filter(engine: Any, condition: ColumnFilter, kind: Kind) -> BoundF
     """Evaluate a filter's constants as DuckDB would compare them. Return None if the pushdown is not safe."""
     values: list[Any] = []
     is_time = kind in (Kind.TIMESTAMPTZ, *_TRUNCATING_KINDS)
-    form = f"epoch_us(CAST(({{}}) AS {kind}))" if is_time else "({})::UUID::VARCHAR" if kind is Kind.UUID else "({})"
+    if is_time:
+        form = f"epoch_us(CAST(({{}}) AS {kind}))"
+    elif kind is Kind.UUID:
+        form = "({})::UUID::VARCHAR"
+    else:
+        form = "({})"
     for node in condition.values:
         value = _evaluate_constant(engine, node, form)
         if is_time and isinstance(value, int):

@@ -200,9 +200,8 @@ def read_lake_documents(
     scan = DocumentScan(dataset, columns, _range_bounds(dataset, span), wants_exact=False)
     tests = [_range_condition(dataset, span)]
     for name, values in texts.items():
-        tests.append(
-            f"({quote_identifier(name)} IN ({', '.join(map(_quote_with_nul, values)) or 'NULL'}) OR {quote_identifier(name)} IS NULL)"
-        )
+        literals = ", ".join(map(_quote_with_nul, values)) or "NULL"
+        tests.append(f"({quote_identifier(name)} IN ({literals}) OR {quote_identifier(name)} IS NULL)")
     is_equal = " AND ".join(f"{quote_identifier(name)} IS NOT NULL" for name in texts) or "true"
     with open_stored_view(stores, scan, is_fetched=False) as engine:
         for place in ("late", "hot", "sealed", "warm"):

@@ -156,7 +156,7 @@ class _PlaceReader:
     def read_overriding_rows(
         self, relations: Sequence[sql.Composable], end: datetime | None
     ) -> Iterator[pa.RecordBatch]:
-        """Like `read_matching_rows`, but rows before `end` may hide older versions, and are read whatever their values."""
+        """Like `read_matching_rows`, but rows before `end` may hide older versions, and are all read."""
         if end is None:
             return self.read_matching_rows(relations)
         scan = self.scan

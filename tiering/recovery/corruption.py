@@ -69,7 +69,8 @@ def find_last_good(
     candidates = plural(len(in_window), "candidate")
     if good_index is None:
         return SearchResult(None, in_window[0].at, f"no good recovery point among {candidates}")
-    text = f"last good heartbeat {in_window[good_index].seq} among {candidates}, found with {plural(len(verdicts), 'restore')}"
+    restore_count = plural(len(verdicts), "restore")
+    text = f"last good heartbeat {in_window[good_index].seq} among {candidates}, found with {restore_count}"
     if first_bad is not None:
         text += f"; corruption was assumed from heartbeat {first_bad.seq} on"
     return SearchResult(_time_before_next_beat(in_window, good_index), in_window[good_index + 1].at, text)

@@ -50,8 +50,9 @@ NOT_RESTORED = StageOutcome("not restored", is_skipped=True)
 class RecoveryDrill:
     """The stages of one drill. It owns the scratch servers, and `close` stops them.
 
-    The order is `choose_points`, for a corruption `search_last_good`, then for each recovery point `restore` and `verify` of every
-    source, which may run in parallel, `compare`, at the latest point `probe`, and `release`; finally `report`.
+    The order is `choose_points`, for a corruption `search_last_good`, then for each recovery point `restore` and
+    `verify` of every source, which may run in parallel, `compare`, at the latest point `probe`, and `release`; finally
+    `report`.
 
     RTO and RPO are measured from `incident_at`, by default the start of the drill. Without `check`, a corruption is
     simulated at a random heartbeat. `is_quick`: restore only the latest recovery point, not the older ones.

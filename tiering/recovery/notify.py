@@ -84,7 +84,12 @@ def send_to_channels(channels: Iterable[tuple[str, apprise.NotifyBase | None]], 
             continue
         try:
             failure = future.exception(timeout=SECONDS_MAX)
-            problem = type(failure).__name__ if failure else "" if future.result() else "refused or unreachable"
+            if failure:
+                problem = type(failure).__name__
+            elif future.result():
+                problem = ""
+            else:
+                problem = "refused or unreachable"
         except TimeoutError:
             problem = f"no response within {SECONDS_MAX:.0f} s"
         deliveries.append(Delivery(name, problem))

@@ -101,8 +101,8 @@ def run_probe(platform: RestoredPlatform, probe: Probe) -> QueryAnswer:
 def count_rows(stores: Stores, objectives: Objectives, known_rows: Mapping[str, int] | None) -> dict[str, int]:
     """Run the probes that have `min_rows` on the primary; return their rows, at most `min_rows`, by `key_of_query`.
 
-    To spare the primary, a probe that reached `min_rows` in `known_rows` is not run again, and the others are stopped after
-    `COUNT_TIMEOUT`. Without `known_rows`, all are run with their own timeouts. One that fails is left out.
+    To spare the primary, a probe that reached `min_rows` in `known_rows` is not run again, and the others are stopped
+    after `COUNT_TIMEOUT`. Without `known_rows`, all are run with their own timeouts. One that fails is left out.
     """
     counts: dict[str, int] = {}
     for tier in objectives.tiers:

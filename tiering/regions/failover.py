@@ -242,7 +242,8 @@ class FailoverRun:
         self._end_step(Step.OPEN)
         approver = str(journal.read("approved")["by"])
         if not journal.read("told"):
-            text = f"Approved by {approver}, epoch {journal.epoch}. Programs in that region use .env.{self._to} as their .env."
+            approval = f"Approved by {approver}, epoch {journal.epoch}."
+            text = f"{approval} Programs in that region use .env.{self._to} as their .env."
             failover.announce(f"{self._to} has replaced {old_region}", " ".join([text, *self._warnings]))
             journal.record_once("told", lambda: {"at": datetime.now(UTC).isoformat()})
         if not self._warnings:

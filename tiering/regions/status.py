@@ -153,7 +153,7 @@ def open_lag_collector(settings: Settings, exit_stack: ExitStack) -> Callable[[]
 
 
 def lag_metrics(status: Picture, last_lags: dict[Series, tuple[timedelta, datetime]]) -> Sample:
-    """Convert a status to lag metrics. `last_lags` keeps each last lag and its time: an unreachable replica's lag grows."""
+    """Build the lag metrics. `last_lags` keeps each last lag and its time: an unreachable replica's lag grows."""
     for copy in (copy for region in status.regions if region.name != status.primary for copy in region.copies):
         series = Series("region_lag", f"{copy.region}, {copy.store}")
         if copy.lag is not None:

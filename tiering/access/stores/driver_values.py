@@ -100,7 +100,9 @@ def _rare_sort_key(value: Any) -> tuple[Any, ...]:
         return 10, (value.time, value.inc)
     if isinstance(value, Regex | Code):
         return (11, (value.pattern, value.flags)) if isinstance(value, Regex) else (12, str(value))
-    return (0 if isinstance(value, MinKey) else 13 if isinstance(value, MaxKey) else 1), 0
+    if isinstance(value, MinKey):
+        return 0, 0
+    return (13 if isinstance(value, MaxKey) else 1), 0
 
 
 def to_plain_value(value: Any) -> Any:

@@ -235,8 +235,9 @@ def upsert_statement(table: str, shape: TableShape, columns: Sequence[str], is_o
     updated_columns = [name for name in columns if name not in shape.key] or list(shape.key[:1])
     assignments = ", ".join(f"{quote_name(name)} = EXCLUDED.{quote_name(name)}" for name in updated_columns)
     conflict = ", ".join(map(quote_name, shape.key))
+    quoted_table = quote_name(*table.split("."))
     return (
-        f"INSERT INTO {quote_name(*table.split('.'))} ({names}) {source} ON CONFLICT ({conflict}) DO UPDATE SET {assignments} "
+        f"INSERT INTO {quoted_table} ({names}) {source} ON CONFLICT ({conflict}) DO UPDATE SET {assignments} "
         "RETURNING *"
     )
 

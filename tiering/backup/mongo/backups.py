@@ -212,10 +212,14 @@ class MongoBackups(StoreBackups):
         on_timeline = [backup for backup in backups if current is None or backup.incarnation == current.name]
         newest = (on_timeline or backups)[-1]
         return Window(
-            self.store, self.source, consistent_at(backups[0]), self._latest_time(newest, logs[newest.incarnation]),
-            holes=tuple(sorted(holes)), abandoned=timelines.abandoned_intervals(current) if on_timeline else ((EARLIEST, NEVER),),
+            self.store,
+            self.source,
+            consistent_at(backups[0]),
+            self._latest_time(newest, logs[newest.incarnation]),
+            holes=tuple(sorted(holes)),
+            abandoned=timelines.abandoned_intervals(current) if on_timeline else ((EARLIEST, NEVER),),
             timelines=str(timelines) if len(timelines.all) > 1 else "",
-        )  # fmt: skip
+        )
 
     def _latest_time(self, backup: Backup, ranges: Sequence[LogRange]) -> datetime:
         """Return the latest time that is recoverable from a backup and these oplog ranges."""

@@ -26,7 +26,8 @@ def detect_clock_jump(
 ) -> str:
     """Return why the clock may be ahead, or "".
 
-    `max_retention` is the longest retention period. A silence that ended before `since` is ignored: expiry leaves some too.
+    `max_retention` is the longest retention period. A silence that ended before `since` is ignored: expiry leaves some
+    too.
     """
     if not entries:
         return ""
@@ -37,7 +38,8 @@ def detect_clock_jump(
         )
     newest = max((entry.backup for entry in entries), key=lambda backup: backup.ended_at)
     if newest.ended_at - wal.consistent_at(newest) > CLOCK_AHEAD_MAX:
-        return f"the clock is wrong: the database's was at {_format_time(wal.consistent_at(newest))} when {newest.backup_id} ended"
+        database_time = _format_time(wal.consistent_at(newest))
+        return f"the clock is wrong: the database's was at {database_time} when {newest.backup_id} ended"
     # A backup that was taken after the jump agrees with the wrong clock, but leaves a silence before it.
     for before, after in reversed(_irregular_gaps(times)):
         resumes_at = after + min(after - before, max_retention)

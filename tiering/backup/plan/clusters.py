@@ -55,7 +55,9 @@ class ArchivedCluster:
 
     def __str__(self) -> str:
         product = f"PostgreSQL {self.version}" if self.version else "no backup"
-        return f"cluster {self.system_id} ({product}) covers {format_target_time(self.begins_at)} to {format_target_time(self.ends_at)}"
+        begin = format_target_time(self.begins_at)
+        end = format_target_time(self.ends_at)
+        return f"cluster {self.system_id} ({product}) covers {begin} to {end}"
 
 
 class ArchivedClusters:

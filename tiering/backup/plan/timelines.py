@@ -57,7 +57,9 @@ class Timeline:
     def __str__(self) -> str:
         as_of = f", as of {format_target_time(self.forked_at)}" if self.forked_at else ""
         fork = f" (forked from {self.parent} at {self.fork}{as_of})" if self.parent else ""
-        return f"timeline {self.name}{fork} covers {format_target_time(self.begins_at)} to {format_target_time(self.ends_at)}"
+        begin = format_target_time(self.begins_at)
+        end = format_target_time(self.ends_at)
+        return f"timeline {self.name}{fork} covers {begin} to {end}"
 
 
 class Timelines:
@@ -81,7 +83,7 @@ class Timelines:
         return "; ".join(map(str, self.all))
 
     def state_of(self, timeline: Timeline) -> str:
-        """Return `current`, `ancestor` (of the current one), `abandoned_intervals`, `stray`, `unconfirmed` or `ambiguous`."""
+        """Return `current`, `ancestor` (of the current one), `abandoned`, `stray`, `unconfirmed` or `ambiguous`."""
         if timeline not in self._of_primary:
             return "stray"
         if self.current is None:

@@ -219,8 +219,8 @@ def usable_bases(
 ) -> list[Backup]:
     """Return the backups on this path that are not FAILED and whose parent is usable, newest first.
 
-    The `named_id` backup and its chain are included even if FAILED, because the cause may have been outside the backup or
-    fixed since. An incremental backup that was never checked for missing blocks is included only if it is named.
+    The `named_id` backup and its chain are included even if FAILED, because the cause may have been outside the backup
+    or fixed since. An incremental backup that was never checked for missing blocks is included only if it is named.
     """
     named_links = {
         link.backup_id for e in entries if e.backup.backup_id == named_id for link in backup_chain(e.backup, entries)

@@ -210,8 +210,9 @@ def policies_lint(
     for finding in findings:
         output.note(f"{finding.severity}: {finding.key}: {finding.text}. {finding.remedy}")
     if not as_json and (date_only := [name for name, form in formats.items() if form == TimeFormat.DATE]):
+        dataset_count = plural(len(date_only), "dataset")
         output.note(
-            f"Only BSON dates count as times in {plural(len(date_only), 'dataset')} of documents. Where times are numbers "
+            f"Only BSON dates count as times in {dataset_count} of documents. Where times are numbers "
             "or ISO text, set `time_format`; `tiering doctor` finds such documents."
         )
     if problems:

@@ -90,7 +90,12 @@ def undo(
                 cancelled += undo_requests.cancel_expiries(stores, dataset, now, actor(), reason) if expired else 0
         else:
             marks.warn_if_diverged(stores)
-    title = "undone" if is_applied else "would be undone" if is_unit or is_bulk else "can be undone"
+    if is_applied:
+        title = "undone"
+    elif is_unit or is_bulk:
+        title = "would be undone"
+    else:
+        title = "can be undone"
     document = {"now": now, "dry_run": not is_applied, "units": units, "cancelled_expiries": cancelled}
     output.emit(
         document,

@@ -171,8 +171,11 @@ class UnitRows:
         aliases = [sql.SQL("{} AS {}").format(*map(sql.Identifier, (old, new))) for new, old in sources.items()]
         absent_rows = self._format(
             "(SELECT {renamed} FROM {trash}) r WHERE NOT {is_stored} AND NOT {is_hot}",
-            renamed=sql.SQL(", ").join(aliases), trash=trash, is_stored=self._key_in_condition(KEYS), is_hot=self._hot_key_condition(),
-        )  # fmt: skip
+            renamed=sql.SQL(", ").join(aliases),
+            trash=trash,
+            is_stored=self._key_in_condition(KEYS),
+            is_hot=self._hot_key_condition(),
+        )
         bypass_guard(self.connection)
         self._run("ANALYZE {keys}")
         if moves_by_rows(self.connection, self.dataset):
@@ -188,8 +191,10 @@ class UnitRows:
             count = self._run(
                 """INSERT INTO {hot} ({filled}) OVERRIDING SYSTEM VALUE SELECT {values} FROM {absent}
                    ON CONFLICT DO NOTHING""",
-                filled=column_list(columns), values=sql.SQL(", ").join(values[name] for name in columns), absent=absent_rows,
-            )  # fmt: skip
+                filled=column_list(columns),
+                values=sql.SQL(", ").join(values[name] for name in columns),
+                absent=absent_rows,
+            )
             execute(self.connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid enabling a trigger
         if refused_count := fetch_value(
             self.connection, self._format("SELECT count(*) FROM {absent}", absent=absent_rows)

@@ -75,7 +75,9 @@ def check_space(directory: Path, needed_bytes: int) -> None:
         StackError: it is not enough.
     """
     if (free_bytes := shutil.disk_usage(directory).free) < needed_bytes:
-        cause = f"{directory} has {free_bytes / 1e6:,.0f} MB of free disk space, and {needed_bytes / 1e6:,.0f} MB are needed"
+        free_mb = free_bytes / 1e6
+        needed_mb = needed_bytes / 1e6
+        cause = f"{directory} has {free_mb:,.0f} MB of free disk space, and {needed_mb:,.0f} MB are needed"
         raise StackError("install", "servers", cause, "Free some space, or set TIERING_SERVERS_DIR to another disk.")
 
 

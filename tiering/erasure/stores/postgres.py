@@ -1,8 +1,8 @@
 """Find, delete and search for a person's rows in PostgreSQL.
 
 Functions that take a connection run in the caller's transaction. The driver sends parameters as part of a statement's
-text, which the server logs if the statement fails or is slow. So the name is sent once, by `bind_person`, in a statement that
-does neither, and the others read it from a setting. It is never put into an error message or log line.
+text, which the server logs if the statement fails or is slow. So the name is sent once, by `bind_person`, in a
+statement that does neither, and the others read it from a setting. It is never put into an error message or log line.
 """
 
 from __future__ import annotations
@@ -171,7 +171,7 @@ def _persons_rows(dataset: Dataset, table: PersonTable) -> sql.Composed:
 def count_by_day(
     connection: Connection, dataset: Dataset, table: PersonTable, person: DataSubject, edges: Sequence[datetime]
 ) -> list[tuple[datetime | None, int]]:
-    """Count the person's rows by `period_start`. Rows without a timestamp within the calendar are counted under None."""
+    """Count the person's rows by `period_start`. Rows without a timestamp within the calendar count under None."""
     statement = sql.SQL("SELECT CASE WHEN at IS NOT NULL THEN {} END, count(*) FROM {} AND {} GROUP BY 1")
     period, is_covered = (
         period_start(sql.SQL("ts" if _is_time_type(dataset, table.time_type) else "NULL"), dataset, edges),

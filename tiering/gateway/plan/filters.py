@@ -109,7 +109,12 @@ def _intersect_boxes(first: Box, second: Box) -> Box:
     for key in first.keys() & second.keys():
         pair = first[key], second[key]
         # Sets are not intersected: an array can equal a value of each.
-        box[key] = min(pair, key=len) if key[0] == "$in" else max(pair) if key[0] == "$gte" else min(pair)
+        if key[0] == "$in":
+            box[key] = min(pair, key=len)
+        elif key[0] == "$gte":
+            box[key] = max(pair)
+        else:
+            box[key] = min(pair)
     return box
 
 
@@ -118,7 +123,10 @@ def _bounding_box(boxes: list[Box]) -> Box:
     for key in boxes[0]:
         if all(key in box for box in boxes):
             values = [box[key] for box in boxes]
-            hull[key] = (
-                frozenset().union(*values) if key[0] == "$in" else min(values) if key[0] == "$gte" else max(values)
-            )
+            if key[0] == "$in":
+                hull[key] = frozenset().union(*values)
+            elif key[0] == "$gte":
+                hull[key] = min(values)
+            else:
+                hull[key] = max(values)
     return hull

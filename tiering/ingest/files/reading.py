@@ -138,21 +138,25 @@ class TableReader:
         units = self.row_units(lines, batch, problems) if self.row_units else None
         if units:
             arrays["source"] = units.sources
-        for field in self.matched.inputs:
-            texts = self.read_texts(field, batch)
-            if field.column in self.target.required and texts.null_count:
+        for column_input in self.matched.inputs:
+            texts = self.read_texts(column_input, batch)
+            if column_input.column in self.target.required and texts.null_count:
                 for line in lines.filter(texts.is_null()).to_pylist():
-                    problems.add(line, f"{field.column} is empty")
-            if field.pg_type in times.TYPES:
-                arrays[field.column] = _read_by_group(partial(self._read_times, field, problems), texts, lines, groups)
-            elif units and (factors := units.factors.get(field.column)) is not None:
-                by_factor = [(int(factor), pa.array(factors == factor)) for factor in np.unique(factors)]
-                arrays[field.column] = _read_by_group(
-                    partial(self._read_numbers, field, problems), texts, lines, by_factor
+                    problems.add(line, f"{column_input.column} is empty")
+            if column_input.pg_type in times.TYPES:
+                arrays[column_input.column] = _read_by_group(
+                    partial(self._read_times, column_input, problems), texts, lines, groups
                 )
-            elif values.is_number(field.pg_type):
-                arrays[field.column] = self._read_numbers(field, problems, field.factor or 1, texts, lines)
-            array = arrays.setdefault(field.column, texts)
+            elif units and (factors := units.factors.get(column_input.column)) is not None:
+                by_factor = [(int(factor), pa.array(factors == factor)) for factor in np.unique(factors)]
+                arrays[column_input.column] = _read_by_group(
+                    partial(self._read_numbers, column_input, problems), texts, lines, by_factor
+                )
+            elif values.is_number(column_input.pg_type):
+                arrays[column_input.column] = self._read_numbers(
+                    column_input, problems, column_input.factor or 1, texts, lines
+                )
+            array = arrays.setdefault(column_input.column, texts)
             problems.has_changed = problems.has_changed or not (array is texts or array.equals(texts))
         columns = [field.column for field in self.matched.inputs]
         return pa.RecordBatch.from_arrays([lines, *(arrays[name] for name in columns)], names=[LINE, *columns])

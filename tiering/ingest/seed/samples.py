@@ -65,6 +65,12 @@ def user_name(number: int) -> str:
     return f"user-{number:05d}"
 
 
+def _sentiment_of(score: float | Decimal) -> str:
+    if score > 0:
+        return "positive"
+    return "negative" if score < 0 else "neutral"
+
+
 def news(draw: DocumentSampler) -> Document:
     """An article of 1 to 4 KB. General market news has no symbol."""
     scores: list[float | Decimal] = [round(draw.rng.uniform(-1, 1), 3), 0, 1, Decimal("0.25")]
@@ -78,7 +84,7 @@ def news(draw: DocumentSampler) -> Document:
         "source": draw.rng.choice(("财联社", "新浪财经", "Reuters")),
         "publish_time": draw.at,
         "category": draw.rng.choice(("company_announcement", "policy_news", "general")),
-        "sentiment": "positive" if score > 0 else "negative" if score < 0 else "neutral",
+        "sentiment": _sentiment_of(score),
         # An early crawler stored the score as a string.
         "sentiment_score": str(score) if draw.number % 13 == 5 else score,
         "keywords": draw.rng.sample(WORDS, 3),

@@ -121,9 +121,9 @@ def unexpected_rows(check: CompiledCheck, arrays: Sequence[pa.Array]) -> Mask:
     """Mark the rows that do not meet a condition. `arrays` are the check's columns."""
     array, operation = arrays[0], check.operation
     if operation is CheckOperation.NULL:
-        return (
-            _mask_or_none(array.is_valid()) if not check.is_negated else array.is_null() if array.null_count else None
-        )
+        if not check.is_negated:
+            return _mask_or_none(array.is_valid())
+        return array.is_null() if array.null_count else None
     if operation is CheckOperation.PAIR:
         return _unexpected_pairs(check, arrays)
     if operation is CheckOperation.BETWEEN:

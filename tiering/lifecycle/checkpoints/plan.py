@@ -302,7 +302,12 @@ def _take_arguments(
         is_ordered = all(map(is_number, columns)) or all(column.kind in TIMES for column in columns)
         is_alike = columns[0].kind is columns[1].kind and columns[0].kind in (Kind.TEXT, Kind.BOOL)
         _require_compilable(is_ordered or (is_equality and is_alike))
-        sign = "=" if is_equality else ">=" if _take_flag(kwargs, "or_equal") else ">"
+        if is_equality:
+            sign = "="
+        elif _take_flag(kwargs, "or_equal"):
+            sign = ">="
+        else:
+            sign = ">"
         return {"operand": sign, "missing": _take_null_handling(kwargs, _PAIR_MISSING)}
     if operation is CheckOperation.UNIQUE:
         # Some of the types that are stored as text, such as json, have no equality.

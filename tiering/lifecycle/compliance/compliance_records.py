@@ -194,7 +194,7 @@ def _run_on_locations(locations: Sequence[_RecordLocation], action: Callable[[_R
 def _fetch_own_records(
     stores: Stores, locations: Sequence[_RecordLocation], known_names: Collection[str], problems: list[str]
 ) -> dict[str, bytes]:
-    """Like `_fetch_records`, without the records of other installations. An old record has no ID, so its location decides."""
+    """Like `_fetch_records`, without those of other installations. An old record has no ID, so its location decides."""
     installation_id = stores.ownership.installation_id()
     for location in locations:
         if location.store and any(name not in known_names for name in location.listed):

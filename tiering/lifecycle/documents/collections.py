@@ -313,7 +313,10 @@ def read_file_ids(context: MoveContext) -> set[bytes]:
 
 
 def trash_superseded(context: MoveContext, connection: Connection) -> bool:
-    """Hand the documents that `write_documents` replaced to the sweep, in the commit's transaction; return whether any exist."""
+    """Hand the documents that `write_documents` replaced to the sweep, in the commit's transaction.
+
+    Return whether any exist.
+    """
     trash = trash_collection(context)
     if has_any := trash.documents.exists(trash.collection):
         context.record_trash(connection, "documents", trash_location(trash, "warm"))

@@ -47,12 +47,13 @@ def format_changed_error(dataset: Dataset, name: str, zone: str, begin: datetime
     """Return the error for a dataset of which `count` units, the first at `begin`, moved by another format."""
     needed_field = TimeField(dataset.time_column, TimeFormat(name), zone)
     first_unit = Unit(dataset.name, *unit_bounds(begin, dataset.unit)).name
+    unit_count = plural(count, "unit")
     return errors.PolicyError(
         "date the documents of",
         dataset.name,
-        f"the policy has {time_field(dataset)}, but {plural(count, 'unit')} (first {first_unit}) moved with {needed_field}",
-        f"Write {needed_field} again; BSON dates stay valid with it. The keys can change once those units are hot again "
-        "or have expired, and their trash is swept.",
+        f"the policy has {time_field(dataset)}, but {unit_count} (first {first_unit}) moved with {needed_field}",
+        f"Write {needed_field} again; BSON dates stay valid with it. The keys can change once those units are hot "
+        "again or have expired, and their trash is swept.",
     )
 
 

@@ -87,7 +87,7 @@ def advance_marks(stores: Stores, needs: Collection[str] = ()) -> Mark | None:
 
 
 def guard_move(stores: Stores, operation: str, needs: Collection[str], *, advances: bool) -> None:
-    """Run `require_reconciled` and, if `advances`, `advance_marks` for a step of a move, with one cheap check for both."""
+    """Run `require_reconciled` and, if `advances`, `advance_marks` for a move's step, with one cheap check for both."""
     check = _MarkCheck(stores, needs, is_hasty=True).require_owner(operation)
     if not stores.is_reconciling:
         check.require_no_divergence(operation)

@@ -106,7 +106,12 @@ def read_result(
             raise errors.NotFound("read the result of", unit, cause, hint)
         may_see_samples = with_samples and validations.can_read_table(connection, validations.SAMPLES)
         samples = validations.read_samples(connection, record) if may_see_samples else None
-    state = "shown" if samples else "removed" if may_see_samples else "withheld"
+    if samples:
+        state = "shown"
+    elif may_see_samples:
+        state = "removed"
+    else:
+        state = "withheld"
     state = state if validation["meta"].pop("has_samples") else "none"
     run = {"run_name": f"{record.transition} {unit}", "run_time": record.checked_at.isoformat()}
     validation["meta"] = {"run_id": run, "batch_spec": {"data_asset_name": unit}} | validation["meta"]

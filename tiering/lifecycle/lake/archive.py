@@ -63,8 +63,8 @@ class LakeObjectArchival(TransitionEffects):
             raise errors.CorruptCopy(
                 "verify",
                 str(context.unit),
-                f"{unit.location} is {stat.storage_class}, {stat.size} bytes, sha256 {stat.sha256}; expected {target_class}, "
-                f"{unit.size_bytes} bytes, sha256 {unit.sha256}",
+                f"{unit.location} is {stat.storage_class}, {stat.size} bytes, sha256 {stat.sha256}; "
+                f"expected {target_class}, {unit.size_bytes} bytes, sha256 {unit.sha256}",
                 "Check that the store supports this class, compare the object with a backup, "
                 "then run `tiering release`.",
             )

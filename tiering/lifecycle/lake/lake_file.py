@@ -163,10 +163,11 @@ def _object_lock_end(context: MoveContext) -> datetime | None:
     if until is None or until <= context.now:
         return None
     if not objects.is_lockable():
+        bucket = context.stores.lake_bucket
         raise errors.PermanentError(
             "copy",
             str(context.unit),
-            f"dataset {context.dataset.name} requires object lock, but bucket {context.stores.lake_bucket} does not have it",
+            f"dataset {context.dataset.name} requires object lock, but bucket {bucket} does not have it",
             "Run `tiering install --enable-object-lock`, which cannot be undone; or remove `lock` from the policy.",
         )
     return until

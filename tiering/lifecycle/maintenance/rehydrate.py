@@ -2,8 +2,8 @@
 
 The cold object stays authoritative and published. One transaction loads the hash-checked object, verifies the rows
 against the ledger's fingerprint, attaches the copy and records it, so a crash leaves nothing behind and a rerun does
-only what is missing. A move that changes the unit drops the copy in its own commit (`drop_read_copy`), so readers of the
-warm table never see a superseded row.
+only what is missing. A move that changes the unit drops the copy in its own commit (`drop_read_copy`), so readers of
+the warm table never see a superseded row.
 """
 
 from __future__ import annotations

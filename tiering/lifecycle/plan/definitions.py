@@ -111,7 +111,8 @@ def refuse_rename(name: str, other_name: str, source: str, units: int) -> errors
     cause = (
         f"{plural(units, 'unit')} of {source} moved as the dataset {other_name}, and {name} would not have their rows"
     )
-    hint = f"Call the dataset {other_name} again. To rename it, then run `tiering untier {other_name}` and let the sweep finish."
+    command = f"tiering untier {other_name}"
+    hint = f"Call the dataset {other_name} again. To rename it, then run `{command}` and let the sweep finish."
     return errors.PolicyError("use the definition of", name, cause, hint)
 
 

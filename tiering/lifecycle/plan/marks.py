@@ -128,7 +128,7 @@ def horizons_from_json(document: Mapping[str, str]) -> Horizons:
 def compare_marks(
     store: str, held_marks: Sequence[Mark], known_tokens: Collection[str], state: MarkState
 ) -> Divergence | None:
-    """Compare the marks that a store holds with the ledger. `known_tokens` has the tokens among them that the ledger has.
+    """Compare a store's marks with the ledger. `known_tokens` has the tokens among them that the ledger has.
 
     A mark is committed in the ledger, then written to a store, then confirmed. So that a concurrent writer causes no
     false alarm, the caller reads in the opposite order: `state`, then `held_marks`, then `known_tokens`.
@@ -202,4 +202,5 @@ def divergence_error(operation: str, subject: str, divergences: Sequence[Diverge
 
 def describe_divergences(divergences: Sequence[Divergence]) -> str:
     """Describe all divergences in one clause."""
-    return f"the stores have diverged after a restore or failover: {'; '.join(divergence.text for divergence in divergences)}"
+    details = "; ".join(divergence.text for divergence in divergences)
+    return f"the stores have diverged after a restore or failover: {details}"

@@ -232,7 +232,9 @@ def _next_transition(case: _UnitCase) -> Transition | None:
     if case.dataset.form is Form.FILES:
         if residence.tier is Tier.EXPIRED:
             return None
-        return Transition.EXPIRE if may_expire else Transition.ARCHIVE if case.is_due(_class_age(case)) else None
+        if may_expire:
+            return Transition.EXPIRE
+        return Transition.ARCHIVE if case.is_due(_class_age(case)) else None
     if residence.tier is Tier.HOT:
         # Even past its retention: only a sealed, counted copy may expire, so a hot unit moves to warm first.
         return Transition.HOT_TO_WARM if case.is_due(policy.hot_age) else None
@@ -240,7 +242,12 @@ def _next_transition(case: _UnitCase) -> Transition | None:
         # Rows that arrive after their unit expired are expired too, unless its retention has been extended since. Then
         # they start the unit again, but not while an undo could still bring back its other rows from the trash.
         is_revived = not case.is_due(policy.retention) and not residence.location
-        step = Transition.EXPIRE if may_expire else Transition.MERGE if is_revived else None
+        if may_expire:
+            step = Transition.EXPIRE
+        elif is_revived:
+            step = Transition.MERGE
+        else:
+            step = None
         return step if residence.late_count else None
     if residence.late_count and not _needs_restore(residence):
         # Merge even before an expiry, or the late rows would outlive their unit.

@@ -1,9 +1,9 @@
 """Score units by heat, age and importance, and shift their transitions earlier or later than the policy's date.
 
 Each of the three terms contributes +1, 0 or -1 times its weight; the weights total 100 (docs/guides/placement.md). A
-total of at least `PROMOTE_SCORE` delays a transition, and one of at most `DEMOTE_SCORE` advances it, by `shift_max * total / 100`
-of its age. A shifted age stays within [age * (1 - shift_max), age * (1 + shift_max)], retention is never shifted, and
-stages stay in order. These limits are evaluated on each unit's own dates.
+total of at least `PROMOTE_SCORE` delays a transition, and one of at most `DEMOTE_SCORE` advances it, by
+`shift_max * total / 100` of its age. A shifted age stays within [age * (1 - shift_max), age * (1 + shift_max)],
+retention is never shifted, and stages stay in order. These limits are evaluated on each unit's own dates.
 
 Two mechanisms prevent flapping: the thresholds for entering and leaving a heat band differ by the factor `HYSTERESIS`,
 and a decision stays in force for the policy's `residency`, however the heat changes.
@@ -92,7 +92,9 @@ class PlacementScore:
         """The recommended tier, or None if the heat is unknown."""
         if not self.is_known:
             return None
-        return Tier.HOT if self.total >= PROMOTE_SCORE else Tier.COLD if self.total <= DEMOTE_SCORE else Tier.WARM
+        if self.total >= PROMOTE_SCORE:
+            return Tier.HOT
+        return Tier.COLD if self.total <= DEMOTE_SCORE else Tier.WARM
 
     def __str__(self) -> str:
         return f"{'; '.join(map(str, self.terms))}; total {self.total:+d}: {self.tier or 'undecided'}"
@@ -450,7 +452,12 @@ class _Scorer:
                 f"{describe_shift(shift)} from {_format_time(free_at)} on; {describe_shift(current_shift)} now",
             )
         pin = Pin(self.dataset.name, score.begin, step, shift, score.terms, self.now, until)
-        verb = "pin" if not current_shift else "change" if shift else "lift"
+        if not current_shift:
+            verb = "pin"
+        elif shift:
+            verb = "change"
+        else:
+            verb = "lift"
         return PlacementDecision(
             score,
             step,

@@ -56,7 +56,7 @@ class Verdict:
 
 
 def verdict_of(plan: Plan, residences: Sequence[Residence], checked_begins: Collection[datetime]) -> Verdict:
-    """Classify the units of a plan. `checked_begins` has the start of each unit whose open move is past its checkpoint."""
+    """Classify a plan's units. `checked_begins` has the start of each unit whose open move is past its checkpoint."""
     reasons = {move.unit.begin: f"{move.transition} is due" for move in plan.moves}
     reasons |= {stay.unit.begin: "; ".join(reason.text for reason in stay.reasons) for stay in plan.stays}
     passed, quarantined, pending = [], {}, {}

@@ -228,7 +228,7 @@ def _with_empty_partitions(stores: Stores, dataset: Dataset, units: Sequence[Uni
 
 
 def _first_overlap(unit: Unit, taken_units: Sequence[Unit]) -> str:
-    """Return the name of the first unit in `taken_units` (sorted and disjoint) that `unit` overlaps, or an empty string."""
+    """Return the name of the first of `taken_units` (sorted and disjoint) that `unit` overlaps, or an empty string."""
     index = bisect_right(taken_units, unit.begin, key=lambda other: other.end)
     # An equal range is the unit's own partition, which another run has just created.
     return (

@@ -98,7 +98,7 @@ def _note_overdue_arrivals(stores: Stores, plan: Plan) -> None:
 def _overdue_arrival_reason(
     connection: Connection, dataset: Dataset, moves: Sequence[Move], expired_begins: Collection[datetime], now: datetime
 ) -> str:
-    """Say so if these expiries take rows that arrived past their retention, such as those of the units in `expired_begins`."""
+    """Say so if these expiries take rows that arrived past their retention, as did the units in `expired_begins`."""
     arrivals = expiries.overdue_arrivals(connection, dataset.name, [move.unit.begin for move in moves])
     arrivals |= dict.fromkeys(expired_begins, now)
     count = count_overdue_arrivals(dataset, [(move.unit, arrivals.get(move.unit.begin)) for move in moves])

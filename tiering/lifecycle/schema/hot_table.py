@@ -38,7 +38,8 @@ def missing_tables_remedy(connection: Connection, datasets: Sequence[Dataset]) -
         similar_query = """SELECT min(schemaname || '.' || tablename) FROM pg_tables
                    WHERE lower(tablename) = lower(split_part(%s, '.', 2))"""
         suggestion = fetch_value(connection, similar_query, (tables[0],))
-        return f"Correct `table` in the policy file; letter case counts.{f' Did you mean {suggestion}?' if suggestion else ''}"
+        question = f" Did you mean {suggestion}?" if suggestion else ""
+        return f"Correct `table` in the policy file; letter case counts.{question}"
     statements = " ".join(_sketch_create_table(connection, dataset) for dataset in datasets)
     return (
         f"Start from `CREATE SCHEMA IF NOT EXISTS hot; {statements}` with your own columns and types. Run that "

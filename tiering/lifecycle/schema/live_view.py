@@ -131,10 +131,15 @@ def _define_view(
 
     all_rows, within = build_select(False), build_select(True)
     digest = hashlib.sha256((all_rows + within).as_string(connection).encode()).hexdigest()[:16]
-    tiers = "hot and warm" if stores.is_one_database else "warm" if in_warm else "hot"
+    if stores.is_one_database:
+        tiers = "hot and warm"
+    elif in_warm:
+        tiers = "warm"
+    else:
+        tiers = "hot"
+    omissions = describe_omitted_rows(dataset, is_one_database=stores.is_one_database)
     comment = (
-        f"The {tiers} rows of {dataset.name}. It {describe_omitted_rows(dataset, is_one_database=stores.is_one_database)}. "
-        f"`tiering query` reads every tier. Definition {digest}."
+        f"The {tiers} rows of {dataset.name}. It {omissions}. `tiering query` reads every tier. Definition {digest}."
     )
     return _ViewDefinition(all_rows, within, helpers, security.is_enabled, comment)
 

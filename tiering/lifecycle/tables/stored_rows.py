@@ -49,7 +49,7 @@ def same_key(dataset: Dataset, alias: str, other_alias: str) -> sql.Composed:
 def find_stored_rows(
     stores: Stores, connection: Connection, dataset: Dataset, input_table: str, result_table: str, now: datetime | None
 ) -> list[UnitRecord]:
-    """Create the temporary table `result_table` with the sealed, warm and cold rows whose keys are in the table `input_table`.
+    """Create the temporary table `result_table` with the sealed, warm and cold rows whose keys are in `input_table`.
 
     It has the hot table's columns, and lasts until the end of the transaction. A row in the hot table takes
     precedence over one in `result_table`. Units in deep archive need `now`; without it they are left out and returned.

@@ -146,9 +146,12 @@ class StatementRewriter:
                 (target, MacroPurpose.EQUALITY) for target in modifier.get("distinct_on_targets", ())
             ]:
                 number, path = nodes.select_position(item), item.get("column_names", ())
-                output = (
-                    _field_at(outputs, number) if number else _find_field(outputs, path[0]) if len(path) == 1 else None
-                )
+                if number:
+                    output = _field_at(outputs, number)
+                elif len(path) == 1:
+                    output = _find_field(outputs, path[0])
+                else:
+                    output = None
                 if output is None:
                     self._visit_comparison([item], purpose, scope)
                 elif output.origin:

@@ -80,8 +80,9 @@ def markdown_of(report: DrillReport, notifications: Sequence[tuple[str, str]] = 
     lines = [f"# {title_of(report)}", ""]
     warning = "**Do not rely on this recovery until the problems below are fixed.**"
     lines += ["Every component was recovered within its objectives." if report.passed else warning, ""]
+    start_time = _format_time(report.began_at)
     lines += [
-        f"{report.recovery.capitalize()} recovery: {report.scope}. Started {_format_time(report.began_at)}, took {seconds:.0f} s.",
+        f"{report.recovery.capitalize()} recovery: {report.scope}. Started {start_time}, took {seconds:.0f} s.",
         "",
         "| component | result | RTO measured | objective | RPO measured | objective |",
         "|---|---|---|---|---|---|",

@@ -125,7 +125,8 @@ def make_plan(machine: RebuildMachine, target: datetime | None) -> RebuildPlan:
     steps, notes = [], []
     if machine.cutoff:
         notes.append(f"the backups after {format_point(machine.cutoff)} are not used: they belong to another cluster")
-    for store, source in [(store, source) for store in StoreName for source in sources[store]]:
+    store_sources = [(store, source) for store in StoreName for source in sources[store]]
+    for store, source in store_sources:
         backups = machine.backups(store, source)
         try:
             window = backups.window()

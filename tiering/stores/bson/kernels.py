@@ -332,12 +332,26 @@ def _is_utf8(address, end):
         if lead < 0x80:
             address += 1
             continue
-        tail_bytes = 1 if 0xC2 <= lead <= 0xDF else 2 if 0xE0 <= lead <= 0xEF else 3 if 0xF0 <= lead <= 0xF4 else 0
+        if 0xC2 <= lead <= 0xDF:
+            tail_bytes = 1
+        elif 0xE0 <= lead <= 0xEF:
+            tail_bytes = 2
+        elif 0xF0 <= lead <= 0xF4:
+            tail_bytes = 3
+        else:
+            tail_bytes = 0
         if tail_bytes == 0 or address + tail_bytes >= end:
             return False
         second = np.int64(load_u8(address + 1))
-        low = 0xA0 if lead == 0xE0 else 0x90 if lead == 0xF0 else 0x80
-        high = 0x9F if lead == 0xED else 0x8F if lead == 0xF4 else 0xBF
+        low, high = 0x80, 0xBF
+        if lead == 0xE0:
+            low = 0xA0
+        elif lead == 0xF0:
+            low = 0x90
+        elif lead == 0xED:
+            high = 0x9F
+        elif lead == 0xF4:
+            high = 0x8F
         if second < low or second > high:
             return False
         for i in range(2, tail_bytes + 1):

@@ -56,7 +56,8 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
     """Connect to the catalog, creating its two tables if they do not exist."""
     url = _parse_database_url(database_url.get_secret_value()).set(drivername="postgresql+psycopg2")
     url_options = url.query.get("options", "")
-    options = f"{url_options if isinstance(url_options, str) else ' '.join(url_options)} -csearch_path={CATALOG_SCHEMA}".strip()
+    given_options = url_options if isinstance(url_options, str) else " ".join(url_options)
+    options = f"{given_options} -csearch_path={CATALOG_SCHEMA}".strip()
     url = url.update_query_dict({"options": options, "application_name": "tiering", "connect_timeout": "5"})
     catalog = StagingCatalog(
         CATALOG,

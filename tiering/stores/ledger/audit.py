@@ -1,4 +1,4 @@
-"""Read the audit trail with its hash chain. `units.append_audit` writes the rows, and PostgreSQL itself adds the links."""
+"""Read the audit trail with its hash chain. `units.append_audit` writes the rows, and PostgreSQL adds the links."""
 
 from __future__ import annotations
 

@@ -67,7 +67,7 @@ def tables_with_rows(connection: Connection, tables: Sequence[str]) -> set[str]:
 
 
 def estimate_row_counts(connection: Connection, tables: Sequence[str]) -> dict[str, int]:
-    """Estimate the rows of tables that have no statistics yet. Exact up to SAMPLE_PAGES. Raises like `tables_with_rows`."""
+    """Estimate the rows of tables without statistics. Exact up to SAMPLE_PAGES. Raises like `tables_with_rows`."""
     pages = """SELECT greatest(pg_relation_size(to_regclass(name)) / current_setting('block_size')::integer, 1)
                FROM unnest(%s::text[]) WITH ORDINALITY AS listed(name, place) ORDER BY place"""
     count = sql.SQL("(SELECT (count(*) / {1})::bigint FROM {0} TABLESAMPLE SYSTEM (100 * {1}) REPEATABLE (0))")

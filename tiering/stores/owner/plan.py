@@ -286,7 +286,10 @@ def _refuse_copy(ledger: LedgerFacts, owner: DatabaseIdentity | None) -> OwnerRe
     if ledger.is_standby:
         cause = f"the database {database} is a standby of {original}, which owns the stores"
         return OwnerRefusal(RefusalKind.STANDBY, cause, "Point TIERING_WARM_PG_URL at the primary.")
-    hint = f"A copy may only read, until it has stores of its own ({GUIDE}). If it replaces the original, {_TAKE_OVER_HINT}."
+    hint = (
+        f"A copy may only read, until it has stores of its own ({GUIDE}). "
+        f"If it replaces the original, {_TAKE_OVER_HINT}."
+    )
     if database.is_side_copy:
         copy_kind = "a side copy"
     elif owner and database.has_lineage_of(owner):

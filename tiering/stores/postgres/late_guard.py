@@ -118,9 +118,16 @@ def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> No
     ):
         name = f"{TRIGGER_PREFIX}{event.lower()}_{row}"
         create = template.format(
-            sql.Identifier(name), sql.SQL(event), identifier(late_table), _row_time_sql(dataset, kind, row), moved_ranges, condition,
-            sql.SQL(function), sql.Literal(dataset.name), sql.Literal(row),
-        )  # fmt: skip
+            sql.Identifier(name),
+            sql.SQL(event),
+            identifier(late_table),
+            _row_time_sql(dataset, kind, row),
+            moved_ranges,
+            condition,
+            sql.SQL(function),
+            sql.Literal(dataset.name),
+            sql.Literal(row),
+        )
         comment = (
             "SELECT obj_description(oid, 'pg_trigger') FROM pg_trigger WHERE (tgrelid, tgname) = (%s::regclass, %s)"
         )

@@ -90,9 +90,12 @@ def return_rows(
         "INSERT INTO {0} ({1}) OVERRIDING SYSTEM VALUE SELECT {2} FROM {3} t "
         "WHERE NOT EXISTS (SELECT 1 FROM {0} l WHERE {4})"
     ).format(
-        identifier(late_table), column_list(columns), sql.SQL(", ").join(values[name] for name in columns), identifier(table),
+        identifier(late_table),
+        column_list(columns),
+        sql.SQL(", ").join(values[name] for name in columns),
+        identifier(table),
         sql.SQL(" AND ").join(key_matches),
-    )  # fmt: skip
+    )
     partitions.lock_table(connection, late_table, "SHARE ROW EXCLUSIVE")
     with without_triggers(connection, late_table), _without_wal(connection, late_table):
         return execute(connection, statement)

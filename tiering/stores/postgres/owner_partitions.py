@@ -41,7 +41,7 @@ def list_local_objects(connection: Connection, partition: str) -> list[tuple[str
 
 
 def recreate_objects(connection: Connection, table: str, objects: Sequence[Sequence[str]], *kinds: str) -> None:
-    """Give a table some kinds of `list_local_objects`. One that names a column, table or role that is gone is only logged."""
+    """Give a table some kinds of `list_local_objects`. One that names a dropped column, table or role is logged."""
     for _, prefix, suffix in (entry for entry in objects if entry[0] in kinds):
         execute(connection, "SAVEPOINT recreate")
         try:

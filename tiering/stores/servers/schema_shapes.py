@@ -13,7 +13,7 @@ from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.postgres.connection import Postgres, fetch
 
-_IS_USER_SCHEMA = (
+_USER_SCHEMAS = (
     "n.nspname NOT IN ('pg_catalog', 'information_schema', 'tiering_stage', 'tier_trash') AND n.nspname !~ '^pg_'"
 )
 
@@ -26,27 +26,27 @@ _QUERIES = (
        WHERE pg_get_userbyid(roleid) !~ '^pg_' OR pg_get_userbyid(member) !~ '^pg_'""",
     "SELECT 'database ' || datname, pg_encoding_to_char(encoding) || ' ' || datcollate FROM pg_database "
     "WHERE datname = current_database()",
-    f"SELECT 'schema ' || n.nspname, pg_get_userbyid(n.nspowner) FROM pg_namespace n WHERE {_IS_USER_SCHEMA}",
+    f"SELECT 'schema ' || n.nspname, pg_get_userbyid(n.nspowner) FROM pg_namespace n WHERE {_USER_SCHEMAS}",
     f"""SELECT CASE WHEN c.relkind IN ('v', 'm') THEN 'view ' ELSE 'table ' END || n.nspname || '.' || c.relname,
               pg_get_userbyid(c.relowner) || ': ' || coalesce(string_agg(a.attname || ' ' ||
               format_type(a.atttypid, a.atttypmod), ', ' ORDER BY a.attnum), '')
        FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
        LEFT JOIN pg_attribute a ON a.attrelid = c.oid AND a.attnum > 0 AND NOT a.attisdropped
-       WHERE c.relkind IN ('r', 'p', 'v', 'm') AND NOT c.relispartition AND {_IS_USER_SCHEMA}
+       WHERE c.relkind IN ('r', 'p', 'v', 'm') AND NOT c.relispartition AND {_USER_SCHEMAS}
        GROUP BY n.nspname, c.relname, c.relkind, c.relowner""",
     f"""SELECT 'index ' || n.nspname || '.' || i.relname, pg_get_indexdef(x.indexrelid)
        FROM pg_index x JOIN pg_class i ON i.oid = x.indexrelid JOIN pg_class c ON c.oid = x.indrelid
-       JOIN pg_namespace n ON n.oid = c.relnamespace WHERE NOT c.relispartition AND x.indisvalid AND {_IS_USER_SCHEMA}""",
+       JOIN pg_namespace n ON n.oid = c.relnamespace WHERE NOT c.relispartition AND x.indisvalid AND {_USER_SCHEMAS}""",
     f"""SELECT 'grant on ' || n.nspname || '.' || c.relname || ' to ' ||
               CASE g.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(g.grantee) END,
               string_agg(g.privilege_type, ' ' ORDER BY g.privilege_type)
        FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, aclexplode(c.relacl) g
-       WHERE c.relkind IN ('r', 'p', 'v', 'm', 'S') AND NOT c.relispartition AND {_IS_USER_SCHEMA}
+       WHERE c.relkind IN ('r', 'p', 'v', 'm', 'S') AND NOT c.relispartition AND {_USER_SCHEMAS}
        GROUP BY n.nspname, c.relname, g.grantee""",
     f"""SELECT 'grant on schema ' || n.nspname || ' to ' ||
               CASE g.grantee WHEN 0 THEN 'public' ELSE pg_get_userbyid(g.grantee) END,
               string_agg(g.privilege_type, ' ' ORDER BY g.privilege_type)
-       FROM pg_namespace n, aclexplode(n.nspacl) g WHERE {_IS_USER_SCHEMA} GROUP BY n.nspname, g.grantee""",
+       FROM pg_namespace n, aclexplode(n.nspacl) g WHERE {_USER_SCHEMAS} GROUP BY n.nspname, g.grantee""",
 )
 
 

@@ -80,10 +80,14 @@ def array_columns(dataset: Dataset, columns: Sequence[Column]) -> frozenset[str]
     return None if any(c.kind in _UNBOUNDED for c in arrays) else frozenset(c.name for c in arrays)
 
 
+def _array_type(column: Column) -> str:
+    return "text[]" if _is_array(column) else f"{column.pg_type}[]"
+
+
 def column_types(dataset: Dataset, columns: Sequence[Column]) -> dict[str, str]:
     """Return the type of each column in a table of segments."""
     series = series_columns(dataset)
-    return {c.name: c.pg_type if c.name in series else "text[]" if _is_array(c) else f"{c.pg_type}[]" for c in columns}
+    return {c.name: c.pg_type if c.name in series else _array_type(c) for c in columns}
 
 
 def _is_array(column: Column) -> bool:

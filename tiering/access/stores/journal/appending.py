@@ -77,8 +77,8 @@ class WriteJournal:
     def append(self, payloads: Sequence[bytes], on_written: AppendCallback) -> None:
         """Queue records. Once all are on disk, `on_written` is called for each, in order.
 
-        If the disk write fails, `on_written` gets StoreFull or StoreUnavailable. None of the records is then acknowledged,
-        although they may still be recovered after a crash.
+        If the disk write fails, `on_written` gets StoreFull or StoreUnavailable. None of the records is then
+        acknowledged, although they may still be recovered after a crash.
 
         Raises:
             StoreUnavailable: the journal is closed.

@@ -132,7 +132,12 @@ def unpack_backup(stream: IO[bytes], manifest_data: bytes, directory: Path | Non
 def _check_size(manifest: BackupManifest, name: str, size: int, manifest_bytes: int, subject: str) -> None:
     """Reject an oversized file before any of it is written."""
     entry = manifest.files.get(name)
-    limit = manifest_bytes if name == MANIFEST_NAME else entry.size_bytes if entry else _UNLISTED_BYTES_MAX
+    if name == MANIFEST_NAME:
+        limit = manifest_bytes
+    elif entry:
+        limit = entry.size_bytes
+    else:
+        limit = _UNLISTED_BYTES_MAX
     if not 0 <= size <= limit:
         raise over_limit_error(
             "unpack", subject, f"bytes of {name}", size, limit, "Choose another backup: `tiering backups`."

@@ -79,7 +79,7 @@ class SentBlocks:
     def files_missing_blocks(
         self, needed_blocks: Mapping[tuple[int, int], Iterable[int]], file_blocks: int
     ) -> Iterator[str]:
-        """Yield the files that lack a block. `needed_blocks` maps (database, relation) to blocks that are all in one file."""
+        """Yield the files that lack a block. `needed_blocks` maps (database, relation) to blocks of a single file."""
         for (database, relation), blocks in needed_blocks.items():
             directory = f"base/{database}" if database else "global"
             for block in blocks:

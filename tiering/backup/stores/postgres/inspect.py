@@ -225,5 +225,6 @@ def _check_indexes(connection: Any, database: str, findings: InspectionFindings)
             continue
         findings.indexes += 1
         if scanned != counts[schema, table] or misordered:
-            cause = f"returns {plural(scanned, 'row')}, {misordered} out of order, and the table has {counts[schema, table]}"
+            table_rows = counts[schema, table]
+            cause = f"returns {plural(scanned, 'row')}, {misordered} out of order, and the table has {table_rows}"
             findings.problems.append(f"{database}: index {schema}.{index} {cause}")

@@ -396,8 +396,14 @@ def _dsn(url: SecretStr) -> dict[str, Any]:
 
 def _start_error(exc: psycopg2.Error, slot: str | None, position: int) -> Exception:
     message = " ".join(str(exc).split())
-    lost_wal_texts = ("has already been removed", "can no longer", "cannot read from replication slot", "is ahead of the WAL",
-            "not in this server's history", "invalidated")  # fmt: skip
+    lost_wal_texts = (
+        "has already been removed",
+        "can no longer",
+        "cannot read from replication slot",
+        "is ahead of the WAL",
+        "not in this server's history",
+        "invalidated",
+    )
     if any(words in message for words in lost_wal_texts):
         hint = "Take a new full backup. The missing WAL cannot be recovered."
         return NotFound("stream log", lsn_text(position), message, hint)

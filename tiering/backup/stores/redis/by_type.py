@@ -21,7 +21,8 @@ T = TypeVar("T")
 def write_by_type(source: Any, target: Any, key: bytes, expires_ms: int, version: str) -> None:
     """Copy one value, replacing the target's. The source must not change it meanwhile.
 
-    `expires_ms` is the expiry time in Unix milliseconds, or not positive for none. `version` is the target's Redis version.
+    `expires_ms` is the expiry time in Unix milliseconds, or not positive for none. `version` is the target's Redis
+    version.
 
     Raises:
         PermanentError: the target's version does not support this value.

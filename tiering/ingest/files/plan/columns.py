@@ -153,7 +153,8 @@ def match_columns(
 ) -> ColumnMapping:
     """Map columns. The user's options take precedence over exact names, and exact names over aliases.
 
-    Once the prices of bars are certain, unknown columns are left out; see `_doubtful_columns`. `rows` are the first rows.
+    Once the prices of bars are certain, unknown columns are left out; see `_doubtful_columns`. `rows` are the first
+    rows.
 
     Raises:
         SchemaMismatch: columns are unknown, duplicated or missing.

@@ -61,8 +61,12 @@ def _pack_numeric(value, scale):
     if -_ALIGNED_MAX < value < _ALIGNED_MAX:
         remainder = uint64(abs(value))
         extra_digits = scale % 4
-        if extra_digits:
-            remainder *= uint64(1000 if extra_digits == 1 else 100 if extra_digits == 2 else 10)
+        if extra_digits == 1:
+            remainder *= uint64(1000)
+        elif extra_digits == 2:
+            remainder *= uint64(100)
+        elif extra_digits == 3:
+            remainder *= uint64(10)
         while remainder:
             quotient = remainder // uint64(10_000)
             group = remainder - quotient * uint64(10_000)
@@ -178,6 +182,9 @@ def hash_rows(version, kinds, scales, keys, is_key, values, extra, state, counts
         for row in range(rows):
             has_value = state[c, row] != 0
             count += 1 if has_value else 0
-            total += seeds[row] if is_key[c] else hashes[row] if has_value else uint64(0)
+            if is_key[c]:
+                total += seeds[row]
+            elif has_value:
+                total += hashes[row]
         counts[c] += count
         sums[c] += total

@@ -184,7 +184,12 @@ def _format_member(value: Any) -> str:
     if value is None:
         return ""
     is_instant = isinstance(value, datetime) and value.tzinfo is not None
-    pg_type = "timestamp with time zone" if is_instant else "unknown[]" if isinstance(value, list) else "unknown"
+    if is_instant:
+        pg_type = "timestamp with time zone"
+    elif isinstance(value, list):
+        pg_type = "unknown[]"
+    else:
+        pg_type = "unknown"
     return _quote_text(str(value) if isinstance(value, bool) else _format_value(value, pg_type))
 
 

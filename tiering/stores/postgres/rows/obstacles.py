@@ -110,7 +110,8 @@ def _reference_obstacles(connection: Connection, table: str, children: Collectio
     for child in children:
         child_keys = [key for key in keys if key.table == child]
         if len(child_keys) != 1:
-            cause = f"{child} needs one foreign key to {table}, and has {', '.join(key.name for key in child_keys) or 'none'}"
+            key_names = ", ".join(key.name for key in child_keys) or "none"
+            cause = f"{child} needs one foreign key to {table}, and has {key_names}"
             yield TableObstacle(cause, "Keep or add the one that says which row is the parent. It may be NOT VALID.")
         elif not catalog.is_heap(connection, table) or not catalog.is_heap(connection, child):
             cause = f"{child} cannot move with {table}, because one of them has partitions or chunks"
@@ -118,7 +119,8 @@ def _reference_obstacles(connection: Connection, table: str, children: Collectio
                 cause, f"Drop the constraint {child_keys[0].name}, and tier each table by a time of its own."
             )
         elif not catalog.has_index(connection, child, child_keys[0].columns):
-            cause = f"{child} has no index for {child_keys[0].name}, so PostgreSQL scans it for every row that leaves {table}"
+            key_name = child_keys[0].name
+            cause = f"{child} has no index for {key_name}, so PostgreSQL scans it for every row that leaves {table}"
             yield TableObstacle(cause, _create_index_hint(child, child_keys[0].columns), False)
 
 
