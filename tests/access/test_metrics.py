@@ -96,7 +96,7 @@ def test_spans_record_operations_but_no_secrets(settings: Settings) -> None:
         async with client(settings.model_copy(update={"traces": True})) as access:
             await use(access)
             with pytest.raises(errors.PermanentError):
-                await access.put(PREFS.key("u-secret"), 1)
+                await access.put(key=PREFS.key("u-secret"), value=1)
 
     run(work())
     told = [(span.name, dict(span.attributes or {})) for span in spans.get_finished_spans()]

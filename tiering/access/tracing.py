@@ -7,6 +7,7 @@ the application's tracer provider. Tracing is a subclass so that it costs nothin
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -24,9 +25,11 @@ class TracedAccess(Access):
 
 def _trace_method(name: str) -> Callable[..., Awaitable[Any]]:
     method = getattr(Access, name)
+    subject_parameter = list(inspect.signature(method).parameters)[1]
 
     @functools.wraps(method)
-    async def call(self: Access, subject: Any, *arguments: Any, **options: Any) -> Any:
+    async def call(self: Access, /, *arguments: Any, **options: Any) -> Any:
+        subject = arguments[0] if arguments else options.get(subject_parameter)
         first = subject[0] if isinstance(subject, list | tuple) and subject else subject
         attributes = {"tiering.kind": first.kind.name} if isinstance(first, Key) else {"tiering.dataset": str(first)}
         tracer = trace.get_tracer("tiering.access")
@@ -34,7 +37,7 @@ def _trace_method(name: str) -> Callable[..., Awaitable[Any]]:
             f"tiering.{name}", attributes=attributes, record_exception=False, set_status_on_exception=False
         ) as span:
             try:
-                return await method(self, subject, *arguments, **options)
+                return await method(self, *arguments, **options)
             except Exception as exc:
                 span.set_attribute("error.type", type(exc).__name__)  # the message may name a user
                 span.set_status(trace.StatusCode.ERROR)
