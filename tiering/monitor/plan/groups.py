@@ -17,7 +17,7 @@ _NAME_PREFIXES = {
     "mongodb": ("gateway_",),
     "redis": ("cache_", "eviction_", "key_"),
     "storage": ("available_storage_", "storage_", "disk_"),
-    "applications": ("response_", "throughput_", "error_", "query_", "slow_query_", "gateway_"),
+    "applications": ("response_", "throughput_", "error_", "query_", "slow_query_"),
 }
 
 
