@@ -73,6 +73,23 @@ def test_standalone_server_is_restored(catalogue: Catalogue, tmp_path: Path) -> 
         assert len(contents(Redis.from_url(other.get_secret_value()))) == 100
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("is_recorded", "destination"), [(True, 0), (True, 3), (False, 3)])
+def test_the_logical_database_of_the_url_is_restored(catalogue, tmp_path, caplog, is_recorded, destination):
+    empty = tmp_path / "empty.rdb"
+    empty.write_bytes(b"REDIS0009\xff" + bytes(8))
+    with scratch_redis([empty], []) as [source], scratch_redis([empty], []) as [target]:
+        ours, into = f"{source.get_secret_value()[:-1]}3", f"{target.get_secret_value()[:-1]}{destination}"
+        Redis.from_url(source.get_secret_value()).set("of another application", 1)
+        Redis.from_url(ours).set("session", 2)
+        backup = backup_redis.take_backup(catalogue, SecretStr(ours), "single", datetime.now(UTC))
+        if not is_recorded:
+            del backup.facts["database"]
+        restore_redis.restore_keys(catalogue, backup, SecretStr(into), scratch_redis)
+        assert Redis.from_url(into).keys() == [b"session"]
+        assert "also has keys in [0]" in caplog.text
+
+
 def test_migrating_slots_are_refused(cluster: Stack, catalogue: Catalogue) -> None:
     first, second = (cluster.redis.connect(node) for node in ("redis-1", "redis-2"))
     ids = [str(node.execute_command("CLUSTER MYID")) for node in (first, second)]

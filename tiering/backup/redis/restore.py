@@ -6,6 +6,7 @@ Copying with DUMP and RESTORE works for a running destination with any topology 
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -17,12 +18,21 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.redis.take import MasterPart, master_parts
-from tiering.backup.stores.redis.keys import copy_keys, count_keys, read_loaded_keys
+from tiering.backup.stores.redis.keys import (
+    copy_keys,
+    count_keys,
+    database_number,
+    list_used_databases,
+    read_loaded_keys,
+    with_database,
+)
 from tiering.errors import CorruptCopy, HeldError, StoreFull, VerificationError
 from tiering.model.backup import Backup, StoredObject
 from tiering.model.hash_slots import SLOTS, Slots
 from tiering.model.text import plural
 from tiering.stores.temporary import temporary_directory
+
+log = logging.getLogger(__name__)
 
 Servers = Callable[[Sequence[Path], Sequence[Slots], Path | None], AbstractContextManager[Sequence[SecretStr]]]
 """Starts one master for each snapshot or AOF directory, with its slots, under a parent directory. Without slots it
@@ -34,7 +44,7 @@ class LoadedRedisBackup:
     """A backup that is running on scratch servers.
 
     Attributes:
-        urls: the masters, in the backup's order.
+        urls: the masters, in the backup's order, with the logical database that was backed up.
         expired: the number of keys whose TTL had passed when they were loaded.
     """
 
@@ -65,7 +75,9 @@ def open_loaded_backup(
         slots = [part.slots for part in parts] if is_cluster else []
         urls = tuple(stack.enter_context(servers(files, slots, scratch)))
         expired = sum(_check_loaded_keys(backup, part, url) for part, url in zip(parts, urls, strict=True))
-        yield LoadedRedisBackup(backup, urls, sum(part.keys for part in parts) - expired, expired)
+        urls = tuple(with_database(url, int(str(backup.facts.get("database", 0)))) for url in urls)
+        keys = sum(part.keys for part in parts) - expired if is_cluster else read_loaded_keys(urls[0]).keys
+        yield LoadedRedisBackup(backup, urls, keys, expired)
 
 
 def check_slot_map(backup: Backup, parts: Sequence[MasterPart]) -> None:
@@ -101,9 +113,10 @@ def restore_keys(
         hint = "Choose an empty destination, or approve replacing keys with the same names."
         raise HeldError("restore", f"redis/{backup.source}", f"the destination has {plural(keys_before, 'key')}", hint)
     with open_loaded_backup(catalogue, backup, servers, scratch) as copy:
-        for number, url in enumerate(copy.urls):
+        sources = _choose_sources(copy, into)
+        for number, url in enumerate(sources):
             progress(copy_keys(url, into), f"master {number}")
-        keys_after, source_keys = count_keys(into), count_keys(copy.urls[0])  # each counts all masters
+        keys_after, source_keys = count_keys(into), count_keys(sources[0])  # each counts all masters
     # Keys keep expiring on both sides. Only those may be missing, and an empty destination must gain no others.
     if keys_after < source_keys - sum(part.expiring for part in master_parts(backup)) or (
         not keys_before and keys_after > copy.keys
@@ -112,6 +125,19 @@ def restore_keys(
             "restore", backup.backup_id, f"found {plural(keys_after, 'key')} after copying {source_keys:,}"
         )
     return keys_after
+
+
+def _choose_sources(copy: LoadedRedisBackup, into: SecretStr) -> tuple[SecretStr, ...]:
+    """Return the URLs to copy from. A standalone server's snapshot has all logical databases, and one is restored."""
+    if copy.backup.facts["is_cluster"]:
+        return copy.urls
+    [url] = copy.urls
+    used = list_used_databases(url)
+    if "database" not in copy.backup.facts and database_number(into) in used:  # taken by 0.3.0 or earlier
+        url = with_database(url, database_number(into))
+    if others := [number for number in used if number != database_number(url)]:
+        log.warning("restoring Redis database %d only; the backup also has keys in %s", database_number(url), others)
+    return (url,)
 
 
 def _fetch_master_files(catalogue: Catalogue, part: MasterPart, path: Path) -> Path:
@@ -145,6 +171,9 @@ def _check_loaded_keys(backup: Backup, part: MasterPart, url: SecretStr) -> int:
     # Redis replays an AOF in full and then removes the expired keys, without counting them.
     expired = part.keys - state.keys if part.files else state.expired
     is_complete = 0 <= expired <= part.expiring if part.files else state.loaded + expired == part.keys
+    if not part.files and not backup.facts["is_cluster"] and (expired or len(list_used_databases(url)) > 1):
+        # The record counts only the snapshot's first logical database.
+        is_complete = state.loaded + expired >= part.keys
     if not is_complete:
         key_count = plural(state.keys if part.files else state.loaded, "key was", "keys were")
         cause = f"{key_count} loaded and {expired} expired, but it records {part.keys} ({part.expiring} with TTL)"

@@ -15,6 +15,7 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_progress
 from tiering.backup.stores.redis.append_only import FilePrefix, open_aof_files
+from tiering.backup.stores.redis.keys import database_number
 from tiering.errors import CommitConflict, NotFound, PermanentError, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.model.hash_slots import SLOTS, Slots
@@ -76,7 +77,7 @@ def take_backup(
         new_backup = Backup(
             backup_id, StoreName.REDIS, source, kind, None, "cluster" if before.is_cluster else "single",
             now, max(now, datetime.now(UTC)), "", "", tuple(stored for part in parts for stored in part.objects),
-            _backup_facts(before, parts, min(moments)),
+            _backup_facts(before, parts, min(moments)) | {"database": database_number(url)},
         )  # fmt: skip
         catalogue.publish(new_backup)
     return new_backup

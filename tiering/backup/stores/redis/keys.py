@@ -6,9 +6,11 @@ from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 from redis import RedisCluster
+from redis.connection import parse_url
 from redis.exceptions import ResponseError
 
 from tiering.backup.stores.redis.by_type import write_by_type
@@ -47,6 +49,22 @@ def read_loaded_keys(url: SecretStr) -> LoadedKeys:
             frozenset(slot for begin, end in ranges for slot in range(begin, end + 1)),
             sum(int(space["keys"]) for space in node.info("keyspace").values()),
         )
+
+
+def database_number(url: SecretStr) -> int:
+    """Return the logical database that a URL selects."""
+    return int(parse_url(url.get_secret_value()).get("db", 0))  # type: ignore[no-untyped-call]
+
+
+def with_database(url: SecretStr, number: int) -> SecretStr:
+    """Return the URL of another logical database of a scratch server."""
+    return SecretStr(urlsplit(url.get_secret_value())._replace(path=f"/{number}").geturl())
+
+
+def list_used_databases(url: SecretStr) -> list[int]:
+    """List the logical databases of a server that have keys."""
+    with map_redis_errors("inspect", "restored Redis"), closing(connect_node(url, TIMEOUT_SECONDS)) as node:
+        return sorted(int(name.removeprefix("db")) for name in node.info("keyspace"))
 
 
 def count_keys(url: SecretStr) -> int:
