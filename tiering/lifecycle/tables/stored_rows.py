@@ -98,7 +98,7 @@ def copy_rows(stores: Stores, connection: Connection, dataset: Dataset, record: 
     readable.require_all_readable(stores, [record] if record.tier is Tier.COLD else [], now)
     columns = layout.stored[: len(layout.live)]
     _empty_unit_table(connection, columns)
-    with open_stored_unit(stores, dataset, record, columns) as copy:
+    with open_stored_unit(stores, dataset, record, columns, lock_parent=True) as copy:
         copy.load(connection, _UNIT_TABLE, partial(require_equal_fingerprints, str(record.unit)))
     return _UNIT_TABLE
 
@@ -184,7 +184,7 @@ def _copy_unit(
                     (record.unit.begin, record.unit.end)
                 )
             if current_record:
-                with open_stored_unit(stores, dataset, current_record, columns) as copy:
+                with open_stored_unit(stores, dataset, current_record, columns, lock_parent=True) as copy:
                     copy.load_part(connection, _UNIT_TABLE, batch_filter)
 
 

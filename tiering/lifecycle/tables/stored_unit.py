@@ -83,15 +83,19 @@ class WarmCopy:
 
 @contextmanager
 def open_stored_unit(
-    stores: Stores, dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...]
+    stores: Stores, dataset: Dataset, record: UnitRecord, columns: tuple[Column, ...], *, lock_parent: bool = False
 ) -> Iterator[ColdCopy | WarmCopy]:
-    """Open a unit's copy to load these columns; NotFound if it has moved."""
+    """Open a unit's copy to load these columns; NotFound if it has moved.
+
+    A caller that does not hold the unit's lease needs `lock_parent`, which delays the commits of all warm units.
+    """
     if record.tier is Tier.COLD:
         with open_lake_file(stores, record) as file:
             yield ColdCopy(dataset, columns, file, record.fingerprint)
         return
     with closing(stores.warm.connect(f"read {record.unit}")) as source, map_errors("read", str(record.unit)):
         parent = partitions.warm_parent(dataset.name)
-        execute_format(source, "LOCK TABLE ONLY {}, {} IN ACCESS SHARE MODE", parent, record.location)
+        if lock_parent:
+            execute_format(source, "LOCK TABLE ONLY {}, {} IN ACCESS SHARE MODE", parent, record.location)
         relation = stores.warm_tables.relation(source, dataset, record, warm_columns(source, dataset.name))
         yield WarmCopy(dataset, columns, source, column_aligner(source, parent, columns)(relation))
