@@ -12,10 +12,10 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from datetime import timedelta
-from typing import Any
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
+from typing_extensions import override
 
 from tiering import errors
 from tiering.model import Column, Dataset, Unit
@@ -137,22 +137,8 @@ class TimescaleWarm:
         return int(row[0]) if row else partitions.size_bytes(connection, location)
 
 
-def _delegating_method(name: str) -> Any:
-    """Return a `ChosenWarm` method that delegates to the dataset's backend."""
-
-    def delegate(self: ChosenWarm, connection: Connection, dataset: Dataset, *args: Any) -> Any:
-        return getattr(self._backend_for(connection, dataset), name)(connection, dataset, *args)
-
-    return delegate
-
-
-class ChosenWarm:
+class ChosenWarm(WarmTables):
     """TimescaleDB for the datasets that can use it, and native partitions for the others. Chosen on first use."""
-
-    install, relation, put, take, compress = map(_delegating_method, ("install", "relation", "put", "take", "compress"))
-    swap_compressed, compressed_relation, size_bytes = map(
-        _delegating_method, ("swap_compressed", "compressed_relation", "size_bytes")
-    )
 
     def __init__(self, database: Postgres) -> None:
         self._database = database
@@ -170,6 +156,46 @@ class ChosenWarm:
             with self._database.transaction("inspect", dataset.name) as connection:
                 self._backend_for(connection, dataset)
         return self._chosen[dataset.name].all_rows_selects(dataset, columns, within=within)
+
+    @override
+    def install(self, connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> None:
+        self._backend_for(connection, dataset).install(connection, dataset, columns)
+
+    @override
+    def relation(
+        self, connection: Connection, dataset: Dataset, record: UnitRecord, columns: Sequence[Column]
+    ) -> sql.Composable:
+        return self._backend_for(connection, dataset).relation(connection, dataset, record, columns)
+
+    @override
+    def put(self, connection: Connection, dataset: Dataset, unit: Unit, table: str) -> str:
+        return self._backend_for(connection, dataset).put(connection, dataset, unit, table)
+
+    @override
+    def take(self, connection: Connection, dataset: Dataset, record: UnitRecord, trash: str) -> str:
+        return self._backend_for(connection, dataset).take(connection, dataset, record, trash)
+
+    @override
+    def compress(
+        self, connection: Connection, dataset: Dataset, record: UnitRecord, unit: Unit, columns: Sequence[Column]
+    ) -> str:
+        return self._backend_for(connection, dataset).compress(connection, dataset, record, unit, columns)
+
+    @override
+    def swap_compressed(
+        self, connection: Connection, dataset: Dataset, record: UnitRecord, compressed: str, trash: str
+    ) -> tuple[str, str | None]:
+        return self._backend_for(connection, dataset).swap_compressed(connection, dataset, record, compressed, trash)
+
+    @override
+    def compressed_relation(
+        self, connection: Connection, dataset: Dataset, compressed: str, columns: Sequence[Column]
+    ) -> sql.Composable:
+        return self._backend_for(connection, dataset).compressed_relation(connection, dataset, compressed, columns)
+
+    @override
+    def size_bytes(self, connection: Connection, dataset: Dataset, location: str) -> int:
+        return self._backend_for(connection, dataset).size_bytes(connection, dataset, location)
 
     def _backend_for(self, connection: Connection, dataset: Dataset) -> WarmTables:
         if dataset.name not in self._chosen:
