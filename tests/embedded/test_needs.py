@@ -4,7 +4,7 @@ import pytest
 
 from tests.policy.samples import DOCUMENTS, OWN
 from tiering.embedded import Stack, find_unused_services
-from tiering.embedded.stack import URL_VARIABLES
+from tiering.embedded.external_services import URL_VARIABLES
 from tiering.errors import PolicyError
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.setups.installation import Installation
-from tiering.embedded.stack import PORT_NAMES
+from tiering.embedded.external_services import PORT_NAMES
 from tiering.embedded.state import StackState
 from tiering.monitor.ownership import find_reasons_to_keep
 

@@ -108,7 +108,7 @@ def test_a_role_without_rights_gets_a_report(site):
 
 
 @pytest.mark.slow
-@covers("tiering/cli/init.py:_write")
+@covers("tiering/cli/init.py:_write_policy")
 def test_names_stay_text_in_the_draft(site):
     for text in TEXTS.values():
         name = text[:20].replace('"', '""')

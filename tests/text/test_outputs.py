@@ -178,7 +178,7 @@ def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-@covers("tiering/recovery/notify.py:send_to")
+@covers("tiering/recovery/notify.py:send_to_channels")
 def test_notifications_and_mails_are_escaped() -> None:
     with http_receiver() as (http, posts), mail_receiver() as (smtp, mails):
         urls = f"json://127.0.0.1:{http}/hook\nmailto://127.0.0.1:{smtp}?from=a@{'x.test'}&to=b@x.test&mode=insecure"
@@ -283,7 +283,7 @@ def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch, tmp_path
 # -- files ---------------------------------------------------------------------------------------------------------
 
 
-@covers("tiering/query/export/files.py:write_to")
+@covers("tiering/query/export/files.py:write_stream")
 @pytest.mark.parametrize("name", ["rows.csv", "rows.parquet"])
 def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
     """Formulas too, with --raw."""
@@ -303,7 +303,7 @@ def test_value_that_csv_cannot_represent_is_refused(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-@covers("tiering/lifecycle/saved_plans.py:write", "tiering/recovery/evidence.py:keep")
+@covers("tiering/lifecycle/saved_plans.py:write_plan", "tiering/recovery/evidence.py:store_record")
 def test_saved_plans_and_evidence_preserve_text(tmp_path: Path) -> None:
     saved_plans.write_plan(TEXTS | {"it": HALF}, tmp_path / "plan.json")
     assert json.loads((tmp_path / "plan.json").read_text(encoding="utf-8")) == TEXTS | {"it": HALF}

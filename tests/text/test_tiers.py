@@ -36,7 +36,7 @@ def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
         yield opened
 
 
-@covers("tiering/ingest/files/feed.py:_as_csv", "tiering/stores/parquet/file.py:_write")
+@covers("tiering/ingest/files/feed.py:_as_csv", "tiering/stores/parquet/file.py:_write_sorted_file")
 def test_every_tier_returns_text_unchanged(world: InstalledTable, tmp_path: Path) -> None:
     texts = [text[:SYMBOL_MAX].strip(SPACES) for text in TEXTS.values()]  # loading strips surrounding spaces
     old = days_ago(1500).isoformat()

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tiering.embedded.external_services import URL_VARIABLES, find_given_services
 from tiering.embedded.processes import inherited_environment
-from tiering.embedded.stack import URL_VARIABLES, find_given_services
 from tiering.errors import PolicyError
 from tiering.policy import usage
 from tiering.settings import ENV_FILE, configured_policies, read_policies

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 from tiering.embedded.binaries import find_secantus
-from tiering.embedded.env_file import is_embedded_url, update_env
+from tiering.embedded.env_file import update_env
 from tiering.embedded.errors import StackError, start_failure
+from tiering.embedded.external_services import PORT_NAMES, URL_VARIABLES
 from tiering.embedded.install import check_cpu
 from tiering.embedded.migration.secantus import is_unfinished, migrate, needs_migration
 from tiering.embedded.mongo import EmbeddedMongo
@@ -24,7 +25,6 @@ from tiering.embedded.processes import (
     ProcessIdentity,
     ServerCommand,
     find_descendants,
-    inherited_environment,
     is_running,
     send_signal,
     spawn,
@@ -39,42 +39,15 @@ from tiering.embedded.replicas import ReadReplica, ReadReplicas
 from tiering.embedded.s3 import BUCKETS, REGION, EmbeddedS3
 from tiering.embedded.service import EmbeddedService
 from tiering.embedded.state import ProgramOrigin, ServerProgram, StackState
-from tiering.prefect_api import is_reference
-from tiering.settings import Settings, read_variables
+from tiering.settings import Settings
 
 STOP_SECONDS_MAX, SUPERVISOR_SECONDS_MAX = 20.0, 150.0
 SERVICES = ("postgres", "redis", "mongo", "s3")
-# A service is external, and is not started here, if the environment has its URL.
-URL_VARIABLES = {
-    "postgres": ("TIERING_HOT_PG_URL", "TIERING_WARM_PG_URL"),
-    "redis": ("TIERING_REDIS_URL",),
-    "mongo": ("TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL"),
-    "s3": ("TIERING_S3_URL",),
-}
-PORT_NAMES = {"redis": "redis-1", "s3": "s3.s3"}
 REGIONS = "regions"
 """The directory of the other regions, each of which has its own stack there (see `regions/`)."""
 # Their files can be read without any password. PostgreSQL restricts its own directory.
 PRIVATE_DIRECTORIES = ("logs", "redis", "mongo", "s3", "prefect")
 Report = Callable[[str, str], None]
-
-
-def find_given_services(directory: Path | None = None, env_file: Path | None = None) -> set[str]:
-    """Return the external services: those whose URLs are set in the environment, or refer to a block in `env_file`.
-
-    A URL of the stack in `directory` does not count. A shell has those after `set -a; . ./.env`.
-    """
-    environment, lines = inherited_environment(), read_variables(env_file)[0] if env_file else {}
-    external = {
-        service
-        for service, variables in (URL_VARIABLES | {"s3": ("TIERING_S3_SECRET_KEY",)}).items()
-        if any(is_reference(lines.get(name, "")) for name in variables)
-    }
-    for service, variables in URL_VARIABLES.items():
-        port = StackState(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
-        if any(not is_embedded_url(environment[v], port) for v in variables if v in environment):
-            external.add(service)
-    return external
 
 
 def ignore_report(service: str, message: str) -> None:

@@ -16,7 +16,7 @@ from tiering import errors
 from tiering.backup.api import backed_up_stores
 from tiering.backup.location import shared_disk_warning
 from tiering.context import load_policies
-from tiering.embedded.stack import PORT_NAMES
+from tiering.embedded.external_services import PORT_NAMES
 from tiering.embedded.state import StackState
 from tiering.model import Form, Tier
 from tiering.model.backup import StoreName

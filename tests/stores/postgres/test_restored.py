@@ -52,7 +52,7 @@ def test_the_same_values_are_kept_where_no_restore_wrote_them(tmp_path):
     assert file.read_text() == text
 
 
-@covers("tiering/stores/postgres/restore_settings.py:_write")
+@covers("tiering/stores/postgres/restore_settings.py:_write_lines")
 def test_other_settings_are_kept_byte_for_byte(tmp_path):
     file = tmp_path / "postgresql.auto.conf"
     values = [text.encode(errors="replace") for text in TEXTS.values()] + [b"latin-1 \xe4"]

@@ -1,0 +1,38 @@
+"""Find the services that the user provides, which the stack does not start."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tiering.embedded.env_file import is_embedded_url
+from tiering.embedded.processes import inherited_environment
+from tiering.embedded.state import StackState
+from tiering.prefect_api import is_reference
+from tiering.settings import read_variables
+
+# A service is external, and is not started here, if the environment has its URL.
+URL_VARIABLES = {
+    "postgres": ("TIERING_HOT_PG_URL", "TIERING_WARM_PG_URL"),
+    "redis": ("TIERING_REDIS_URL",),
+    "mongo": ("TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL"),
+    "s3": ("TIERING_S3_URL",),
+}
+PORT_NAMES = {"redis": "redis-1", "s3": "s3.s3"}
+
+
+def find_given_services(directory: Path | None = None, env_file: Path | None = None) -> set[str]:
+    """Return the external services: those whose URLs are set in the environment, or refer to a block in `env_file`.
+
+    A URL of the stack in `directory` does not count. A shell has those after `set -a; . ./.env`.
+    """
+    environment, lines = inherited_environment(), read_variables(env_file)[0] if env_file else {}
+    external = {
+        service
+        for service, variables in (URL_VARIABLES | {"s3": ("TIERING_S3_SECRET_KEY",)}).items()
+        if any(is_reference(lines.get(name, "")) for name in variables)
+    }
+    for service, variables in URL_VARIABLES.items():
+        port = StackState(directory).known_port(PORT_NAMES.get(service, service)) if directory else None
+        if any(not is_embedded_url(environment[v], port) for v in variables if v in environment):
+            external.add(service)
+    return external
