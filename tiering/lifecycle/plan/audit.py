@@ -112,6 +112,6 @@ def find_breaks(links: Iterable[ChainLink], anchors: Iterable[ChainAnchor]) -> I
             )
         previous_hash, last_position = link.digest, link.position
     if anchor_digests:
-        anchor = f"an anchor at link {max(anchor_digests)}"
-        text = f"the chain ends at link {last_position}, but the bucket has {anchor}: it was truncated"
+        last_anchor = f"an anchor at link {max(anchor_digests)}"
+        text = f"the chain ends at link {last_position}, but the bucket has {last_anchor}: it was truncated"
         yield ChainBreak(f"audit link {last_position + 1}", text)
