@@ -59,6 +59,7 @@ SECTIONS = {
         "rehydrate": "lifecycle.moves:rehydrate",
         "gateway": "gateway:app",
         "untier": "onboarding:untier",
+        "withheld": "onboarding:withheld",
         "objects": "lifecycle.lake:objects_app",
         "compact": "lifecycle.lake:compact",
     },

@@ -1,10 +1,11 @@
-"""Commands that start and stop tiering an existing database: `init`, `untier` and `uninstall`."""
+"""Commands that bring rows back: `untier` and `withheld`."""
 
 from __future__ import annotations
 
 import re
 from datetime import datetime
-from typing import Annotated
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -14,6 +15,9 @@ from tiering.context import open_current_stores
 from tiering.model import Dataset
 from tiering.model.table_time import on_clock
 from tiering.model.text import plural
+
+if TYPE_CHECKING:
+    from tiering.onboarding.untier import TieredUnit
 
 
 def untier(
@@ -71,17 +75,95 @@ def untier(
                 units = untier.untier(
                     stores, target, *bounds, now, actor(), lambda unit, total: advance(1, unit, total)
                 )
-    rows = [{"unit": row.unit.name, "from": row.tier, "rows": row.row_count, "problem": row.problem} for row in units]
-    hot_units = [row for row in units if not row.problem]
-    total = f"{plural(sum(row.row_count for row in hot_units), 'row')} in {plural(len(hot_units), 'unit')}"
-    title = f"{'would come back' if dry_run else 'brought back'}{f': {total}' if hot_units else ''}"
-    table = output.Table(
-        title, ["unit", "from", "rows"], [(row.unit.name, row.tier, row.row_count) for row in hot_units]
-    )
-    output.emit({"dry_run": dry_run, "units": rows}, as_json, table)
+    _emit_units({"dry_run": dry_run}, "would come back" if dry_run else "brought back", units, as_json)
     if not dry_run:
         output.note(f"The range stays hot until `tiering untier {dataset} --resume-tiering`.")
-    output.exit_on_problems([f"{row.unit.name} is not back: {row.problem}" for row in units if row.problem])
+    output.exit_on_problems(_describe_problems(units))
+
+
+def withheld(
+    dataset: Annotated[str, typer.Argument(help="The dataset, which may be a child.")],
+    where: Annotated[str | None, typer.Option(metavar="<sql>", help="Only rows that meet this condition.")] = None,
+    assignments: Annotated[
+        str | None, typer.Option("--set", metavar="<sql>", help="Correct the rows, as in UPDATE. Needs --where.")
+    ] = None,
+    drops: Annotated[bool, typer.Option("--drop", help="Drop the rows and their children. Needs --where.")] = False,
+    out: Annotated[Path | None, typer.Option(help="Export the rows, in a format of `tiering query --out`.")] = None,
+    limit: Annotated[int, typer.Option(min=0, max=10**9, help="The most rows to list.")] = 50,
+    at: At = None,
+    as_json: Json = False,
+) -> None:
+    """List, export, correct or drop rows that cannot return.
+
+    `tiering untier` withholds the rows that a constraint or trigger refuses. After --set or --drop, those that the
+    table accepts return at once. The old rows stay in the trash for two weeks. The SQL is PostgreSQL's.
+    See docs/guides/untier.md.
+
+    Examples:
+        tiering withheld market_bars --out withheld.csv
+        tiering withheld market_bars --where "volume < 0" --set "volume = 0"
+        tiering withheld market_bars --where true --drop
+    """
+    from tiering.lifecycle.planning.survey import require_dataset
+    from tiering.onboarding.withheld import change_withheld, read_withheld
+    from tiering.query.export.files import format_of, write_file
+
+    is_change = drops or assignments is not None
+    if drops + (assignments is not None) + (out is not None) > 1:
+        raise typer.BadParameter("give only one of them", param_hint="--set, --drop and --out")
+    if is_change and not where:
+        raise typer.BadParameter("--set and --drop need it; `true` selects every withheld row", param_hint="--where")
+    with open_current_stores() as stores:
+        target = require_dataset(stores, dataset)
+        if is_change and where:
+            change = change_withheld(stores, target, where, assignments, parse_time_option(at), actor())
+            verb = "dropped" if drops else "corrected"
+            title = f"{verb}: {plural(change.row_count, 'row')}; brought back"
+            _emit_units({verb: change.row_count, "trash": change.trash_tables}, title, change.units, as_json)
+            output.notes(f"The old rows are in {table} for two weeks." for table in change.trash_tables)
+            output.notes(_describe_problems(change.units))
+            return
+        count, result = read_withheld(stores, target, where or "true", None if out else limit)
+    if out:
+        write_file(result, out, format_of(out))
+        output.emit_text({"withheld": count, "file": str(out)}, as_json, f"Wrote {plural(count, 'row')} to {out}.")
+        return
+    rows = [list(row.values()) for row in result.to_pylist()]
+    title = f"withheld: {len(rows):,} of {plural(count, 'row')}" if count else "withheld"
+    document = {"withheld": count, "columns": result.column_names, "rows": rows}
+    output.emit(document, as_json, output.Table(title, result.column_names, rows, keep_empty=bool(rows)))
+
+
+def _emit_units(document: dict[str, object], title: str, units: list[TieredUnit], as_json: bool) -> None:
+    entries, lines = [], []
+    for entry in units:
+        name, handover = entry.unit.name, entry.handover
+        counts = {
+            "withheld": handover.withheld_count,
+            "removed": handover.removed_count,
+            "changed": handover.changed_count,
+        }
+        fields = {"unit": name, "from": entry.tier, "rows": entry.row_count, "problem": entry.problem}
+        entries.append({**fields, "returned": entry.returned_count, **counts, "trash": handover.trash_table})
+        if not entry.problem or any(counts.values()):
+            lines.append([name, entry.tier, entry.returned_count, *(count or None for count in counts.values())])
+    if lines:
+        title += f": {plural(sum(entry.returned_count for entry in units), 'row')} in {plural(len(lines), 'unit')}"
+    table = output.Table(title, ["unit", "from", "rows", "withheld", "removed", "changed"], lines)
+    output.emit({**document, "units": entries}, as_json, table)
+    for handover in (entry.handover for entry in units if entry.handover.removed_count):
+        removed = plural(handover.removed_count, "row")
+        output.note(f"ON DELETE CASCADE removed {removed}, kept in {handover.trash_table} for two weeks.")
+
+
+def _describe_problems(units: list[TieredUnit]) -> list[str]:
+    problems = []
+    for entry in (entry for entry in units if entry.problem):
+        problems.append(f"{entry.unit.name} is {'partly' if entry.returned_count else 'not'} back: {entry.problem}")
+    if names := sorted({entry.unit.dataset for entry in units if entry.handover.withheld_count}):
+        commands = ", ".join(f"`tiering withheld {name}`" for name in names)
+        problems.append(f"HINT: List, export, correct or drop the withheld rows with {commands}.")
+    return problems
 
 
 def _parse_bound(dataset: Dataset, text: str | None, option: str) -> datetime | None:

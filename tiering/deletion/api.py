@@ -69,6 +69,7 @@ def require_deletable(dataset: Dataset) -> None:
     if dataset.is_tiered and (dataset.parent or dataset.children):
         cause = "its rows are tied to those of another table by a foreign key, which the other tiers cannot follow"
         hint = f"Run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
+        hint += f" Rows that it withholds are dropped with `tiering withheld {dataset.name} --where … --drop`."
         raise errors.BadArgument("delete from", dataset.name, cause, hint)
     if not dataset.is_tiered:
         where = EFFECTS[dataset.form].describe_direct_delete(dataset)

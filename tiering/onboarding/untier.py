@@ -7,9 +7,9 @@ table, and reach the application only after that commit, so a repeated run canno
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 
 from tiering import errors
@@ -23,7 +23,7 @@ from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.model import Dataset, Form, State, Tier, Transition, Unit
 from tiering.onboarding import untier_documents, untier_tables
-from tiering.onboarding.untier_effects import UntierEffects
+from tiering.onboarding.untier_effects import Handover, UntierEffects
 from tiering.policy.spans import EARLIEST, LATEST, overlaps_any
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.kept_ranges import kept_ranges, set_range_kept
@@ -49,13 +49,24 @@ class TieredUnit:
 
     Attributes:
         tier: "warm", "cold", or "sealed" for rows on their way between tiers.
-        problem: why it has not come back, or not whole.
     """
 
     unit: Unit
     tier: str
     row_count: int
-    problem: str = ""
+    handover: Handover = field(default_factory=Handover)
+
+    @property
+    def problem(self) -> str:
+        """Why it has not come back, or not whole."""
+        return self.handover.problem
+
+    @property
+    def returned_count(self) -> int:
+        """The number of its rows that have come back."""
+        if self.problem and not self.handover.withheld_count:
+            return 0
+        return max(0, self.row_count - self.handover.withheld_count - self.handover.removed_count)
 
 
 def list_tiered_units(
@@ -102,9 +113,9 @@ def untier(
     marks.require_reconciled(stores, "untier", marks.stores_of(stores, dataset))
     for member in dataset.family:  # before the range is marked
         require_definition(stores, member, is_untier=True)
-    with _lock_untier(stores, dataset):
+    with lock_untier(stores, dataset):
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=True)
-        return list(_untier_units(stores, list_tiered_units(stores, dataset, begin, end), now, actor, progress))
+        return untier_units(stores, list_tiered_units(stores, dataset, begin, end), now, actor, progress)
 
 
 def resume_tiering(
@@ -113,9 +124,9 @@ def resume_tiering(
     """Let the policy move the units that overlap `[begin, end)` again. Return the ranges that are still kept.
 
     Raises:
-        PermanentError: an interrupted `untier` has left one of them half copied.
+        PermanentError: an interrupted `untier` has left one of them half copied, or a partition has withheld rows.
     """
-    with _lock_untier(stores, dataset):
+    with lock_untier(stores, dataset):
         ranges = list_kept_ranges(stores, dataset)
         for entry in list_tiered_units(stores, dataset, begin, end):
             member = lifecycle.require_dataset(stores, entry.unit.dataset)
@@ -123,6 +134,9 @@ def resume_tiering(
             if has_begun and member.form is Form.TABLE and untier_tables.find_sealed_table(stores, member, entry.unit):
                 hint = f"Run `tiering untier {dataset.name}` for that range first."
                 raise errors.PermanentError("resume tiering of", entry.unit.name, "its untier was interrupted", hint)
+            if member.form is Form.TABLE and untier_tables.is_partly_attached(stores, member, entry.unit):
+                hint = f"Run `tiering untier {dataset.name}` for that range, and correct or drop what it withholds."
+                raise errors.PermanentError("resume tiering of", entry.unit.name, "it has withheld rows", hint)
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=False)
         return list_kept_ranges(stores, dataset)
 
@@ -133,7 +147,8 @@ def list_kept_ranges(stores: Stores, dataset: Dataset) -> list[tuple[datetime, d
         return kept_ranges(connection, dataset.name)
 
 
-def _lock_untier(stores: Stores, dataset: Dataset) -> AbstractContextManager[object]:
+def lock_untier(stores: Stores, dataset: Dataset) -> AbstractContextManager[object]:
+    """Keep other processes from untiering a dataset."""
     return stores.warm.lock_operation(f"untier {dataset.name}", "in the ledger", "Wait until it has finished.")
 
 
@@ -166,30 +181,34 @@ def _set_kept_hot(
         append_audit(connection, actor, "keep-hot" if is_kept else "resume-tiering", dataset.name, begin, {"end": end})
 
 
-def _untier_units(
+def untier_units(
     stores: Stores, units: Sequence[TieredUnit], now: datetime, actor: str, progress: Callable[[str, int], None]
-) -> Iterator[TieredUnit]:
+) -> list[TieredUnit]:
+    """Bring back units of kept ranges, under `lock_untier`. The result also has the children that were affected."""
     stuck_units: dict[datetime, str] = {}
-    for entry in units:
-        dataset, problem = lifecycle.require_dataset(stores, entry.unit.dataset), ""
+    results = {(entry.unit.dataset, entry.unit.begin): entry for entry in units}
+    for unit in (entry.unit for entry in units):
+        dataset = lifecycle.require_dataset(stores, unit.dataset)
         try:
-            if (
-                not dataset.parent and entry.unit.begin in stuck_units
-            ):  # the application would see rows without their children
-                problem = f"it waits for its children in {stuck_units[entry.unit.begin]}"
+            if not dataset.parent and unit.begin in stuck_units:  # the application would see rows without children
+                handovers = {dataset.name: Handover(f"it waits for its children in {stuck_units[unit.begin]}")}
             else:
-                _retry_on_conflict(_cancel_open_move, stores, dataset, entry.unit, now, actor)
-                _retry_on_conflict(_recall_unit, stores, dataset, entry.unit, now, actor)
-                problem = EFFECTS[dataset.form].hand_over_rows(stores, dataset, entry.unit)
+                _retry_on_conflict(_cancel_open_move, stores, dataset, unit, now, actor)
+                _retry_on_conflict(_recall_unit, stores, dataset, unit, now, actor)
+                handovers = EFFECTS[dataset.form].hand_over_rows(stores, dataset, unit, now, actor)
         except (errors.NotReconciled, errors.NotOwner, errors.StoreUnavailable, errors.StoreFull):
             raise
         except errors.TieringError as exc:
-            problem = str(exc)
-        if problem:
-            stuck_units[entry.unit.begin] = entry.unit.name
-        progress(entry.unit.name, len(units))
-        yield replace(entry, problem=problem)
+            handovers = {dataset.name: Handover(str(exc))}
+        for name, handover in handovers.items():
+            if handover.problem:
+                stuck_units[unit.begin] = unit.name
+            if handover != Handover():
+                entry = results.get((name, unit.begin), TieredUnit(replace(unit, dataset=name), SEALED, 0))
+                results[name, unit.begin] = replace(entry, handover=handover)
+        progress(unit.name, len(units))
     marks.advance_marks(stores)  # reveals a restore of the ledger that loses these commits
+    return list(results.values())
 
 
 def _cancel_open_move(stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
@@ -18,7 +19,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.onboarding.plan.verify import verify_returned_rows
 from tiering.onboarding.stores.journal import InsertJournal, forget_journal
-from tiering.onboarding.untier_effects import UntierEffects
+from tiering.onboarding.untier_effects import Handover, UntierEffects
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
@@ -69,10 +70,12 @@ class DocumentUntier(UntierEffects):
         clear_superseded(connection, old_copy.unit)
         trash_warm_range(context, connection)
 
-    def hand_over_rows(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
+    def hand_over_rows(
+        self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
+    ) -> dict[str, Handover]:
         """Forget the unit's journal. No document is left behind, so there is no problem to return."""
         forget_journal(stores.hot_documents, unit)
-        return ""
+        return {}
 
 
 def _last_hot_move_id(context: MoveContext) -> int:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from datetime import datetime
 from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
@@ -11,6 +13,23 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
+
+
+@dataclass(frozen=True, slots=True)
+class Handover:
+    """The rows of one dataset's unit that did not return as they were.
+
+    Attributes:
+        withheld_count: rows that the table refuses, or whose parent or child it refuses.
+        removed_count: rows that ON DELETE CASCADE has moved to `trash_table`.
+        changed_count: references that ON DELETE SET NULL or SET DEFAULT has changed.
+    """
+
+    problem: str = ""
+    withheld_count: int = 0
+    removed_count: int = 0
+    changed_count: int = 0
+    trash_table: str = ""
 
 
 class UntierEffects(Protocol):
@@ -30,5 +49,7 @@ class UntierEffects(Protocol):
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
         """Put the unit's warm copy in the trash."""
 
-    def hand_over_rows(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
-        """Hand the rows to the application. Return why some of them stay, if any do."""
+    def hand_over_rows(
+        self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
+    ) -> dict[str, Handover]:
+        """Hand the rows to the application. Return the exceptions, by the name of the dataset and of its children."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.tables.detach import follow_migration
 from tiering.lifecycle.tables.seal import sealer_of
@@ -18,12 +20,15 @@ from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.lifecycle.tables.undo import open_hot_transaction
 from tiering.model import Dataset, State, Tier, Unit
 from tiering.onboarding.plan.verify import verify_returned_rows
-from tiering.onboarding.untier_effects import UntierEffects
+from tiering.onboarding.stores.waiting_rows import WaitingRows
+from tiering.onboarding.untier_effects import Handover, UntierEffects
 from tiering.stores.ledger import takeover
-from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.records import UNUSUAL_KEEP, UnitRecord
+from tiering.stores.ledger.trash import put_in_trash
+from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
-from tiering.stores.postgres.connection import column_list, execute_format, fetch_value, identifier
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, column_list, execute_format, fetch_value, identifier
 from tiering.stores.postgres.locks import lock_briefly
 from tiering.stores.postgres.rows import sealed
 from tiering.stores.postgres.sequences import advance_sequences
@@ -101,13 +106,77 @@ class TableUntier(UntierEffects):
         if old_copy.tier is Tier.WARM:
             context.trash_partition(connection, old_copy, "warm")
 
-    def hand_over_rows(self, stores: Stores, dataset: Dataset, unit: Unit) -> str:
-        """Hand the sealed rows to the application's table. Return why some of them stay, if any do."""
+    def hand_over_rows(
+        self, stores: Stores, dataset: Dataset, unit: Unit, now: datetime, actor: str
+    ) -> dict[str, Handover]:
+        """Apply the foreign keys' ON DELETE actions to the sealed rows, and hand them to the application's table."""
         if not (table := find_sealed_table(stores, dataset, unit)):
-            return ""
+            return {}
         with stores.hot.transaction("inspect", dataset.name) as connection:
             advance_sequences(connection, dataset.hot_table, table)  # they start anew in a table that was created again
-        return sealer_of(stores, dataset).unseal(stores, dataset, unit, table).problem
+        sealer = sealer_of(stores, dataset)
+        if dataset.parent:  # its rows go to its late table, and wait there for their parents
+            return {dataset.name: Handover(sealer.unseal(stores, dataset, unit, table).problem)}
+        tiered_tables = {other.hot_table for other in stores.policies.datasets if other.is_tiered}
+        with change_waiting_rows(stores, dataset, unit, table, "on-delete", now, actor) as (_, waiting):
+            for member in reversed(dataset.family):
+                waiting.apply_delete_actions(member, tiered_tables)
+        problem = sealer.unseal(stores, dataset, unit, table).problem
+        withheld_counts = count_withheld_rows(stores, dataset, unit) if problem else {}
+        return {
+            name: Handover(
+                problem if name == dataset.name else "",
+                withheld_counts.get(name, 0),
+                waiting.removed_counts[name],
+                waiting.changed_counts[name],
+                waiting.trash_tables.get(name, ""),
+            )
+            for name in (member.name for member in dataset.family)
+        }
+
+
+def count_withheld_rows(stores: Stores, dataset: Dataset, unit: Unit) -> dict[str, int]:
+    """Count a unit's withheld rows, by the name of the dataset and of its children. Empty if there are none."""
+    table = find_sealed_table(stores, dataset, unit)
+    with stores.hot.transaction("count withheld rows of", unit.name) as connection:
+        if not table or not sealed.is_withheld(connection, table):
+            return {}
+        return {member.name: WaitingRows(connection, unit, table).count(member) for member in dataset.family}
+
+
+def is_partly_attached(stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+    """Return whether a unit's partition has returned without some of its rows."""
+    table = partitions.hot_partition(replace(unit, generation=2))
+    with stores.hot.transaction("find", unit.name) as connection:
+        is_sealed = partitions.parent_table(connection, table) == partitions.sealed_parent(dataset.name)
+        return is_sealed and bool(partitions.find_partition(connection, dataset, dataset.hot_table, unit))
+
+
+@contextmanager
+def change_waiting_rows(
+    stores: Stores, dataset: Dataset, unit: Unit, table: str, action: str, now: datetime, actor: str
+) -> Iterator[tuple[Connection, WaitingRows]]:
+    """Yield the ledger's transaction and a unit's waiting rows. Then record their trash, and audit the changes.
+
+    A separate ledger commits first, so a crash cannot leave a trash table that the sweep does not know.
+    """
+    for member in dataset.family:
+        follow_migration(stores, member)
+    with (
+        stores.hot.transaction("change rows of", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as hot,
+        nullcontext(hot) if stores.is_one_database else stores.warm.transaction("untier", unit.name) as ledger,
+    ):
+        waiting = WaitingRows(hot, unit, table, takeover.new_move_id(ledger))
+        yield ledger, waiting
+        for name, trash in waiting.trash_tables.items():
+            size_bytes = partitions.size_bytes(hot, trash)
+            put_in_trash(ledger, replace(unit, dataset=name), "hot", trash, size_bytes, now, UNUSUAL_KEEP)
+        changed_names = sorted(waiting.removed_counts + waiting.changed_counts)
+        for name in changed_names:
+            counts = {"removed": waiting.removed_counts[name], "changed": waiting.changed_counts[name]}
+            append_audit(ledger, actor, action, name, unit.begin, {**counts, "trash": waiting.trash_tables.get(name)})
+    if changed_names:
+        invalidate_cache(stores)
 
 
 def _count_rows(connection: Connection, table: str) -> int:

@@ -20,11 +20,11 @@ def choose(first_day, is_owners_table):
 
 
 def test_partition_that_moved_between_the_snapshots_is_not_read_as_the_only_copy():
-    assert choose(1, False) == PartitionChoice([], ["p2", "p3"], ["p1"], ["s2"], day(3), [day(1), day(2), day(3)])
+    assert choose(1, False) == PartitionChoice(["p2"], ["p3"], ["p1"], ["s2"], day(3), [day(1), day(3)])
 
 
 def test_partitions_outside_the_query_are_left_out():
-    assert choose(3, False) == PartitionChoice([], ["p3"], [], [], day(3), [day(3)])
+    assert choose(3, False) == PartitionChoice(["p2"], ["p3"], [], [], day(3), [day(3)])
 
 
 def test_partitions_that_the_owner_created_again_hold_late_rows():

@@ -94,8 +94,8 @@ class BatchConnection:
     def iter_positions(self, table: str, where: sql.Composable) -> Iterator[list[str]]:
         """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot."""
         with self.transaction() as connection:
-            declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid FROM {} WHERE {}"
-            execute_format(connection, declare, table, where)
+            declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid FROM {} {} WHERE {}"
+            execute_format(connection, declare, table, sql.Identifier(self.dataset.name), where)
         while True:
             with self.transaction() as connection:
                 rows = fetch(connection, "FETCH %s FROM listed", (self.size,))

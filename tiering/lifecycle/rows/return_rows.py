@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,11 +21,14 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, identifier
 from tiering.stores.postgres.rows import sealed, transfer
 from tiering.stores.postgres.rows.catalog import moves_by_rows
+from tiering.stores.postgres.rows.constraints import find_violations
 
 log = logging.getLogger(__name__)
 
 REFUSALS_MAX = 100
-"""After this many refused rows, a batch that is refused is no longer searched for rows that could return."""
+"""After this many refused rows, a quarantine, which every run repeats, no longer bisects batches. An untier does."""
+
+CAUSES_MAX = 5
 
 _NOT_RETURNED_PREFIX = ". Not returned: "
 _retry_briefly = retry_policy(errors.CommitConflict, attempts=4, pause=0.02)
@@ -41,8 +45,18 @@ class ReturnedRows:
 
 @dataclass(slots=True)
 class _ReturnTally:
+    """`refusals` has the first one of each constraint or trigger."""
+
+    tries_every_row: bool = False
     row_count: int = 0
-    refusals: list[errors.RowsRefused] = field(default_factory=list)
+    refused_count: int = 0
+    refusals: dict[str, errors.RowsRefused] = field(default_factory=dict)
+
+
+def describe_refusals(dataset: Dataset, table: str, row_count: int, causes: Iterable[str], hints: Iterable[str]) -> str:
+    """Say why rows stay in a sealed table."""
+    text = f"{dataset.hot_table} refuses {plural(row_count, 'row')} of {table}: {'; '.join(causes)}"
+    return f"{text}. {' '.join(dict.fromkeys(hints))}".removesuffix(".")
 
 
 def return_sealed_rows(stores: Stores, dataset: Dataset, table: str) -> ReturnedRows:
@@ -56,7 +70,7 @@ def return_sealed_rows(stores: Stores, dataset: Dataset, table: str) -> Returned
         IncompatibleColumns: a type has changed in a way that the rows cannot follow.
     """
     _retry_on_conflict(_unfence_table, stores, table)
-    return _retry_on_conflict(_drain_sealed_table, stores, dataset, table, _ReturnTally())
+    return _retry_on_conflict(_drain_sealed_table, stores, dataset, table, _ReturnTally(tries_every_row=True))
 
 
 def _unfence_table(stores: Stores, table: str) -> None:
@@ -70,18 +84,27 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
             # If either side can have a key twice, a row with the same key is another row, not a newer version.
             is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
             skips_existing = is_unique and sealed.add_primary_key(connection, table, dataset.key)
-        for positions in batches.iter_positions(table, sql.SQL("true")):
+        causes: list[str] = []
+        is_violation: sql.Composable = sql.SQL("false")
+        if tally.tries_every_row and not dataset.parent:
+            with batches.transaction() as connection:
+                causes, is_violation = find_violations(connection, dataset, table)
+        for positions in batches.iter_positions(table, sql.SQL("NOT ") + is_violation):
             _return_batch(batches, positions, skips_existing, tally)
         with batches.transaction() as connection:
             if sealed.drop_if_empty(connection, dataset, table):
                 return ReturnedRows(tally.row_count)
             remaining_count = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(table)))
-            if not tally.refusals:
+            if not tally.refusals and not causes:
                 raise errors.CommitConflict("return rows of", table, "it was changed meanwhile", "Run it again.")
             partitions.block_writes(connection, table)
-    refusal = tally.refusals[0]
-    text = f"{refusal.subject} refuses {plural(remaining_count, 'row')} of {table}: {refusal.cause}. {refusal.hint}"
-    return ReturnedRows(tally.row_count, text.removesuffix("."))
+            if tally.tries_every_row and not dataset.parent:
+                sealed.mark_withheld(connection, table)
+    hints = [transfer.REFUSAL_HINT] if causes else []
+    for refusal in tally.refusals.values():
+        causes.append(refusal.cause)
+        hints.append(refusal.hint)
+    return ReturnedRows(tally.row_count, describe_refusals(dataset, table, remaining_count, causes, hints))
 
 
 def _return_batch(batches: BatchConnection, positions: list[str], skips_existing: bool, tally: _ReturnTally) -> None:
@@ -94,8 +117,10 @@ def _return_batch(batches: BatchConnection, positions: list[str], skips_existing
     except errors.RowsRefused as exc:
         half = len(positions) // 2
         if not half:
-            tally.refusals.append(exc)
-        elif len(tally.refusals) < REFUSALS_MAX:
+            tally.refused_count += 1
+            if len(tally.refusals) < CAUSES_MAX:
+                tally.refusals.setdefault(exc.cause.partition(":")[0], exc)
+        elif tally.tries_every_row or tally.refused_count < REFUSALS_MAX:
             _return_batch(batches, positions[:half], skips_existing, tally)
             _return_batch(batches, positions[half:], skips_existing, tally)
 

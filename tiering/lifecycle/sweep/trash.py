@@ -12,6 +12,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.errors import ObjectLocked
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.trash import parse_trash_location
+from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.sweep.restore_window import has_database_backups, restorable_until
 from tiering.lifecycle.sweep.run import OBJECTS_AT_ONCE, SweepResult, SweepRun
 from tiering.lifecycle.sweep.successors import SuccessorCheck
@@ -74,6 +75,8 @@ def _find_retained_items(
     for item in items:
         if item.keep_until and item.keep_until > run.clock:
             cause = "an unusual expiry" if item.move_id else "a restore or failover"
+            if not item.move_id and has_deleted_rows(item.location):
+                cause += ", or an untier"
             retained_items[item] = f"until {item.keep_until:%Y-%m-%d %H:%M}Z, after {cause}"
     return retained_items
 

@@ -7,21 +7,32 @@ ATTACH PARTITION. As when the partition left, no trigger fires.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.move_context import retry_policy
-from tiering.lifecycle.rows.return_rows import ReturnedRows, return_sealed_rows
+from tiering.lifecycle.rows.return_rows import ReturnedRows, describe_refusals, return_sealed_rows
 from tiering.lifecycle.tables.detach import follow_migration, require_unaltered
 from tiering.model import Dataset, State, Unit
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, owner_partitions, partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, column_list, execute, execute_format, identifier
+from tiering.stores.postgres.connection import (
+    LOCK_TIMEOUT_MS,
+    column_list,
+    execute,
+    execute_format,
+    fetch_value,
+    identifier,
+)
 from tiering.stores.postgres.late_rows import extract_late_rows, without_triggers
 from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.rows.sealed import allow_writes, mark_withheld
+from tiering.stores.postgres.rows.sift import sift_rows
+from tiering.stores.postgres.rows.transfer import REFUSAL_HINT
 
 _retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 
@@ -29,7 +40,7 @@ _retry_on_conflict = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
     """Return the rows of a unit's sealed table, and drop it. Newer rows with the same keys win. Can be repeated.
 
-    If a constraint refuses a row, the sealed table stays, visible to readers, and the result names the constraint.
+    Rows that a constraint refuses stay in a sealed table, visible to readers, and the result names the constraint.
 
     Raises:
         CommitConflict: the hot table stayed locked.
@@ -44,31 +55,40 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
             with stores.hot.transaction("untier", str(unit)) as connection:
                 late_guard.remove_unit(connection, unit)
         return result
-    try:
-        if partition:
-            return ReturnedRows(_retry_on_conflict(_fill_partition, stores, dataset, unit, table, partition.name))
-        return ReturnedRows(
-            _retry_on_conflict(_attach_copy, stores, dataset, unit, table, name, details.partition_objects)
-        )
-    except errors.TieringError as exc:
-        if not owner_partitions.is_constraint_violation(exc):
-            raise
-        return ReturnedRows(0, f"{dataset.hot_table} refuses rows of {table}: {exc.cause}")
+    _drop_stage_table(stores, _refused_table(unit))
+    if partition:
+        attempt = partial(_fill_partition, stores, dataset, unit, table, partition.name)
+    else:
+        attempt = partial(_attach_copy, stores, dataset, unit, table, name, details.partition_objects)
+    for sifts in (False, True):  # checking each row as it is inserted is slower, and rarely needed
+        try:
+            return _retry_on_conflict(attempt, sifts)
+        except errors.TieringError as exc:
+            if not owner_partitions.is_constraint_violation(exc):
+                raise
+            cause = exc.cause
+    return ReturnedRows(0, f"{dataset.hot_table} refuses rows of {table}: {cause} {REFUSAL_HINT}")
 
 
-def _attach_copy(stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: list[list[str]]) -> int:
+def _attach_copy(
+    stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: list[list[str]], sifts: bool
+) -> ReturnedRows:
     parent, copy, columns = dataset.hot_table, partitions.stage_table(unit, "back"), follow_migration(stores, dataset)
     _drop_stage_table(stores, copy)
+    # In a transaction of its own: a migration of the parent need not wait for the rows.
     with stores.hot.transaction("copy", table, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partitions.block_writes(connection, table)
         version = owner_partitions.fence_version(connection, table)
         partitions.create_like(connection, copy, parent, unit, dataset)
-        connection.commit()  # a migration of the parent need not wait for the rows
-        count = _insert_missing_rows(connection, dataset, table, copy)
-        owner_partitions.recreate_objects(connection, copy, objects, "index", "grant")
-        execute_format(connection, "ANALYZE {}", copy)
     try:
-        _add_foreign_keys(stores, parent, copy, objects)
+        if sifts:
+            _add_constraints(stores, parent, copy, objects)
+        with stores.hot.transaction("copy", table) as connection:
+            count, causes = _copy_rows(connection, dataset, unit, table, copy, sifts)
+        if not sifts:
+            _add_constraints(stores, parent, copy, objects)
+        with stores.hot.transaction("analyse", copy) as connection:
+            execute_format(connection, "ANALYZE {}", copy)
         with stores.hot.transaction("attach", name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             late, sealed = partitions.late_partition(connection, dataset), partitions.sealed_parent(dataset.name)
             lock_briefly(
@@ -78,7 +98,8 @@ def _attach_copy(stores: Stores, dataset: Dataset, unit: Unit, table: str, name:
             if owner_partitions.fence_version(connection, table) != version:
                 raise errors.CommitConflict("attach", name, "rows were deleted meanwhile", "Run it again.")
             if partitions.has_rows(connection, late):
-                execute_format(connection, "DELETE FROM {} o USING {} n WHERE {}", copy, late, _same_key(dataset))
+                for older in partitions.existing_relations(connection, [copy, _refused_table(unit)]):
+                    execute_format(connection, "DELETE FROM {} o USING {} n WHERE {}", older, late, _same_key(dataset))
                 execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")  # pending checks forbid ALTER TABLE
                 extract_late_rows(connection, copy, unit, dataset)
             partitions.drop(connection, table)
@@ -88,9 +109,39 @@ def _attach_copy(stores: Stores, dataset: Dataset, unit: Unit, table: str, name:
             if dataset.table:
                 owner_partitions.remove_staging_traces(connection, name, copy)
             late_guard.remove_unit(connection, unit)
+            return ReturnedRows(count, _attach_refused_rows(connection, dataset, unit, causes) if sifts else "")
     finally:
-        _retry_on_conflict(_drop_stage_table, stores, copy)
-    return count
+        for stage in (copy, _refused_table(unit)):
+            _retry_on_conflict(_drop_stage_table, stores, stage)
+
+
+def _refused_table(unit: Unit) -> str:
+    return partitions.stage_table(unit, "rest")
+
+
+def _copy_rows(
+    connection: Connection, dataset: Dataset, unit: Unit, table: str, target: str, sifts: bool
+) -> tuple[int, list[str]]:
+    """Copy a sealed table's rows, and count them. With `sifts`, set the refused ones aside and return the causes."""
+    insert = partial(_insert_missing_rows, connection, dataset, target, not partitions.has_rows(connection, target))
+    if not sifts:
+        return insert(identifier(table)), []
+    partitions.create_like(connection, _refused_table(unit), partitions.sealed_parent(dataset.name), unit, dataset)
+    allow_writes(connection, _refused_table(unit))
+    return sift_rows(connection, dataset, table, _refused_table(unit), insert)
+
+
+def _attach_refused_rows(connection: Connection, dataset: Dataset, unit: Unit, causes: list[str]) -> str:
+    """Make the rows that were set aside the unit's sealed table, and say why they stay."""
+    stage, table = _refused_table(unit), partitions.hot_partition(replace(unit, generation=2))
+    if not (count := fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))):
+        partitions.drop(connection, stage)
+        return ""
+    partitions.rename_table(connection, stage, table)
+    partitions.block_writes(connection, table)
+    partitions.attach(connection, partitions.sealed_parent(dataset.name), table, unit, dataset)
+    mark_withheld(connection, table)
+    return describe_refusals(dataset, table, count, causes, [REFUSAL_HINT])
 
 
 def _drop_stage_table(stores: Stores, stage: str) -> None:
@@ -100,7 +151,9 @@ def _drop_stage_table(stores: Stores, stage: str) -> None:
         partitions.drop(connection, stage)
 
 
-def _add_foreign_keys(stores: Stores, parent: str, copy: str, objects: list[list[str]]) -> None:
+def _add_constraints(stores: Stores, parent: str, copy: str, objects: list[list[str]]) -> None:
+    with stores.hot.transaction("index", copy) as connection:
+        owner_partitions.recreate_objects(connection, copy, objects, "index", "grant")
     with stores.hot.transaction("add foreign keys to", copy, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         keys = owner_partitions.foreign_keys(connection, parent)
         lock_briefly(connection, copy, *owner_partitions.referenced_tables(connection, parent))
@@ -114,22 +167,26 @@ def _add_foreign_keys(stores: Stores, parent: str, copy: str, objects: list[list
             execute_format(connection, "ALTER TABLE {} VALIDATE CONSTRAINT {}", copy, sql.Identifier(name))
 
 
-def _fill_partition(stores: Stores, dataset: Dataset, unit: Unit, table: str, partition: str) -> int:
-    """Insert the rows into a partition that the owner has created again."""
+def _fill_partition(
+    stores: Stores, dataset: Dataset, unit: Unit, table: str, partition: str, sifts: bool
+) -> ReturnedRows:
+    """Insert the rows into a partition that the owner has created again, or that has returned without them."""
     columns = follow_migration(stores, dataset)
     with stores.hot.transaction("fill", partition, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         partitions.lock_table(connection, table, "SHARE")
         execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
         with without_triggers(connection, partition):
-            count = _insert_missing_rows(connection, dataset, table, partition)
+            count, causes = _copy_rows(connection, dataset, unit, table, partition, sifts)
         lock_briefly(connection, partitions.sealed_parent(dataset.name), table)
         require_unaltered(connection, dataset, columns)
         partitions.drop(connection, table)
         late_guard.remove_unit(connection, unit)
-    return count
+        return ReturnedRows(count, _attach_refused_rows(connection, dataset, unit, causes) if sifts else "")
 
 
-def _insert_missing_rows(connection: Connection, dataset: Dataset, table: str, target: str) -> int:
+def _insert_missing_rows(
+    connection: Connection, dataset: Dataset, target: str, is_empty: bool, rows: sql.Composable
+) -> int:
     """Copy the rows whose keys are absent. A NOT NULL column that was added after they left gets its default."""
     columns = [
         name for name, generated_kind in partitions.generated_kinds(connection, target).items() if not generated_kind
@@ -141,11 +198,11 @@ def _insert_missing_rows(connection: Connection, dataset: Dataset, table: str, t
         """INSERT INTO {0} ({1}) OVERRIDING SYSTEM VALUE
            SELECT {2} FROM {3} o WHERE {4} OR NOT EXISTS (SELECT FROM {0} n WHERE {5})"""
     )
-    select_list, is_empty = sql.SQL(", ").join(values), sql.Literal(not partitions.has_rows(connection, target))
+    select_list = sql.SQL(", ").join(values)
     return execute(
         connection,
         statement.format(
-            identifier(target), column_list(columns), select_list, identifier(table), is_empty, _same_key(dataset)
+            identifier(target), column_list(columns), select_list, rows, sql.Literal(is_empty), _same_key(dataset)
         ),
     )
 

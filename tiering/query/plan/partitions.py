@@ -24,7 +24,7 @@ class PartitionChoice:
     """The partitions that a query reads, each in one list.
 
     Attributes:
-        late: the owner created them again for ranges that had left, so they hold late rows.
+        late: the owner created them again, or they returned without some rows, so they may hide older versions.
         hot: they hold the only copy of their rows.
         moved: attached in the hot snapshot, but moved in the ledger's, which is later. They are read as sealed ones.
         sealed: they are leaving, and hide any copy of their rows in another tier.
@@ -50,10 +50,11 @@ def choose_partitions(
 ) -> PartitionChoice:
     """Classify the partitions of the hot snapshot. `may_match` says whether a range can have rows of the query."""
     moved_ranges = merge_ranges((unit.begin, unit.end) for unit in moved_units)
-    departed_ranges = merge_ranges([*moved_ranges, *((partition.begin, partition.end) for partition in sealed)])
+    sealed_ranges = merge_ranges((partition.begin, partition.end) for partition in sealed)
+    departed_ranges = merge_ranges([*moved_ranges, *sealed_ranges])
     late, hot, moved, attached_begins = [], [], [], []
     for partition in attached:
-        if is_owners_table and overlaps_any(partition.begin, partition.end, departed_ranges):
+        if overlaps_any(partition.begin, partition.end, departed_ranges if is_owners_table else sealed_ranges):
             late.append(partition.name)
         elif may_match(partition.begin, partition.end):
             attached_begins.append(partition.begin)

@@ -16,7 +16,7 @@ TREE = """WITH RECURSIVE tree (id) AS (SELECT to_regclass(%(table)s)::oid
                                        UNION SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = id)"""
 """A table with its partitions or chunks."""
 
-_NAMES = """ARRAY(SELECT attname::text FROM unnest({}) WITH ORDINALITY u (number, place)
+COLUMN_NAMES = """ARRAY(SELECT attname::text FROM unnest({}) WITH ORDINALITY u (number, place)
                   JOIN pg_attribute ON attrelid = {} AND attnum = number ORDER BY place)"""
 
 
@@ -40,8 +40,8 @@ def referencing_keys(connection: Connection, table: str) -> list[ForeignKey]:
     rows = fetch(
         connection,
         f"""{TREE}, keys AS (SELECT * FROM pg_constraint WHERE contype = 'f' AND confrelid IN (TABLE tree))
-            SELECT conname, nspname || '.' || relname, {_NAMES.format("conkey", "conrelid")},
-                   {_NAMES.format("confkey", "confrelid")}
+            SELECT conname, nspname || '.' || relname, {COLUMN_NAMES.format("conkey", "conrelid")},
+                   {COLUMN_NAMES.format("confkey", "confrelid")}
             FROM keys JOIN pg_class c ON c.oid = conrelid JOIN pg_namespace n ON n.oid = relnamespace
             WHERE conparentid NOT IN (SELECT oid FROM keys) ORDER BY 2, 1""",
         {"table": regclass(table)},

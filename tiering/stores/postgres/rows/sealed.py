@@ -17,6 +17,8 @@ from tiering.stores.postgres.rows.children import foreign_key
 _DELETABLE = "ALTER TABLE {} REPLICA IDENTITY FULL"
 """Without it, a publication FOR ALL TABLES forbids DELETE from a table that has no primary key."""
 
+_WITHHELD = "Rows that their table refuses. See `tiering withheld --help`."
+
 
 def create_companions(connection: Connection, dataset: Dataset, columns: Sequence[Column]) -> list[str]:
     """Create the sealed parent, and a child's late table, unless they exist. Return their names.
@@ -54,8 +56,18 @@ def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
 
 def allow_writes(connection: Connection, table: str) -> None:
     """Allow writes to a sealed table again."""
-    execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {}", table)
+    execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {0}; COMMENT ON TABLE {0} IS NULL", table)
     execute_format(connection, _DELETABLE, table)
+
+
+def mark_withheld(connection: Connection, table: str) -> None:
+    """Record, until `allow_writes`, that every row of a sealed table was refused, and not merely never tried."""
+    execute_format(connection, "COMMENT ON TABLE {} IS {}", table, sql.Literal(_WITHHELD))
+
+
+def is_withheld(connection: Connection, table: str) -> bool:
+    """Return whether a table has the mark of `mark_withheld`."""
+    return partitions.read_comment(connection, table) == _WITHHELD
 
 
 def add_primary_key(connection: Connection, table: str, key: Sequence[str]) -> bool:

@@ -21,6 +21,8 @@ from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key, hot_columns, join_ancestors
 from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
 
+REFUSAL_HINT = "Change the row that has the value now, restore the row that is referred to, or relax the constraint."
+
 
 @dataclass(frozen=True, slots=True)
 class TransferTable:
@@ -211,8 +213,7 @@ def move_rows_back(
         # The detail quotes values. It would reach the ledger and the logs, where no erasure can follow it.
         is_shown = exc.diag.constraint_name and not any(part.dataset.subject for part in members)
         cause = ": ".join(filter(None, (exc.diag.message_primary, exc.diag.message_detail if is_shown else "")))
-        hint = "Change the row that has the value now, restore the row that is referred to, or relax the constraint."
-        raise errors.RowsRefused("return rows to", first.table, cause.removesuffix("."), hint) from None
+        raise errors.RowsRefused("return rows to", first.table, cause.removesuffix("."), REFUSAL_HINT) from None
     if any(mismatches):
         table = members[mismatches.index(True)].table
         cause = f"a trigger changes or skips rows that are inserted: {_insert_trigger_names(connection, table)}"

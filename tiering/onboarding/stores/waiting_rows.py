@@ -1,0 +1,174 @@
+"""Read and change the rows of a unit that wait to return: its sealed table, and its range of each child's late table.
+
+Methods join the connection's transaction. In a condition, each table has its dataset's name as its alias.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model import Dataset, Unit
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, fetch_value, identifier
+from tiering.stores.postgres.rows import constraints, sealed
+from tiering.stores.postgres.rows.children import columns_equal, foreign_key
+
+ALL_ROWS = sql.SQL("true")
+
+
+@dataclass(slots=True)
+class WaitingRows:
+    """The waiting rows of a unit of a topmost dataset, and what has been done to them, by dataset.
+
+    Attributes:
+        trash_number: makes the names of the trash tables unique. Only changes need it.
+    """
+
+    connection: Connection
+    unit: Unit
+    sealed_table: str
+    trash_number: int = 0
+    trash_tables: dict[str, str] = field(default_factory=dict)
+    removed_counts: Counter[str] = field(default_factory=Counter)
+    changed_counts: Counter[str] = field(default_factory=Counter)
+
+    def count(self, dataset: Dataset, where: sql.Composable = ALL_ROWS) -> int:
+        """Count a dataset's matching rows."""
+        return int(fetch_value(self.connection, sql.SQL("SELECT count(*) ") + self._from(dataset, where)))
+
+    def read(
+        self, dataset: Dataset, columns: Sequence[str], where: sql.Composable, limit: int | None
+    ) -> list[tuple[str | None, ...]]:
+        """Read matching rows in key order, as PostgreSQL's text."""
+        texts = sql.SQL(", ").join(sql.SQL("{}::text").format(sql.Identifier(name)) for name in columns)
+        statement = sql.SQL("SELECT {} {} ORDER BY {} LIMIT {}").format(
+            texts, self._from(dataset, where), column_list(dataset.key, dataset.name), sql.Literal(limit)
+        )
+        return fetch(self.connection, statement)
+
+    def remove(self, dataset: Dataset, where: sql.Composable) -> None:
+        """Move matching rows and their children to the trash."""
+        if not self.count(dataset, where):
+            return
+        trash = self._create_trash(dataset)
+        move = sql.SQL('WITH "Removed" AS (DELETE {} RETURNING *) INSERT INTO {} TABLE "Removed"')
+        self.removed_counts[dataset.name] += self._write(move.format(self._from(dataset, where), trash))
+        for child in dataset.children:
+            has_removed_parent = sql.SQL("EXISTS (SELECT FROM {} {} WHERE {})")
+            self.remove(child, has_removed_parent.format(trash, sql.Identifier(dataset.name), self._link(child)))
+
+    def correct(self, dataset: Dataset, assignments: sql.Composable, where: sql.Composable) -> None:
+        """Update matching rows, and keep their old versions in the trash.
+
+        Raises:
+            BadArgument: a child would lose its parent, and so could never return. Roll back.
+        """
+        if not self.count(dataset, where):
+            return
+        parentless_count, trash = self._count_parentless(dataset), self._create_trash(dataset)
+        execute_format(self.connection, "INSERT INTO {} SELECT * {}", trash, self._from(dataset, where))
+        self._update(dataset, assignments, where)
+        if self._count_parentless(dataset) > parentless_count:
+            cause = "it would separate child rows from their parent rows"
+            hint = "Change the newer row that has the key instead, or export these rows and drop them."
+            raise errors.BadArgument("correct withheld rows of", dataset.name, cause, hint)
+
+    def apply_delete_actions(self, dataset: Dataset, tiered_tables: Collection[str]) -> None:
+        """Do to the rows whose referenced row is gone what their foreign key declares.
+
+        A row that a tiered table lacks may only be in another tier, so keys to such tables are left out.
+        """
+        keys = constraints.outgoing_keys(self.connection, dataset.hot_table)
+        for key in sorted(keys, key=lambda key: key.on_delete != constraints.CASCADE):
+            if not key.is_action_certain or key.target in tiered_tables:
+                continue
+            orphans = key.orphan_condition(dataset.name) + sql.SQL(" AND NOT ") + constraints.is_superseded(dataset)
+            if key.on_delete == constraints.CASCADE:
+                self.remove(dataset, sql.SQL("{} AND NOT {}").format(orphans, self._has_lasting_child(dataset)))
+            elif key.on_delete in (constraints.SET_NULL, constraints.SET_DEFAULT) and self.count(dataset, orphans):
+                self._reset_columns(dataset, key, orphans)
+
+    def _reset_columns(self, dataset: Dataset, key: constraints.OutgoingKey, where: sql.Composable) -> None:
+        defaults = {}
+        if key.on_delete == constraints.SET_DEFAULT:
+            defaults = partitions.column_defaults(self.connection, dataset.hot_table)
+        values = sql.SQL(", ").join(sql.SQL(defaults.get(name, "NULL")) for name in key.set_columns)
+        execute(self.connection, "SAVEPOINT reset_columns")
+        try:
+            self._update(dataset, sql.SQL("({}) = ROW({})").format(column_list(key.set_columns), values), where)
+        except psycopg2.IntegrityError:  # PostgreSQL would have refused the DELETE, so the rows are withheld
+            execute(self.connection, "ROLLBACK TO reset_columns")
+
+    def _has_lasting_child(self, dataset: Dataset) -> sql.Composable:
+        """Return the condition that a row has a child, at any depth, to which its deletion would not cascade."""
+        tests: list[sql.Composable] = [sql.SQL("false")]
+        for child in dataset.children:
+            actions = {key.name: key.on_delete for key in constraints.outgoing_keys(self.connection, child.table)}
+            where = self._link(child)
+            if actions.get(foreign_key(self.connection, child).name) == constraints.CASCADE:
+                where += sql.SQL(" AND ") + self._has_lasting_child(child)
+            tests.append(sql.SQL("EXISTS (SELECT {})").format(self._from(child, where)))
+        return sql.SQL("({})").format(sql.SQL(" OR ").join(tests))
+
+    def _count_parentless(self, dataset: Dataset) -> int:
+        count, statement = 0, sql.SQL("SELECT count(*) FROM {} WHERE NOT EXISTS (SELECT {})")
+        for child in (dataset, *dataset.children):
+            if child.parent:
+                parents = self._from(child.parent, self._link(child))
+                count += fetch_value(self.connection, statement.format(self._aliased(child), parents))
+        return count
+
+    def _link(self, child: Dataset) -> sql.Composed:
+        assert child.parent is not None
+        key, parent = foreign_key(self.connection, child), child.parent
+        columns, referenced = [*key.columns, child.time_column], [*key.referenced, parent.time_column]
+        return columns_equal(child.name, columns, parent.name, referenced)
+
+    def _table(self, dataset: Dataset) -> str:
+        return partitions.late_partition(self.connection, dataset) if dataset.parent else self.sealed_table
+
+    def _aliased(self, dataset: Dataset) -> sql.Composed:
+        return sql.SQL("{} {}").format(identifier(self._table(dataset)), sql.Identifier(dataset.name))
+
+    def _where(self, dataset: Dataset, where: sql.Composable) -> sql.Composed:
+        # The line breaks end a comment in the owner's SQL.
+        return sql.SQL("\nWHERE {} AND ({}\n)").format(partitions.unit_condition(self.unit, dataset), where)
+
+    def _from(self, dataset: Dataset, where: sql.Composable) -> sql.Composed:
+        return sql.SQL("FROM ") + self._aliased(dataset) + self._where(dataset, where)
+
+    def _update(self, dataset: Dataset, assignments: sql.Composable, where: sql.Composable) -> None:
+        update = sql.SQL("UPDATE {} SET {}").format(self._aliased(dataset), assignments)
+        self.changed_counts[dataset.name] += self._write(update + self._where(dataset, where))
+
+    def _write(self, statement: sql.Composable) -> int:
+        sealed.allow_writes(self.connection, self.sealed_table)
+        count = execute(self.connection, statement)
+        partitions.block_writes(self.connection, self.sealed_table)
+        return count
+
+    def _create_trash(self, dataset: Dataset) -> sql.Identifier:
+        if dataset.name not in self.trash_tables:
+            trash = partitions.trash_table(replace(self.unit, dataset=dataset.name), self.trash_number, "deleted")
+            create = "CREATE TABLE {0} (LIKE {1}); ALTER TABLE {0} REPLICA IDENTITY FULL"
+            execute_format(self.connection, create, trash, self._table(dataset))
+            self.trash_tables[dataset.name] = trash
+        return identifier(self.trash_tables[dataset.name])
+
+
+@contextmanager
+def reject_bad_sql(operation: str, dataset: Dataset) -> Iterator[None]:
+    """Raise BadArgument if PostgreSQL rejects the owner's condition or assignments."""
+    try:
+        yield
+    except (psycopg2.ProgrammingError, psycopg2.DataError, psycopg2.IntegrityError) as exc:
+        hint = "Write --where and --set as in an UPDATE of the table. A row's time must stay within its unit."
+        raise errors.BadArgument(operation, dataset.name, str(exc.diag.message_primary), hint) from None

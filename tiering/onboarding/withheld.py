@@ -1,0 +1,95 @@
+"""List, correct and drop the rows that an untier has withheld, because the application's table refuses them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+import pyarrow as pa
+from psycopg2 import sql
+
+from tiering import errors
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.model import Dataset, Form, Unit
+from tiering.onboarding import untier, untier_tables
+from tiering.onboarding.stores.waiting_rows import WaitingRows, reject_bad_sql
+from tiering.stores.ledger.records import OPEN_STATES
+from tiering.stores.ledger.units import lock_hold_reason
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.rows import sealed
+
+
+@dataclass(frozen=True, slots=True)
+class WithheldChange:
+    """How many rows were corrected or dropped, where their old versions are, and what then returned."""
+
+    row_count: int
+    trash_tables: list[str]
+    units: list[untier.TieredUnit]
+
+
+def read_withheld(stores: Stores, dataset: Dataset, where: str, limit: int | None) -> tuple[int, pa.Table]:
+    """Count the withheld rows that meet an SQL condition, and read up to `limit` of them as text. Read-only."""
+    operation, tables = "list withheld rows of", _list_withheld_tables(stores, dataset)
+    count = 0
+    rows: list[tuple[str | None, ...]] = []
+    with stores.hot.transaction(operation, dataset.name, read_only=True) as hot, reject_bad_sql(operation, dataset):
+        names = [name for name, _, _ in partitions.described_columns(hot, partitions.sealed_parent(dataset.name))]
+        for unit, table in tables.items():
+            waiting = WaitingRows(hot, unit, table)
+            count += waiting.count(dataset, sql.SQL(where))
+            rows += waiting.read(dataset, names, sql.SQL(where), None if limit is None else limit - len(rows))
+    return count, pa.table({name: pa.array([row[at] for row in rows], pa.string()) for at, name in enumerate(names)})
+
+
+def change_withheld(
+    stores: Stores, dataset: Dataset, where: str, assignments: str | None, now: datetime, actor: str
+) -> WithheldChange:
+    """Update the withheld rows that meet a condition, or drop them without `assignments`. Then return what can return.
+
+    Each unit is changed in one transaction.
+
+    Raises:
+        BadArgument: PostgreSQL rejects the SQL.
+        HeldError: a unit with such rows is under legal hold.
+    """
+    operation, root = "change withheld rows of", dataset.root
+    marks.require_reconciled(stores, operation, marks.stores_of(stores, root))
+    action = "drop-withheld" if assignments is None else "correct-withheld"
+    row_count, trash_tables, units = 0, list[str](), list[untier.TieredUnit]()
+    with untier.lock_untier(stores, root):
+        for unit, table in _list_withheld_tables(stores, dataset).items():
+            change = untier_tables.change_waiting_rows(stores, root, unit, table, action, now, actor)
+            with change as (ledger, waiting), reject_bad_sql(operation, dataset):
+                if not (count := waiting.count(dataset, sql.SQL(where))):
+                    continue
+                if reason := lock_hold_reason(ledger, unit):
+                    hint = "Lift the hold first: `tiering hold lift`."
+                    raise errors.HeldError(operation, unit.name, f"under legal hold: {reason}", hint)
+                if assignments is None:
+                    waiting.remove(dataset, sql.SQL(where))
+                else:
+                    waiting.correct(dataset, sql.SQL(assignments), sql.SQL(where))
+                entry = untier.TieredUnit(unit, untier.SEALED, waiting.count(root))
+            row_count += count
+            trash_tables += waiting.trash_tables.values()
+            units += untier.untier_units(stores, [entry], now, actor, lambda unit, total: None)
+    return WithheldChange(row_count, trash_tables, units)
+
+
+def _list_withheld_tables(stores: Stores, dataset: Dataset) -> dict[Unit, str]:
+    """List the topmost dataset's sealed tables that have only refused rows, and that no move has taken up again."""
+    if dataset.form is not Form.TABLE or not dataset.is_tiered:
+        hint = "Only the rows of tiered tables are withheld."
+        raise errors.BadArgument("list withheld rows of", dataset.name, "it is not a tiered table", hint)
+    root = dataset.root
+    require_definition(stores, root, is_untier=True)
+    moving_begins = {move.unit.begin for move in stores.ledger.moves(root.name, OPEN_STATES)}
+    with stores.hot.transaction("list withheld rows of", root.name, read_only=True) as connection:
+        return {
+            Unit(root.name, part.begin, part.end): part.name
+            for part in partitions.list_partitions(connection, root, partitions.sealed_parent(root.name))
+            if part.begin and part.end and part.begin not in moving_begins and sealed.is_withheld(connection, part.name)
+        }

@@ -1,0 +1,105 @@
+"""The constraints of an owner's table, as conditions on rows that are still in one of ours. Read-only.
+
+In a condition, our table has the dataset's name as its alias.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import column_list, fetch, fetch_value, identifier
+from tiering.stores.postgres.rows.catalog import COLUMN_NAMES
+from tiering.stores.postgres.rows.children import columns_equal
+
+CASCADE, SET_NULL, SET_DEFAULT = "c", "n", "d"
+"""Values of `pg_constraint.confdeltype`."""
+
+# PostgreSQL 14 has no confdelsetcols.
+_SET_COLUMNS = "coalesce(translate(to_jsonb(k) ->> 'confdelsetcols', '[]', '{}')::int2[], conkey)"
+_HAS_PLAIN_COLUMNS = """conkey <@ ARRAY(SELECT attnum FROM pg_attribute
+                                        WHERE attrelid = conrelid AND attnum > 0 AND attgenerated = '')"""
+_REFERENCES = f"""
+    SELECT conname, nspname || '.' || relname, {COLUMN_NAMES.format("conkey", "conrelid")},
+           {COLUMN_NAMES.format("confkey", "confrelid")}, confdeltype, {COLUMN_NAMES.format(_SET_COLUMNS, "conrelid")},
+           confupdtype IN ('a', 'r') OR (confupdtype = confdeltype AND confdeltype <> 'c')
+    FROM pg_constraint k JOIN pg_class c ON c.oid = confrelid JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE conrelid = to_regclass(%s) AND contype = 'f' AND conparentid = 0 AND convalidated AND {_HAS_PLAIN_COLUMNS}
+      AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+      AND NOT row_security_active(c.oid) ORDER BY 1"""
+_CHECKS = f"""SELECT conname, pg_get_expr(conbin, conrelid) FROM pg_constraint
+              WHERE conrelid = to_regclass(%s) AND contype = 'c' AND convalidated AND {_HAS_PLAIN_COLUMNS} ORDER BY 1"""
+
+
+@dataclass(frozen=True, slots=True)
+class OutgoingKey:
+    """A foreign key from `columns` to the `referenced` columns of `target`.
+
+    Attributes:
+        set_columns: those that SET NULL or SET DEFAULT changes.
+        is_action_certain: False if a missing target may instead have got a new key, with another effect.
+    """
+
+    name: str
+    target: str
+    columns: list[str]
+    referenced: list[str]
+    on_delete: str
+    set_columns: list[str]
+    is_action_certain: bool
+
+    def orphan_condition(self, alias: str) -> sql.Composed:
+        """Return the condition that a row refers to one that does not exist."""
+        return sql.SQL('(ROW({}) IS NOT NULL AND NOT EXISTS (SELECT FROM {} "Target" WHERE {}))').format(
+            column_list(self.columns, alias),
+            identifier(self.target),
+            columns_equal("Target", self.referenced, alias, self.columns),
+        )
+
+
+def outgoing_keys(connection: Connection, table: str) -> list[OutgoingKey]:
+    """List a table's validated foreign keys to the tables that this role can read whole."""
+    return [OutgoingKey(*row) for row in fetch(connection, _REFERENCES, (partitions.regclass(table),))]
+
+
+def has_match(connection: Connection, dataset: Dataset, table: str, condition: sql.Composable) -> bool:
+    """Return whether a row of one of a dataset's tables meets a condition."""
+    statement = sql.SQL("SELECT EXISTS (SELECT FROM {} {} WHERE {})")
+    return bool(fetch_value(connection, statement.format(identifier(table), sql.Identifier(dataset.name), condition)))
+
+
+def is_superseded(dataset: Dataset) -> sql.Composed:
+    """Return the condition that the hot table has a newer version of a row."""
+    key = [name for name in dataset.key if name not in dataset.inherited]
+    statement = sql.SQL('EXISTS (SELECT FROM {} "Newer" WHERE {} OFFSET 0)')
+    return statement.format(identifier(dataset.hot_table), columns_equal("Newer", key, dataset.name))
+
+
+def find_violations(connection: Connection, dataset: Dataset, table: str) -> tuple[list[str], sql.Composable]:
+    """Return the causes for which the hot table is certain to refuse rows of a sealed table, and their condition.
+
+    This only saves trying those rows one by one. It does not cover unique indexes and triggers.
+    """
+    hot_table, alias = dataset.hot_table, dataset.name
+    conditions: dict[str, sql.Composable] = {}
+    uncertain = [is_superseded(dataset)]
+    defaults = partitions.column_defaults(connection, hot_table)
+    for name, _, is_not_null in partitions.described_columns(connection, hot_table):
+        is_null = sql.SQL("num_nulls({}) = 1").format(sql.Identifier(name))
+        if is_not_null and name in defaults:
+            uncertain.append(is_null)
+        elif is_not_null:
+            conditions[f'null value in column "{name}" violates not-null constraint'] = is_null
+    for name, check in fetch(connection, _CHECKS, (partitions.regclass(hot_table),)):
+        conditions[f'a row violates check constraint "{name}"'] = sql.SQL(f"({check}) IS FALSE")
+    for key in outgoing_keys(connection, hot_table):
+        if all(key.target != member.table for member in dataset.family):
+            cause = f'a row violates foreign key constraint "{key.name}": its key is not present in {key.target}'
+            conditions[cause] = key.orphan_condition(alias)
+    causes = [cause for cause, condition in conditions.items() if has_match(connection, dataset, table, condition)]
+    violated = sql.SQL(" OR ").join([sql.SQL("false"), *(conditions[cause] for cause in causes)])
+    return causes, sql.SQL("(({}) AND NOT ({}))").format(violated, sql.SQL(" OR ").join(uncertain))

@@ -1,0 +1,50 @@
+"""Copy a sealed table to a partition without the rows that it refuses. Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch_value, identifier
+from tiering.stores.postgres.rows.constraints import find_violations
+
+_POSITIONS_PER_PAGE = 2048
+"""More rows than a page of any block size can hold."""
+
+
+def sift_rows(
+    connection: Connection, dataset: Dataset, table: str, refused_table: str, insert: Callable[[sql.Composable], int]
+) -> tuple[int, list[str]]:
+    """Call `insert` with subqueries of a table, bisecting those that fail, and copy refused rows to `refused_table`.
+
+    Returns:
+        The number of inserted rows, and the causes of the refusals.
+    """
+    causes, is_violation = find_violations(connection, dataset, table)
+    columns = column_list(list(partitions.generated_kinds(connection, refused_table)))
+    select = sql.SQL("SELECT {} FROM {} {} WHERE ").format(columns, identifier(table), sql.Identifier(dataset.name))
+    execute_format(connection, "INSERT INTO {} {}", refused_table, select + is_violation)
+    execute(connection, "SET CONSTRAINTS ALL IMMEDIATE")
+    pages = "SELECT pg_relation_size(%s::regclass) / current_setting('block_size')::integer"
+    count, ranges = 0, [(0, fetch_value(connection, pages, (partitions.regclass(table),)) * _POSITIONS_PER_PAGE)]
+    while ranges:
+        begin, end = ranges.pop()
+        bounds = [sql.Literal("({},{})".format(*divmod(position, _POSITIONS_PER_PAGE))) for position in (begin, end)]
+        rows = sql.SQL("({} ctid >= {} AND ctid < {} AND NOT {})").format(select, *bounds, is_violation)
+        execute(connection, "SAVEPOINT sift")
+        try:
+            count += insert(rows)
+        except psycopg2.IntegrityError as exc:
+            execute(connection, "ROLLBACK TO sift")
+            if (middle := (begin + end) // 2) > begin:
+                ranges += [(middle, end), (begin, middle)]
+            else:
+                execute_format(connection, "INSERT INTO {} {}", refused_table, rows)
+                causes = list(dict.fromkeys([*causes, str(exc.diag.message_primary)]))
+        execute(connection, "RELEASE sift")
+    return count, causes
