@@ -87,7 +87,7 @@ MAY_DESTROY = (
 EXCEPTIONS = {
     **{
         ("destroys", "tiering/lifecycle/tables/reattach.py", function): "its own copy, or rows as they return"
-        for function in ("_attach_copy", "_drop_stage_table", "_fill_partition")
+        for function in ("_attach_copy", "_attach_refused_rows", "_drop_stage_table", "_fill_partition")
     },
     (
         "destroys",

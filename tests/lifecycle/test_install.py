@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.growth import calls
-from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world, own_policies
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
@@ -318,6 +318,8 @@ def open_followed(stack: Stack, name: str, published: str) -> Settings:
            CREATE TABLE hot.market_bars_late PARTITION OF hot.market_bars DEFAULT""",
     )
     ask(settings, f"CREATE PUBLICATION feed FOR {published}")
+    with open_stores(settings, own_policies()) as stores:
+        install.install_schemas(stores, allowed_publications=["feed"])
     ask(settings, f"SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')")
     return settings
 

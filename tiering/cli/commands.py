@@ -36,6 +36,7 @@ SECTIONS = {
         "init": "init:init",
         "install": "lifecycle.maintenance:install",
         "uninstall": "uninstall:uninstall",
+        "migration": "lifecycle.migration:app",
         "policies": "lifecycle.maintenance:policies_app",
         "schedules": "schedules:schedules_app",
         "stack": "embedded:stack_app",

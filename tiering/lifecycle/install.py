@@ -6,6 +6,7 @@ Idempotent. Every flow run starts with it, so a new dataset, column or month nee
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -38,7 +39,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import count_overlapping_units
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import late_guard, partitions
+from tiering.stores.postgres import enum_columns, footprint, late_guard, partitions
 from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     Postgres,
@@ -56,8 +57,10 @@ log = logging.getLogger(__name__)
 UNITS_AHEAD = 2
 """Partitions created beyond the current unit, so that a delayed schedule does not fill the late partition."""
 
+_IS_INSTALLED = "SELECT FROM pg_tables WHERE schemaname = 'tiering' AND tablename IN ('unit', 'journal')"
 
-def install_schemas(stores: Stores, *, repair: bool = False) -> None:
+
+def install_schemas(stores: Stores, *, repair: bool = False, allowed_publications: Sequence[str] = ()) -> None:
     """Create the schemas and the write fence, and create or migrate the ledger. Idempotent and safe concurrently.
 
     With `repair`, also recreate tables and triggers that were dropped from a current ledger.
@@ -65,10 +68,12 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
     Raises:
         LedgerVersionMismatch: the ledger is newer than this program.
         NotOwner: the database is a copy, or a store belongs to another installation. Nothing was created.
+        SchemaMismatch: a first installation would add its tables to a publication. Nothing was created.
         SettingsError: the hot and warm URLs differ but point to the same database.
     """
     _require_two_databases(stores)
     stores.ownership.require("install")
+    _prepare_new_databases(stores, allowed_publications)
     install_ledger(stores.warm, repair=repair)
     if not stores.ownership.installation_id():
         stores.ownership.require("install")
@@ -79,9 +84,36 @@ def install_schemas(stores: Stores, *, repair: bool = False) -> None:
     marks.detect_used_lake(stores)
 
 
-def install_tables(stores: Stores) -> None:
+def list_databases(stores: Stores) -> list[Postgres]:
+    """List the hot database and the warm one, or the one that is both."""
+    return [stores.warm] if stores.is_one_database else [stores.hot, stores.warm]
+
+
+def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) -> None:
+    """Keep a first installation from disturbing the subscribers and the search path of a database."""
+    new_databases = []
+    for database in list_databases(stores):
+        with database.transaction("install", database.name) as connection:
+            if fetch(connection, _IS_INSTALLED):
+                continue
+            publications = footprint.publications_of_our_tables(connection)
+        for name in (name for name in publications if name not in allowed_publications):
+            cause = f"the publication {name} would include our tables, which stops a subscriber that lacks them"
+            option = f"--allow-publication {shlex.quote(name)}"
+            hint = f"If its consumers ignore unknown tables, run `tiering install {option}`."
+            raise errors.SchemaMismatch("install", database.name, cause, f"{footprint.PUBLICATION_REMEDY} {hint}")
+        new_databases.append(database)
+    for database in new_databases:
+        with database.transaction("install", database.name) as connection:
+            is_changed = footprint.keep_ledger_off_search_path(connection)
+        if is_changed:  # our idle sessions have the old path
+            stores.hot.close()
+            stores.warm.close()
+
+
+def install_tables(stores: Stores, allowed_publications: Sequence[str] = ()) -> None:
     """Run `install_schemas`, and create the missing hot tables of the datasets that have a script."""
-    install_schemas(stores, repair=True)
+    install_schemas(stores, repair=True, allowed_publications=allowed_publications)
     for dataset in stores.policies.datasets:
         if dataset.form is Form.TABLE:  # before a script creates an empty table in the place of the recorded one
             require_definition(stores, dataset)
@@ -169,13 +201,16 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
     parent = partitions.hot_parent(dataset)
     with stores.hot.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, "tiering.install")
+        _require_no_migration(connection, dataset)
         hot_companions = table_layout_of(connection, dataset).create_companions(connection, layout.stored)
         _update_companions(connection, dataset, [(table, wanted_columns(layout.stored)) for table in hot_companions])
+        enum_columns.create_signposts(connection, partitions.sealed_parent(dataset.name))
         if not stores.is_one_database:
             create_view(stores, connection, dataset, layout, in_warm=False)
     stage_tables = _list_stage_tables(stores, dataset)
     with stores.warm.transaction("install", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, "tiering.install")
+        _require_no_migration(connection, dataset)
         is_new = not partitions.relation_exists(connection, partitions.warm_parent(dataset.name))
         stores.warm_tables.install(connection, dataset, layout.stored)
         compressed_types = stores.warm_tables.compressed_types(dataset, layout.stored)
@@ -195,6 +230,11 @@ def follow_columns(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> No
             for table in (partitions.warm_parent(dataset.name), partitions.compressed_parent(dataset.name)):
                 partitions.copy_collations(connection, table, parent)
         create_view(stores, connection, dataset, layout, in_warm=True)
+
+
+def _require_no_migration(connection: Connection, dataset: Dataset) -> None:
+    if enum_columns.is_migrating(connection):
+        raise errors.PermanentError("follow columns of", dataset.name, "a migration has begun", enum_columns.END_HINT)
 
 
 def _record_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:

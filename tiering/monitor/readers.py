@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from tiering.lifecycle.install import list_databases
 from tiering.lifecycle.maintenance.compact import files_without_defaults
 from tiering.lifecycle.schema import live_view
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
@@ -12,7 +13,7 @@ from tiering.model import ColdRows, Dataset, Tier
 from tiering.model.text import plural
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
+from tiering.stores.postgres import enum_columns, footprint, partitions
 from tiering.stores.postgres.row_security import direct_readers, read_row_security
 
 NAMED_MAX = 3
@@ -30,6 +31,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
             connection, "tiering.unit"
         ):
             return
+    yield from _check_databases(stores, dataset)
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
     if not _is_view_current(stores, dataset, layout):
@@ -63,6 +65,21 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
         yield DoctorRemark(
             f"lake.{name}", "columns", DoctorVerdict.LIMIT, text, f"Run `tiering compact --dataset {name}`."
         )
+
+
+def _check_databases(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
+    for database in list_databases(stores):
+        with database.transaction("inspect", dataset.name, read_only=True) as connection:
+            is_migrating = enum_columns.is_migrating(connection)
+            publications = footprint.publications_of_our_tables(connection)
+        if is_migrating:
+            text = f"a migration has begun in {database.name}, so nothing moves"
+            yield DoctorRemark(dataset.hot_table, "columns", DoctorVerdict.PROBLEM, text, enum_columns.END_HINT)
+        for name in publications:
+            text = f"the publication {name} includes our tables, which stops a subscriber that lacks them"
+            yield DoctorRemark(
+                dataset.hot_table, "replication", DoctorVerdict.LIMIT, text, footprint.PUBLICATION_REMEDY
+            )
 
 
 def _is_view_current(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> bool:

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 from tiering import errors
 from tiering.backup.postgres.wal.stream import SLOT
+from tiering.lifecycle.install import list_databases
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import retry_policy
 from tiering.model import Form, Tier
@@ -50,7 +51,7 @@ def find_obstacles(stores: Stores) -> list[str]:
         obstacles.append(f"{name} has a legal hold, which also protects its trash. Lift it with `tiering hold lift`.")
     if _in_transaction(stores.warm, has_open_erasure):
         obstacles.append("An erasure has not finished. Run its `tiering erase` again.")
-    for database in _databases(stores):
+    for database in list_databases(stores):
         if not obstacles and (objects := _in_transaction(database, installed.list_dependents, names)):
             obstacles.append(
                 f"These depend on objects that would be dropped: {', '.join(objects)}. Change or drop them."
@@ -86,7 +87,7 @@ def uninstall(stores: Stores, actor: str) -> list[str]:
     for server in (stores.hot_documents, stores.warm_documents):
         if server.is_configured:
             installed.remove_from_mongo(server, collections)
-    leftovers = [text for database in _databases(stores) for text in _remove_from_postgres(stores, database, names)]
+    leftovers = [text for database in list_databases(stores) for text in _remove_from_postgres(stores, database, names)]
     return [*leftovers, f"The bucket {stores.lake_bucket} and the backups stay, with copies of rows that had moved."]
 
 
@@ -135,10 +136,6 @@ def _dataset_names(stores: Stores) -> list[str]:
             *(dataset.name for dataset in stores.policies.datasets),
         }
     )
-
-
-def _databases(stores: Stores) -> list[Postgres]:
-    return [stores.warm] if stores.is_one_database else [stores.hot, stores.warm]
 
 
 def _in_transaction(database: Postgres, function: Callable[..., T], *arguments: Any) -> T:

@@ -27,6 +27,10 @@ def install(
     enables_lock: Annotated[
         bool, typer.Option("--enable-object-lock", help="Enable it on an existing lake bucket. This cannot be undone.")
     ] = False,
+    allowed_publications: Annotated[
+        list[str] | None,
+        typer.Option("--allow-publication", metavar="<name>", help="Let this publication include Tiering's tables."),
+    ] = None,
     as_json: Json = False,
     at: At = None,
 ) -> None:
@@ -55,7 +59,7 @@ def install(
         datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
         creation.require_sources(stores, datasets)
         creation.require_own_stores(stores)
-        install.install_tables(stores)
+        install.install_tables(stores, allowed_publications or ())
         creation.create_buckets(stores, enables_lock=enables_lock)
         if backed_up_stores(settings := load_settings()):
             location.create_bucket(settings)

@@ -71,7 +71,9 @@ def hot_rows_query(helpers: ViewFunctions, security: RowSecurity, columns: Seque
 
 def visibility_condition(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
     """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
-    table = sql.SQL("{}::regclass").format(sql.Literal(partitions.regclass(partitions.hot_parent(helpers.dataset))))
+    # A regclass constant would be a dependency, and keep the owner from dropping a table that they have swapped.
+    cast = "{}::text::regclass" if helpers.dataset.table else "{}::regclass"
+    table = sql.SQL(cast).format(sql.Literal(partitions.regclass(partitions.hot_parent(helpers.dataset))))
     is_current = sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
     if not security.is_enabled:
         return is_current

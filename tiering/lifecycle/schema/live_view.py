@@ -32,6 +32,7 @@ from tiering.model.table_time import between_parameters
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import execute, execute_format, fetch_value, identifier
+from tiering.stores.postgres.enum_columns import END_HINT
 from tiering.stores.postgres.row_security import RowSecurity, read_row_security
 from tiering.stores.postgres.times import bound_literal
 from tiering.stores.postgres.views import create_marker, drop_marker, marker_table, replace_view
@@ -77,6 +78,17 @@ def create_view(
             drop_marker(connection, dataset.name)
     if is_guarded and stores.is_one_database:
         execute(connection, "SELECT tiering.mark_cold_ranges(%s)", (dataset.name,))
+
+
+def suspend_view(connection: Connection, dataset: Dataset) -> None:
+    """Until `create_view`, replace the view by one that keeps its grants, depends on no table or type, and raises."""
+    name = f"live.{dataset.name}"
+    columns = [sql.Identifier(column) for _, column, _, _ in partitions.numbered_columns(connection, name)]
+    nulls = sql.SQL(", ").join(sql.SQL("NULL::text AS ") + column for column in columns)
+    texts = map(sql.Literal, (f"{name} cannot be read during a migration", END_HINT))
+    replace_view(connection, name, sql.SQL("SELECT {} WHERE live.deny({}, {})").format(nulls, *texts), is_barrier=False)
+    execute_format(connection, "COMMENT ON VIEW {} IS NULL; DROP FUNCTION IF EXISTS {}", name, f"{name}_within")
+    ViewFunctions(connection, dataset).drop_outdated()
 
 
 def is_view_current(

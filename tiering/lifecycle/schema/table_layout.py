@@ -25,6 +25,7 @@ from tiering.stores.postgres.connection import (
     identifier,
     take_advisory_lock,
 )
+from tiering.stores.postgres.footprint import default_partition_problems
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.obstacles import TableObstacle, find_obstacles
@@ -148,6 +149,11 @@ class ManagedPartitions(TableLayout):
 
 class OwnerPartitions(TableLayout):
     """An existing table that its owner partitions by the dataset's time column."""
+
+    def find_problems(self, connection: Connection, time_problems: Iterable[TableProblem]) -> Iterator[TableProblem]:
+        """Also yield the publications that `prepare_table` would break."""
+        yield from super().find_problems(connection, time_problems)
+        yield from default_partition_problems(connection, self.dataset.table)
 
     def prepare_table(self, stores: Stores) -> None:
         """Give the table a default partition if it has none. Writes to ranges that have left need one."""

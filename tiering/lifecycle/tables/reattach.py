@@ -6,6 +6,7 @@ ATTACH PARTITION. As when the partition left, no trigger fires.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -71,7 +72,7 @@ def reattach_unit(stores: Stores, dataset: Dataset, unit: Unit, table: str) -> R
 
 
 def _attach_copy(
-    stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: list[list[str]], sifts: bool
+    stores: Stores, dataset: Dataset, unit: Unit, table: str, name: str, objects: Sequence[Sequence[str]], sifts: bool
 ) -> ReturnedRows:
     parent, copy, columns = dataset.hot_table, partitions.stage_table(unit, "back"), follow_migration(stores, dataset)
     _drop_stage_table(stores, copy)
@@ -151,7 +152,7 @@ def _drop_stage_table(stores: Stores, stage: str) -> None:
         partitions.drop(connection, stage)
 
 
-def _add_constraints(stores: Stores, parent: str, copy: str, objects: list[list[str]]) -> None:
+def _add_constraints(stores: Stores, parent: str, copy: str, objects: Sequence[Sequence[str]]) -> None:
     with stores.hot.transaction("index", copy) as connection:
         owner_partitions.recreate_objects(connection, copy, objects, "index", "grant")
     with stores.hot.transaction("add foreign keys to", copy, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:

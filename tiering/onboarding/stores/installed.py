@@ -21,12 +21,16 @@ from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
+from tiering.stores.postgres.enum_columns import SIGNPOST
+from tiering.stores.postgres.footprint import restore_search_path
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.locks import lock_briefly
 
 OWN_SCHEMAS, SHARED_SCHEMAS = ("tier_trash", "tiering_stage", "tiering"), ("live", "warm", "hot")
 
-_NOT_IN_SCRIPTS = "^(marker(_.*)?|moved_.*|iceberg_.*|schema_version|heartbeat|alert_silence|note)$"
+_NOT_IN_SCRIPTS = (
+    f"^(marker(_.*)?|moved_.*|iceberg_.*|schema_version|heartbeat|alert_silence|note|text_column|{SIGNPOST})$"
+)
 _RELATIONS = """SELECT nspname || '.' || relname, relkind = 'v'
                 FROM pg_class JOIN pg_namespace n ON n.oid = relnamespace
                 WHERE relkind IN ('r', 'p', 'v') AND NOT relispartition AND nspname <> 'tiering'
@@ -95,7 +99,7 @@ def drop_slot(connection: Connection, slot: str) -> None:
 
 
 def list_foreign_objects(connection: Connection) -> list[str]:
-    """List the owner's objects in the schema `tiering`, where a role of that name creates them by default."""
+    """List the owner's objects in the schema `tiering`, where a role of that name may have created them."""
     scripts = " ".join(file.read_text("utf-8") for file in files(tiering.sql).iterdir() if file.name.endswith(".sql"))
     known_names = re.findall(r"tiering\.(\w+)", scripts)
     return [name for (name,) in fetch(connection, _FOREIGN_OBJECTS, (known_names, _NOT_IN_SCRIPTS))]
@@ -145,6 +149,7 @@ def drop_schemas(connection: Connection, datasets: Collection[str]) -> list[str]
     """Drop our functions and schemas, with the ledger. Return the schemas that stay, because they are not empty."""
     for (signature,) in fetch(connection, _FUNCTIONS, (_own_names_pattern(datasets),)):
         execute_format(connection, "DROP FUNCTION {}", sql.SQL(signature))
+    restore_search_path(connection)
     for schema in OWN_SCHEMAS:
         execute_format(connection, "DROP SCHEMA IF EXISTS {} CASCADE", schema)
     in_use = """SELECT FROM pg_depend

@@ -1,0 +1,91 @@
+"""Step aside for a migration that drops an enum: PostgreSQL refuses that while our tables and views have the type.
+
+Each database changes in one transaction, so both functions can be killed and repeated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.lifecycle import install
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema.live_view import suspend_view
+from tiering.model import Dataset, Form
+from tiering.stores.ledger.columns import known_columns, put_columns, tagged_columns
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import enum_columns, partitions
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
+
+
+def begin_migration(stores: Stores) -> list[str]:
+    """Free the owner's enums from our objects, and stop the moves of tables. Return the datasets that had one."""
+    stores.ownership.require("begin a migration")
+    datasets, changed_names = _list_installed_tables(stores), set()
+    with stores.warm.transaction("read", "columns", read_only=True) as ledger:
+        known = {dataset.name: known_columns(ledger, dataset.name)[1] for dataset in datasets}
+    for database in install.list_databases(stores):
+        with database.transaction("begin a migration of", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            take_advisory_lock(connection, "tiering.install")
+            tables, recorded_names = enum_columns.list_detached_tables(connection), dict[str, str]()
+            for dataset in datasets:
+                companions = _list_companions(connection, dataset)
+                tables += companions
+                if columns := enum_columns.list_enum_columns(connection, companions[0]):
+                    names = tagged_columns(connection, companions[0])
+                    types = {names.get(column.field_id): column.pg_type for column in known[dataset.name]}
+                    recorded_names |= {enum: types.get(name, enum).removesuffix("[]") for name, enum, _ in columns}
+                    suspend_view(connection, dataset)
+                    changed_names.add(dataset.name)
+            enum_columns.change_to_text(connection, tables, recorded_names)
+    return sorted(changed_names)
+
+
+def end_migration(stores: Stores) -> list[str]:
+    """Give our objects the owner's present types, and let tables move again. Return the datasets.
+
+    Raises:
+        IncompatibleColumns: it has ended, but moved rows need a conversion, as from a label that is gone.
+    """
+    stores.ownership.require("end a migration")
+    datasets, unfit_enums = _list_installed_tables(stores), set[str]()
+    for database in install.list_databases(stores):
+        with database.transaction("check enums in", database.name, read_only=True) as connection:
+            unfit_enums |= enum_columns.find_unfit_enums(connection)
+    for dataset in datasets:
+        _record_as_text(stores, dataset, unfit_enums)
+    for database in install.list_databases(stores):
+        with database.transaction("end the migration of", database.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            take_advisory_lock(connection, "tiering.install")
+            enum_columns.change_back(connection, unfit_enums)
+    for dataset in datasets:
+        install.install_dataset(stores, dataset)
+    for dataset in datasets:
+        read_layout(stores, dataset).require_compatible()
+    return [dataset.name for dataset in datasets]
+
+
+def _record_as_text(stores: Stores, dataset: Dataset, enums: set[str]) -> None:
+    """Record that the columns of some enums stay text, as they always were in the lake."""
+    with stores.warm.transaction("record columns of", dataset.name) as ledger:
+        take_advisory_lock(ledger, f"tiering.columns.{dataset.name}")
+        source, columns = known_columns(ledger, dataset.name)
+        for column in columns:
+            if column.pg_type.removesuffix("[]") in enums:
+                pg_type = "text[]" if column.pg_type.endswith("[]") else "text"
+                put_columns(ledger, dataset.name, source, [replace(column, pg_type=pg_type)])
+
+
+def _list_installed_tables(stores: Stores) -> list[Dataset]:
+    datasets = [dataset for dataset in stores.policies.datasets if dataset.form is Form.TABLE and dataset.is_tiered]
+    with stores.warm.transaction("list", "warm tables", read_only=True) as connection:
+        return [d for d in datasets if partitions.relation_exists(connection, partitions.warm_parent(d.name))]
+
+
+def _list_companions(connection: Connection, dataset: Dataset) -> list[str]:
+    name = dataset.name
+    tables = [partitions.sealed_parent(name), partitions.warm_parent(name), partitions.compressed_parent(name)]
+    if dataset.parent:
+        tables.append(partitions.late_partition(connection, dataset))
+    return partitions.existing_relations(connection, tables)

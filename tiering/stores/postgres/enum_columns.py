@@ -1,0 +1,114 @@
+"""Change the enum columns of our tables to text and back, so that the owner can drop the enums in between.
+
+The table `tiering.text_column` lists the changed columns of a database. It exists only in between. Functions join the
+caller's transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
+
+SIGNPOST = "run `tiering migration begin` first"
+"""The name of a function that depends on each enum of our tables, so that a failed DROP TYPE shows it in its DETAIL."""
+
+END_HINT = "Run `tiering migration end` once the application has migrated."
+
+_ENUM_COLUMNS = """SELECT attname, e.oid::regtype::text, atttypid = e.typarray
+                   FROM pg_attribute JOIN pg_type t ON t.oid = atttypid JOIN pg_type e ON e.oid IN (t.oid, t.typelem)
+                   WHERE attrelid = to_regclass(%s) AND e.typtype = 'e' ORDER BY attnum"""
+# A detached partition still has the owner's CHECK constraints and partial indexes, which may name labels.
+_DROP_LABEL_USERS = """
+    WITH tree AS (SELECT %(table)s::regclass::oid UNION SELECT relid FROM pg_partition_tree(%(table)s::regclass)),
+         users AS (SELECT classid, objid FROM pg_depend JOIN pg_type e ON refobjid IN (e.oid, e.typarray)
+                   WHERE refclassid = 'pg_type'::regclass AND typtype = 'e')
+    SELECT format('ALTER TABLE %%s DROP CONSTRAINT %%I', conrelid::regclass, conname) FROM pg_constraint
+    WHERE (tableoid, oid) IN (TABLE users) AND conrelid IN (TABLE tree) AND coninhcount = 0
+    UNION ALL
+    SELECT format('DROP INDEX %%s', indexrelid::regclass) FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE (c.tableoid, c.oid) IN (TABLE users) AND indrelid IN (TABLE tree) AND NOT relispartition"""
+
+
+def list_enum_columns(connection: Connection, table: str) -> list[tuple[str, str, bool]]:
+    """List the name and the enum of each of a table's enum columns, and whether it is an array."""
+    return fetch(connection, _ENUM_COLUMNS, (partitions.regclass(table),))
+
+
+def list_detached_tables(connection: Connection) -> list[str]:
+    """List the tables in the trash and those of unfinished copies."""
+    statement = """SELECT schemaname || '.' || tablename FROM pg_tables
+                   WHERE schemaname IN ('tier_trash', 'tiering_stage') ORDER BY 1"""
+    return [name for (name,) in fetch(connection, statement)]
+
+
+def create_signposts(connection: Connection, table: str) -> None:
+    """Create the missing `SIGNPOST`s for the enums of one of our tables."""
+    for _, enum, _ in list_enum_columns(connection, table):
+        signature = f'tiering."{SIGNPOST}"({enum})'
+        if not fetch_value(connection, "SELECT to_regprocedure(%s)", (signature,)):
+            execute(connection, f"CREATE FUNCTION {signature} RETURNS void LANGUAGE sql AS ''")
+
+
+def is_migrating(connection: Connection) -> bool:
+    """Return whether `change_to_text` has not been followed by `change_back`."""
+    return partitions.relation_exists(connection, "tiering.text_column")
+
+
+def change_to_text(connection: Connection, tables: Sequence[str], recorded_names: Mapping[str, str]) -> None:
+    """Rewrite the tables that have enum columns. `recorded_names` has the earlier names of renamed enums."""
+    create = """CREATE TABLE IF NOT EXISTS tiering.text_column (
+                    relation text, name text, pg_type text NOT NULL, PRIMARY KEY (relation, name))"""
+    execute(connection, create)
+    signposts = "SELECT oid::regprocedure::text FROM pg_proc WHERE proname = %s"
+    for (signature,) in fetch(connection, signposts, (SIGNPOST,)):
+        execute(connection, f"DROP FUNCTION {signature}")
+    for table in tables:
+        if columns := list_enum_columns(connection, table):
+            for (drop,) in fetch(connection, _DROP_LABEL_USERS, {"table": partitions.regclass(table)}):
+                execute(connection, drop)
+        for name, enum, is_array in columns:
+            record = (table, name, recorded_names.get(enum, enum) + "[]" * is_array)
+            execute(connection, "INSERT INTO tiering.text_column VALUES (%s, %s, %s)", record)
+            _change_type(connection, table, name, "text" + "[]" * is_array)
+
+
+def find_unfit_enums(connection: Connection) -> set[str]:
+    """Return the enums that are gone, or that lack the label of a row outside the trash."""
+    columns = [column for column in _list_text_columns(connection) if not column[0].startswith("tier_trash.")]
+    return {column[2].removesuffix("[]") for column in columns if not _can_cast(connection, *column)}
+
+
+def change_back(connection: Connection, unfit_enums: Collection[str]) -> None:
+    """Give each column the type that has its enum's name now, unless that is unfit."""
+    for table, name, pg_type in _list_text_columns(connection):
+        if pg_type.removesuffix("[]") not in unfit_enums and _can_cast(connection, table, name, pg_type):
+            _change_type(connection, table, name, pg_type)
+    execute(connection, "DROP TABLE IF EXISTS tiering.text_column")
+
+
+def _list_text_columns(connection: Connection) -> list[tuple[str, str, str]]:
+    columns = fetch(connection, "TABLE tiering.text_column ORDER BY 1, 2") if is_migrating(connection) else []
+    return [column for column in columns if partitions.relation_exists(connection, column[0])]
+
+
+def _can_cast(connection: Connection, table: str, column: str, pg_type: str) -> bool:
+    if not fetch_value(connection, "SELECT to_regtype(%s)", (pg_type,)):
+        return False
+    statement = "SAVEPOINT try_cast; SELECT count({}::{}) FROM {}; RELEASE try_cast"
+    try:
+        execute_format(connection, statement, sql.Identifier(column), sql.SQL(pg_type), table)
+    except psycopg2.DataError:
+        execute(connection, "ROLLBACK TO try_cast")
+        return False
+    return True
+
+
+def _change_type(connection: Connection, table: str, column: str, pg_type: str) -> None:
+    statement = "ALTER TABLE {0} ALTER {1} DROP DEFAULT, ALTER {1} TYPE {2} USING {1}::{2}"
+    execute_format(connection, statement, table, sql.Identifier(column), sql.SQL(pg_type))
