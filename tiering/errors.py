@@ -118,6 +118,10 @@ class IncompatibleColumns(SchemaMismatch):
     """A column changed incompatibly with data that is already stored. The unit waits; other units continue."""
 
 
+class DuplicateRows(PermanentError):
+    """Rows of a unit share values that must be unique. The unit is quarantined; other units continue."""
+
+
 class RowsRefused(PermanentError):
     """A constraint or trigger of the owner's table keeps rows from returning to it. They stay where they are."""
 

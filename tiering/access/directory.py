@@ -146,9 +146,12 @@ class DatasetDirectory:
         if dataset is None:
             known_names = ", ".join(self._datasets)
             raise errors.NotFound("find", name, "no such dataset in the policy file", f"Known: {known_names}.")
-        if dataset.parent:
+        if dataset.parent or dataset.append_only:
+            cause = (
+                f"it is a child of {dataset.parent.name}" if dataset.parent else "it is `append_only`, without a key"
+            )
             hint = f"Read it with `tiering query` or from live.{name}, and write to {dataset.table} with SQL."
-            raise errors.PermanentError("access", name, f"it is a child of {dataset.parent.name}", hint)
+            raise errors.PermanentError("access", name, cause, hint)
         return dataset
 
     def readable_dataset(self, name: str) -> Dataset:

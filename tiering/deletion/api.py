@@ -71,6 +71,11 @@ def require_deletable(dataset: Dataset) -> None:
         hint = f"Run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
         hint += f" Rows that it withholds are dropped with `tiering withheld {dataset.name} --where … --drop`."
         raise errors.BadArgument("delete from", dataset.name, cause, hint)
+    if dataset.is_tiered and dataset.append_only:
+        hint = f"Run `tiering untier {dataset.root.name}` for their time range, and delete them with SQL."
+        raise errors.BadArgument(
+            "delete from", dataset.name, "it is `append_only`, so no key identifies its rows", hint
+        )
     if not dataset.is_tiered:
         where = EFFECTS[dataset.form].describe_direct_delete(dataset)
         cause = f"it does not move between tiers (state: {dataset.state})"

@@ -33,6 +33,7 @@ from tiering.model import State, Transition
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import OPEN_STATES, STEPS, MoveRecord
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.unique_indexes import has_repeated_key
 
 log = logging.getLogger(__name__)
 
@@ -295,8 +296,9 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
             MoveStep.VERIFY: effects.verify,
             MoveStep.COMMIT: effects.commit,
         }
-        new_record = retry_conflicts(by_step[step], context)
-    except errors.IncompatibleColumns as exc:
+        with _explain_forced_duplicates(context):
+            new_record = retry_conflicts(by_step[step], context)
+    except (errors.IncompatibleColumns, errors.DuplicateRows) as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED
         return StepResult(_quarantine_move(context, str(exc), resume_at))
@@ -314,6 +316,30 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
         seconds,
     )
     return StepResult(new_record, seconds)
+
+
+@contextlib.contextmanager
+def _explain_forced_duplicates(context: MoveContext) -> Iterator[None]:
+    """Raise DuplicateRows if the warm table refuses the rows of a unit that was forced past its checkpoint."""
+    try:
+        yield
+    except errors.PermanentError as exc:
+        record = context.record
+        # A constraint violation has no class of its own.
+        if type(exc) is not errors.PermanentError or not record.forced_because or context.dataset.hot != "postgresql":
+            raise
+        with context.stores.hot.transaction("check", str(context.unit), read_only=True) as connection:
+            if not (record.source and has_repeated_key(connection, context.dataset, record.source)):
+                raise
+        cause = f"rows share a key ({', '.join(context.dataset.key)}), which `--force` cannot override"
+        hint = "Correct them, and run `tiering release`."
+        if context.dataset.table and context.stores.is_one_database:
+            untier = f"tiering untier {context.dataset.root.name}"
+            hint += (
+                f" To keep them all, run `{untier}`, write `append_only: true` instead of `key`, "
+                f"and run `tiering install` and `{untier} --resume-tiering`."
+            )
+        raise errors.DuplicateRows("move", str(context.unit), cause, hint) from None
 
 
 def _quarantine_move(

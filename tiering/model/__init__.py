@@ -196,6 +196,7 @@ class Dataset:
         parent, children: the datasets whose rows leave together. `parent` does not list its own children.
         acknowledge: the triggers and publications that may take rows which leave an ordinary table for deleted.
         replica_lag_seconds: batches of rows wait while a replica is further behind; 0 if they never wait.
+        append_only: whether it has no key, so that no row replaces another. `key` is then the time column alone.
     """
 
     name: str
@@ -230,6 +231,7 @@ class Dataset:
     children: tuple[Dataset, ...] = ()
     acknowledge: tuple[str, ...] = ()
     replica_lag_seconds: float = 10.0
+    append_only: bool = False
 
     @property
     def is_tiered(self) -> bool:

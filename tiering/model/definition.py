@@ -24,7 +24,7 @@ class Definition:
         hot: the kind of store.
         source, source_identity: the hot table or collection, and an identity that a rename keeps.
         time_column, subject: for a child, the columns of the topmost table that it inherits. Others have no subject.
-        key: as the policy names it. Documents are always identified by `_id`, and have none.
+        key: as the policy names it. Append-only tables have none, nor do documents, which `_id` identifies.
         time_format, time_zone: of a table. Those of documents are recorded per unit, because they may be widened.
         fields: (name, path, type) of the declared fields of documents, in the order of their field ids.
     """
@@ -54,7 +54,7 @@ class Definition:
             source=dataset.hot_table,
             parent=dataset.parent.name if dataset.parent else "",
             time_column=time_column,
-            key=tuple(map(PinnedColumn, dataset.table_key or dataset.key)),
+            key=() if dataset.append_only else tuple(map(PinnedColumn, dataset.table_key or dataset.key)),
             subject=PinnedColumn(dataset.root.subject if dataset.parent else ""),
             time_format=str(dataset.time_format),
             time_zone=dataset.time_zone,
@@ -77,4 +77,6 @@ class Definition:
     @property
     def row_identity(self) -> tuple[str, ...]:
         """The names of the columns that identify a row across the tiers, in order: the key, completed by the time."""
+        if not self.key:
+            return ()
         return tuple(dict.fromkeys(column.name for column in (*self.key, self.time_column)))

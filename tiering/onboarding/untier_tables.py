@@ -88,7 +88,7 @@ class TableUntier(UntierEffects):
                 overlay = "DELETE FROM {0} s USING {1} e WHERE {2}; INSERT INTO {0} ({3}) SELECT {3} FROM {1}"
                 listed = column_list([column.name for column in columns])
                 execute_format(hot, overlay, stage, leftover.name, same_key(dataset, "s", "e"), listed)
-            sealed.add_primary_key(hot, stage, dataset.key)
+            sealed.add_primary_key(hot, stage, dataset)
             partitions.block_writes(hot, stage)
             yield
             if not stores.is_one_database:  # or a run would take the sealed table for the source of one of those moves

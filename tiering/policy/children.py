@@ -9,7 +9,7 @@ from typing import Any
 from tiering.model import Dataset
 from tiering.policy.reader import PolicyKey
 
-CHILD_KEYS = ("parent", "table", "key", "fingerprint", "suite", "sort", "acknowledge")
+CHILD_KEYS = ("parent", "table", "key", "append_only", "fingerprint", "suite", "sort", "acknowledge")
 """The keys that a child may have. It inherits the others."""
 
 
@@ -50,8 +50,11 @@ def _with_inherited_keys(
         raise (at / "parent").error(f"{parent.name} is not an ordinary table", "Name its table with `table:`.")
     for name in (name for name in body if name not in CHILD_KEYS):
         raise (at / name).error(f"a child moves by the rules of {root.name}", f"Its keys are {', '.join(CHILD_KEYS)}.")
-    for name in (name for name in ("table", "key") if not body.get(name)):
-        raise (at / name).error("missing", "A child needs parent, table and key.")
+    required_keys = ("table",) if body.get("append_only") else ("table", "key")
+    for name in (name for name in required_keys if not body.get(name)):
+        raise (at / name).error(
+            "missing", "A child needs parent, table and key. If it has no key, write `append_only: true`."
+        )
     inherited_keys = {key: value for key, value in root_body.items() if key not in (*CHILD_KEYS, "schema")}
     inherited_keys["time_column"] = f"{root.name}_{root.time_column}"
     inherited_keys["subject"] = root.subject and f"{root.name}_{root.subject}"

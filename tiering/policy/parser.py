@@ -55,7 +55,7 @@ PRICED_PLACES = ("hot", "warm", *StorageClass)
 SWEEP_DEFAULTS = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
 REQUIRED_KEYS = ("class", "time_column", "key", "unit")
 OPTIONAL_KEYS = (
-    *("parent", "acknowledge", "replica_lag_seconds"),
+    *("parent", "acknowledge", "replica_lag_seconds", "append_only"),
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
@@ -126,9 +126,14 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
     if not isinstance(name, str) or not _DATASET_NAME.fullmatch(name) or len(name) > NAME_LENGTH_MAX:
         raise at.error(f"bad dataset name: use up to {NAME_LENGTH_MAX} of a-z, 0-9 and _, starting with a letter")
     fields = at.read_mapping(body, (*REQUIRED_KEYS, *OPTIONAL_KEYS))
+    if append_only := _read_append_only(fields, at):
+        fields = {**fields, "key": [fields.get("time_column")]}
     for key in REQUIRED_KEYS:
         if fields.get(key) is None:
-            raise (at / key).error("missing", f"Every dataset needs {', '.join(REQUIRED_KEYS)}.")
+            hint = f"Every dataset needs {', '.join(REQUIRED_KEYS)}."
+            if key == "key" and "table" in fields:
+                hint += " For a table that has no key, write `append_only: true`."
+            raise (at / key).error("missing", hint)
     policy = classes[(at / "class").read_choice(fields["class"], classes, "data class")]
     policy = replace(policy, **read_ages(fields.get("overrides") or {}, at / "overrides"))  # type: ignore[arg-type]
     check_stages(policy, at / "overrides", expires=not is_originals(name, fields.get("key")))
@@ -165,12 +170,23 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         schema=_read_schema_path(fields["schema"], at / "schema") if "schema" in fields else "",
         table=read_table(fields["table"], at / "table") if "table" in fields else "",
         collection=read_collection(fields["collection"], at / "collection") if "collection" in fields else "",
+        append_only=append_only,
     )
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
     dataset = _with_row_keys(dataset, fields, at)
     _check_form(dataset, at)
     return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
+
+
+def _read_append_only(fields: dict[str, Any], at: PolicyKey) -> bool:
+    if not _read_flag(fields.get("append_only", False), at / "append_only"):
+        return False
+    if "table" not in fields:
+        raise (at / "append_only").error("applies only to a dataset with `table`", "Remove it, and write a `key`.")
+    for name in sorted(fields.keys() & {"key", "late"}):
+        raise (at / name).error("an append-only table has no key", f"Remove either `{name}` or `append_only`.")
+    return True
 
 
 def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:

@@ -234,11 +234,15 @@ def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | No
 
     key, time, floor = dataset.key, dataset.time_column, row_count_floor(unit, row_count_before)
     has_rows = f"there are rows, and not far fewer than in the previous unit: at least {floor}"
+    if dataset.table or dataset.collection:  # unlike a feed, an application has quiet months; the report warns of them
+        floor, has_rows = 1, "there are rows"
     not_null = f"no part of the key ({', '.join(key)}) is NULL"
     unique_key = f"no two rows share a key ({', '.join(key)})"
+    if dataset.table:
+        unique_key += "; a table that may have such rows needs `append_only: true` instead of `key`"
     begin, end = (epoch_number(dataset, at) if is_epoch(dataset) else at.isoformat() for at in (unit.begin, unit.end))
     unit_range = {"min_value": begin, "max_value": end, "strict_max": True}
-    return [
+    expectations = [
         expect("table_row_count_to_be_between", ROW_COUNT, has_rows, min_value=floor),
         *(expect("column_values_to_not_be_null", KEY_NOT_NULL, not_null, column=name) for name in key),
         expect("column_values_to_be_between", INSIDE_UNIT, f"{time} lies inside the unit", column=time, **unit_range),
@@ -246,6 +250,9 @@ def common_expectations(dataset: Dataset, unit: Unit, row_count_before: int | No
         if len(key) > 1
         else expect("column_values_to_be_unique", KEY_UNIQUE, unique_key, column=key[0]),
     ]
+    if dataset.append_only:
+        return [expectation for expectation in expectations if expectation.rule in (ROW_COUNT, INSIDE_UNIT)]
+    return expectations
 
 
 COMPARED_ROWS_MIN = 100

@@ -336,6 +336,8 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
 
 
 def _not_shadowed_clause(scan: DatasetScan, newer_tables: Sequence[str], *other_tests: str) -> str:
+    if scan.dataset.append_only:
+        return ""
     same_key = " AND ".join(_equality_condition(scan, name) for name in scan.identity)
     tests = [f"NOT EXISTS (SELECT 1 FROM {table} AS o WHERE {same_key})" for table in newer_tables]
     tests += other_tests

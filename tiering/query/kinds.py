@@ -39,6 +39,8 @@ class TableScan(DatasetScan):
 
     @override
     def fetch_from_replica(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime] | None:
+        if self.dataset.append_only:  # without a key, a row that moves between two snapshots would count twice
+            return None
         with open_replica(stores) as on_replica:
             if on_replica is None:
                 return None

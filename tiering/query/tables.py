@@ -117,7 +117,10 @@ def _late_rows(hot: Connection, scan: DatasetScan, late: Sequence[str]) -> Itera
     template = sql.SQL("(SELECT * FROM (SELECT * FROM {}) l WHERE NOT EXISTS (SELECT FROM {} WHERE {})) AS waiting")
     for table in late:
         late_rows = column_aligner(hot, table, scan.columns)(identifier(table))
-        yield template.format(late_rows, owner_rows, columns_equal("dated", scan.dataset.key, "l"))
+        if scan.dataset.append_only:
+            yield late_rows
+        else:
+            yield template.format(late_rows, owner_rows, columns_equal("dated", scan.dataset.key, "l"))
 
 
 def _sealed_rows(

@@ -110,6 +110,9 @@ def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
     if dataset.parent:
         cause = f"its rows have no time of their own, and belong to rows of {dataset.parent.name}"
         raise errors.BadArgument("load into", dataset.name, cause, f"Use COPY into {dataset.table}.")
+    if dataset.append_only:
+        cause = "it is `append_only`, so no key tells which rows it already has"
+        raise errors.BadArgument("load into", dataset.name, cause, f"Use COPY into {dataset.table}.")
     require_definition(stores, dataset)
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns = partitions.described_columns(connection, partitions.hot_parent(dataset))

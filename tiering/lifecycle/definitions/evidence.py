@@ -47,6 +47,8 @@ def recover_table(stores: Stores, dataset: Dataset, present: Definition, names: 
     definition = replace(present, time_column=time[0] if time else present.time_column)
     if table:
         definition = replace(definition, source=table, source_identity=without_timeline(source))
+    if dataset.append_only:
+        return replace(definition, key=key)
     # The warm table has the key of the first installation. That of the policy may be the one that the rows moved with.
     is_other_key = tuple(names.get(column.identity, column.name) for column in key) != dataset.key
     if key and is_other_key and (not has_moved or _has_other_fingerprint(stores, dataset)):

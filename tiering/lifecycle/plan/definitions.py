@@ -66,7 +66,7 @@ def _source_key(definition: Definition) -> str:
 
 
 def _format_columns(columns: Sequence[PinnedColumn]) -> str:
-    return f"[{', '.join(column.name for column in columns)}]"
+    return f"[{', '.join(column.name for column in columns)}]" if columns else ""
 
 
 def _format_fields(fields: Sequence[tuple[str, str, str]]) -> str:

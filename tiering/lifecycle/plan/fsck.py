@@ -36,15 +36,22 @@ class FindingCode(StrEnum):
     UNKNOWN_TRASH = "unknown_trash"
     MISSING_METADATA = "missing_metadata"
     REUSED_KEY = "reused_key"
+    UNCHECKED_INDEX = "unchecked_index"
     EDITED_DEFINITION = "edited_definition"
     UNKNOWN_DATASET = "unknown_dataset"
     UNREADABLE = "unreadable"
 
 
 NOTE_CODES = frozenset(
-    {FindingCode.ORPHAN_OBJECT, FindingCode.LEFT_IN_STAGE, FindingCode.RESTORED_CHAIN, FindingCode.UNKNOWN_TRASH}
+    {
+        FindingCode.ORPHAN_OBJECT,
+        FindingCode.LEFT_IN_STAGE,
+        FindingCode.RESTORED_CHAIN,
+        FindingCode.UNKNOWN_TRASH,
+        FindingCode.UNCHECKED_INDEX,
+    }
 )
-"""Findings that are not inconsistencies: a crash or a reconciled restore leaves these behind."""
+"""Findings that are not inconsistencies: leftovers of a crash or a reconciled restore, and limits of the check."""
 
 _SCRUB_REMEDY = (
     "Run `tiering scrub --object` with its location, which restores it from a version, a mirror or the vault."
@@ -92,7 +99,11 @@ REMEDIES: dict[FindingCode, str] = {
         "A restore left it behind. If `tiering reconcile` does not take it back, drop it by hand."
     ),
     FindingCode.MISSING_METADATA: "Restore the lake from a backup, or run `tiering reconcile`.",
-    FindingCode.REUSED_KEY: "Both rows are kept. Give the newer one another key, or remove one with `tiering delete`.",
+    FindingCode.REUSED_KEY: (
+        "Both rows are kept. Change or delete the newer one in your table, or remove one with `tiering delete`: "
+        "see docs/runbooks/quarantine.md."
+    ),
+    FindingCode.UNCHECKED_INDEX: "Queries cannot evaluate this unique index. Merges still check it within each unit.",
     FindingCode.EDITED_DEFINITION: (
         "Undo the edit of the policy file. Until then the dataset is not read, moved or checked."
     ),

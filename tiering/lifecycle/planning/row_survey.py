@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from psycopg2 import sql
@@ -16,7 +16,7 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import execute, fetch_value, identifier
-from tiering.stores.postgres.rows import catalog
+from tiering.stores.postgres.rows import catalog, links
 
 COUNTED_MAX = 20_000
 """A unit with more rows gets the planner's estimate."""
@@ -50,6 +50,21 @@ def count_units(connection: Connection, dataset: Dataset, grid: UnitGrid) -> dic
     ):
         counts[Unit(dataset.name, *grid.unit_at(at))] += count
     return counts
+
+
+def without_tied_rows(
+    stores: Stores, connection: Connection, dataset: Dataset, counts: Mapping[Unit, int]
+) -> list[tuple[Unit, int]]:
+    """Discount the rows that links have kept back from moved units. No merge could take them."""
+    if not links.list_links(connection, dataset):
+        return list(counts.items())
+    moved_ranges, free_counts = set(stores.ledger.unit_bounds(dataset.name)), dict(counts)
+    for unit in (unit for unit in counts if (unit.begin, unit.end) in moved_ranges):
+        where = times.unit_condition(unit, dataset)
+        count_query = sql.SQL("SELECT count(*) FROM {} WHERE {}").format(identifier(dataset.table), where)
+        tied_rows = links.find_linked_rows(connection, dataset, where).tied
+        free_counts[unit] = fetch_value(connection, count_query) - len(tied_rows)
+    return [(unit, count) for unit, count in free_counts.items() if count > 0]
 
 
 def add_unsealed_rows(

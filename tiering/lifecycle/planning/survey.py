@@ -21,7 +21,7 @@ from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.plan.grid import UnitGrid, find_overlaps
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
-from tiering.lifecycle.planning.row_survey import add_unsealed_rows, count_units
+from tiering.lifecycle.planning.row_survey import add_unsealed_rows, count_units, without_tied_rows
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Form, Plan, Reason, Residence, State, Tier, Transition, Unit
 from tiering.model.text import plural
@@ -244,7 +244,8 @@ def survey_hot_table(stores: Stores, dataset: Dataset) -> HotSurvey:
         parts = tables.list_hot_and_sealed(connection, dataset, with_sizes=True)
         late = tables.late_partition(connection, dataset.root)
         if is_by_rows := moves_by_rows(connection, dataset):
-            waiting_counts = list(count_units(connection, dataset, read_grid(stores, dataset, parts)).items())
+            counts = count_units(connection, dataset, read_grid(stores, dataset, parts))
+            waiting_counts = without_tied_rows(stores, connection, dataset, counts)
         else:
             has_late = tables.has_rows(connection, late)
             waiting_counts = count_late_rows(connection, dataset, read_grid(stores, dataset, parts)) if has_late else []

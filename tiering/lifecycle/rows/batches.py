@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 
@@ -19,7 +19,7 @@ from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, map_errors
-from tiering.stores.postgres.rows import catalog
+from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
 
 log = logging.getLogger(__name__)
@@ -41,6 +41,7 @@ class BatchConnection:
 
     Attributes:
         signature: that of the owner's tables before `members` was read.
+        has_links: whether foreign keys tie rows into groups (stores/postgres/rows/links.py).
         size: the number of rows for the next batch.
     """
 
@@ -48,6 +49,7 @@ class BatchConnection:
     dataset: Dataset
     members: tuple[TransferTable, ...]
     signature: str
+    has_links: bool
     size: int = ROWS_FIRST
     _latency: float = float("inf")
     _polled_at: float = float("-inf")
@@ -103,6 +105,18 @@ class BatchConnection:
                 return
             yield [ctid for (ctid,) in rows]
 
+    def pack_groups(self, groups: Iterable[list[str]]) -> Iterator[list[list[str]]]:
+        """Yield groups of linked rows, a batch at a time. A group is never split, however large it is."""
+        batch, row_count = [], 0
+        for group in groups:
+            batch.append(group)
+            row_count += len(group)
+            if row_count >= self.size:
+                yield batch
+                batch, row_count = [], 0
+        if batch:
+            yield batch
+
     def _wait_for_replicas(self) -> None:
         limit, started_at = self.dataset.replica_lag_seconds, time.monotonic()
         while limit and time.monotonic() >= self._polled_at + LAG_POLL_SECONDS:
@@ -146,4 +160,5 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str) -> Iterato
                 ):
                     follow_columns(stores, member, layout)
             members = tuple(read_members(connection, dataset, sealed_table, unknown_columns))
-        yield BatchConnection(connection, dataset, members, signature)
+            has_links = bool(links.list_links(connection, dataset))
+        yield BatchConnection(connection, dataset, members, signature, has_links)

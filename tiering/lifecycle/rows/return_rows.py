@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 
 from psycopg2 import sql
 
@@ -19,7 +20,7 @@ from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, identifier
-from tiering.stores.postgres.rows import sealed, transfer
+from tiering.stores.postgres.rows import links, sealed, transfer
 from tiering.stores.postgres.rows.catalog import moves_by_rows
 from tiering.stores.postgres.rows.constraints import find_violations
 
@@ -83,7 +84,9 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
         with batches.transaction() as connection:
             # If either side can have a key twice, a row with the same key is another row, not a newer version.
             is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
-            skips_existing = is_unique and sealed.add_primary_key(connection, table, dataset.key)
+            skips_existing = is_unique and sealed.add_primary_key(connection, table, dataset)
+        if batches.has_links:
+            _return_linked_rows(batches, skips_existing, tally)
         causes: list[str] = []
         is_violation: sql.Composable = sql.SQL("false")
         if tally.tries_every_row and not dataset.parent:
@@ -105,6 +108,26 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
         causes.append(refusal.cause)
         hints.append(refusal.hint)
     return ReturnedRows(tally.row_count, describe_refusals(dataset, table, remaining_count, causes, hints))
+
+
+def _return_linked_rows(batches: BatchConnection, skips_existing: bool, tally: _ReturnTally) -> None:
+    """Return each group of rows that refer to each other in one statement. A refused group is left to the caller."""
+    tables = {member.dataset.name: member.ours for member in batches.members}
+    with batches.transaction() as connection:
+        linked_rows = links.find_linked_rows(connection, batches.dataset, sql.SQL("true"), tables=tables)
+
+    def return_groups(groups: list[list[str]]) -> None:
+        rows = transfer.delete_returning(batches.members[0].ours, list(chain.from_iterable(groups)))
+        move = partial(transfer.move_rows_back, members=batches.members, rows=rows, yields=skips_existing)
+        try:
+            tally.row_count += _retry_briefly(batches.run, move)
+        except errors.RowsRefused:
+            if half := len(groups) // 2:
+                return_groups(groups[:half])
+                return_groups(groups[half:])
+
+    for groups in batches.pack_groups([*linked_rows.groups, linked_rows.tied]):
+        return_groups(groups)
 
 
 def _return_batch(batches: BatchConnection, positions: list[str], skips_existing: bool, tally: _ReturnTally) -> None:

@@ -6,8 +6,10 @@ stopped. A row that stays locked, or arrives behind the batches, is a late row f
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import chain
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -17,12 +19,18 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.planning.row_survey import movable_rows_condition
 from tiering.lifecycle.rows.batches import BatchConnection, open_batches
 from tiering.lifecycle.schema.table_layout import require_movable
-from tiering.model import State
+from tiering.model import State, Transition
+from tiering.model.text import plural
 from tiering.stores.ledger.records import MoveRecord
 from tiering.stores.ledger.takeover import mark_undone
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch, fetch_value, identifier
-from tiering.stores.postgres.rows import catalog, sealed, transfer
+from tiering.stores.postgres.rows import catalog, links, sealed, transfer
+
+log = logging.getLogger(__name__)
+
+LINKED_PAIRS_MAX = 1_000_000
+"""The linked rows of a unit are grouped in memory. Each reference counts once in each direction."""
 
 PASSES = 3
 """How often the unit is searched for rows that were locked or updated when their batch ran."""
@@ -41,15 +49,15 @@ def seal_rows(
     with open_batches(context.stores, context.dataset, table) as batches:
         with batches.transaction() as connection:
             require_movable(connection, context.dataset)
-        is_complete = _fill_sealed_table(context, batches)
+        is_complete, linked_rows = _fill_sealed_table(context, batches)
         with batches.transaction() as connection:
             if not (is_empty := sealed.drop_if_empty(connection, context.dataset, table)):
-                sealed.add_primary_key(
-                    connection, table, context.dataset.key
-                )  # the checkpoint reports why, if it cannot
+                sealed.add_primary_key(connection, table, context.dataset)  # the checkpoint reports why, if it cannot
                 partitions.block_writes(connection, table)
                 on_fenced(context, connection, table)
             size = partitions.size_bytes(connection, table)
+    if linked_rows.tied:
+        _report_tied_rows(context, linked_rows, is_whole_unit=is_empty and is_complete)
     if not is_empty:
         return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
     if not is_complete:
@@ -60,6 +68,16 @@ def seal_rows(
         mark_undone(connection, [context.record.move_id], max(1, context.unit.generation - 1))
         context.audit(connection, "cancel", transition=context.record.transition, reason="no rows were left")
     return context.stores.ledger.read_move(context.record.move_id)
+
+
+def _report_tied_rows(context: MoveContext, rows: links.LinkedRows, *, is_whole_unit: bool) -> None:
+    """Warn of the rows that links keep in the table. Raise SchemaMismatch if they keep the unit from moving at all."""
+    names = ", ".join(key.name for key in rows.tying_keys)
+    cause = f"foreign keys connect {plural(len(rows.tied), 'row')} with rows outside the unit: {names}"
+    hint = f"They stay in {context.dataset.table} until you run {links.drop_constraints_hint(rows.tying_keys)}."
+    if is_whole_unit and context.record.transition is Transition.HOT_TO_WARM:
+        raise errors.SchemaMismatch("seal", str(context.unit), cause, hint)
+    log.warning("rows not moved unit=%s cause=%s. %s", context.unit, cause, hint)
 
 
 def _open_sealed_table(context: MoveContext) -> str:
@@ -79,8 +97,8 @@ def _open_sealed_table(context: MoveContext) -> str:
         return partition.name
 
 
-def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> bool:
-    """Move the unit's rows, and return whether none was left behind."""
+def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> tuple[bool, links.LinkedRows]:
+    """Move the unit's rows. Return whether none was left behind that could leave, and those that links connect."""
     dataset, root, movable_rows = (
         context.dataset,
         batches.members[0],
@@ -94,17 +112,23 @@ def _fill_sealed_table(context: MoveContext, batches: BatchConnection) -> bool:
         with batches.transaction() as connection:
             # A row that has been taken may have been written again. The first pass runs faster without the index.
             has_rows = partitions.has_rows(connection, root.ours)
-            replaces = is_unique and has_rows and sealed.add_primary_key(connection, root.ours, dataset.key)
+            replaces = is_unique and has_rows and sealed.add_primary_key(connection, root.ours, dataset)
+            linked_rows = links.find_linked_rows(connection, dataset, movable_rows, pairs_max=LINKED_PAIRS_MAX)
+        for groups in batches.pack_groups(linked_rows.groups):
+            group_rows = transfer.ctid_condition(list(chain.from_iterable(groups)))
+            _move_batch(batches, sql.SQL("{} AND {}").format(group_rows, movable_rows), is_heap, replaces)
         is_complete = is_by_time
         for condition in (
             _time_conditions(context, batches, is_heap) if is_by_time else _position_conditions(batches, movable_rows)
         ):
             is_complete &= _move_batch(batches, sql.SQL("{} AND {}").format(condition, movable_rows), is_heap, replaces)
         with batches.transaction() as connection:
-            leftover_query = sql.SQL("SELECT FROM {} WHERE {} LIMIT 1").format(identifier(root.table), movable_rows)
+            leftover_query = sql.SQL("SELECT FROM {} WHERE {} OFFSET {} LIMIT 1").format(
+                identifier(root.table), movable_rows, sql.Literal(len(linked_rows.tied))
+            )
             if is_complete or not fetch(connection, leftover_query):
-                return True
-    return False
+                return True, linked_rows
+    return False, linked_rows
 
 
 def _position_conditions(batches: BatchConnection, where: sql.Composable) -> Iterator[sql.Composable]:
@@ -143,9 +167,12 @@ def _move_batch(batches: BatchConnection, where: sql.Composable, is_heap: bool, 
 
     def take_unlocked_rows(connection: Connection) -> int:
         unlocked_rows = transfer.lock_free_rows(connection, members, where) if is_heap else sql.SQL("false")
+        if batches.has_links:  # after the locks, which keep new references away
+            tied_rows = links.find_linked_rows(connection, batches.dataset, unlocked_rows).tied
+            unlocked_rows = sql.SQL("{} AND NOT {}").format(unlocked_rows, transfer.ctid_condition(tied_rows))
         return transfer.move_rows_out(connection, members, unlocked_rows, replaces=replaces)
 
-    if len(members) == 1:  # old rows are rarely locked, so first try without a pass that locks them
+    if len(members) == 1 and not batches.has_links:  # old rows are rarely locked, so first try without locking them
         with suppress(errors.CommitConflict):
             batches.run(lambda connection: transfer.move_rows_out(connection, members, where, replaces=replaces))
             return True

@@ -24,6 +24,10 @@ _NUMBER_KINDS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
 
 def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]) -> None:
     """Raise SchemaMismatch, with the first problem and its remedy, if the hot table cannot be tiered."""
+    if not stores.is_one_database and any(member.append_only for member in dataset.family):
+        cause = "`append_only` needs the hot and warm tiers in one database: between two, only a key identifies a copy"
+        hint = "Give the table a unique column, such as an identity column, and write it as `key` instead."
+        raise errors.SchemaMismatch("install", dataset.name, cause, hint)
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         table_layout_of(connection, dataset).reject_obstacles(connection)
         for cause, remedy in find_problems(connection, dataset, columns):

@@ -166,7 +166,7 @@ def _row_security(stores: Stores, hot: Connection | None, dataset: Dataset) -> R
 def _exclude_shadowed_rows(
     select: sql.Composable, newer_tables: Sequence[sql.Composable], dataset: Dataset
 ) -> sql.Composable:
-    if not newer_tables:
+    if not newer_tables or dataset.append_only:
         return select
     same_key = sql.SQL(" AND ").join(sql.SQL("o.{0} = w.{0}").format(sql.Identifier(name)) for name in dataset.key)
     tests = [sql.SQL("NOT EXISTS (SELECT 1 FROM {} o WHERE {})").format(table, same_key) for table in newer_tables]

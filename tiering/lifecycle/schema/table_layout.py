@@ -87,11 +87,7 @@ class TableLayout:
 
     def find_batch_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
         """List what hinders taking rows in batches, as from an owner's default partition."""
-        dataset = self.dataset
-        key = [name for name in dataset.key if name not in dataset.inherited]
-        time_column = "" if dataset.parent else dataset.time_column
-        children = [child.table for child in dataset.children]
-        return find_obstacles(connection, dataset.table, time_column, key, children, dataset.acknowledge)
+        return find_obstacles(connection, self.dataset)
 
     def reject_obstacles(self, connection: Connection) -> None:
         """Raise SchemaMismatch if an obstacle blocks every move."""

@@ -52,7 +52,7 @@ def seal_partition(context: MoveContext) -> MoveRecord:
     if not sealed:
         _take_partition(context, partition.name if partition else "", table)
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        add_primary_key(connection, table, dataset.key)  # the checkpoint reports why, if it cannot
+        add_primary_key(connection, table, dataset)  # the checkpoint reports why, if it cannot
     with hot.transaction("seal", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         _update_late_guard(context, connection, table)
         size = partitions.size_bytes(connection, table)

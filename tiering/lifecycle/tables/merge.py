@@ -13,6 +13,7 @@ from functools import partial
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake import lake_file, readable
@@ -22,6 +23,7 @@ from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stored_rows import same_key
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.model import Column, Dataset, Fingerprint, State, Tier
+from tiering.model.text import plural
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.opening import Stores
@@ -32,6 +34,7 @@ from tiering.stores.postgres.connection import (
     fetch_value,
     identifier,
 )
+from tiering.stores.postgres.unique_indexes import count_repeated_values, list_unguarded_indexes
 from tiering.stores.warm.rehydrate import drop_read_copy
 
 
@@ -57,6 +60,8 @@ class TableMerge(CheckedTransitionEffects):
             _upsert_late_rows(connection, stage, late_table, context, columns)
             execute_format(connection, "ANALYZE {}", stage)
             rows = fetch_value(connection, sql.SQL("SELECT count(*) FROM {}").format(identifier(stage)))
+        if not context.record.forced_because:
+            _require_unique_values(context, stage, late_table)
         details = MoveDetails(stage_table=stage, late_table=late_table)
         context = context.with_record(context.advance_and_commit(State.SEALED, row_count=rows, details=details))
         if old_copy.tier is Tier.COLD:
@@ -68,21 +73,24 @@ class TableMerge(CheckedTransitionEffects):
         old_copy, subject = context.unit_record(), str(context.unit)
         columns, all_columns = context.columns(), context.stored_columns()
         stage, late_table = context.record.details.stage_table, context.record.details.late_table
-        source = fingerprint_relation(
-            context.stores.hot, identifier(context.record.source), context.dataset, columns, subject
-        )
-        details, old_fingerprint = MoveDetails(), None
+        details, old_rows = MoveDetails(), None
         if old_copy.tier is Tier.COLD:  # the old file was verified when it was loaded
             details = MoveDetails(
                 fingerprint=fingerprint_to_json(lake_file.verify_object(context, identifier(stage), all_columns))
             )
         elif old_copy.tier is Tier.WARM:
             with context.stores.warm.transaction("verify", subject) as connection:
-                relation = context.stores.warm_tables.relation(connection, context.dataset, old_copy, all_columns)
-            old_fingerprint = fingerprint_by_keys(context, relation, late_table, all_columns, is_late=False)
+                old_rows = context.stores.warm_tables.relation(connection, context.dataset, old_copy, all_columns)
+        if context.dataset.append_only:
+            _verify_appended_rows(context, old_copy, old_rows)
+            return context.mark_verified(details=details)
+        source = fingerprint_relation(
+            context.stores.hot, identifier(context.record.source), context.dataset, columns, subject
+        )
         late_fingerprint = fingerprint_by_keys(context, identifier(stage), late_table, columns, is_late=True)
         verify_copy(f"{subject} (late rows)", source, late_fingerprint, context.record.bytes_before)
-        if old_fingerprint is not None:
+        if old_rows is not None:
+            old_fingerprint = fingerprint_by_keys(context, old_rows, late_table, all_columns, is_late=False)
             kept_fingerprint = fingerprint_by_keys(context, identifier(stage), late_table, all_columns, is_late=False)
             require_equal_fingerprints(f"{subject} (older rows)", old_fingerprint, kept_fingerprint)
         return context.mark_verified(details=details)
@@ -183,6 +191,43 @@ def _upsert_late_rows(
     same = same_key(context.dataset, "s", "l")
     execute_format(connection, "DELETE FROM {} s USING {} l WHERE {}", stage, late_table, same)
     _insert_rows(connection, stage, identifier(late_table), columns)
+
+
+def _require_unique_values(context: MoveContext, stage: str, late_table: str) -> None:
+    """Raise DuplicateRows if the table would have refused a late row, had it still had the unit's other rows."""
+    dataset, subject = context.dataset, str(context.unit)
+    with context.stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        indexes = list_unguarded_indexes(connection, dataset)
+    for index in indexes:
+        with context.stores.warm.transaction("check", subject, read_only=True) as connection:
+            count = count_repeated_values(connection, index, stage, late_table)
+        if count:
+            cause = f"late rows repeat {plural(count, 'value')} of the unique index {index.name} that moved rows have"
+            hint = (
+                "`tiering fsck --deep` shows examples. Delete the older or the newer rows, or keep both with "
+                "`tiering release --force`: see docs/runbooks/quarantine.md."
+            )
+            raise errors.DuplicateRows("merge", subject, cause, hint)
+
+
+def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: sql.Composable | None) -> None:
+    """Verify a merge without a key: the row counts add up, and each row is there as often as in its source."""
+    stage, late_rows = identifier(context.record.details.stage_table), identifier(context.record.source)
+    sources: list[tuple[sql.Composable, tuple[Column, ...]]] = [(late_rows, context.columns())]
+    if old_rows is not None:
+        sources.append((old_rows, context.stored_columns()))
+    count = sql.SQL("SELECT count(*) FROM {}")
+    missing = sql.SQL("(SELECT ROW({0})::text FROM {1} EXCEPT ALL SELECT ROW({0})::text FROM {2}) missing")
+    with context.stores.warm.transaction("verify", str(context.unit), read_only=True) as connection:
+        expected_count = fetch_value(connection, count.format(late_rows))
+        expected_count += 0 if old_copy.tier is Tier.EXPIRED else old_copy.row_count
+        row_count, missing_count = fetch_value(connection, count.format(stage)), 0
+        for rows, columns in sources:
+            missing_rows = missing.format(column_list([column.name for column in columns]), rows, stage)
+            missing_count += fetch_value(connection, count.format(missing_rows))
+    if missing_count or row_count != expected_count:
+        cause = f"the merged unit has {row_count:,} of {plural(expected_count, 'row')}, and lacks {missing_count:,}"
+        raise errors.FingerprintMismatch("verify", str(context.unit), cause)
 
 
 def fingerprint_by_keys(

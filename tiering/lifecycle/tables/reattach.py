@@ -208,5 +208,7 @@ def _insert_missing_rows(
     )
 
 
-def _same_key(dataset: Dataset) -> sql.Composed:
+def _same_key(dataset: Dataset) -> sql.Composable:
+    if dataset.append_only:
+        return sql.SQL("false")
     return sql.SQL("({}) = ({})").format(column_list(dataset.key, "o"), column_list(dataset.key, "n"))

@@ -38,8 +38,10 @@ VALUES_MAX = 1000
 _UNIT_TABLE = "pg_temp.tiering_unit_rows"
 
 
-def same_key(dataset: Dataset, alias: str, other_alias: str) -> sql.Composed:
-    """Return the condition that the rows of two aliases have the same key."""
+def same_key(dataset: Dataset, alias: str, other_alias: str) -> sql.Composable:
+    """Return the condition that the rows of two aliases have the same key. In an append-only table none do."""
+    if dataset.append_only:
+        return sql.SQL("false")
     return sql.SQL(" AND ").join(
         sql.SQL("{} = {}").format(sql.Identifier(alias, name), sql.Identifier(other_alias, name))
         for name in dataset.key

@@ -75,7 +75,10 @@ def install(connection: Connection, dataset: Dataset, columns: Sequence[Column],
     )
     _sync_columns(connection, dataset)
     _change_moved_ranges(connection, dataset.name, "+", [])
-    _create_triggers(connection, dataset, next(c.kind for c in columns if c.name == dataset.time_column))
+    if dataset.append_only:  # a late row replaces nothing, so there is nothing to guard
+        drop_triggers(connection, partitions.late_partition(connection, dataset))
+    else:
+        _create_triggers(connection, dataset, next(c.kind for c in columns if c.name == dataset.time_column))
 
 
 def _digest(text: str) -> str:
@@ -143,9 +146,10 @@ def _create_triggers(connection: Connection, dataset: Dataset, kind: Kind) -> No
 def drop_triggers(connection: Connection, table: str) -> None:
     """Drop our triggers from a late partition, without making its users wait."""
     statement = "SELECT tgname FROM pg_trigger WHERE tgrelid = to_regclass(%s) AND starts_with(tgname, %s)"
-    lock_briefly(connection, table)
-    for (name,) in fetch(connection, statement, (regclass(table), TRIGGER_PREFIX)):
-        execute_format(connection, "DROP TRIGGER {} ON {}", sql.Identifier(name), table)
+    if triggers := fetch(connection, statement, (regclass(table), TRIGGER_PREFIX)):
+        lock_briefly(connection, table)
+    for (name,) in triggers:
+        execute_format(connection, "DROP TRIGGER IF EXISTS {} ON {}", sql.Identifier(name), table)
 
 
 def _moved_function(dataset: str) -> sql.Composed:

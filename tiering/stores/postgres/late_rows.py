@@ -94,7 +94,7 @@ def return_rows(
         column_list(columns),
         sql.SQL(", ").join(values[name] for name in columns),
         identifier(table),
-        sql.SQL(" AND ").join(key_matches),
+        sql.SQL("false") if dataset.append_only else sql.SQL(" AND ").join(key_matches),
     )
     partitions.lock_table(connection, late_table, "SHARE ROW EXCLUSIVE")
     with without_triggers(connection, late_table), _without_wal(connection, late_table):

@@ -163,7 +163,7 @@ class NativeWarm:
 def table_definition(dataset: Dataset, columns: Sequence[Column]) -> sql.Composed:
     """Return the column and key definitions of the hot table, which may be in another database."""
     parts = [_column_definition(c.name, c.pg_type if c.nullable else f"{c.pg_type} NOT NULL") for c in columns]
-    if not any(c.nullable for c in columns if c.name in dataset.key):
+    if not dataset.append_only and not any(c.nullable for c in columns if c.name in dataset.key):
         parts.append(sql.SQL("PRIMARY KEY ({})").format(column_list(dataset.key)))
     return sql.SQL(", ").join(parts)
 

@@ -22,12 +22,19 @@ COLUMN_NAMES = """ARRAY(SELECT attname::text FROM unnest({}) WITH ORDINALITY u (
 
 @dataclass(frozen=True, slots=True)
 class ForeignKey:
-    """A foreign key from the `columns` of `table` to the `referenced` columns of another."""
+    """A foreign key from the `columns` of `table` to the `referenced` columns of another.
+
+    Attributes:
+        is_optional: whether one of its columns may be NULL.
+        outlives: whether a row stays when the row that it refers to is deleted: SET NULL or SET DEFAULT.
+    """
 
     name: str
     table: str
     columns: tuple[str, ...]
     referenced: tuple[str, ...]
+    is_optional: bool = False
+    outlives: bool = False
 
 
 def moves_by_rows(connection: Connection, dataset: Dataset) -> bool:
@@ -41,12 +48,17 @@ def referencing_keys(connection: Connection, table: str) -> list[ForeignKey]:
         connection,
         f"""{TREE}, keys AS (SELECT * FROM pg_constraint WHERE contype = 'f' AND confrelid IN (TABLE tree))
             SELECT conname, nspname || '.' || relname, {COLUMN_NAMES.format("conkey", "conrelid")},
-                   {COLUMN_NAMES.format("confkey", "confrelid")}
+                   {COLUMN_NAMES.format("confkey", "confrelid")},
+                   EXISTS (SELECT FROM pg_attribute WHERE attrelid = conrelid AND attnum = ANY(conkey)
+                           AND NOT attnotnull), confdeltype IN ('n', 'd')
             FROM keys JOIN pg_class c ON c.oid = conrelid JOIN pg_namespace n ON n.oid = relnamespace
             WHERE conparentid NOT IN (SELECT oid FROM keys) ORDER BY 2, 1""",
         {"table": regclass(table)},
     )
-    return [ForeignKey(name, child, tuple(columns), tuple(referenced)) for name, child, columns, referenced in rows]
+    return [
+        ForeignKey(name, child, tuple(columns), tuple(referenced), *flags)
+        for name, child, columns, referenced, *flags in rows
+    ]
 
 
 def is_heap(connection: Connection, table: str) -> bool:

@@ -6,7 +6,7 @@ batches take it to the child's *late table*, `hot.<child>_late`, from where the 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
@@ -15,20 +15,26 @@ from tiering import errors
 from tiering.model import Dataset
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_value, identifier
-from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
+from tiering.stores.postgres.rows.catalog import ForeignKey, has_index, referencing_keys
 
 _INHERITED_ATTNUM = 2000
 """Above the number of any real column."""
 
 
 def foreign_key(connection: Connection, child: Dataset) -> ForeignKey:
-    """Return a child's foreign key to its parent. Raises SchemaMismatch unless there is exactly one."""
+    """Return the foreign key that says which row is a child row's parent. Raises SchemaMismatch if there is none.
+
+    Of several, it is the one by which the late table was indexed, so that a migration does not change the choice.
+    """
     assert child.parent is not None
     keys = [key for key in referencing_keys(connection, child.parent.table) if key.table == child.table]
-    if len(keys) != 1:
-        cause = f"{child.table} needs one foreign key to {child.parent.table}, and has {len(keys)}"
+    if not keys:
+        cause = f"{child.table} has no foreign key to {child.parent.table}"
         raise errors.SchemaMismatch("find parent of", child.name, cause, "Run `tiering doctor`.")
-    return keys[0]
+    if len(keys) > 1:
+        late_table = partitions.late_partition(connection, child)
+        keys = [key for key in keys if has_index(connection, late_table, key.columns[:1])] or keys
+    return min(keys, key=lambda key: (key.is_optional, key.outlives))
 
 
 def columns_equal(left: str, columns: Sequence[str], right: str, right_columns: Sequence[str] = ()) -> sql.Composed:
@@ -38,14 +44,20 @@ def columns_equal(left: str, columns: Sequence[str], right: str, right_columns: 
     return sql.SQL(" AND ").join(tests)
 
 
-def join_ancestors(connection: Connection, dataset: Dataset, join: str = "JOIN") -> sql.Composed:
-    """Join a dataset's table with those above it. Each has its dataset's name as its alias."""
-    joins = sql.SQL("{} {}").format(identifier(dataset.table), sql.Identifier(dataset.name))
+def join_ancestors(
+    connection: Connection, dataset: Dataset, join: str = "JOIN", relations: Mapping[str, sql.Composable] | None = None
+) -> sql.Composed:
+    """Join a dataset's table with those above it, or their `relations` instead. Each alias is a dataset's name."""
+
+    def relation_of(member: Dataset) -> sql.Composable:
+        return relations[member.name] if relations else identifier(member.table)
+
+    joins = sql.SQL("{} {}").format(relation_of(dataset), sql.Identifier(dataset.name))
     while parent := dataset.parent:
         key = foreign_key(connection, dataset)
         condition = columns_equal(dataset.name, key.columns, parent.name, key.referenced)
         joins += sql.SQL(" {} {} {} ON {}").format(
-            sql.SQL(join), identifier(parent.table), sql.Identifier(parent.name), condition
+            sql.SQL(join), relation_of(parent), sql.Identifier(parent.name), condition
         )
         dataset = parent
     return joins

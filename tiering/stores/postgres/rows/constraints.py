@@ -72,8 +72,10 @@ def has_match(connection: Connection, dataset: Dataset, table: str, condition: s
     return bool(fetch_value(connection, statement.format(identifier(table), sql.Identifier(dataset.name), condition)))
 
 
-def is_superseded(dataset: Dataset) -> sql.Composed:
+def is_superseded(dataset: Dataset) -> sql.Composable:
     """Return the condition that the hot table has a newer version of a row."""
+    if dataset.append_only:
+        return sql.SQL("false")
     key = [name for name in dataset.key if name not in dataset.inherited]
     statement = sql.SQL('EXISTS (SELECT FROM {} "Newer" WHERE {} OFFSET 0)')
     return statement.format(identifier(dataset.hot_table), columns_equal("Newer", key, dataset.name))

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.model import Dataset
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.partitions import regclass
 from tiering.stores.postgres.rows import catalog
+from tiering.stores.postgres.rows.links import drop_constraints_hint, list_links
 
 SKIP_TRIGGER = "WHEN (current_setting('tiering.moving', true) IS DISTINCT FROM 'on')"
 """The clause with which an owner's trigger ignores our batches."""
@@ -49,26 +51,19 @@ class TableObstacle:
     name: str = ""
 
 
-def find_obstacles(
-    connection: Connection,
-    table: str,
-    time_column: str,
-    key: Sequence[str],
-    children: Collection[str] = (),
-    acknowledged: Collection[str] = (),
-) -> list[TableObstacle]:
+def find_obstacles(connection: Connection, dataset: Dataset) -> list[TableObstacle]:
     """List the obstacles of an existing table, the blocking ones first.
 
-    `children` are the tables that move with it. Each needs a call of its own, with an empty `time_column`.
+    Each child needs a call of its own, but the foreign keys to all of them are obstacles of the topmost table.
     """
     obstacles = [
-        *_definition_obstacles(connection, table),
-        *_reference_obstacles(connection, table, children),
-        *_listener_obstacles(connection, table),
-        *_index_obstacles(connection, table, time_column, key),
+        *_definition_obstacles(connection, dataset.table),
+        *(() if dataset.parent else _reference_obstacles(connection, dataset)),
+        *_listener_obstacles(connection, dataset.table),
+        *_index_obstacles(connection, dataset),
     ]
     return sorted(
-        (obstacle for obstacle in obstacles if obstacle.name not in acknowledged),
+        (obstacle for obstacle in obstacles if obstacle.name not in dataset.acknowledge),
         key=lambda obstacle: not obstacle.is_blocking,
     )
 
@@ -100,28 +95,45 @@ def _definition_obstacles(connection: Connection, table: str) -> Iterator[TableO
         yield TableObstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
 
 
-def _reference_obstacles(connection: Connection, table: str, children: Collection[str]) -> Iterator[TableObstacle]:
-    keys = catalog.referencing_keys(connection, table)
-    if foreign_keys := [f"{key.table}: {key.name}" for key in keys if key.table not in children]:
-        yield TableObstacle(
-            f"foreign keys refer to {table}, whose rows will move to other tiers: {', '.join(foreign_keys)}",
-            "Add each of those tables to the policy with `parent:`, so that its rows move too, or drop its constraint.",
-        )
-    for child in children:
-        child_keys = [key for key in keys if key.table == child]
-        if len(child_keys) != 1:
-            key_names = ", ".join(key.name for key in child_keys) or "none"
-            cause = f"{child} needs one foreign key to {table}, and has {key_names}"
-            yield TableObstacle(cause, "Keep or add the one that says which row is the parent. It may be NOT VALID.")
-        elif not catalog.is_heap(connection, table) or not catalog.is_heap(connection, child):
-            cause = f"{child} cannot move with {table}, because one of them has partitions or chunks"
-            yield TableObstacle(
-                cause, f"Drop the constraint {child_keys[0].name}, and tier each table by a time of its own."
-            )
-        elif not catalog.has_index(connection, child, child_keys[0].columns):
-            key_name = child_keys[0].name
-            cause = f"{child} has no index for {key_name}, so PostgreSQL scans it for every row that leaves {table}"
-            yield TableObstacle(cause, _create_index_hint(child, child_keys[0].columns), False)
+def _reference_obstacles(connection: Connection, dataset: Dataset) -> Iterator[TableObstacle]:
+    tables = {member.table for member in dataset.family}
+    for member in dataset.family:
+        keys = catalog.referencing_keys(connection, member.table)
+        for child in member.children:
+            if not any(key.table == child.table for key in keys):
+                cause = f"{child.table} has no foreign key to {member.table}"
+                yield TableObstacle(cause, "Add one that says which row is the parent. It may be NOT VALID.")
+        for key in keys:
+            if key.table in tables:
+                yield from _inner_key_obstacles(connection, member.table, key)
+            else:
+                yield _outer_key_obstacle(connection, member, key)
+    if keys := [link.key for link in list_links(connection, dataset)]:
+        names = ", ".join(key.name for key in keys)
+        cause = f"rows of {dataset.table} that are connected by {names} stay unless they are all in one unit"
+        yield TableObstacle(cause, f"To move those too, run {drop_constraints_hint(keys)}.", False)
+
+
+def _inner_key_obstacles(connection: Connection, table: str, key: catalog.ForeignKey) -> Iterator[TableObstacle]:
+    if not catalog.is_heap(connection, table) or not catalog.is_heap(connection, key.table):
+        cause = f"rows of {key.table} cannot move with those of {table}, because a table has partitions or chunks"
+        yield TableObstacle(cause, f"Run {drop_constraints_hint([key])}, and tier each table by a time of its own.")
+    elif not catalog.has_index(connection, key.table, key.columns):
+        cause = f"{key.table} has no index for {key.name}, so PostgreSQL scans it for every row that leaves {table}"
+        yield TableObstacle(cause, _create_index_hint(key.table, key.columns), False)
+
+
+def _outer_key_obstacle(connection: Connection, dataset: Dataset, key: catalog.ForeignKey) -> TableObstacle:
+    cause = f"foreign keys refer to {dataset.table}, whose rows will move to other tiers: {key.table}: {key.name}"
+    drop = drop_constraints_hint([key])
+    if key.outlives:
+        return TableObstacle(cause, f"Rows of {key.table} outlive the row that they refer to, so run {drop}.")
+    if not catalog.is_heap(connection, dataset.table) or not catalog.is_heap(connection, key.table):
+        return TableObstacle(cause, f"Tables with partitions or chunks cannot move together, so run {drop}.")
+    remedy = (
+        f"If the rows of {key.table} should leave too, and it has no other parent, give it `parent: {dataset.name}`"
+    )
+    return TableObstacle(cause, f"{remedy} in the policy. Otherwise run {drop}.")
 
 
 def _listener_obstacles(connection: Connection, table: str) -> Iterator[TableObstacle]:
@@ -139,16 +151,18 @@ def _listener_obstacles(connection: Connection, table: str) -> Iterator[TableObs
         yield TableObstacle(cause, f"Run `GRANT pg_read_all_stats TO {role}`.", False)
 
 
-def _index_obstacles(
-    connection: Connection, table: str, time_column: str, key: Sequence[str]
-) -> Iterator[TableObstacle]:
-    if time_column and not catalog.has_index(connection, table, [time_column]):
+def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[TableObstacle]:
+    table, time_column = dataset.table, dataset.time_column
+    if not dataset.parent and not catalog.has_index(connection, table, [time_column]):
         cause = f"no index of {table} begins with {time_column}, so each plan and each unit's move scans the table"
         yield TableObstacle(cause, _create_index_hint(table, [time_column]), False)
-    if not partitions.unique_key_covers(connection, table, [*key, time_column]):
+    key = [name for name in dataset.key if name not in dataset.inherited]
+    if not dataset.append_only and not partitions.unique_key_covers(connection, table, key):
         cause = f"no unique index on NOT NULL columns of {table} guarantees the key ({', '.join(key)})"
-        effect = ", so a unit with a duplicate is quarantined" if time_column else ""
-        yield TableObstacle(cause + effect, "Name the primary key as `key`, or create such an index.", not time_column)
+        if not dataset.parent:
+            cause += ", so a unit with a duplicate is quarantined, and a late duplicate replaces the moved row"
+        remedy = "Name the primary key as `key`, create such an index, or write `append_only: true` instead of `key`."
+        yield TableObstacle(cause, remedy, bool(dataset.parent))
 
 
 def _create_index_hint(table: str, columns: Sequence[str]) -> str:

@@ -37,7 +37,8 @@ def create_companions(connection: Connection, dataset: Dataset, columns: Sequenc
     if dataset.parent and not partitions.relation_exists(connection, late_table):
         key = column_list(list(dict.fromkeys((dataset.time_column, *dataset.key))))
         execute_format(connection, "CREATE TABLE {} (LIKE {})", late_table, sealed_table)
-        execute_format(connection, "CREATE UNIQUE INDEX ON {} ({})", late_table, key)
+        index_kind = sql.SQL("INDEX" if dataset.append_only else "UNIQUE INDEX")
+        execute_format(connection, "CREATE {} ON {} ({})", index_kind, late_table, key)
         execute_format(
             connection, "CREATE INDEX ON {} ({})", late_table, column_list(foreign_key(connection, dataset).columns)
         )
@@ -70,15 +71,17 @@ def is_withheld(connection: Connection, table: str) -> bool:
     return partitions.read_comment(connection, table) == _WITHHELD
 
 
-def add_primary_key(connection: Connection, table: str, key: Sequence[str]) -> bool:
-    """Give a table a primary key, unless it has one. Return False if its rows have a duplicate or NULL key."""
-    if partitions.unique_key_covers(connection, table, key):
+def add_primary_key(connection: Connection, table: str, dataset: Dataset) -> bool:
+    """Give a table the dataset's key, unless it has it. Return False if there is none, or the rows violate it."""
+    if dataset.append_only:
+        return False
+    if partitions.unique_key_covers(connection, table, dataset.key):
         return True
     index = sql.Identifier(fetch_value(connection, "SELECT 'key_' || replace(gen_random_uuid()::text, '-', '')"))
     execute(connection, "SAVEPOINT add_key")
     try:
         # In two steps, because only the short second one blocks readers.
-        execute_format(connection, "CREATE UNIQUE INDEX {} ON {} ({})", index, table, column_list(key))
+        execute_format(connection, "CREATE UNIQUE INDEX {} ON {} ({})", index, table, column_list(dataset.key))
         execute_format(connection, "ALTER TABLE {} ADD PRIMARY KEY USING INDEX {}", table, index)
     except psycopg2.IntegrityError:
         execute(connection, "ROLLBACK TO SAVEPOINT add_key")

@@ -111,7 +111,7 @@ def move_rows_out(
             sql.SQL("p.{} AS {}").format(*map(sql.Identifier, (_parent_column(child, n), n))) for n in inherited
         ]
         steps.append(_delete_children_cte(member, member.table, sql.SQL(", ").join([sql.SQL("c.*"), *parent_columns])))
-        upsert = _store_rows_statement(member, [*member.columns, *inherited], replaces=True)
+        upsert = _store_rows_statement(member, [*member.columns, *inherited], replaces=not child.append_only)
         steps.append(sql.SQL("{} AS ({})").format(_cte_name("kept", child), upsert))
     insert = _store_rows_statement(first, first.columns, replaces=replaces)
     return execute(connection, sql.SQL("WITH {} {}").format(sql.SQL(", ").join(steps), insert))
@@ -241,7 +241,7 @@ def _insert_ctes(member: TransferTable, yields: bool) -> sql.Composed:
     ).format(
         **{kind: _cte_name(kind, dataset) for kind in ("taken", "due", "stored")},
         values=sql.SQL(", ").join(values), table=identifier(member.table), written=column_list(member.written),
-        yields=sql.Literal(yields), same=columns_equal("o", identity, "t"),
+        yields=sql.Literal(yields and not dataset.append_only), same=columns_equal("o", identity, "t"),
     )  # fmt: skip
 
 

@@ -1,0 +1,158 @@
+"""Tables without a key, with further unique indexes, and with foreign keys among their own rows."""
+
+import pytest
+
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import FAMILY, TABLES, OrdersInstallation
+
+APPEND_ONLY = ("time_column: at, key: [id]", "time_column: at, append_only: true, subject: n")
+DUPLICATES = "ALTER TABLE events DROP CONSTRAINT events_pkey; INSERT INTO events SELECT * FROM events WHERE id < 50;"
+LATE_DUPLICATES = "INSERT INTO events SELECT 1, 1, '2025-01-01 00:10Z' FROM generate_series(1, 2)"
+PARTITIONS = """ALTER TABLE events RENAME TO old; CREATE TABLE events (LIKE old) PARTITION BY RANGE (at);
+                CREATE TABLE january PARTITION OF events FOR VALUES FROM ('2025-01-01Z') TO ('2025-02-01Z');
+                CREATE TABLE rest PARTITION OF events DEFAULT; INSERT INTO events TABLE old"""
+
+
+@pytest.fixture
+def open_shop(fresh_settings, tmp_path):
+    def open_changed(change, *replacements):
+        shop = OrdersInstallation.configured(fresh_settings, tmp_path)
+        shop.sql('CREATE SCHEMA "Shop"; CREATE SCHEMA twin')
+        shop.both(TABLES)
+        shop.both(change)
+        shop.set_policy(*replacements)
+        shop.ok("install")
+        return shop
+
+    return open_changed
+
+
+def quarantine_problem(shop, transition="hot-to-warm"):
+    result = shop.run("events", transition)
+    assert result.code == 3, result
+    [(problem,)] = shop.sql("SELECT problem FROM tiering.move WHERE state = 'QUARANTINED'", database="warm")
+    return problem
+
+
+def test_a_quiet_month_moves(shop):
+    shop.move("events", "hot-to-warm")
+    shop.both("INSERT INTO events VALUES (5000, 1, '2025-02-10Z')")
+    shop.move("events", "hot-to-warm")
+    assert shop.count("events") == 1
+    shop.assert_same_answer("events")
+
+
+@pytest.mark.parametrize("layout", ["", pytest.param(PARTITIONS, marks=pytest.mark.slow)], ids=["rows", "partitions"])
+def test_an_append_only_table_keeps_its_duplicates(open_shop, layout):
+    shop = open_shop(DUPLICATES + layout, APPEND_ONLY, ("warm_to_cold: 6mo", "warm_to_cold: 6y"))
+    shop.move("events", "hot-to-warm", "compress")
+    shop.both(LATE_DUPLICATES)
+    assert shop.sql("TABLE live.events ORDER BY id") == shop.twin("TABLE events ORDER BY id")
+    shop.set_policy(APPEND_ONLY)
+    shop.move("events", "merge", "warm-to-cold")
+    shop.both(LATE_DUPLICATES)
+    shop.assert_same_answer("events")
+    shop.move("events", "merge")
+    assert shop.count("events") == 2
+    shop.both(LATE_DUPLICATES)
+    shop.ok("undo", "events/2025-01-01")
+    shop.ok("fsck", "--deep", "--at", NOW)
+    shop.ok("untier", "events")
+    shop.assert_all_in_place("events")
+
+
+@pytest.mark.slow
+def test_an_append_only_table_is_erased_and_refuses_what_needs_a_key(open_shop):
+    shop = open_shop(DUPLICATES + "UPDATE events SET n = 987654321 WHERE n = 7", APPEND_ONLY)
+    shop.move("events", "hot-to-warm", "warm-to-cold")
+    shop.both(LATE_DUPLICATES)
+    shop.ok("erase", "--user", "987654321", "--reason", "asked")
+    shop.twin("DELETE FROM events WHERE id = 7")
+    shop.assert_same_answer("events")
+    (shop.directory / "events.csv").write_text("id,n,at\n1,7,2025-01-01T00:10:00Z\n")
+    assert "append_only" in shop.tiering("load", "events.csv", "--dataset", "events").err
+    assert "append_only" in shop.tiering("delete", "events", "--where", "id = 1").err
+    shop.set_policy((APPEND_ONLY[0], "time_column: at, key: [at]"))
+    assert "moved with no `key`" in shop.tiering("install").err
+
+
+@pytest.mark.slow
+def test_a_child_can_be_append_only(open_shop):
+    change = "ALTER TABLE notes DROP CONSTRAINT notes_pkey; INSERT INTO notes TABLE notes"
+    shop = open_shop(change, ("Shop.notes, key: [id]", "Shop.notes, append_only: true"))
+    shop.move("orders", "hot-to-warm", "warm-to-cold")
+    shop.assert_same_answer("notes")
+    shop.ok("untier", "orders")
+    shop.assert_all_in_place(*FAMILY)
+
+
+@pytest.mark.slow
+def test_forced_duplicates_return_and_move_as_append_only(any_shop):
+    shop = any_shop
+    shop.both(DUPLICATES)
+    assert "append_only" in quarantine_problem(shop)
+    shop.ok("release", "events", "--force", "--reason", "they are real")
+    assert "cannot override" in quarantine_problem(shop)
+    shop.assert_all_in_place("events")
+    shop.ok("untier", "events")
+    shop.set_policy(APPEND_ONLY)
+    if shop.sql("SELECT to_regclass('tiering.move')") == [(None,)]:
+        assert "one database" in shop.tiering("install").err
+        return
+    shop.ok("install")
+    shop.ok("untier", "events", "--resume-tiering")
+    shop.move("events", "hot-to-warm")
+    assert shop.count("events") == 2
+    shop.assert_same_answer("events")
+
+
+@pytest.mark.parametrize("index", ["(n, at)", pytest.param("((n % 5000)) WHERE n > 0", marks=pytest.mark.slow)])
+def test_a_repeated_import_is_reported_until_the_older_rows_are_deleted(any_shop, index):
+    shop = any_shop
+    shop.both(f"CREATE UNIQUE INDEX natural_key ON events {index}; UPDATE events SET n = NULL WHERE id > 1990")
+    shop.move("events", "hot-to-warm", "warm-to-cold")
+    shop.both(f"""INSERT INTO events SELECT 5000 + id, n, at FROM twin.events WHERE id IN (1, 2, 1999)
+                  ON CONFLICT {index} DO UPDATE SET id = excluded.id""")
+    assert "2 values of the unique index natural_key" in quarantine_problem(shop, "merge")
+    findings = shop.tiering("fsck", "--deep", "--at", NOW, "--json").json["findings"]
+    assert [finding["finding"][:6] for finding in findings if finding["code"] == "reused_key"] == ["2 keys"], findings
+    shop.ok("delete", "events", "--where", "id IN (1, 2)")
+    shop.move("events", "merge")
+    assert shop.count("events") == 1
+    shop.assert_same_answer("events")
+
+
+def test_rows_that_refer_to_each_other_move_together_or_stay(open_shop):
+    shop = open_shop("""
+        ALTER TABLE orders ADD follows int REFERENCES orders ON DELETE SET NULL,
+                           ADD last_item int REFERENCES items ON DELETE SET NULL;
+        ALTER TABLE items ADD exchanged_in int REFERENCES orders ON DELETE SET NULL;
+        UPDATE orders SET last_item = 2 * id,
+                          follows = CASE WHEN id <= 300 THEN 301 - id WHEN id = 605 THEN 1 WHEN id = 310 THEN 500 END;
+        UPDATE items SET exchanged_in = CASE id WHEN 1 THEN 320 WHEN 4 THEN 370 END""")
+    shop.move("orders", "hot-to-warm", "warm-to-cold")
+    assert shop.own("SELECT array_agg(id ORDER BY id) FROM orders WHERE id <= 600") == [([1, 300, 310, 320, 500],)]
+    assert shop.sql("SELECT DISTINCT tier FROM tiering.unit") == [("cold",)]
+    shop.assert_same_answer(*FAMILY)
+    shop.ok("untier", "orders")
+    shop.assert_all_in_place(*FAMILY)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change",
+    [
+        "ALTER TABLE events ADD previous int REFERENCES events; UPDATE events SET previous = nullif(id - 1, -1)",
+        "CREATE TABLE devices (last_event int REFERENCES events ON DELETE SET NULL)",
+    ],
+    ids=["a chain through all units", "rows that outlive"],
+)
+def test_a_refusal_has_the_statement_that_helps(shop, change):
+    shop.both(change)
+    refusal = shop.run("events")
+    assert (refusal.code, "parent:" in refusal.err) == (1, False)
+    shop.assert_all_in_place("events")
+    shop.own(next(text for text in refusal.err.split("`") if text.startswith("ALTER")))
+    shop.move("events", "hot-to-warm")
+    assert shop.count("events") == 1
+    shop.assert_same_answer("events")

@@ -1,0 +1,139 @@
+"""Links: the foreign keys among a table and its children, other than each child's key to its parent.
+
+They are self-references, cycles, and further keys of a child. Rows of the topmost table that links connect, directly or
+through their children, form a group. A group leaves and returns in one statement, so no foreign key ever acts or fails.
+A group that reaches beyond its unit stays. Functions join the caller's transaction.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model import Dataset
+from tiering.stores.postgres.connection import column_list, fetch, identifier
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
+from tiering.stores.postgres.rows.children import foreign_key, join_ancestors
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """A foreign key from the table of `source` to that of `target`."""
+
+    source: Dataset
+    target: Dataset
+    key: ForeignKey
+
+
+@dataclass(slots=True)
+class LinkedRows:
+    """Those of some chosen rows that links connect with other rows, by `ctid`.
+
+    Attributes:
+        groups: the groups that consist of chosen rows only.
+        tied: the chosen rows of the other groups.
+        tying_keys: the foreign keys that connect those with rows that were not chosen.
+    """
+
+    groups: list[list[str]] = field(default_factory=list)
+    tied: list[str] = field(default_factory=list)
+    tying_keys: list[ForeignKey] = field(default_factory=list)
+
+
+def list_links(connection: Connection, dataset: Dataset) -> list[Link]:
+    """List the links that a dataset's batches must respect. A child's own batches touch only our tables."""
+    members = {} if dataset.parent else {member.table: member for member in dataset.family}
+    links = []
+    for target in members.values():
+        for key in referencing_keys(connection, target.table):
+            source = members.get(key.table)
+            if source and not (source in target.children and key == foreign_key(connection, source)):
+                links.append(Link(source, target, key))
+    return links
+
+
+def drop_constraints_hint(keys: Sequence[ForeignKey]) -> str:
+    """Return the statements that drop foreign keys, for a message."""
+    statements = (f"ALTER TABLE {regclass(key.table)} DROP CONSTRAINT {_quote_name(key.name)}" for key in keys)
+    return f"`{'; '.join(statements)}`"
+
+
+def _quote_name(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def find_linked_rows(
+    connection: Connection,
+    dataset: Dataset,
+    where: sql.Composable,
+    *,
+    tables: Mapping[str, str] | None = None,
+    pairs_max: int | None = None,
+) -> LinkedRows:
+    """Group the rows that `where` chooses. `tables` has, by dataset, the tables to read instead of the owner's.
+
+    Raises:
+        SchemaMismatch: a link connects `pairs_max` pairs of rows or more.
+    """
+    tables = tables or {member.name: member.table for member in dataset.family}
+    neighbours: dict[str, list[str]] = defaultdict(list)
+    far_rows: dict[ForeignKey, set[str]] = {}
+    for link in list_links(connection, dataset):
+        select = sql.SQL(" UNION ").join(_select_pairs(connection, link, tables, where))
+        pairs = fetch(connection, sql.SQL("{} LIMIT {}").format(select, sql.Literal(pairs_max)))
+        if len(pairs) == pairs_max:
+            cause = f"{link.key.name} connects too many rows of one unit to move them in groups"
+            hint = f"Run {drop_constraints_hint([link.key])}. The columns can stay."
+            raise errors.SchemaMismatch("move rows of", dataset.name, cause, hint)
+        for near, far in pairs:
+            neighbours[near].append(far)
+        far_rows[link.key] = {far for _, far in pairs}
+    # Pairs are read in both directions, so every chosen row that occurs in one has neighbours.
+    result = LinkedRows(tying_keys=[key for key, rows in far_rows.items() if not rows <= neighbours.keys()])
+    for group in _connected_groups(neighbours):
+        if all(far in neighbours for row in group for far in neighbours[row]):
+            result.groups.append(group)
+        else:
+            result.tied += group
+    return result
+
+
+def _select_pairs(
+    connection: Connection, link: Link, tables: Mapping[str, str], where: sql.Composable
+) -> Iterator[sql.Composable]:
+    """For each direction of a link, pair chosen rows with other topmost rows; with '' for a child without a parent."""
+    top = link.source.root.name
+    all_rows: dict[str, sql.Composable] = {name: identifier(table) for name, table in tables.items()}
+    chosen_rows = {**all_rows, top: sql.SQL("(SELECT ctid, * FROM {} WHERE {})").format(all_rows[top], where)}
+    ends = [(link.source, link.key.columns), (link.target, link.key.referenced)]
+    for (near, near_columns), (far, far_columns) in (ends, ends[::-1]):
+        yield sql.SQL(
+            """SELECT near.top::text, coalesce(far.top::text, '')
+               FROM (SELECT {top}.ctid, {} FROM {}) near (top, {names})
+               JOIN (SELECT {top}.ctid, {} FROM {}) far (top, {names}) USING ({names})
+               WHERE near.top IS DISTINCT FROM far.top"""
+        ).format(
+            column_list(near_columns, near.name),
+            join_ancestors(connection, near, "JOIN", chosen_rows),
+            column_list(far_columns, far.name),
+            join_ancestors(connection, far, "LEFT JOIN", all_rows),
+            top=sql.Identifier(top),
+            names=column_list([f"value_{number}" for number in range(len(near_columns))]),
+        )
+
+
+def _connected_groups(neighbours: Mapping[str, Sequence[str]]) -> Iterator[list[str]]:
+    unvisited = set(neighbours)
+    while unvisited:
+        group, pending = [], [unvisited.pop()]
+        while pending:
+            group.append(row := pending.pop())
+            pending += unvisited.intersection(neighbours[row])
+            unvisited.difference_update(neighbours[row])
+        yield group

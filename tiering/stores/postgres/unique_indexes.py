@@ -1,0 +1,79 @@
+"""A hot table's unique indexes, which do not see rows that have left. Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset
+from tiering.stores.postgres.connection import column_list, execute, fetch, fetch_value, identifier
+from tiering.stores.postgres.partitions import parent_table, regclass, sealed_parent
+
+log = logging.getLogger(__name__)
+
+# Columns are always quoted, because DuckDB reserves other words. PostgreSQL 14 lacks indnullsnotdistinct.
+_INDEXES = """
+    SELECT relname, array_agg(coalesce(attname::text, definition) ORDER BY place),
+           array_agg(coalesce('"' || replace(attname, '"', '""') || '"', definition) ORDER BY place),
+           min(pg_get_expr(indpred, indrelid)), bool_or(to_jsonb(x) @> '{"indnullsnotdistinct": true}'),
+           bool_and(attname IS NOT NULL AND indpred IS NULL)
+    FROM pg_index x JOIN pg_class c ON c.oid = indexrelid CROSS JOIN generate_series(1, indnkeyatts) place
+    CROSS JOIN pg_get_indexdef(indexrelid, place, false) definition
+    LEFT JOIN pg_attribute ON attrelid = indrelid AND attnum = indkey[place - 1]
+    WHERE indrelid = to_regclass(%s) AND indisunique AND indisvalid GROUP BY relname ORDER BY relname"""
+
+
+@dataclass(frozen=True, slots=True)
+class UniqueIndex:
+    """Values that no two rows may share.
+
+    Attributes:
+        parts: the names of its columns, and the text of its expressions.
+        values, condition: SQL for the list of those, and for the rows in which they must be unique.
+        is_plain: whether it has neither an expression nor a WHERE clause.
+    """
+
+    name: str
+    parts: tuple[str, ...]
+    values: str
+    condition: str = "true"
+    is_plain: bool = True
+
+
+def list_unguarded_indexes(connection: Connection, dataset: Dataset) -> list[UniqueIndex]:
+    """List the unique indexes that rows in different tiers can violate: those that do not contain the dataset's key."""
+    indexes = []
+    rows = fetch(connection, _INDEXES, (regclass(dataset.hot_table),))
+    for name, parts, values, predicate, are_nulls_equal, is_plain in rows:
+        if dataset.append_only or not set(dataset.key) <= set(parts):
+            tests = [] if are_nulls_equal else [f"({value}) IS NOT NULL" for value in values]
+            condition = " AND ".join([predicate or "true", *tests])
+            indexes.append(UniqueIndex(name, tuple(parts), ", ".join(values), condition, is_plain))
+    return indexes
+
+
+def count_repeated_values(connection: Connection, index: UniqueIndex, table: str, new_table: str) -> int:
+    """Count the values of `new_table` that `table` has more than once. Warns if the index cannot be evaluated here."""
+    statement = sql.SQL(
+        """SELECT count(*) FROM (SELECT {0} FROM {2} WHERE {1} GROUP BY {0} HAVING count(*) > 1
+                                 INTERSECT SELECT {0} FROM {3} WHERE {1}) repeated"""
+    ).format(sql.SQL(index.values), sql.SQL(index.condition), identifier(table), identifier(new_table))
+    execute(connection, "SAVEPOINT count_values")
+    try:
+        return int(fetch_value(connection, statement))
+    except (psycopg2.ProgrammingError, psycopg2.DataError) as exc:  # such as a function that the warm database lacks
+        execute(connection, "ROLLBACK TO SAVEPOINT count_values")
+        log.warning("unique index not checked index=%s table=%s cause=%s", index.name, table, type(exc).__name__)
+        return 0
+
+
+def has_repeated_key(connection: Connection, dataset: Dataset, table: str) -> bool:
+    """Return whether two rows of a sealed table share the dataset's key."""
+    if dataset.append_only or parent_table(connection, table) != sealed_parent(dataset.name):
+        return False
+    statement = sql.SQL("SELECT FROM {} GROUP BY {} HAVING count(*) > 1 LIMIT 1")
+    return bool(fetch(connection, statement.format(identifier(table), column_list(dataset.key))))
