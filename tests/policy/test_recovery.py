@@ -18,6 +18,7 @@ datasets:
   readings: {class: telemetry, time_column: ts, key: [sensor, ts], unit: 1d}
 """
 EVENTS = "  events: {class: telemetry, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1d}\n"
+COLLECTION = EVENTS.replace("hot: mongodb, warm: mongodb", "collection: events")
 SELECT = "{store: postgresql, query: SELECT 1}"
 POSTGRESQL = "postgresql: {full: daily 02:00 UTC, log: continuous, retention: 7d}"
 LAKE = "lake: {full: every 6h, retention: 30d}"
@@ -50,6 +51,8 @@ def test_a_released_policy_has_the_objectives_and_probes_of_the_shipped_one():
         (DATA + EVENTS + recovery(tier="batch_jobs"), {"postgresql", "mongodb"}),
         (DATA + EVENTS + recovery("{store: lake, query: FROM readings}"), {"postgresql", "lake"}),
         (DATA + EVENTS + recovery("{store: lake, query: FROM events}"), {"postgresql", "lake", "mongodb"}),
+        (DATA + COLLECTION + recovery(tier="batch_jobs"), {"postgresql", "mongodb"}),
+        (DATA + COLLECTION + recovery("{store: lake, query: FROM events}"), {"postgresql", "lake", "mongodb"}),
         (DATA + recovery(SELECT, "trading_api", "trading_api"), {"postgresql"}),
         (DATA + recovery(f"[{SELECT}, {{store: redis, query: GET a}}]"), {"postgresql", "redis"}),
     ],

@@ -12,6 +12,7 @@ from tiering.model.recovery import Component, Incident, Objective, Objectives, P
 from tiering.policy import backups, released
 from tiering.policy.probes import BUILT_IN_PROBES, CONFIG, FILES, LAKE, MONGO, read_components
 from tiering.policy.reader import PolicyKey, read_sections, read_yaml
+from tiering.policy.usage import hot_store
 
 SECTION = "disaster_recovery"
 KEYS = ("tiers", "components", "incidents", "detection", "probe")
@@ -45,7 +46,7 @@ def find_objectives(text: str, file: str) -> Objectives | None:
     objectives = read_objectives(sections[SECTION], at)
     datasets, strategy = sections.get("datasets"), sections.get(backups.SECTION)
     bodies = datasets.items() if isinstance(datasets, dict) else ()
-    documents = [name for name, body in bodies if isinstance(body, dict) and body.get("hot") == MONGO]
+    documents = [name for name, body in bodies if hot_store(body) == MONGO]
     unused_stores = {store for store in (FILES, CONFIG) if not isinstance(strategy, dict) or store not in strategy}
     tiers = [
         replace(

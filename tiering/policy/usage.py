@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from tiering.model.scaling import Scaled
 from tiering.policy.reader import PolicyKey, read_sections
 
 POSTGRESQL, MONGODB, REDIS, S3 = "postgresql", "mongodb", "redis", "s3"
@@ -39,13 +40,21 @@ def referenced_files(text: str, file: str) -> list[str]:
     return sorted({value for value in values if isinstance(value, str) and ("." in value or "/" in value)})
 
 
+def hot_store(dataset_body: object) -> object:
+    """Return the hot store that a dataset's entry names or implies. It is not validated."""
+    fields = _mapping_or_empty(dataset_body)
+    return fields.get("hot", MONGODB if "collection" in fields else POSTGRESQL)
+
+
 def _store_mentions(document: dict[str, object]) -> Iterator[tuple[str, object]]:
     """Yield each key whose value can be the name of a store, with that value."""
     yield CACHE, document.get(CACHE)
     for name, body in _mapping_or_empty(document.get("datasets")).items():
-        yield f"datasets.{name}", _mapping_or_empty(body).get("hot")
-    for section in ("backup_strategy", "auto_scaling"):
-        yield from ((f"{section}.{store}", store) for store in _mapping_or_empty(document.get(section)))
+        yield f"datasets.{name}", hot_store(body)
+    for store in _mapping_or_empty(document.get("backup_strategy")):
+        yield f"backup_strategy.{store}", store
+    if Scaled.REDIS in _mapping_or_empty(document.get("auto_scaling")):
+        yield f"auto_scaling.{Scaled.REDIS}", REDIS
     recovery = _mapping_or_empty(document.get("disaster_recovery"))
     for name, body in _mapping_or_empty(recovery.get("components")).items():
         for probe in body if isinstance(body, list) else [body]:
