@@ -42,6 +42,7 @@ def test_it_names_what_will_change_and_changes_nothing(site):
     before = set(site.sql(OBJECTS))
     sources, datasets = init(site, "--zone", "Europe/Berlin")
     assert set(site.sql(OBJECTS)) == before
+    assert datasets.pop("refunds")["append_only"]
     assert set(datasets) == {"orders", "order_items", "trades", "page_views", "t_naive", "t_date", "t_epoch", "t_local"}
     assert datasets["order_items"] == {"parent": "orders", "table": "public.order_items", "key": ["id"]}
     assert (datasets["page_views"]["time_column"], datasets["page_views"]["time_format"]) == ("seenAt", "epoch_millis")
@@ -51,7 +52,6 @@ def test_it_names_what_will_change_and_changes_nothing(site):
     assert "no index" in said(sources["public.trades"])
     assert "no time in about 1 of" in said(sources["public.trades"])
     assert "refunds_event_id_fkey" in said(sources["public.events"], True)
-    assert "no primary key" in said(sources["public.refunds"], True)
     site.ok("policies", "lint")
     assert "public.orders + public.order_items" in site.ok("init", "orders").out
 
@@ -120,7 +120,14 @@ def test_names_stay_text_in_the_draft(site):
 
 
 def test_bad_arguments_write_nothing(site):
-    for words in ("nothing", "--after soon", "--zone Mars", f"--out {DRAFT}"):
+    for words in (
+        "nothing",
+        "--after soon",
+        "--zone Mars",
+        "--time-column at",
+        "--time-column nothing=at",
+        f"--out {DRAFT}",
+    ):
         assert site.tiering("init", *words.split()).code == 2, words
     assert "--min-mb" in site.ok("init").err
     (site.directory / ".env").write_text("")

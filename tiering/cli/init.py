@@ -33,6 +33,10 @@ def init(
     ] = "1y",
     megabytes_min: Annotated[float, typer.Option("--min-mb", min=0, help="Leave out smaller tables.")] = 10,
     zone: Annotated[str, typer.Option("--zone", help="The time zone of timestamps that have none.")] = "UTC",
+    time_columns: Annotated[
+        list[str] | None,
+        typer.Option("--time-column", metavar="<[table=]column>", help="The column with a row's age. Can be repeated."),
+    ] = None,
     file: Annotated[Path, typer.Option("--out", dir_okay=False, help="The file to write.")] = Path("policies.yaml"),
     force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
     at: At = None,
@@ -47,6 +51,7 @@ def init(
     Examples:
         tiering init
         tiering init public.orders --after 6mo --out orders.yaml
+        tiering init --time-column orders=placed_at
     """
     from tiering.onboarding.init import inspect_databases
     from tiering.onboarding.plan.candidates import estimate_saving
@@ -57,10 +62,11 @@ def init(
         raise typer.BadParameter("write an IANA name, such as UTC or Asia/Shanghai", param_hint="--zone")
     if file.exists() and not force:
         raise errors.BadArgument("write", str(file), "it exists", "Name another file with --out, or add --force.")
+    time_names = _parse_time_columns(time_columns or [], names or [])
     postgres, mongo = _database_urls()
     with output.progress("inspect") as advance:
         candidates = inspect_databases(
-            postgres, mongo, names or (), int(megabytes_min * 1e6), zone, lambda *args: advance(1, *args)
+            postgres, mongo, names or (), int(megabytes_min * 1e6), zone, time_names, lambda *args: advance(1, *args)
         )
     prices = load_policies(Path(PROJECT, "deployments/policies.yaml")).prices
     sources = [_candidate_document(candidate, estimate_saving(candidate, age, now, prices)) for candidate in candidates]
@@ -73,6 +79,18 @@ def init(
         return
     count_text = plural(sum(len(candidate.family) for candidate in candidates if candidate.is_ready), "dataset")
     output.note(f"Wrote {file} with {count_text}. Review it, name it in TIERING_POLICIES, and run `tiering install`.")
+
+
+def _parse_time_columns(values: list[str], names: list[str]) -> dict[str, str]:
+    """Return the time columns by table. A column without a table applies to the other `names`."""
+    columns: dict[str, str] = {}
+    for value in values:
+        table, _, column = value.rpartition("=")
+        if not column or not (table or names) or table in columns:
+            raise typer.BadParameter("write TABLE=COLUMN, once for each table", param_hint="--time-column")
+        columns[table] = column
+    default_column = columns.pop("", None)
+    return dict.fromkeys(names, default_column) | columns if default_column else columns
 
 
 def _database_urls() -> list[SecretStr | None]:

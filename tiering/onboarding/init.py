@@ -6,6 +6,7 @@ installation cannot disagree.
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
@@ -21,21 +22,19 @@ from tiering.lifecycle.schema.hot_table import find_problems
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField
-from tiering.onboarding.plan import candidates
-from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, TimeColumn
-from tiering.onboarding.plan.draft import CLASS_NAME, trial_policy
+from tiering.onboarding.children import find_chains, find_referring_tables
+from tiering.onboarding.plan import candidates, time_columns
+from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate
+from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
+from tiering.onboarding.plan.time_columns import TimeColumn
 from tiering.onboarding.stores import sampling
 from tiering.onboarding.stores.reflection import DatabaseReflection, open_reflection
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_bounds
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.postgres.connection import Postgres, map_errors
-from tiering.stores.postgres.rows.catalog import referencing_keys
 from tiering.stores.postgres.rows.children import hot_columns
-
-_NO_TIME = CandidateFinding(
-    "nothing in it looks like the time at which a row was created", "If a column is, add it by hand.", True
-)
+from tiering.stores.postgres.rows.links import drop_constraints_hint
 
 
 def inspect_databases(
@@ -44,14 +43,15 @@ def inspect_databases(
     only: Collection[str],
     size_bytes_min: int,
     zone: str,
+    time_names: Mapping[str, str],
     progress: Callable[[str, int], None] = lambda name, total: None,
 ) -> list[TieringCandidate]:
     """Inspect the tables and collections in `only`, or else all of at least that size. The largest comes first.
 
-    `zone` is proposed for times that have none.
+    `zone` is proposed for times that have none. `time_names` has the owner's time columns, by table or collection.
 
     Raises:
-        BadArgument: a name in `only` does not exist.
+        BadArgument: a name in `only` or `time_names` does not exist, or such a column has no times.
     """
     with ExitStack() as stack:
         database = (
@@ -62,15 +62,22 @@ def inspect_databases(
             *(database.tables.values() if database else ()),
             *(sampling.list_collections(server) if server else ()),
         ]
-        for name in sorted(set(only).difference(*map(_accepted_names, all_candidates))):
+        for name in sorted({*only, *time_names}.difference(*map(_accepted_names, all_candidates))):
             raise errors.BadArgument("inspect", name, "no such table or collection", "Letter case counts.")
+        stated_times = {
+            candidate.name: column
+            for name, column in time_names.items()
+            for candidate in all_candidates
+            if name in _accepted_names(candidate)
+        }
         selection = [
             candidate
             for candidate in all_candidates
-            if (_accepted_names(candidate) & {*only} if only else candidate.size_bytes >= size_bytes_min)
+            if candidate.name in stated_times
+            or (_accepted_names(candidate) & {*only} if only else candidate.size_bytes >= size_bytes_min)
         ]
         selection.sort(key=lambda candidate: (-candidate.size_bytes, candidate.name))
-        inspection = _Inspection(zone)
+        inspection = _Inspection(zone, stated_times)
         for candidate in selection:
             with _record_errors(candidate):
                 if database and candidate.kind == "table":
@@ -78,7 +85,7 @@ def inspect_databases(
                 elif server:
                     inspection.inspect_collection(server, candidate)
             progress(candidate.name, len(selection))
-    return [candidate for candidate in selection if candidate.name not in inspection.children]
+    return candidates.resolve_overlaps(selection)
 
 
 def _accepted_names(candidate: TieringCandidate) -> set[str]:
@@ -91,86 +98,114 @@ def _record_errors(candidate: TieringCandidate) -> Iterator[None]:
     try:
         with map_errors("inspect", candidate.name):
             yield
+    except errors.BadArgument:
+        raise
     except (errors.PermanentError, errors.CommitConflict) as exc:
         candidate.findings.append(CandidateFinding(exc.cause, exc.hint, True))
 
 
 @dataclass
 class _Inspection:
-    """Fills in candidates, and remembers the dataset names and child tables that earlier ones have taken."""
+    """Fills in candidates, and remembers the dataset names that earlier ones have taken."""
 
     zone: str
-    names: set[str] = field(default_factory=set)
-    children: set[str] = field(default_factory=set)
+    stated_times: Mapping[str, str]
+    dataset_names: dict[tuple[str, str], str] = field(default_factory=dict)
 
     def inspect_table(self, database: DatabaseReflection, candidate: TieringCandidate) -> None:
         """Draft a table's dataset with those of its children, and list their findings."""
-        columns, dimension = list(database.time_columns(candidate.name)), database.partition_column(candidate.name)
-        times = [column for column in columns if column.name == dimension] or candidates.rank_time_columns(columns)
-        if not times:
-            candidate.findings.append(_NO_TIME)
+        table = candidate.name
+        if not (time := self._choose_time(candidate, database.time_columns(table), database.partition_column(table))):
             return
-        if not (key := database.read_keys(candidate.name).key):
-            remedy = "Write the columns that identify a row as `key`."
-            candidate.findings.append(CandidateFinding("it has no primary key or unique index", remedy, True))
-        self._draft_entry(candidate, times[0], key or [times[0].name])
-        self._add_children(database, candidate)
+        self._assign_name(candidate)
+        self._add_children(database, candidate, time)
+        for key in find_chains(database, table, time):
+            text = f"{key.name} joins most rows into long chains, and a chain that spans units never moves"
+            remedy = f"Run {drop_constraints_hint([key])}, and draft again. The columns can stay."
+            candidate.findings.append(CandidateFinding(text, remedy, True))
+        # A row that replaced a moved one by its natural key would orphan that row's children.
+        natural_key = [] if candidate.children else database.natural_key(table, time.name)
+        self._draft_entry(candidate, time, natural_key or database.read_keys(table).key)
         datasets = parse_policies(trial_policy(candidate), "the draft").datasets
         candidate.days = database.count_days(datasets[0])
         candidate.row_count = round(sum(candidate.days.values()))
-        self._complete_entry(candidate, times)
+        self._complete_entry(candidate, time)
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset))
 
     def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
         documents, indexes = sampling.sample_documents(server, candidate.name), server.indexes(candidate.name)
-        times = candidates.rank_time_columns(
-            list(_time_fields(documents, {next(iter(index["key"])) for index in indexes}))
-        )
-        if not times:
-            candidate.findings.append(_NO_TIME)
+        fields = list(_time_fields(documents, {name for index in indexes for name in index["key"]}))
+        if not (column := self._choose_time(candidate, fields)):
             return
-        self._draft_entry(candidate, times[0], ["_id"])
+        self._assign_name(candidate)
+        self._draft_entry(candidate, column, ["_id"])
         parse_policies(trial_policy(candidate), "the draft")
-        time = TimeField(times[0].name, times[0].format, self.zone)
+        time = TimeField(column.name, column.format, self.zone)
         instants = (time.instant(document.get(time.name)) for document in documents)
         days = Counter[datetime | None](at and unit_bounds(at, Span(days=1))[0] for at in instants)
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
-        self._complete_entry(candidate, times)
+        self._complete_entry(candidate, column)
         candidate.findings += _collection_findings(candidate.name, time.name, indexes, sampling.list_options(server))
 
+    def _choose_time(
+        self, candidate: TieringCandidate, columns: Sequence[TimeColumn], partition_column: str | None = None
+    ) -> TimeColumn | None:
+        """Take the owner's choice, the partition column or the best by the sample. A doubt blocks the candidate."""
+        by_name = {column.name: column for column in columns}
+        if name := self.stated_times.get(candidate.name):
+            if name not in by_name:
+                hint = f"Columns with dates, timestamps or epoch numbers: {', '.join(by_name) or 'none'}."
+                raise errors.BadArgument("inspect", candidate.name, f"it has no column {name} with times", hint)
+            return by_name[name]
+        if partition_column in by_name and not by_name[partition_column].is_plain_number:
+            return by_name[partition_column]
+        option = f"`--time-column {shlex.quote(f'{candidate.name}=COLUMN')}`"
+        if not (times := time_columns.rank_time_columns(columns)):
+            text = "nothing in it looks like the time at which a row was created"
+            remedy = f"If {' or '.join(by_name)} is, draft again with {option}." if by_name else ""
+            candidate.findings.append(CandidateFinding(text, remedy, True))
+            return None
+        if doubt := time_columns.find_doubt(times):
+            remedy = f"Draft again with {option}, to confirm it or to name another."
+            candidate.findings.append(CandidateFinding(f"{times[0].name} may be the wrong time: {doubt}", remedy, True))
+        elif other_names := ", ".join(other.name for other in times[1:]):
+            text = f"{times[0].name} was chosen as the time, and not {other_names}"
+            candidate.findings.append(CandidateFinding(text, f"If that is wrong, draft again with {option}."))
+        return times[0]
+
     def _assign_name(self, candidate: TieringCandidate) -> None:
-        candidate.dataset = candidates.dataset_name(candidate.name, self.names)
-        self.names.add(candidate.dataset)
+        unused_name = candidates.dataset_name(candidate.name, self.dataset_names.values())
+        candidate.dataset = self.dataset_names.setdefault((candidate.kind, candidate.name), unused_name)
 
     def _draft_entry(self, candidate: TieringCandidate, time: TimeColumn, key: list[str]) -> None:
-        self._assign_name(candidate)
         source = {"class": CLASS_NAME, candidate.kind: candidate.name}
-        candidate.entry = {**source, **candidates.time_entry(time, self.zone), "key": key, "unit": "1mo"}
+        candidate.entry = {**source, **time_columns.time_entry(time, self.zone), **_key_entry(key), "unit": "1mo"}
 
-    def _complete_entry(self, candidate: TieringCandidate, times: Sequence[TimeColumn]) -> None:
+    def _complete_entry(self, candidate: TieringCandidate, time: TimeColumn) -> None:
         candidate.entry["unit"] = str(candidates.unit_length(candidate))
-        candidate.findings += candidates.time_findings(candidate, times, self.zone)
+        candidate.findings += time_columns.time_findings(candidate, time, self.zone)
 
-    def _add_children(self, database: DatabaseReflection, parent: TieringCandidate) -> None:
-        """Add the tables that evidently belong to it: they have no time, and cascade from it or refer to no other."""
-        for name in (reference.table for reference in referencing_keys(database.connection, parent.name)):
-            if name in self.children or name not in database.tables or database.partition_column(name):
-                continue
-            structure = database.read_keys(name)
-            owners = [table for table, cascades in structure.parents if cascades or len(structure.parents) == 1]
-            if (
-                structure.key
-                and owners == [parent.name]
-                and not candidates.rank_time_columns(list(database.time_columns(name)))
-            ):
-                entry = {"parent": parent.dataset, "table": name, "key": structure.key}
-                child = replace(database.tables[name], entry=entry, findings=[], children=[])
-                self._assign_name(child)
-                self.children.add(name)
+    def _add_children(self, database: DatabaseReflection, root: TieringCandidate, time: TimeColumn) -> None:
+        """Add the tables that move with it, and say why others that refer to it do not."""
+        members = {root.name: root}
+        for table in find_referring_tables(database, root.name, time, self.stated_times):
+            parent = members[table.parent]
+            entry = {"parent": parent.dataset, "table": table.name, **_key_entry(database.read_keys(table.name).key)}
+            child = replace(database.tables[table.name], entry=entry, findings=[], children=[])
+            self._assign_name(child)
+            if table.objection:
+                text = f"{table.name} was not drafted as a child: {table.objection}"
+                remedy = f"If its rows may leave all the same, its entry is `{inline_entry(child)}`."
+                parent.findings.append(CandidateFinding(text, remedy, True))
+            else:
+                members[table.name] = child
                 parent.children.append(child)
-                self._add_children(database, child)
+
+
+def _key_entry(key: list[str]) -> dict[str, object]:
+    return {"key": key} if key else {"append_only": True}
 
 
 def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[CandidateFinding]:
@@ -183,10 +218,14 @@ def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[
     if not dataset.parent:
         yield from (CandidateFinding(*problem) for problem in table_layout.find_unmovable(connection))
     yield from _view_findings(database.list_views(dataset.table))
-    yield from _unique_index_findings(
-        [name for name, columns in structure.unique.items() if dataset.time_column not in columns]
-    )
-    if parents := sorted({table for table, _ in structure.parents} - {dataset.parent and dataset.parent.table}):
+    yield from _unique_index_findings([index.name for index in structure.indexes if index.is_unique])
+    if dataset.append_only:
+        remedy = "If some columns identify a row, write them as `key` instead."
+        yield CandidateFinding("it has no key, so it is append-only: a row that is written again is kept twice", remedy)
+    elif not dataset.parent and not dataset.table_key:
+        yield CandidateFinding(f"a new row with the key ({', '.join(dataset.key)}) of a moved row replaces that row")
+    family_tables = {dataset.table, dataset.parent and dataset.parent.table}
+    if parents := sorted({reference.parent for reference in structure.references} - family_tables):
         remedy = "A row cannot come back while the row that it refers to is missing."
         yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
 
@@ -216,7 +255,7 @@ def _view_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
 
 def _unique_index_findings(names: Sequence[str]) -> Iterator[CandidateFinding]:
     if names:
-        remedy = "A row cannot come back while another has its value."
+        remedy = "An upsert does not find a moved row, and a row cannot come back while another has its value."
         yield CandidateFinding(f"unique indexes will not cover rows that have moved: {', '.join(names)}", remedy)
 
 
@@ -225,10 +264,8 @@ def _time_fields(documents: Sequence[Mapping[str, Any]], indexed_fields: Collect
     for name, count in sorted(Counter(name for document in documents for name in document).items()):
         if 2 * count < len(documents):
             continue
-        values = [document[name] for document in documents if name in document]
-        epoch = candidates.epoch_format(
-            [v for v in values if isinstance(v, int | float) and v and candidates.may_be_time(name)]
-        )
+        values = [document.get(name) for document in documents]
+        epoch = time_columns.epoch_format(values)
         readings = [
             TimeField(name, time_format) for time_format in (TimeFormat.DATE, epoch, TimeFormat.ISO) if time_format
         ]
@@ -238,8 +275,8 @@ def _time_fields(documents: Sequence[Mapping[str, Any]], indexed_fields: Collect
         if 2 * dated_counts[best_reading] >= len(documents):
             yield TimeColumn(
                 name,
+                [micros / 1e6 if micros else None for micros in map(best_reading.micros, values)],
                 best_reading.format,
-                bool(best_reading.zone),
-                dated_counts[best_reading] == len(documents),
-                name in indexed_fields,
+                needs_zone=bool(best_reading.zone),
+                is_indexed=name in indexed_fields,
             )

@@ -1,26 +1,21 @@
-"""What `tiering init` concludes about a table or collection: its time column, its unit, and what tiering would save."""
+"""What `tiering init` concludes about a table or collection: its name, its unit, and what tiering would save."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS, GIB
-from tiering.model import Prices, Span, StorageClass, TimeFormat, Transition
-from tiering.model.document_time import MICROS_PER
+from tiering.model import Prices, Span, StorageClass, Transition
 from tiering.policy.parser import NAME_LENGTH_MAX
 from tiering.policy.spans import subtract_span, unit_bounds
 
 AGES = (Span(months=1), Span(months=6), Span(months=12), Span(months=24))
 UNIT_BYTES_MAX = 2 * GIB
 """A table that grows by more in a month gets units of one day."""
-
-_CREATION_WORDS = {"created", "create", "creation", "inserted", "occurred", "recorded", "logged", "event"}
-_TIME_WORDS = {"at", "on", "ts", "time", "timestamp", "date", "epoch", "ms", "millis", *_CREATION_WORDS - {"event"}}
-_NO_AGE = re.compile(r"updat|modif|delet|expir|birth|^(last|next|due|until|dob|id)$")
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,17 +25,6 @@ class CandidateFinding:
     text: str
     remedy: str = ""
     is_blocking: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class TimeColumn:
-    """A column or field whose values are times. With `needs_zone`, they do not say in which zone."""
-
-    name: str
-    format: TimeFormat = TimeFormat.DATE
-    needs_zone: bool = False
-    is_required: bool = False
-    is_indexed: bool = False
 
 
 @dataclass(slots=True)
@@ -92,28 +76,6 @@ def split_words(name: str) -> list[str]:
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])\d*|[A-Z]?[a-z]+\d*|\d+", name)]
 
 
-def may_be_time(name: str) -> bool:
-    """Return whether the name of a number suggests a time."""
-    return bool(_TIME_WORDS.intersection(split_words(name)))
-
-
-def epoch_format(numbers: Collection[float]) -> TimeFormat | None:
-    """Return the one format in which all numbers are times between 1979 and 2255, if there is one."""
-    formats = (
-        time_format for time_format, scale in MICROS_PER.items() if all(3e14 <= n * scale < 9e15 for n in numbers)
-    )
-    return next(formats, None) if numbers else None
-
-
-def rank_time_columns(columns: Sequence[TimeColumn]) -> list[TimeColumn]:
-    """Order the columns by how likely they give a row's age. One such as `updated_at` does not, and is left out."""
-    age_columns = [column for column in columns if not any(map(_NO_AGE.search, split_words(column.name)))]
-    return sorted(
-        age_columns,
-        key=lambda c: (_CREATION_WORDS.isdisjoint(split_words(c.name)), not c.is_required, not c.is_indexed),
-    )
-
-
 def dataset_name(source: str, taken_names: Collection[str]) -> str:
     """Derive an unused dataset name: `shop.PageViews` becomes `page_views`."""
     stem = "_".join(split_words(source.rpartition(".")[2]))
@@ -121,29 +83,24 @@ def dataset_name(source: str, taken_names: Collection[str]) -> str:
     return next(name for n in range(1, len(taken_names) + 2) if (name := stem + f"_{n}" * (n > 1)) not in taken_names)
 
 
-def time_entry(time: TimeColumn, zone: str) -> dict[str, str]:
-    """Return the policy keys for a time column."""
-    format_entry = {} if time.format is TimeFormat.DATE else {"time_format": str(time.format)}
-    return {"time_column": time.name, **format_entry, **({"time_zone": zone} if time.needs_zone else {})}
-
-
-def time_findings(candidate: TieringCandidate, times: Sequence[TimeColumn], zone: str) -> Iterator[CandidateFinding]:
-    """Say what the owner should check about the chosen time, which is the first."""
-    time_column, *others = times
-    if others:
-        other_names = ", ".join(other.name for other in others)
-        yield CandidateFinding(
-            f"{time_column.name} was chosen as the time, and not {other_names}",
-            "Change `time_column` if that is wrong.",
-        )
-    if time_column.needs_zone:
-        yield CandidateFinding(
-            f"{time_column.name} has no time zone; the draft says {zone}", "Change `time_zone` if that is wrong."
-        )
-    if undated_count := round(candidate.days.get(None, 0)):
-        yield CandidateFinding(
-            f"{time_column.name} has no time in about {undated_count:,} of the rows, which never move"
-        )
+def resolve_overlaps(candidates: Sequence[TieringCandidate]) -> list[TieringCandidate]:
+    """Leave each table in at most one family that is ready. A child of a blocked table may move on its own."""
+    ready_roots: dict[str, TieringCandidate] = {}
+    listed, redundant = set[str](), set[str]()
+    tables = [candidate for candidate in candidates if candidate.kind == "table"]
+    for table in sorted(tables, key=lambda table: -len(table.family)):
+        if table.name in ready_roots or (table.name in listed and not table.is_ready):
+            redundant.add(table.name)
+            continue
+        names = {member.name for member in table.family}
+        listed |= names
+        if table.is_ready and names.isdisjoint(ready_roots):
+            ready_roots |= dict.fromkeys(names, table)
+    for table in tables:
+        if roots := {ready_roots.get(member.name, table).dataset for member in table.family} - {table.dataset}:
+            text = f"some of its children already move with {', '.join(sorted(roots))}"
+            table.findings.append(CandidateFinding(text, "Keep only one entry for each table.", True))
+    return [candidate for candidate in candidates if candidate.kind != "table" or candidate.name not in redundant]
 
 
 def unit_length(candidate: TieringCandidate) -> Span:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import textwrap
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -59,6 +60,12 @@ def trial_policy(candidate: TieringCandidate) -> str:
     """Return a policy of one candidate, for the parser and the checks of an installation."""
     datasets = {member.dataset: member.entry for member in candidate.family}
     return _dump_yaml(CLASS_NAME, {"warm_to_cold": "1y", "retention": RETENTION}) + _dump_yaml("datasets", datasets)
+
+
+def inline_entry(candidate: TieringCandidate) -> str:
+    """Return a candidate's entry in one line."""
+    body = yaml.safe_dump(candidate.entry, sort_keys=False, default_flow_style=True, allow_unicode=True, width=math.inf)
+    return f"{candidate.dataset}: {body.strip()}"
 
 
 def _dump_yaml(key: str, value: object) -> str:

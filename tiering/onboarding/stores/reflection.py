@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import warnings
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
@@ -12,13 +13,18 @@ import sqlalchemy
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
-from tiering.model import Dataset
-from tiering.onboarding.plan.candidates import TieringCandidate, TimeColumn, epoch_format, may_be_time
+from tiering.model import Dataset, TimeFormat
+from tiering.model.document_time import MICROS_PER
+from tiering.onboarding.plan.candidates import TieringCandidate
+from tiering.onboarding.plan.time_columns import TimeColumn, epoch_format
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value, identifier, map_errors
-from tiering.stores.postgres.rows.catalog import TREE, has_index
+from tiering.stores.postgres.rows.catalog import TREE
+from tiering.stores.postgres.rows.children import columns_equal
 
-SAMPLE_BYTES = 32 << 20
+SAMPLE_BYTES, SAMPLE_ROWS = 32 << 20, 2000
+_INTEGER_TYPES = ("integer", "bigint")
+_NUMBER_TYPES = (*_INTEGER_TYPES, "double precision")
 
 _TABLES = r"""
     WITH RECURSIVE tree (root, id) AS (
@@ -42,6 +48,14 @@ _HYPERTABLES = """
          USING (hypertable_schema, hypertable_name)
     WHERE dimension_number = 1"""
 
+_INDEXES = """
+    SELECT relname, ARRAY(SELECT attname::text FROM unnest(indkey) WITH ORDINALITY u (number, place)
+                          JOIN pg_attribute ON attrelid = indrelid AND attnum = number
+                          WHERE place <= indnkeyatts ORDER BY place),
+           indisunique, indisvalid AND indpred IS NULL AND indexprs IS NULL
+    FROM pg_index JOIN pg_class c ON c.oid = indexrelid WHERE indrelid = to_regclass(%s)
+    ORDER BY NOT indisprimary, indnkeyatts, relname"""
+
 _VIEWS = f"""{TREE}, readers (id) AS (
         TABLE tree UNION SELECT ev_class FROM readers
         JOIN pg_depend ON (refclassid, refobjid, classid) = ('pg_class'::regclass, id, 'pg_rewrite'::regclass)
@@ -51,18 +65,38 @@ _VIEWS = f"""{TREE}, readers (id) AS (
 
 
 @dataclass(frozen=True, slots=True)
-class TableKeys:
-    """A table's keys.
+class TableIndex:
+    """An index. A plain one is valid, and has neither a condition nor an expression."""
 
-    Attributes:
-        key: the primary key, or else a unique index on NOT NULL columns; empty if it has neither.
-        unique: the columns of each unique index, by its name.
-        parents: for each foreign key, the table that it refers to and whether a delete there cascades.
-    """
+    name: str
+    columns: list[str]
+    is_unique: bool
+    is_plain: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TableReference:
+    """A foreign key from `columns`, which are NOT NULL if `is_required`, to the `referenced` ones of `parent`."""
+
+    parent: str
+    columns: list[str]
+    referenced: list[str]
+    on_delete: str
+    is_required: bool
+
+    @property
+    def is_owning(self) -> bool:
+        """Whether a row cannot exist without the row that it refers to."""
+        return self.on_delete == "CASCADE" or (self.is_required and not self.on_delete.startswith("SET"))
+
+
+@dataclass(frozen=True, slots=True)
+class TableKeys:
+    """A table's keys. `key` is the primary key, or else a unique index on NOT NULL columns, or else empty."""
 
     key: list[str]
-    unique: dict[str, list[str | None]]
-    parents: list[tuple[str, bool]]
+    indexes: list[TableIndex]
+    references: list[TableReference]
 
 
 class DatabaseReflection:
@@ -72,6 +106,7 @@ class DatabaseReflection:
         self.connection, self._inspector = connection, inspector
         self.tables = {row[0]: TieringCandidate("table", *row) for row in fetch(connection, _TABLES)}
         self._dimensions: dict[str, str] = {}
+        self._time_columns: dict[str, list[TimeColumn]] = {}
         self._compressed: set[str] = set()
         has_timescale = partitions.relation_exists(connection, "timescaledb_information.dimensions")
         for name, column, is_compressed, size in fetch(connection, _HYPERTABLES) if has_timescale else ():
@@ -84,42 +119,76 @@ class DatabaseReflection:
         """Reflect a table's keys."""
         schema, name = table.split(".", 1)
         with _unwrap_driver_errors():
-            primary_key = self._inspector.get_pk_constraint(name, schema)
-            indexes = [index for index in self._inspector.get_indexes(name, schema) if index["unique"]]
             foreign_keys = self._inspector.get_foreign_keys(name, schema, postgresql_ignore_search_path=True)
-        unique = (
-            {str(primary_key["name"]): list[str | None](primary_key["constrained_columns"])}
-            if primary_key["name"]
-            else {}
-        )
-        unique |= {str(index["name"]): index["column_names"] for index in indexes}
-        keys = (list(filter(None, columns)) for columns in unique.values())
-        key = next((key for key in keys if partitions.unique_key_covers(self.connection, table, key)), [])
-        parents = [
-            (
+        columns = partitions.described_columns(self.connection, table)
+        required_names = {name for name, _, is_required in columns if is_required}
+        indexes = [TableIndex(*row) for row in fetch(self.connection, _INDEXES, (partitions.regclass(table),))]
+        keys = (index.columns for index in indexes if index.is_unique and index.is_plain)
+        references = [
+            TableReference(
                 f"{foreign_key['referred_schema']}.{foreign_key['referred_table']}",
-                foreign_key["options"].get("ondelete") == "CASCADE",
+                foreign_key["constrained_columns"],
+                foreign_key["referred_columns"],
+                foreign_key["options"].get("ondelete", "NO ACTION"),
+                required_names.issuperset(foreign_key["constrained_columns"]),
             )
             for foreign_key in foreign_keys
         ]
-        return TableKeys(key, unique, parents)
+        return TableKeys(next(filter(required_names.issuperset, keys), []), indexes, references)
+
+    def natural_key(self, table: str, time_column: str) -> list[str]:
+        """Return the unique columns by which an import finds a row again, if any: with the time, without NULLs."""
+        keys = self.read_keys(table)
+        for index in keys.indexes:
+            extends_key = keys.key and set(keys.key) < set(index.columns)
+            if index.is_unique and index.is_plain and time_column in index.columns and not extends_key:
+                statement = sql.SQL("SELECT bool_and(num_nulls({}) = 0) FROM {} t WHERE {} IS NOT NULL").format(
+                    sql.SQL(", ").join(map(sql.Identifier, index.columns)),
+                    self._sampled_rows(table),
+                    sql.Identifier(time_column),
+                )
+                is_guaranteed = partitions.unique_key_covers(self.connection, table, index.columns)
+                if is_guaranteed or fetch_value(self.connection, statement):
+                    return index.columns
+        return []
+
+    def is_readable(self, table: str) -> bool:
+        """Return whether the role may read a table."""
+        statement = """SELECT has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT')
+                       FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+                       WHERE (nspname, relname) = (%s, %s)"""
+        return bool(fetch_value(self.connection, statement, table.split(".", 1)))
 
     def partition_column(self, table: str) -> str | None:
         """Return the column by whose ranges a table is divided into partitions or chunks."""
         return self._dimensions.get(table) or partitions.partition_column(self.connection, table)
 
-    def time_columns(self, table: str) -> Iterator[TimeColumn]:
-        """Yield the dates and timestamps, and the numbers whose name and values are those of a time."""
-        for name, pg_type, is_required in partitions.described_columns(self.connection, table):
-            if pg_type == "date" or (pg_type.startswith("timestamp") and pg_type.endswith("zone")):
-                is_indexed = has_index(self.connection, table, [name])
-                yield TimeColumn(name, needs_zone="without" in pg_type, is_required=is_required, is_indexed=is_indexed)
-            elif pg_type in ("integer", "bigint", "double precision") and may_be_time(name):
-                sample_query = sql.SQL("SELECT {} FROM {} LIMIT 1000").format(sql.Identifier(name), identifier(table))
-                if time_format := epoch_format(
-                    [number for (number,) in fetch(self.connection, sample_query) if number]
-                ):
-                    yield TimeColumn(name, time_format, False, is_required, has_index(self.connection, table, [name]))
+    def time_columns(self, table: str) -> list[TimeColumn]:
+        """Sample the dates, the timestamps, and the numbers whose values are those of a time."""
+        if table not in self._time_columns:
+            self._time_columns[table] = list(self._sample_time_columns(table))
+        return self._time_columns[table]
+
+    def sample_time_pairs(
+        self, table: str, *sources: tuple[Sequence[TableReference], TimeColumn]
+    ) -> list[tuple[float, float]]:
+        """Return two times in seconds for sampled rows. Each is in the row at the end of a path of foreign keys."""
+        joins, values = list[sql.Composable](), list[sql.Composable]()
+        for path, time in sources:
+            alias = "t"
+            for reference in path:
+                child_alias, alias = alias, f"t{len(joins)}"
+                condition = columns_equal(child_alias, reference.columns, alias, reference.referenced)
+                join = sql.SQL("JOIN {} {} ON {}")
+                joins.append(join.format(identifier(reference.parent), sql.Identifier(alias), condition))
+            values.append(_as_number(sql.Identifier(alias, time.name), time.format in MICROS_PER))
+        statement = sql.SQL("SELECT {} FROM {} t {}").format(
+            sql.SQL(", ").join(values), self._sampled_rows(table), sql.SQL(" ").join(joins)
+        )
+        left_format, right_format = (time.format for _, time in sources)
+        rows = fetch(self.connection, statement)
+        pairs = ((_to_seconds(left, left_format), _to_seconds(right, right_format)) for left, right in rows)
+        return [(left, right) for left, right in pairs if left and right]
 
     def list_views(self, table: str) -> list[str]:
         """List the views and materialized views that read a table, directly or not."""
@@ -127,16 +196,70 @@ class DatabaseReflection:
 
     def count_days(self, dataset: Dataset) -> dict[datetime | None, float]:
         """Estimate the rows per day from a sample of pages. Compressed chunks cannot be sampled, and are read."""
-        size_query = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
-        size = fetch_value(self.connection, size_query, {"table": partitions.regclass(dataset.table)})
-        fraction = 1.0 if dataset.table in self._compressed else SAMPLE_BYTES / max(SAMPLE_BYTES, size)
-        sample = sql.SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE (0)" * (fraction < 1)).format(sql.Literal(100 * fraction))
+        sample, fraction = self._sample_clause(dataset.table)
         day = times.period_start(sql.Identifier(dataset.time_column), dataset)
         statement = sql.SQL("SELECT CASE WHEN {} THEN {} END, count(*) FROM {} {} GROUP BY 1")
         rows = fetch(
             self.connection, statement.format(times.dated_condition(dataset), day, identifier(dataset.table), sample)
         )
         return {at: count / fraction for at, count in rows}
+
+    def _sample_clause(self, table: str) -> tuple[sql.Composable, float]:
+        """Return the clause that selects `SAMPLE_BYTES` of a table's pages, and their share of all pages."""
+        size_query = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
+        size = fetch_value(self.connection, size_query, {"table": partitions.regclass(table)})
+        if table in self._compressed or size <= SAMPLE_BYTES:
+            return sql.SQL(""), 1.0
+        fraction = SAMPLE_BYTES / size
+        return sql.SQL("TABLESAMPLE SYSTEM ({}) REPEATABLE (0)").format(sql.Literal(100 * fraction)), fraction
+
+    def _sampled_rows(self, table: str) -> sql.Composable:
+        """Return a subquery of `SAMPLE_ROWS` rows, the same in every run. Compressed rows have no `ctid`."""
+        order = sql.SQL("" if table in self._compressed else "ORDER BY hashtid(ctid)")
+        sample, _ = self._sample_clause(table)
+        subquery = sql.SQL("(SELECT * FROM {} {} {} LIMIT {})")
+        return subquery.format(identifier(table), sample, order, sql.Literal(SAMPLE_ROWS))
+
+    def _sample_time_columns(self, table: str) -> Iterator[TimeColumn]:
+        columns = [
+            (name, pg_type, is_required)
+            for name, pg_type, is_required in partitions.described_columns(self.connection, table)
+            if pg_type in ("date", *_NUMBER_TYPES) or (pg_type.startswith("timestamp") and pg_type.endswith("zone"))
+        ]
+        keys = self.read_keys(table)
+        foreign_names = {name for reference in keys.references for name in reference.columns}
+        serial_names = [name for name, pg_type, _ in columns if keys.key == [name] and pg_type in _INTEGER_TYPES]
+        values = (_as_number(sql.Identifier(name), pg_type in _NUMBER_TYPES) for name, pg_type, _ in columns)
+        statement = sql.SQL("SELECT {} FROM {} t").format(sql.SQL(", ").join(values), self._sampled_rows(table))
+        if serial_names:
+            statement += sql.SQL(" ORDER BY t.{}").format(sql.Identifier(*serial_names))
+        rows = fetch(self.connection, statement) if columns else []
+        for position, (name, pg_type, is_required) in enumerate(columns):
+            numbers = [row[position] for row in rows]
+            if not (time_format := epoch_format(numbers) if pg_type in _NUMBER_TYPES else TimeFormat.DATE):
+                continue
+            indexes = [index for index in keys.indexes if name in index.columns]
+            yield TimeColumn(
+                name,
+                [_to_seconds(number, time_format) for number in numbers],
+                time_format,
+                needs_zone="without" in pg_type,
+                is_required=is_required,
+                is_indexed=bool(indexes) and name not in (*serial_names, *foreign_names),
+                is_identifying=any(index.is_unique for index in indexes),
+                has_serial_key=bool(serial_names),
+            )
+
+
+def _as_number(column: sql.Identifier, is_number: bool) -> sql.Composable:
+    return column if is_number else sql.SQL("date_part('epoch', {})").format(column)
+
+
+def _to_seconds(number: float | None, time_format: TimeFormat) -> float | None:
+    """Convert a value of `_as_number`. Applications write 0 and infinity for no time."""
+    if not number or not math.isfinite(number):
+        return None
+    return number * MICROS_PER.get(time_format, 1e6) / 1e6
 
 
 @contextmanager

@@ -1,0 +1,94 @@
+"""Find the tables whose rows can move with those of another, for `tiering init`. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+
+from tiering.onboarding.plan.time_columns import TimeColumn, is_written_later, rank_time_columns
+from tiering.onboarding.stores.reflection import DatabaseReflection, TableReference
+from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
+
+CHAIN_LENGTH_MIN = 8
+"""More predecessors than most replies in a thread have."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReferringTable:
+    """A table with a foreign key to `parent`. It is a child, unless `objection` says why not."""
+
+    name: str
+    parent: str
+    objection: str | None
+
+
+def find_referring_tables(
+    database: DatabaseReflection, root: str, time: TimeColumn, independent_tables: Collection[str]
+) -> Iterator[ReferringTable]:
+    """Yield each table that refers to `root` or to a child of it once, parents first."""
+    paths: dict[str, list[TableReference]] = {root: []}
+    parents, rejected = [root], dict[str, ReferringTable]()
+    for parent in parents:
+        for name in dict.fromkeys(key.table for key in referencing_keys(database.connection, parent)):
+            if name in paths or name not in database.tables:
+                continue
+            references = [key for key in database.read_keys(name).references if key.parent == parent]
+            if not references:  # it refers to one partition
+                continue
+            path = [max(references, key=lambda key: (key.is_owning, key.is_required)), *paths[parent]]
+            if name in independent_tables or database.partition_column(name):
+                objection: str | None = "it has a time column of its own"
+            else:
+                objection = _find_objection(database, name, path, time)
+            if objection:
+                rejected.setdefault(name, ReferringTable(name, parent, objection))
+            else:
+                paths[name] = path
+                parents.append(name)
+                yield ReferringTable(name, parent, None)
+    yield from (table for name, table in rejected.items() if name not in paths)
+
+
+def find_chains(database: DatabaseReflection, table: str, time: TimeColumn) -> Iterator[ForeignKey]:
+    """Yield the self-references by which most rows continue a long chain, such as one to the previous state."""
+    for key in referencing_keys(database.connection, table):
+        for reference in database.read_keys(table).references:
+            if key.table == reference.parent == table and list(key.columns) == reference.columns:
+                longer, shorter = [reference] * CHAIN_LENGTH_MIN, [reference]
+                time_pairs = database.sample_time_pairs(table, (longer, time), (shorter, time))
+                if 2 * sum(far != near for far, near in time_pairs) > len(time.seconds):
+                    yield key
+
+
+def _find_objection(
+    database: DatabaseReflection, table: str, path: Sequence[TableReference], root_time: TimeColumn
+) -> str | None:
+    """Say why a table's rows may outlive those at the end of a path of foreign keys."""
+    reference, root = path[0], path[-1].parent
+    if not reference.is_owning:
+        action = f"ON DELETE {reference.on_delete}" if reference.on_delete.startswith("SET") else "optional"
+        return f"its foreign key is {action}, so its rows can outlive those that they refer to"
+    for other in database.read_keys(table).references:
+        if other.is_required and other.on_delete == "CASCADE" and not reference.is_required:
+            return f"its rows belong to those of {other.parent}"
+    for time_path, time in _age_sources(database, table, reference.parent):
+        time_pairs = database.sample_time_pairs(table, (time_path, time), (path, root_time))
+        if is_written_later(time_pairs):
+            return f"its rows are written long after those of {root}, so recent ones would leave"
+        if not time_pairs and reference.on_delete != "CASCADE":
+            return f"no sampled row shows that its rows are as old as those of {root}"
+    return None
+
+
+def _age_sources(
+    database: DatabaseReflection, table: str, parent: str
+) -> Iterator[tuple[list[TableReference], TimeColumn]]:
+    """Yield a table's own time, or else those of its other owners, since a row is no older than any of them."""
+    if times := rank_time_columns(database.time_columns(table)):
+        yield [], times[0]
+        return
+    for reference in database.read_keys(table).references:
+        if reference.is_owning and reference.parent != parent and database.is_readable(reference.parent):
+            times = rank_time_columns(database.time_columns(reference.parent))
+            if times and not times[0].means_update:
+                yield [reference], times[0]

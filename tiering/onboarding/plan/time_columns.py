@@ -1,0 +1,162 @@
+"""Choose the column that gives a row's age from a sample of the data, and say when the choice is doubtful."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import pairwise
+
+from tiering.model import TimeFormat
+from tiering.model.document_time import MICROS_PER
+from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate, split_words
+
+OUTLIER_SHARE = 0.02
+"""The share of sampled rows that may contradict a conclusion."""
+
+_HOUR, _DAY, _WEEK = 3600, 86_400, 7 * 86_400
+_CREATION_WORDS = {"created", "create", "creation", "inserted", "occurred", "recorded", "logged", "event"}
+_TIME_WORD = re.compile(r"^(at|on|ts|epoch|ms|millis|clock|date|created|inserted|occurred|recorded|logged)$|time|stamp")
+_NO_AGE_WORD = re.compile(r"delet|expir|birth|^(next|due|until|deadline|timeout|dob|id)$")
+_UPDATE_WORD = re.compile(r"updat|modif|^(last|latest)$")
+
+
+@dataclass(frozen=True)
+class TimeColumn:
+    """A column or field whose values can be read as times.
+
+    Attributes:
+        seconds: its value in each sampled row, in seconds since 1970; None where it has no time.
+        needs_zone: the values do not say in which zone they are.
+        is_indexed: an index contains it, at any position. Those of a serial key or a foreign key do not count.
+        is_identifying: a unique index contains it.
+        has_serial_key: the sample is sorted by a key of one integer, presumably the order of the inserts.
+    """
+
+    name: str
+    seconds: Sequence[float | None]
+    format: TimeFormat = TimeFormat.DATE
+    needs_zone: bool = False
+    is_required: bool = False
+    is_indexed: bool = False
+    is_identifying: bool = False
+    has_serial_key: bool = False
+
+    @cached_property
+    def filled_share(self) -> float:
+        """The share of the rows that have a time; 1 without rows."""
+        return 1 - self.seconds.count(None) / max(1, len(self.seconds))
+
+    @cached_property
+    def follows_key(self) -> bool:
+        """Whether the times have the order of a serial key, to within a day."""
+        steps = [after - before for before, after in pairwise(filter(None, self.seconds))]
+        reversals = min(sum(step < -_DAY for step in steps), sum(step > _DAY for step in steps))
+        return self.has_serial_key and reversals < OUTLIER_SHARE * len(steps)
+
+    @property
+    def means_creation(self) -> bool:
+        """Whether it has a name like `created_at`."""
+        return not _CREATION_WORDS.isdisjoint(split_words(self.name))
+
+    @property
+    def means_update(self) -> bool:
+        """Whether it has a name like `updated_at`."""
+        return _has_word(self.name, _UPDATE_WORD)
+
+    @property
+    def is_plain_number(self) -> bool:
+        """Whether only its values suggest a time, as those of a phone number may."""
+        return self.format in MICROS_PER and not _has_word(self.name, _TIME_WORD)
+
+
+def epoch_format(values: Iterable[object]) -> TimeFormat | None:
+    """Return the format in which nine in ten numbers, apart from 0, are times between 1979 and 2255."""
+    numbers = [value for value in values if isinstance(value, int | float) and value]
+    for time_format, micros in MICROS_PER.items():
+        if numbers and sum(3e14 <= number * micros < 9e15 for number in numbers) >= 0.9 * len(numbers):
+            return time_format
+    return None
+
+
+def rank_time_columns(columns: Iterable[TimeColumn]) -> list[TimeColumn]:
+    """Order the columns by how likely they give a row's age. Those that cannot are left out."""
+    age_columns = [
+        column
+        for column in columns
+        if column.filled_share
+        and not _has_word(column.name, _NO_AGE_WORD)
+        and (column.is_indexed or not column.is_plain_number)
+    ]
+    return sorted(
+        age_columns,
+        key=lambda column: (
+            column.is_plain_number,
+            column.filled_share < 0.5,
+            not column.follows_key,
+            column.means_update,
+            column.filled_share < 1 - OUTLIER_SHARE,
+            not column.is_identifying,
+            not column.is_indexed,
+            not column.means_creation,
+            not column.is_required,
+        ),
+    )
+
+
+def find_doubt(ranked_columns: Sequence[TimeColumn]) -> str | None:
+    """Return why the first column may not give a row's age, or None if the sample supports it."""
+    chosen, *others = ranked_columns
+    if chosen.is_plain_number:
+        return "it is a number that need not be a time"
+    if chosen.filled_share < 0.5:
+        return "most rows have no value"
+    if chosen.means_update and not (chosen.follows_key and chosen.is_indexed):
+        return "the application seems to update it"
+    if rival_names := ", ".join(other.name for other in others if _is_rival(other, chosen)):
+        return f"the sample does not rule out {rival_names}"
+    if chosen.has_serial_key and len(chosen.seconds) > 1 and not (chosen.follows_key or chosen.is_identifying):
+        return "it does not follow the order of the key, so new rows may have old times"
+    return None
+
+
+def is_written_later(time_pairs: Collection[tuple[float, float]]) -> bool:
+    """Return whether rows are written long after those that they refer to, given the times of both.
+
+    Long is a week, or in a young database a tenth of its history.
+    """
+    times = [time for time, _ in time_pairs]
+    history_seconds = max(times, default=0) - min(times, default=0)
+    delay_max = min(_WEEK, max(_HOUR, history_seconds / 10))
+    return sum(time - parent_time > delay_max for time, parent_time in time_pairs) > OUTLIER_SHARE * len(times)
+
+
+def time_entry(time: TimeColumn, zone: str) -> dict[str, str]:
+    """Return the policy keys for a time column."""
+    format_entry = {} if time.format is TimeFormat.DATE else {"time_format": str(time.format)}
+    return {"time_column": time.name, **format_entry, **({"time_zone": zone} if time.needs_zone else {})}
+
+
+def time_findings(candidate: TieringCandidate, time: TimeColumn, zone: str) -> Iterator[CandidateFinding]:
+    """Say what the owner should know about the chosen time."""
+    if time.needs_zone:
+        remedy = "Change `time_zone` if that is wrong."
+        yield CandidateFinding(f"{time.name} has no time zone; the draft says {zone}", remedy)
+    if undated_count := round(candidate.days.get(None, 0)):
+        yield CandidateFinding(f"{time.name} has no time in about {undated_count:,} of the rows, which never move")
+
+
+def _is_rival(other: TimeColumn, chosen: TimeColumn) -> bool:
+    """Return whether another column would move other rows, and the sample does not show that it is worse."""
+    if other.means_update or other.filled_share < 0.9 * chosen.filled_share:
+        return False
+    has_advantage = other.is_identifying or other.is_indexed > chosen.is_indexed or chosen.means_update
+    if chosen.follows_key and not other.follows_key and not has_advantage:
+        return False
+    gaps = [abs(left - right) for left, right in zip(chosen.seconds, other.seconds, strict=True) if left and right]
+    return not gaps or sum(gap > _WEEK for gap in gaps) > OUTLIER_SHARE * len(gaps)
+
+
+def _has_word(name: str, pattern: re.Pattern[str]) -> bool:
+    return any(map(pattern.search, split_words(name)))
