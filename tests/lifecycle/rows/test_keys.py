@@ -156,3 +156,20 @@ def test_a_refusal_has_the_statement_that_helps(shop, change):
     shop.move("events", "hot-to-warm")
     assert shop.count("events") == 1
     shop.assert_same_answer("events")
+
+
+@pytest.mark.slow
+def test_a_repeated_value_in_a_partitioned_table_is_deleted_or_forced(open_shop):
+    shop = open_shop(PARTITIONS + "; CREATE UNIQUE INDEX natural_key ON events (n, at)")
+    repeat = "INSERT INTO events VALUES (5001, 1, '2025-01-01 00:10Z')"
+    shop.move("events", "hot-to-warm")
+    shop.own(repeat)
+    assert "natural_key" in quarantine_problem(shop, "merge")
+    shop.ok("delete", "events", "--where", "id = 5001")
+    shop.move("events", "merge")
+    shop.assert_same_answer("events")
+    shop.own(repeat)
+    assert "natural_key" in quarantine_problem(shop, "merge")
+    shop.ok("release", "events", "--force", "--reason", "both are real")
+    shop.move("events", "merge")
+    assert shop.count("warm.events") == 2001
