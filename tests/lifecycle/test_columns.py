@@ -260,7 +260,7 @@ def test_incompatible_type_change_quarantines_the_affected_units(world: Installe
     install.install_dataset(world.stores, world.dataset)
     [receipt] = world.run(Transition.HOT_TO_WARM)
     assert receipt.state is State.QUARANTINED
-    assert "column trades was integer and is text. HINT: Change the column back to its old type" in receipt.problem
+    assert "column trades was integer and is text. HINT: Run `tiering convert market_bars`" in receipt.problem
     assert [r.state for r in world.run(Transition.WARM_TO_COLD)] == [State.COMMITTED], "the older unit still moves"
     # The hot database's view has been recreated and blocks the type change.
     drop = "DROP VIEW IF EXISTS live.market_bars"

@@ -44,5 +44,6 @@ def test_a_migration_right_after_a_promotion_keeps_the_values_in_their_columns(o
     shop.assert_same_answer("events")
     shop.both("ALTER TABLE events DROP spare")
     shop.assert_same_answer("events")
+    shop.ok("convert", "events", "--discard", "spare")
     shop.ok("untier", "events")
     shop.assert_all_in_place("events")

@@ -46,6 +46,7 @@ def test_only_bad_rows_are_withheld_until_they_are_corrected_or_dropped(fresh_se
     site = open_cold(fresh_settings, tmp_path, columns, values, is_partitioned)
     site.both("DELETE FROM t WHERE a = 1; DELETE FROM users WHERE id = 1; UPDATE t SET v = id")
     site.both("ALTER TABLE t ALTER v SET NOT NULL, ADD UNIQUE (v, at)")
+    site.ok("convert", "t", "--keep", "v")
     ran = site.tiering("untier", "t")
     assert (ran.code, site.count("t")) == (1, 153), ran.err
     assert "148 rows" in ran.out

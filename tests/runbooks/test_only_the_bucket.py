@@ -80,6 +80,7 @@ def test_rows_come_back_from_the_bucket_with_their_columns_and_sequences(lost):
     assert answer.json["rows"] == [[100, 50]]
     assert "channel of page_views may be NULL in rows before 2025-02-01" in answer.err + answer.out
 
+    site.ok("convert", "page_views", "--discard", "price", "--set", "channel = coalesce(channel, 'web')")
     shell.follow(PAGE, "4. Bring the rows back")
     assert site.sql(ROWS) == rows
     assert site.sql("INSERT INTO page_views (seen_at) VALUES ('2026-06-15Z') RETURNING id, visit") == [(151, 151)]
@@ -104,6 +105,7 @@ def test_parents_and_children_come_back_into_two_new_databases(fresh_two_databas
     assert "tiering reconcile" in shop.tiering("query", "SELECT count(*) FROM notes").err
     shop.ok("reconcile")
     shop.assert_same_answer(*FAMILY)
+    shop.ok("convert", "orders", "--discard", "number")
     shop.ok("untier", "orders")
     shop.assert_all_in_place(*FAMILY)
     assert shop.own("INSERT INTO orders DEFAULT VALUES RETURNING id") == [(601,)]

@@ -54,6 +54,7 @@ class Tables(Pair):
         self.columns = {"symbol": "text", "ts": self.time_type, "n": setup.key, "market": "text"}
         self.columns |= {f"c{number}": name for number, name in enumerate(setup.types)}
         self.required, self.defaulted, self.is_installed = set(), {}, True
+        self.is_confirmed = True
         for side in world.databases:
             world.execute(CREATE_TYPES, side=side)
         listed = ", ".join(f"{column} {TYPES[name].sql}" for column, name in self.columns.items())
@@ -88,6 +89,8 @@ class Tables(Pair):
     # -- writes -------------------------------------------------------------------------------------------------
 
     def write(self, way, day, slots, seed, is_partial):
+        if way == "archival":
+            self.confirm_values()
         random = Random(seed)
         given = [column for column in self.others if not is_partial or column in self.required or random.random() < 0.5]
         given = given or self.others[:1]
@@ -222,8 +225,24 @@ class Tables(Pair):
             self.world.execute(f"DROP VIEW IF EXISTS live.{self.name} CASCADE")
         self.world.execute(f"ALTER TABLE {self.hot} {clause}; ALTER TABLE {TWIN} {clause}")
         self.world.clear_cache()
-        self.is_installed = False
+        self.is_installed = self.is_confirmed = False
         return True
+
+    def confirm_values(self):
+        """State that the migrations changed no value, which a table with so few hot rows cannot always show."""
+        if self.units and not self.is_confirmed:
+            self.command("convert", self.name, *(f"--keep={column}" for column in self.others))
+            self.is_confirmed = True
+
+    def move(self, transition, day):
+        self.confirm_values()
+        super().move(transition, day)
+
+    def untier(self, day):
+        self.confirm_values()
+        if dropped := self.world.fetch("SELECT name FROM tiering.lake_column WHERE NOT is_live", side="warm"):
+            self.command("convert", self.name, *(f"--discard={column['name']}" for column in dropped))
+        return super().untier(day)
 
     def install(self):
         if not self.is_installed:

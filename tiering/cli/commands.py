@@ -59,6 +59,7 @@ SECTIONS = {
         "placement": "lifecycle.plan:placement",
         "rehydrate": "lifecycle.moves:rehydrate",
         "gateway": "gateway:app",
+        "convert": "lifecycle.convert:convert",
         "untier": "onboarding:untier",
         "withheld": "onboarding:withheld",
         "objects": "lifecycle.lake:objects_app",

@@ -15,18 +15,18 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, verify_copy
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, read_layout
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
+from tiering.lifecycle.schema.value_changes import warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.lifecycle.tables.undo import map_trashed_columns, open_hot_transaction
 from tiering.model import Column, Dataset, State, Tier, Unit
-from tiering.stores.ledger import takeover, trash
+from tiering.stores.ledger import trash
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import identifier
-from tiering.stores.warm.rehydrate import drop_read_copy
 
 
 class TableDeletion(DeletionEffects):
@@ -127,12 +127,7 @@ class TableDeletion(DeletionEffects):
         if context.record.row_count:
             return merge.swap_unit_copy(context, connection, old_copy, stage)
         _unit_rows(context, connection).drop_stage(stage)
-        if old_copy.tier is Tier.COLD:
-            drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
-            lake_file.withdraw_object(context, connection, old_copy)
-        else:
-            context.trash_partition(connection, old_copy, "old")
-        takeover.forget_unit(connection, context.unit)
+        merge.withdraw_unit(context, connection, old_copy)
         return context.record
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
@@ -164,6 +159,7 @@ class TableDeletion(DeletionEffects):
         self, context: MoveContext, connection: Connection, item: TrashRecord, record: UnitRecord | None
     ) -> int:
         """Insert the deleted rows into the hot table, except those whose key is in any tier; return how many."""
+        warn_of_unconverted_trash(context.stores, context.dataset, item.move_id)
         key = tuple(column for column in context.columns() if column.name in context.dataset.key)
         with open_hot_transaction(context, connection) as hot:
             if not partitions.relation_exists(

@@ -31,6 +31,7 @@ from tiering.lifecycle.schema.creation import create_hot_tables
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy, require_tierable
 from tiering.lifecycle.schema.live_view import create_view
 from tiering.lifecycle.schema.table_layout import read_table_layout, reject_foreign_keys, table_layout_of
+from tiering.lifecycle.schema.value_changes import record_changes
 from tiering.model import Column, Dataset, Form, Tier, Unit
 from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.stores.bson.columns import document_columns
@@ -167,6 +168,7 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
     require_tierable(stores, dataset, layout.live)
     table_layout = read_table_layout(stores, dataset)
     table_layout.prepare_table(stores)
+    layout, _ = record_changes(stores, dataset)
     follow_columns(stores, dataset, layout)
     table_layout.install_late_guard(stores, layout.live)
     pin_definition(stores, dataset, check)

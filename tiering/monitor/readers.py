@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from tiering.lifecycle.install import list_databases
 from tiering.lifecycle.maintenance.compact import files_without_defaults
-from tiering.lifecycle.schema import live_view
+from tiering.lifecycle.schema import live_view, value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.model import ColdRows, Dataset, Tier
@@ -20,7 +21,7 @@ NAMED_MAX = 3
 
 
 def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
-    """Check the live view, row-level security and added columns of a dataset, if it is installed."""
+    """Check the live view, row-level security, migrations and added columns of a dataset, if it is installed."""
     name, view = dataset.name, f"live.{dataset.name}"
     with stores.hot.transaction("inspect", name, read_only=True) as connection:
         if not partitions.relation_exists(connection, partitions.sealed_parent(name)):
@@ -34,6 +35,7 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     yield from _check_databases(stores, dataset)
     layout = read_layout(stores, dataset)
     units = [r for r in stores.ledger.units(name, fingerprints=False) if r.tier is not Tier.EXPIRED and r.row_count]
+    yield from _check_migrations(stores, dataset, layout, has_units=bool(units))
     if not _is_view_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
         verdict = DoctorVerdict.PROBLEM if is_secured or dataset.cold_rows is ColdRows.ERROR else DoctorVerdict.LIMIT
@@ -80,6 +82,22 @@ def _check_databases(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]
             yield DoctorRemark(
                 dataset.hot_table, "replication", DoctorVerdict.LIMIT, text, footprint.PUBLICATION_REMEDY
             )
+
+
+def _check_migrations(
+    stores: Stores, dataset: Dataset, layout: ColumnLayout, *, has_units: bool
+) -> Iterator[DoctorRemark]:
+    state = value_changes.inspect_table(stores, dataset, layout).state
+    remark = partial(DoctorRemark, dataset.hot_table, "migrations")
+    if not state.conversion.is_finished:
+        yield remark(DoctorVerdict.PROBLEM, *value_changes.describe_unfinished(dataset))
+    elif state.changes:
+        yield remark(DoctorVerdict.PROBLEM, *value_changes.describe_changes(dataset, layout, state.changes))
+    elif layout.problems:
+        yield remark(DoctorVerdict.PROBLEM, "; ".join(layout.problems), f"Run `tiering convert {dataset.name}`.")
+    elif has_units:
+        for cause, remedy in value_changes.list_return_obstacles(dataset, layout, state):
+            yield remark(DoctorVerdict.LIMIT, cause, remedy)
 
 
 def _is_view_current(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> bool:

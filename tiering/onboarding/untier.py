@@ -18,6 +18,7 @@ from tiering.lifecycle.cancel import cancel_move
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import lake_file, readable
+from tiering.lifecycle.maintenance.convert import prepare_return
 from tiering.lifecycle.move_context import MoveContext, retry_policy
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.read_copies import forget_read_copy
@@ -114,6 +115,9 @@ def untier(
     for member in dataset.family:  # before the range is marked
         require_definition(stores, member, is_untier=True)
     with lock_untier(stores, dataset):
+        if dataset.form is Form.TABLE and list_tiered_units(stores, dataset, begin, end):
+            for member in dataset.family:
+                prepare_return(stores, member, now, actor)
         _set_kept_hot(stores, dataset, begin, end, actor, is_kept=True)
         return untier_units(stores, list_tiered_units(stores, dataset, begin, end), now, actor, progress)
 

@@ -1,13 +1,18 @@
-"""Columns that were added or renamed after rows had moved: their values in older lake files, or a warning."""
+"""Columns that were added, renamed or changed after rows had moved: their values in older lake files, or a warning."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
+from tiering import errors
+from tiering.lifecycle.schema import value_changes
+from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, default_row, describe_unknown_default, exact_defaults
 from tiering.model.table_time import time_literal
 from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, quote_identifier
+from tiering.query.plan.syntax import BadQuery
 from tiering.query.stores import duck
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.ledger.columns import were_columns_renamed
@@ -56,6 +61,31 @@ def _find_renamed_columns(
     for file, file_names in names.items():
         groups.setdefault(tuple(file_names.items()), []).append(file)
     return [(dict(file_names), group) for file_names, group in groups.items()]
+
+
+@contextmanager
+def report_value_changes(stores: Stores, scan: DatasetScan) -> Iterator[None]:
+    """Warn if a scan reads moved values that a migration has not reached. If it fails on them, name the remedy."""
+    dataset, state = scan.dataset, value_changes.read_state(stores, scan.dataset)
+    reads_history = bool(state.facts.columns) and scan.overlaps(None, state.horizon)
+    if reads_history and value_changes.is_altered(stores, dataset, state):
+        state = value_changes.inspect_table(stores, dataset, read_layout(stores, dataset)).state
+    if not reads_history or (state.conversion.is_finished and not state.changes):
+        yield
+        return
+    if state.conversion.is_finished:
+        cause, remedy = value_changes.describe_changes(dataset, read_layout(stores, dataset), state.changes)
+    else:
+        cause, remedy = value_changes.describe_unfinished(dataset)
+    field_ids = {0, *(column.field_id for column in scan.columns)}
+    if not state.conversion.is_finished or any(change.field_id in field_ids for change in state.changes):
+        scan.warn(f"{cause}. {remedy}")
+    try:
+        yield
+    except errors.PermanentError as exc:
+        if type(exc) not in (errors.PermanentError, errors.SchemaMismatch, BadQuery):
+            raise
+        raise errors.IncompatibleColumns("query", dataset.name, f"{cause}: {exc.cause}", remedy) from exc
 
 
 def warn_of_unknown_values(engine: Any, scan: DatasetScan) -> None:

@@ -14,7 +14,7 @@ from tiering import errors
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.query import tables
-from tiering.query.defaults import lake_defaults
+from tiering.query.defaults import lake_defaults, report_value_changes
 from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, Progress, quote_identifier
 from tiering.query.plan.aggregates import AggregateSummary, find_summary
 from tiering.query.plan.syntax import Node
@@ -35,7 +35,8 @@ class TableScan(DatasetScan):
 
     @override
     def fetch(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime]:
-        return tables.fetch(engine, stores, self, progress)
+        with report_value_changes(stores, self):
+            return tables.fetch(engine, stores, self, progress)
 
     @override
     def fetch_from_replica(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime] | None:

@@ -29,3 +29,14 @@ CREATE TABLE IF NOT EXISTS tiering.object_check (
     problem     text        NOT NULL                      -- a code of `tiering fsck`; empty if it was intact
 );
 CREATE INDEX IF NOT EXISTS object_check_damaged ON tiering.object_check (location) WHERE problem <> '';
+
+-- The application's migrations -------------------------------------------------------------------------------
+
+-- Each hot table as it was last seen, and the changes that its moved rows have not followed (model/migration.py).
+CREATE TABLE IF NOT EXISTS tiering.table_evidence (
+    dataset text   PRIMARY KEY,
+    version bigint NOT NULL,
+    state   jsonb  NOT NULL,
+    sample  jsonb  NOT NULL                               -- times and short hashes of some hot rows
+);
+GRANT SELECT (dataset, version, state) ON tiering.table_evidence TO PUBLIC;   -- every reader warns of a change

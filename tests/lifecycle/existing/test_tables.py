@@ -125,6 +125,7 @@ def test_migrations_go_on_and_a_partition_may_be_created_again(owner):
     owner.ok("fsck", "--at", NOW)
     owner.add_partition("2025-02")
     owner.own("DELETE FROM pages WHERE id = 1")
+    owner.ok("convert", "views", "--discard", "n")
     refused = owner.tiering("untier", "views")
     assert refused.code
     assert "views_page_fkey" in refused.out + refused.err

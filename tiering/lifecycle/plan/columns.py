@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import struct
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -97,6 +98,7 @@ def trace_columns(
     is_same_table: bool,
     highest_id: int = 0,
     unproven_ids: Collection[int] = (),
+    identifying: Collection[str] = (),
 ) -> ColumnLineage:
     """Match the hot table's columns with the known ones, and assign field ids to new columns.
 
@@ -112,6 +114,7 @@ def trace_columns(
         is_same_table: whether the known attnums belong to this table.
         highest_id: the highest field id ever assigned, if the ledger does not have it.
         unproven_ids: the field ids whose attnums the same table may have given to other columns since a recovery.
+        identifying: the columns that moved rows cannot do without. One that replaces such a column continues it.
 
     Raises:
         SchemaMismatch: the table was recreated and lacks columns.
@@ -125,8 +128,10 @@ def trace_columns(
     last_id = max([highest_id, *(c.field_id for c in known_columns)], default=0)
     columns: list[LakeColumn] = []
     problems: list[str] = []
+    attnums = {attnum for attnum, _, _ in table_columns}
+    replaced = {c.name: c.attnum for c in by_attnum.values() if c.name in identifying and c.attnum not in attnums}
     for attnum, name, pg_type in table_columns:
-        old = by_attnum.pop(attnum, None) or by_name.pop(name, None)
+        old = by_attnum.pop(replaced.get(name, attnum), None) or by_name.pop(name, None)
         if old is None:
             last_id += 1
             columns.append(LakeColumn(last_id, name, pg_type, attnum))
@@ -152,7 +157,11 @@ def _require_columns_present(dataset: str, present: set[str], names: Sequence[st
     missing = [name for name in names if name not in present]
     if missing:
         cause = f"the hot table was recreated and lacks {', '.join(missing)}"
-        hint = "Give the columns their old names until one run has seen the table; then rename or drop them."
+        options = " ".join(f"--discard {shlex.quote(name)}" for name in missing)
+        hint = (
+            "Give the columns their old names until one run has seen the table; then rename them. "
+            f"If they were dropped, run `tiering convert {dataset} {options}`."
+        )
         raise SchemaMismatch("match columns of", dataset, cause, hint)
 
 

@@ -14,6 +14,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.lifecycle.install import follow_columns
 from tiering.lifecycle.schema.columns import record_layout, wanted_columns
+from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import Dataset
 from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.opening import Stores
@@ -151,9 +152,10 @@ def open_batches(stores: Stores, dataset: Dataset, sealed_table: str) -> Iterato
             execute(connection, "SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
             signature, unknown_columns = _schema_signature(connection, dataset), set()
             for member in datasets_in_batch(dataset):
+                require_converted(stores, member)
                 layout = record_layout(stores, member)
                 unknown_columns |= {
-                    (member.name, c.name) for c in layout.require_compatible() if c.unknown_until and not c.nullable
+                    (member.name, c.name) for c in layout.require_returnable() if c.unknown_until and not c.nullable
                 }
                 if not are_columns_synced(
                     connection, partitions.sealed_parent(member.name), wanted_columns(layout.stored)

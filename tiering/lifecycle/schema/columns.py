@@ -33,11 +33,6 @@ from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import take_advisory_lock
 from tiering.stores.postgres.rows.children import hot_columns
 
-TYPE_CHANGE_HINT = (
-    "Change the column back to its old type, or add the new type as a separate column. Then run `tiering release` "
-    "for the quarantined units."
-)
-
 
 @dataclass(frozen=True, slots=True)
 class ColumnLayout:
@@ -47,25 +42,39 @@ class ColumnLayout:
         live: the hot table's current columns.
         stored: the columns of the warm and cold copies: the live ones with their stored types, then the retired ones.
         problems: type changes that the stored data cannot follow.
+        identifying: the names of the key, time and subject columns.
     """
 
     dataset: str
     live: tuple[Column, ...]
     stored: tuple[Column, ...]
     problems: tuple[str, ...]
+    identifying: frozenset[str] = frozenset()
 
     @property
     def retired(self) -> tuple[Column, ...]:
         """The columns that were dropped from the hot table. Warm and cold copies still have them."""
         return self.stored[len(self.live) :]
 
+    @property
+    def retyped(self) -> tuple[Column, ...]:
+        """The live columns whose type the stored data cannot follow."""
+        return tuple(c for c, stored in zip(self.live, self.stored, strict=False) if c.pg_type != stored.pg_type)
+
     def require_compatible(self) -> tuple[Column, ...]:
         """Return the live columns, or raise IncompatibleColumns if the stored data cannot follow a type change."""
         if self.problems:
-            raise errors.IncompatibleColumns(
-                "follow columns of", self.dataset, "; ".join(self.problems), TYPE_CHANGE_HINT
-            )
+            hint = f"Run `tiering convert {self.dataset}`. See docs/guides/migrations.md."
+            raise errors.IncompatibleColumns("follow columns of", self.dataset, "; ".join(self.problems), hint)
         return self.live
+
+    def require_returnable(self) -> tuple[Column, ...]:
+        """Like `require_compatible`, except for identifying columns, which PostgreSQL casts as their rows return."""
+        return self.live if all(c.name in self.identifying for c in self.retyped) else self.require_compatible()
+
+
+def _identifying_names(dataset: Dataset) -> frozenset[str]:
+    return frozenset(filter(None, (*dataset.key, dataset.time_column, dataset.subject)))
 
 
 def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
@@ -82,19 +91,17 @@ def read_layout(stores: Stores, dataset: Dataset) -> ColumnLayout:
             if partitions.relation_exists(connection, "tiering.lake_column")
             else ("", [])
         )
-    return _build_layout(
-        dataset.name, table_columns, _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
-    )
+    return _build_layout(dataset, table_columns, _trace_lineage(stores, dataset, table_columns, source, *ledger_entry))
 
 
 def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> ColumnLayout:
-    """Read a dataset's columns and record changes. Only this function assigns field ids. Raises as `read_layout`."""
+    """Read a dataset's columns and record changes. New columns get their field ids here. Raises as `read_layout`."""
     table_columns, source = _describe_hot_table(stores, dataset)
     with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
         ledger_entry = known_columns(connection, dataset.name)
     lineage = _trace_lineage(stores, dataset, table_columns, source, *ledger_entry)
     if ledger_entry[0] == source and _has_same_columns(lineage, ledger_entry[1]):
-        return _build_layout(dataset.name, table_columns, lineage)
+        return _build_layout(dataset, table_columns, lineage)
     with stores.warm.transaction("record columns of", dataset.name) as connection:
         take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
         ledger_entry = known_columns(connection, dataset.name)
@@ -111,7 +118,7 @@ def record_layout(stores: Stores, dataset: Dataset, actor: str = "tiering") -> C
             None,
             {"field_ids": field_ids, "problems": list(lineage.problems)},
         )
-    return _build_layout(dataset.name, table_columns, lineage)
+    return _build_layout(dataset, table_columns, lineage)
 
 
 def _describe_hot_table(stores: Stores, dataset: Dataset) -> tuple[list[tuple[int, str, str, bool]], str]:
@@ -156,6 +163,7 @@ def _trace_lineage(
         is_same_table=is_same_table,
         highest_id=highest_id,
         unproven_ids=unproven_ids,
+        identifying=_identifying_names(dataset),
     )
     return replace(lineage, columns=resolve_initial_defaults(stores, dataset, lineage.columns, lake_columns))
 
@@ -174,13 +182,14 @@ def _unproven_field_ids(stores: Stores, dataset: Dataset, lake_columns: Sequence
 
 
 def _build_layout(
-    dataset: str, table_columns: Sequence[tuple[int, str, str, bool]], lineage: ColumnLineage
+    dataset: Dataset, table_columns: Sequence[tuple[int, str, str, bool]], lineage: ColumnLineage
 ) -> ColumnLayout:
     ids = {c.name: c.field_id for c in lineage.columns}
     not_null = {name for _, name, _, is_not_null in table_columns if is_not_null}
     live = plan_columns([(name, pg_type, flag) for _, name, pg_type, flag in table_columns], ids)
     stored = plan_columns([(c.name, c.pg_type, c.is_live and c.name in not_null) for c in lineage.columns], ids)
-    return ColumnLayout(dataset, _with_history(live, lineage), _with_history(stored, lineage), lineage.problems)
+    live, stored = _with_history(live, lineage), _with_history(stored, lineage)
+    return ColumnLayout(dataset.name, live, stored, lineage.problems, _identifying_names(dataset))
 
 
 def _with_history(columns: Sequence[Column], lineage: ColumnLineage) -> tuple[Column, ...]:

@@ -24,7 +24,7 @@ from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres.added_columns import initial_values
 from tiering.stores.postgres.connection import typed_literal
 
-UNKNOWN_REMEDY = "To correct them, INSERT those rows into the hot table again, with a value for each column."
+UNKNOWN_REMEDY = "To correct them, INSERT those rows into the hot table again, or use `tiering convert --set`."
 
 
 def resolve_initial_defaults(

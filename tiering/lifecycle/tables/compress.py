@@ -15,7 +15,9 @@ from tiering.lifecycle.move_context import (
     fingerprint_relation,
     require_equal_fingerprints,
 )
+from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import State, Tier
+from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.postgres import fingerprint as pghash
@@ -41,6 +43,7 @@ class TableCompression(TransitionEffects):
         The rows are fingerprinted first, because compressing in place leaves no source to read afterwards. In that case
         the comparison runs in the same transaction, so a difference rolls the compression back.
         """
+        require_converted(context.stores, context.dataset, [ChangeKind.TEXT])
         unit, columns = context.unit_record(Tier.WARM), context.stored_columns()
         warm, dataset, subject = context.stores.warm_tables, context.dataset, str(context.unit)
         hashed_columns = compared_columns(dataset, columns)

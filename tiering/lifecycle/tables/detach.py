@@ -12,6 +12,7 @@ from tiering.lifecycle.install import follow_columns
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.rows.seal import seal_rows
 from tiering.lifecycle.schema.columns import record_layout, wanted_columns
+from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import Dataset, State, Transition
 from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.ledger.move_details import MoveDetails
@@ -63,7 +64,8 @@ def follow_migration(stores: Stores, dataset: Dataset) -> Columns:
     """Apply the owner's latest migration to our tables. Return the columns for `require_unaltered`."""
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns, layout = partitions.numbered_columns(connection, dataset.hot_table), record_layout(stores, dataset)
-        layout.require_compatible()
+        layout.require_returnable()
+        require_converted(stores, dataset)
         is_current = are_columns_synced(
             connection, partitions.sealed_parent(dataset.name), wanted_columns(layout.stored)
         )

@@ -12,8 +12,10 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.checkpoints import CheckpointReport, run_checkpoint
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, run_concurrently, verify_copy
+from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.lifecycle.tables.seal import sealer_of
 from tiering.model import State, Tier, Transition
+from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import partitions
@@ -26,10 +28,12 @@ class TableHotToWarm(CheckedTransitionEffects):
     def seal(self, context: MoveContext) -> MoveRecord:
         """Take the unit out of the hot table. Waits for writes in progress; later ones become late rows."""
         context.columns()  # raises on an incompatible type change before anything has moved
+        require_converted(context.stores, context.dataset, tuple(ChangeKind))
         return sealer_of(context.stores, context.dataset).seal_unit(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:
         """Validate the sealed rows with one scan in the hot database."""
+        require_converted(context.stores, context.dataset, [ChangeKind.TEXT])
         source, dataset, columns, previous_count = (
             context.record.source,
             context.dataset,

@@ -18,12 +18,15 @@ from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints, verify_copy
+from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stored_rows import same_key
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.model import Column, Dataset, Fingerprint, State, Tier
+from tiering.model.migration import ChangeKind
 from tiering.model.text import plural
+from tiering.stores.ledger import takeover
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.opening import Stores
@@ -44,6 +47,7 @@ class TableMerge(CheckedTransitionEffects):
     def seal(self, context: MoveContext) -> MoveRecord:
         """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
         context.columns()  # raises on an incompatible type change before anything has moved
+        require_converted(context.stores, context.dataset, tuple(ChangeKind))
         return sealer_of(context.stores, context.dataset).seal_late_rows(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:
@@ -148,6 +152,16 @@ def swap_unit_copy(context: MoveContext, connection: Connection, old_copy: UnitR
     if old_copy.tier is Tier.WARM:
         context.record_trash(connection, "warm", trash, old_copy.size_bytes)
     return context.advance(connection, State.COMMITTED, target=new.location, bytes_after=new.size_bytes)
+
+
+def withdraw_unit(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
+    """Trash the copy of a unit that has no rows left, and remove the unit from the ledger."""
+    if old_copy.tier is Tier.COLD:
+        drop_read_copy(connection, context.stores.warm_tables, context.dataset, context.unit.begin)
+        lake_file.withdraw_object(context, connection, old_copy)
+    else:
+        context.trash_partition(connection, old_copy, "old")
+    takeover.forget_unit(connection, context.unit)
 
 
 def swap_warm(

@@ -11,6 +11,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, wanted_columns, wanted_compressed_columns
+from tiering.lifecycle.schema.value_changes import warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm
 from tiering.model import Dataset, Tier, Unit
 from tiering.stores.ledger import trash
@@ -98,6 +99,7 @@ class TableUndo:
 
         With two databases this commits first. If the undo then fails, the next merge applies the same rows again.
         """
+        warn_of_unconverted_trash(context.stores, context.dataset, plan.move.details.delete_number or plan.move.move_id)
         sources, count = {move.move_id: move.source for move in plan.moves}, 0
         for item in plan.late:
             with open_hot_transaction(context, connection) as hot:

@@ -13,7 +13,9 @@ from tiering.lifecycle.checkpoints.plan import plan_checks
 from tiering.lifecycle.effects import SinglePassTransitionEffects
 from tiering.lifecycle.lake.lake_file import publish_object, verify_object, warm_relation, write_object
 from tiering.lifecycle.move_context import MoveContext
+from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import EXACT_COLUMN, Column, Dataset, State, Tier, Unit
+from tiering.model.migration import ChangeKind
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_to_json
 from tiering.stores.postgres import partitions
@@ -53,6 +55,7 @@ class TableWarmToCold(SinglePassTransitionEffects):
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Export the rows, and upload them if they pass. A forced move, or one without a unique key, only validates."""
+        require_converted(context.stores, context.dataset, [ChangeKind.TEXT])  # all lake files have the same labels
         warm, dataset, unit, columns = context.stores.warm, context.dataset, context.unit, context.stored_columns()
         relation = warm_relation(context, columns)
         # A compressed copy was verified against a partition of the warm table, whose key the server enforced.

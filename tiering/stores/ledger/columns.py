@@ -114,9 +114,17 @@ def put_columns(connection: Connection, dataset: str, source: str, columns: Sequ
         )
 
 
+def relabel_initial_default(connection: Connection, dataset: str, field_id: int, labels: Mapping[str, str]) -> bool:
+    """Follow renamed enum labels (old → new) in a column's initial default. Return whether it was one of them."""
+    statement = """UPDATE tiering.lake_column SET initial_default = new_label FROM unnest(%s, %s) l (label, new_label)
+                   WHERE dataset = %s AND field_id = %s AND initial_default = label"""
+    return bool(execute(connection, statement, (list(labels), list(labels.values()), dataset, field_id)))
+
+
 def replace_columns(connection: Connection, dataset: str, source: str, columns: Sequence[LakeColumn]) -> None:
     """Record other field ids for a dataset. Only for one whose recorded ids no copy has used."""
     execute(connection, "DELETE FROM tiering.lake_column WHERE dataset = %s", (dataset,))
+    execute(connection, "DELETE FROM tiering.table_evidence WHERE dataset = %s", (dataset,))  # it has the old ids
     put_columns(connection, dataset, source, columns)
 
 

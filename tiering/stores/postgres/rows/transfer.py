@@ -34,6 +34,7 @@ class TransferTable:
         written: those of its `columns` that an INSERT sets.
         defaults: column → SQL for the rows that left before it was added with a volatile default.
         reference: its foreign key to the member above; None for the first.
+        casts: column → the type that it has in `table`, but not yet in `ours`.
     """
 
     dataset: Dataset
@@ -43,6 +44,7 @@ class TransferTable:
     written: tuple[str, ...]
     defaults: Mapping[str, str]
     reference: ForeignKey | None
+    casts: Mapping[str, str]
 
 
 def datasets_in_batch(dataset: Dataset) -> tuple[Dataset, ...]:
@@ -64,7 +66,19 @@ def read_members(
             n: text for n, text in partitions.column_defaults(connection, table).items() if (member.name, n) in unknown
         }
         reference = None if is_first else foreign_key(connection, member)
-        yield TransferTable(member, table, own_table if is_first else late_table, columns, written, defaults, reference)
+        ours = own_table if is_first else late_table
+        casts = _find_casts(connection, ours, table) if ours else {}
+        yield TransferTable(member, table, ours, columns, written, defaults, reference, casts)
+
+
+def _find_casts(connection: Connection, source: str, target: str) -> dict[str, str]:
+    """Return the target's types where the source has others. A cast to a character type would cut a long value."""
+    source_types = {name: pg_type for _, name, pg_type, _ in partitions.numbered_columns(connection, source)}
+    return {
+        name: "text" if pg_type.startswith("character") else pg_type
+        for _, name, pg_type, _ in partitions.numbered_columns(connection, target)
+        if source_types.get(name, pg_type) != pg_type
+    }
 
 
 def ctid_condition(positions: Sequence[str], alias: str = "") -> sql.Composed:
@@ -233,13 +247,20 @@ def _insert_ctes(member: TransferTable, yields: bool) -> sql.Composed:
         else sql.Identifier(name)
         for name in member.written
     ]
+    taken: sql.Composable = _cte_name("taken", dataset)
+    if member.casts:
+        cast_columns = sql.SQL(", ").join(
+            sql.Identifier(name) + sql.SQL(f"::{member.casts[name]}" if name in member.casts else "")
+            for name in member.columns
+        )
+        taken = sql.SQL("(SELECT {} FROM {})").format(cast_columns, taken)
     # OFFSET 0 keeps it an index lookup per row. A join might read the whole table for each batch.
     return sql.SQL(
         """{due} AS (SELECT {values} FROM {taken} t
                      WHERE NOT EXISTS (SELECT FROM {table} o WHERE {yields} AND {same} OFFSET 0)),
            {stored} AS (INSERT INTO {table} ({written}) OVERRIDING SYSTEM VALUE TABLE {due} RETURNING {written})"""
     ).format(
-        **{kind: _cte_name(kind, dataset) for kind in ("taken", "due", "stored")},
+        **{kind: _cte_name(kind, dataset) for kind in ("due", "stored")}, taken=taken,
         values=sql.SQL(", ").join(values), table=identifier(member.table), written=column_list(member.written),
         yields=sql.Literal(yields and not dataset.append_only), same=columns_equal("o", identity, "t"),
     )  # fmt: skip

@@ -1,0 +1,69 @@
+"""The command `convert`, which applies an application's migration to the rows that have moved."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from tiering.cli import output
+from tiering.cli.common import At, Json, actor, parse_time_option
+from tiering.context import open_current_stores
+
+
+def convert(
+    dataset: Annotated[str, typer.Argument(help="The table's dataset.")],
+    assignments: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="<column = sql>", help="The column's value in moved rows, as in UPDATE."),
+    ] = None,
+    kept: Annotated[
+        list[str] | None, typer.Option("--keep", metavar="<column>", help="Its moved values are right as they are.")
+    ] = None,
+    discarded: Annotated[
+        list[str] | None,
+        typer.Option("--discard", metavar="<column>", help="Let `untier` leave this dropped column's values behind."),
+    ] = None,
+    ignored: Annotated[
+        list[str] | None,
+        typer.Option("--ignore-updates", metavar="<column>", help="Like --keep, also for every later UPDATE."),
+    ] = None,
+    keep_rows: Annotated[bool, typer.Option("--keep-rows", help="After a truncation, keep the moved rows.")] = False,
+    discard_rows: Annotated[bool, typer.Option("--discard-rows", help="After a truncation, delete them.")] = False,
+    at: At = None,
+    as_json: Json = False,
+) -> None:
+    """Apply a migration to the rows that have moved.
+
+    PostgreSQL evaluates the expressions while each warm and cold unit is rebuilt. Casts and renamed enum labels need
+    no option. `tiering doctor` lists what is open. After a crash, run the command again. See docs/guides/migrations.md.
+
+    Examples:
+        tiering convert market_bars
+        tiering convert market_bars --set "volume = volume * 100"
+    """
+    from tiering.lifecycle.maintenance import convert
+    from tiering.lifecycle.planning.survey import require_dataset
+    from tiering.lifecycle.schema.columns import read_layout
+    from tiering.lifecycle.schema.value_changes import describe_changes, read_state
+
+    if keep_rows and discard_rows:
+        raise typer.BadParameter("it cannot be combined with --keep-rows", param_hint="--discard-rows")
+    expressions: dict[str, str] = {}
+    for assignment in assignments or ():
+        name, _, expression = (part.strip() for part in assignment.partition("="))
+        if not expression or (name := name.strip('"')) in (*expressions, *(kept or ())):
+            raise typer.BadParameter("write COLUMN = EXPRESSION, and name each column once", param_hint="--set")
+        expressions[name] = expression
+    discards_rows = discard_rows if keep_rows or discard_rows else None
+    request = convert.ConvertRequest(expressions, kept or (), discarded or (), ignored or (), discards_rows)
+    now = parse_time_option(at)
+    with open_current_stores() as stores, output.progress(f"convert {dataset}") as advance:
+        target = require_dataset(stores, dataset)
+        units = convert.convert(stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total))
+        changes = read_state(stores, target).changes
+        problems = [". ".join(describe_changes(target, read_layout(stores, target), changes))] if changes else []
+    headers, rows = ["unit", "tier", "rows"], [(record.unit.name, record.tier, record.row_count) for record in units]
+    document = {"units": [dict(zip(headers, row, strict=True)) for row in rows]}
+    output.emit(document, as_json, output.Table("deleted" if discard_rows else "rebuilt", headers, rows))
+    output.exit_on_problems(problems)

@@ -1,0 +1,312 @@
+"""Convert the moved rows after a migration, by the owner's SQL expressions (schema/value_changes.py notices it).
+
+The conversion is recorded first, which stops the dataset's moves. Then each unit is rebuilt exactly once. A column
+whose type cannot be widened gets a new field id, because Iceberg cannot change its type.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from typing import TypeVar
+
+from tiering import errors
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle.cache import invalidate_cache
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.definitions.pin import drop_companions
+from tiering.lifecycle.install import follow_columns
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.lake import readable
+from tiering.lifecycle.maintenance.convert_unit import convert_unit, retry_while_moving
+from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.schema import value_changes
+from tiering.lifecycle.schema.columns import ColumnLayout, record_layout
+from tiering.lifecycle.schema.table_layout import read_table_layout
+from tiering.lifecycle.schema.value_changes import TableEvidence, describe_changes, record_changes
+from tiering.model import Column, Dataset, Form, LakeColumn, State, Tier
+from tiering.model.migration import ChangeKind, Conversion, MigrationState
+from tiering.stores.ledger import table_evidence, takeover
+from tiering.stores.ledger.columns import known_columns, put_columns
+from tiering.stores.ledger.records import OPEN_STATES, UnitRecord
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
+from tiering.stores.postgres.conversion import RowConverter
+from tiering.stores.postgres.rows.children import hot_columns
+
+log = logging.getLogger(__name__)
+
+Value = TypeVar("Value")
+
+
+@dataclass(frozen=True, slots=True)
+class ConvertRequest:
+    """The owner's answers, by column name. `discards_rows` is None unless it answers a truncation."""
+
+    expressions: Mapping[str, str] = field(default_factory=dict)
+    kept: Collection[str] = ()
+    discarded: Collection[str] = ()
+    ignored: Collection[str] = ()
+    discards_rows: bool | None = None
+
+
+def require_convertible(stores: Stores, dataset: Dataset) -> None:
+    """Raise unless a dataset is a tiered table, defined as when its rows moved."""
+    if dataset.form is not Form.TABLE or not dataset.is_tiered:
+        raise errors.BadArgument("convert", dataset.name, "it is not a tiered table", "Name a PostgreSQL dataset.")
+    require_definition(stores, dataset)
+
+
+def convert(
+    stores: Stores,
+    dataset: Dataset,
+    request: ConvertRequest,
+    now: datetime,
+    actor: str,
+    progress: Callable[[str, int], None] = lambda unit, total: None,
+) -> list[UnitRecord]:
+    """Apply the answers and every certain change, and return the units that were rebuilt. Can be killed and repeated.
+
+    Raises:
+        BadArgument: a change has no answer, or an answer is not valid. Nothing was converted.
+        HeldError, ObjectLocked, InDeepArchive: a unit cannot be rebuilt now. Nothing was converted.
+    """
+    require_convertible(stores, dataset)
+    marks.require_reconciled(stores, "convert", marks.stores_of(stores, dataset))
+    with stores.warm.lock_operation(f"convert {dataset.name}", "in the ledger", "Wait until it has finished."):
+        _retire_missing_columns(stores, dataset, request.discarded)
+        lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
+        evidence: TableEvidence = retry_while_moving(_record_request, stores, dataset, request, now, actor)
+        layout, state, units = record_layout(stores, dataset, actor), evidence.state, []
+        follow_columns(stores, dataset, layout)
+        if not state.conversion.is_finished:
+            converter = _build_converter(_read_columns(stores, dataset)[1], state)
+            _convert_waiting_rows(stores, dataset, converter)
+            read_table_layout(stores, dataset).reconcile_late_guard(stores, has_unseen_rows=True)
+            units = _list_pending_units(stores, dataset, converter)
+            for record in units:
+                convert_unit(stores, dataset, record.unit, converter, now, actor)
+                progress(record.unit.name, len(units))
+            invalidate_cache(stores)
+            state = replace(state, changes=(), conversion=replace(state.conversion, is_finished=True))
+            with stores.warm.transaction("convert", dataset.name) as connection:
+                table_evidence.put_state(connection, dataset.name, evidence.version, state, evidence.sample)
+                append_audit(connection, actor, "convert-done", dataset.name, None, {"number": state.conversion.number})
+            marks.advance_marks(stores)
+        record_changes(stores, dataset)
+        for move in stores.ledger.moves(dataset.name, [State.QUARANTINED]):
+            if "tiering convert" in move.problem:
+                lifecycle.release_unit(stores, move.unit, actor)
+        return units
+
+
+def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) -> None:
+    """Apply a table's certain changes before an untier, or raise IncompatibleColumns if the owner has to decide."""
+    layout, evidence = record_changes(stores, dataset)
+    state = evidence.state
+    if not state.conversion.is_finished:
+        raise errors.IncompatibleColumns("untier", dataset.name, *value_changes.describe_unfinished(dataset))
+    if not all(change.is_certain for change in state.changes):
+        raise errors.IncompatibleColumns("untier", dataset.name, *describe_changes(dataset, layout, state.changes))
+    if _has_moved_rows(stores, dataset):
+        for cause, remedy in value_changes.list_return_obstacles(dataset, layout, state):
+            raise errors.IncompatibleColumns("untier", dataset.name, cause, remedy)
+    if state.changes:
+        convert(stores, dataset, ConvertRequest(), now, actor)
+
+
+def _read_columns(stores: Stores, dataset: Dataset) -> tuple[str, list[LakeColumn]]:
+    with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
+        return known_columns(connection, dataset.name)
+
+
+def _has_moved_rows(stores: Stores, dataset: Dataset) -> bool:
+    with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
+        if table_evidence.list_stored_tiers(connection, dataset.name):
+            return True
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
+        return bool(value_changes.list_waiting_tables(connection, dataset))
+
+
+def _retire_missing_columns(stores: Stores, dataset: Dataset, names: Collection[str]) -> None:
+    """Record that the columns which a recreated table lacks were dropped, and not renamed."""
+    try:
+        record_layout(stores, dataset)
+    except errors.SchemaMismatch:
+        with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+            missing = set(names) - {name for _, name, _, _ in hot_columns(connection, dataset)} - set(dataset.key)
+        source, columns = _read_columns(stores, dataset)
+        with stores.warm.transaction("record columns of", dataset.name) as connection:
+            retired = [replace(column, is_live=False) for column in columns if column.name in missing]
+            put_columns(connection, dataset.name, source, retired)
+
+
+def _find_ids(dataset: Dataset, names: Iterable[str], columns: Sequence[Column], noun: str) -> list[int]:
+    ids = {column.name: column.field_id for column in columns if column.name not in dataset.inherited}
+    for name in set(names) - ids.keys():
+        raise errors.BadArgument(
+            "convert", dataset.name, f"it has no {noun} {name}", f"It has: {', '.join(ids) or 'none'}."
+        )
+    return [ids[name] for name in names]
+
+
+def _apply_answers(
+    dataset: Dataset, layout: ColumnLayout, state: MigrationState, request: ConvertRequest
+) -> tuple[MigrationState, Conversion, set[int]]:
+    """Return the state with the request's decisions, the conversion that it asks for, and the ids that it settles."""
+    ids = _find_ids(dataset, request.expressions, layout.stored, "column")
+    expressions = dict(zip(ids, request.expressions.values(), strict=True))
+    ignored = _find_ids(dataset, request.ignored, layout.live, "column")
+    settled = {*ids, *ignored, *_find_ids(dataset, request.kept, layout.stored, "column")}
+    discarded = set(_find_ids(dataset, request.discarded, layout.retired, "dropped column"))
+    discarded |= {c.field_id for c in layout.stored if c.name in expressions.values() and c.field_id not in ids}
+    state, last = (
+        replace(state, discarded=state.discarded | discarded, ignored=state.ignored.union(ignored)),
+        state.conversion,
+    )
+    if not last.is_finished:
+        if not expressions.keys() <= {*last.expressions, *last.retyped, *(c.field_id for c in state.changes)}:
+            raise errors.BadArgument("convert", dataset.name, *value_changes.describe_unfinished(dataset))
+        return state, replace(last, expressions=last.expressions | expressions), settled
+    if request.discards_rows and all(change.kind is not ChangeKind.ROWS for change in state.changes):
+        hint = f"To delete rows in every tier, run `tiering delete {dataset.name}`."
+        raise errors.BadArgument("convert", dataset.name, "no truncation of its table is open", hint)
+    if request.discards_rows is not None:
+        settled.add(0)
+    if not request.discards_rows and any(not c.is_certain and c.field_id not in settled for c in state.changes):
+        raise errors.BadArgument("convert", dataset.name, *describe_changes(dataset, layout, state.changes))
+    for column in layout.retyped:
+        if column.name in layout.identifying and column.field_id in expressions:
+            cause = f"{column.name} identifies the moved rows, so its type and its values cannot both change"
+            hint = f"Revert it, give --keep {column.name}, run `tiering untier {dataset.root.name}`, and migrate."
+            raise errors.BadArgument("convert", dataset.name, cause, hint)
+    if (
+        expressions
+        and expressions == last.expressions
+        and all(change.field_id not in expressions for change in state.changes)
+    ):
+        log.warning("the last conversion of %s had the same expressions, so it is not repeated", dataset.name)
+        expressions = {}
+    return state, Conversion(0, expressions, {}, bool(request.discards_rows), is_finished=False), settled
+
+
+def _retype_columns(
+    columns: Sequence[LakeColumn], retyped: Sequence[Column]
+) -> tuple[list[LakeColumn], dict[int, int]]:
+    """Retire the retyped columns and add their successors. Also return old field id → new field id."""
+    by_id, new_ids = {column.field_id: column for column in columns}, {}
+    for new_id, column in enumerate(retyped, max(by_id) + 1):
+        old, new_ids[column.field_id] = by_id[column.field_id], new_id
+        by_id[new_id] = replace(old, field_id=new_id, pg_type=column.pg_type, initial_default=None)
+        by_id[old.field_id] = replace(old, name=f"{old.name[:50]}_f{old.field_id}", is_live=False)
+    return list(by_id.values()), new_ids
+
+
+def _renumber(values: Mapping[int, Value], new_ids: Mapping[int, int]) -> dict[int, Value]:
+    return {new_ids.get(field_id, field_id): value for field_id, value in values.items()}
+
+
+def _record_request(
+    stores: Stores, dataset: Dataset, request: ConvertRequest, now: datetime, actor: str
+) -> TableEvidence:
+    """Check the request, and record it in one transaction with the new columns."""
+    layout, evidence = record_changes(stores, dataset)
+    state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request)
+    source, old_columns = _read_columns(stores, dataset)
+    has_moved_rows = _has_moved_rows(stores, dataset)
+    retyped = [
+        c for c in layout.retyped if not conversion.number and not (has_moved_rows and c.name in layout.identifying)
+    ]
+    columns, new_ids = _retype_columns(
+        [replace(c, unknown_until=None) if c.field_id in settled else c for c in old_columns], retyped
+    )
+    conversion = replace(
+        conversion,
+        expressions=_renumber(conversion.expressions, new_ids),
+        retyped=conversion.retyped | {new: old for old, new in new_ids.items()},
+    )
+    sample = [replace(row, hashes=_renumber(row.hashes, new_ids)) for row in evidence.sample]
+    converter = _build_converter(columns, replace(state, conversion=conversion))
+    types = {number: facts for number, facts in state.facts.types.items() if number not in converter.text_changes}
+    facts = replace(state.facts, signature="", columns=_renumber(state.facts.columns, new_ids), types=types)
+    state = replace(state, facts=facts, discarded=state.discarded.union(new_ids))
+    has_work = bool(converter.targets or converter.text_changes or conversion.discards_rows)
+    if rebuilds := has_work and bool(has_moved_rows or conversion.number):
+        _require_rebuildable(stores, dataset, converter, now)
+    with stores.warm.transaction("convert", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        take_advisory_lock(connection, f"tiering.columns.{dataset.name}")
+        if rebuilds:
+            number = conversion.number or takeover.new_move_id(connection)
+            state = replace(state, conversion=replace(conversion, number=number))
+            for move in stores.ledger.moves(dataset.name, OPEN_STATES):  # their copies have the old values
+                takeover.take_leases(connection, move.unit, [move.move_id], "convert")
+                takeover.reset_move(connection, move.move_id)
+        else:
+            state = replace(state, changes=())
+        is_current = known_columns(connection, dataset.name)[1] == old_columns
+        if not is_current or not table_evidence.put_state(connection, dataset.name, evidence.version, state, sample):
+            raise errors.CommitConflict("convert", dataset.name, "a run has inspected it meanwhile", "Run it again.")
+        if any(column.name in layout.identifying for column in retyped):
+            drop_companions(stores, connection, dataset, is_child=bool(dataset.parent))
+        put_columns(connection, dataset.name, source, columns)
+        names = {
+            "set": request.expressions,
+            "keep": request.kept,
+            "discard": request.discarded,
+            "ignore": request.ignored,
+        }
+        details = {option: list(values) for option, values in names.items()} | {"discard_rows": request.discards_rows}
+        append_audit(connection, actor, "convert", dataset.name, None, details)
+    return TableEvidence(evidence.version + 1, state, sample)
+
+
+def _build_converter(columns: Sequence[LakeColumn], state: MigrationState) -> RowConverter:
+    """Unlike in a layout, retired columns have their initial defaults, because an expression may read them."""
+    planned = plan_columns([(c.name, c.pg_type, False) for c in columns], {c.name: c.field_id for c in columns})
+    stored = [replace(new, initial_default=old.initial_default) for new, old in zip(planned, columns, strict=True)]
+    return RowConverter(stored, state.conversion, state.changes)
+
+
+def _list_pending_units(stores: Stores, dataset: Dataset, converter: RowConverter) -> list[UnitRecord]:
+    number = converter.conversion.number
+    done = {
+        move.unit.begin
+        for move in stores.ledger.moves(dataset.name, [State.COMMITTED, State.RECLAIMED])
+        if number and move.details.delete_number == number and move.details.superseded
+    }
+    changes_warm = converter.targets or converter.segment_text_ids or converter.conversion.discards_rows
+    tiers = (Tier.WARM, Tier.COLD) if changes_warm else (Tier.COLD,)
+    records = stores.ledger.units(dataset.name, fingerprints=False)
+    return [record for record in records if record.tier in tiers and record.row_count and record.unit.begin not in done]
+
+
+def _require_rebuildable(stores: Stores, dataset: Dataset, converter: RowConverter, now: datetime) -> None:
+    try:
+        with stores.warm.transaction("convert", dataset.name) as connection:
+            converter.validate(connection)
+    except errors.PermanentError as exc:
+        hint = f"Give --set an expression over {', '.join(column.name for column in converter.columns)}."
+        raise errors.BadArgument("convert", dataset.name, exc.cause, hint) from exc
+    for hold in stores.ledger.holds(dataset.name):
+        hint = "Lift the hold first: `tiering hold lift`."
+        raise errors.HeldError("convert", dataset.name, f"rows are under legal hold: {hold.reason}", hint)
+    cold = [record for record in _list_pending_units(stores, dataset, converter) if record.tier is Tier.COLD]
+    if not converter.conversion.discards_rows:
+        readable.require_all_readable(stores, cold, now)
+    elif stores.objects.is_lockable():
+        for record in cold:
+            if (until := stores.objects.locked_until(stores.key(record.location))) and until > now:
+                cause = f"{record.unit.name} is under object lock"
+                raise errors.ObjectLocked("convert", dataset.name, cause, "Give --keep-rows.", until=until)
+
+
+def _convert_waiting_rows(stores: Stores, dataset: Dataset, converter: RowConverter) -> None:
+    """Convert the rows that have left the application's table, but not yet the hot database."""
+    with stores.hot.transaction("convert", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        for parent in value_changes.list_waiting_tables(connection, dataset):
+            for table in partitions.child_tables(connection, parent) or [parent]:
+                converter.update_once(connection, table)

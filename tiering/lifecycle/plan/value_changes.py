@@ -1,0 +1,184 @@
+"""Decide from two views of a hot table whether a migration has changed values, as opposed to ordinary updates."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from tiering.model import Column, Dataset
+from tiering.model.document_time import MICROS_PER
+from tiering.model.migration import ChangeKind, MigrationState, SampledRow, TableFacts, TypeFacts, ValueChange
+from tiering.model.table_time import is_epoch
+
+GROUP_ROWS_MIN, BULK_ROWS_MIN = 3, 8
+"""Fewer changed rows are no evidence: with a change in the catalog, and without one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnComparison:
+    """A column's (old hash, new hash, writing transaction) in each sampled row, oldest row first."""
+
+    cells: Sequence[tuple[int | None, int | None, str]]
+
+    @property
+    def changed(self) -> list[int]:
+        """The positions of the rows whose value has changed."""
+        return [position for position, (old, new, _) in enumerate(self.cells) if old != new]
+
+    @property
+    def value_count(self) -> int:
+        """The number of rows that had a value."""
+        return sum(old is not None for old, _, _ in self.cells)
+
+    @property
+    def keeps_distinctions(self) -> bool:
+        """Whether there are as many different values as before, allowing for collisions of their hashes."""
+        return len({new for _, new, _ in self.cells}) > 0.9 * len({old for old, _, _ in self.cells})
+
+    def is_systematic(self, share: float) -> bool:
+        """Return whether more than a share of the values changed, or all rows with one value, older ones among them."""
+        changed, groups = set(self.changed), defaultdict(list)
+        for position, (old, _, _) in enumerate(self.cells):
+            groups[old].append(position)
+        return len(changed.difference(groups[None])) > share * self.value_count or any(
+            len(group) >= GROUP_ROWS_MIN and changed.issuperset(group) and group[0] < len(self.cells) / 2
+            for group in groups.values()
+        )
+
+    @property
+    def is_bulk_update(self) -> bool:
+        """Whether a few transactions changed rows systematically, and regardless of their age."""
+        changed, count = self.changed, len(self.cells)
+        if len(changed) < BULK_ROWS_MIN or changed[0] > count / 4 or changed[-1] < count * 3 / 4:
+            return False
+        return len({self.cells[position][2] for position in changed}) <= len(changed) / 4 and self.is_systematic(0.9)
+
+
+@dataclass(frozen=True, slots=True)
+class TableComparison:
+    """A hot table as the ledger knows it and as it is now.
+
+    Attributes:
+        stored: the columns of the moved rows, including retired ones.
+        retyped: the field ids whose stored type is not the hot table's.
+        pairs: the sampled rows that still exist, each with its present version.
+        default_hashes: of each new column's initial default.
+        watches_updates: whether a bulk UPDATE is a sign of a migration, and not of a corrected load.
+    """
+
+    state: MigrationState
+    facts: TableFacts
+    stored: Sequence[Column]
+    retyped: Collection[int]
+    key: Collection[str]
+    sample_size: int
+    pairs: Sequence[tuple[SampledRow, SampledRow]]
+    default_hashes: Mapping[int, int | None]
+    watches_updates: bool
+
+    def find_changes(self) -> Iterator[ValueChange]:
+        """Yield the changes of values, types and rows that are new or still open."""
+        before = self.state.facts
+        known = {(change.kind, change.field_id): change for change in self.state.changes}
+        is_key_altered = any(self._is_rewritten(c.field_id) for c in self.stored if c.name in self.key)
+        is_emptied = self.sample_size and not self.pairs and before.file_number != self.facts.file_number
+        if (ChangeKind.ROWS, 0) in known or (
+            is_emptied and before.identity == self.facts.identity and not is_key_altered
+        ):
+            yield ValueChange(ChangeKind.ROWS, 0, "was truncated")
+        for column in self.stored:
+            field_id = column.field_id
+            if field_id in self.facts.columns and before.columns:
+                if change := known.get((ChangeKind.VALUES, field_id)):
+                    yield change
+                elif cause := self._explain_values(column):
+                    yield ValueChange(ChangeKind.VALUES, field_id, cause)
+            if field_id in self.retyped:
+                is_unconfirmed = self._has_new_type(field_id) and not self._compare(field_id).value_count
+                cause, is_certain = f"is no longer {column.pg_type}", bool(before.columns) and not is_unconfirmed
+                yield known.get((ChangeKind.TYPE, field_id), ValueChange(ChangeKind.TYPE, field_id, cause, is_certain))
+
+    def list_newly_required(self) -> Iterator[Column]:
+        """Yield the columns that have become NOT NULL, except new ones for which returning rows get a default."""
+        for column in self.stored if self.state.facts.columns else ():
+            old, new = self.state.facts.columns.get(column.field_id), self.facts.columns.get(column.field_id)
+            if new and new.is_not_null and not (old.is_not_null if old else new.has_default):
+                yield column
+
+    def _compare(self, field_id: int) -> ColumnComparison:
+        default = self.default_hashes.get(field_id)
+        return ColumnComparison(
+            [(old.hashes.get(field_id, default), new.hashes[field_id], new.xmin) for old, new in self.pairs]
+        )
+
+    def _has_new_type(self, field_id: int) -> bool:
+        old, new = self.state.facts.columns.get(field_id), self.facts.columns.get(field_id)
+        return bool(old and new and old.pg_type != new.pg_type)
+
+    def _is_rewritten(self, field_id: int) -> bool:
+        """Return whether a column was altered while the table was rewritten, or has another attnum."""
+        old, new = self.state.facts.columns.get(field_id), self.facts.columns.get(field_id)
+        if not old or not new or old.version == new.version:
+            return False
+        has_other_attnum = old.version.partition("/")[0] != new.version.partition("/")[0]
+        return has_other_attnum or self.state.facts.file_number != self.facts.file_number
+
+    def _is_relabelled(self, field_id: int) -> bool:
+        old, new = self.state.facts.types.get(field_id), self.facts.types.get(field_id)
+        change = find_text_change(field_id, old, new) if old and new else None
+        return change is not None and change.is_relabelling
+
+    def _explain_values(self, column: Column) -> str:
+        """Say why a column's moved values are in doubt; empty if they are not."""
+        field_id, before = column.field_id, self.state.facts
+        old, values = before.columns.get(field_id), self._compare(field_id)
+        predecessor = find_predecessor(column, self.stored)
+        has_taken_name = old.name != column.name if old else bool(values.changed or not self.pairs)
+        if predecessor and predecessor.field_id not in self.state.discarded and has_taken_name:
+            return f"has replaced the column that is now {predecessor.name}"
+        if old is None:
+            is_filled = len(values.changed) >= max(GROUP_ROWS_MIN, len(self.pairs) / 2) or values.is_bulk_update
+            is_known = column.unknown_until and self.facts.columns[field_id].has_default
+            return "was added and filled" if is_filled and not is_known else ""
+        if self._is_relabelled(field_id) and values.keeps_distinctions:
+            return ""
+        if self._is_rewritten(field_id):
+            has_lost_keys = column.name in self.key and self.sample_size and before.identity == self.facts.identity
+            if not self.pairs and (has_lost_keys or (self._has_new_type(field_id) and field_id not in self.retyped)):
+                return "was rewritten, and no sampled row shows how"
+            return "was rewritten with other values" if values.is_systematic(0.5) else ""
+        is_watched = self.watches_updates and field_id not in self.state.ignored
+        # A value whose text changed although its row was not written has only been relabelled.
+        is_written = all(self.pairs[position][0].xmin != self.pairs[position][1].xmin for position in values.changed)
+        return "was updated throughout the table" if is_watched and is_written and values.is_bulk_update else ""
+
+
+def spans_days(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
+    """Return whether a sample is of several days. An update of one day's rows says nothing about the others."""
+    with suppress(ValueError):  # the time column's type has changed
+        if is_epoch(dataset):
+            return len({float(row.time) * MICROS_PER[dataset.time_format] // 86_400e6 for row in sample}) > 1
+    return len({row.time[:10] for row in sample}) > 1
+
+
+def find_predecessor(column: Column, stored: Sequence[Column]) -> Column | None:
+    """Return the retired column that last had a column's name."""
+    return next((c for c in reversed(stored) if c.name == f"{column.name[:50]}_f{c.field_id}"), None)
+
+
+def find_text_change(field_id: int, old: TypeFacts, new: TypeFacts) -> ValueChange | None:
+    """Compare an enum or composite type with the one whose text the lake files have."""
+    if lost := [
+        label for oid, label in old.labels.items() if oid not in new.labels and label not in new.labels.values()
+    ]:
+        return ValueChange(ChangeKind.TEXT, field_id, f"has lost enum labels ({', '.join(lost)})", is_certain=True)
+    if renamed := {label: new.labels[oid] for oid, label in old.labels.items() if new.labels.get(oid, label) != label}:
+        cause = f"has renamed enum labels ({', '.join(renamed)})"
+        return ValueChange(ChangeKind.TEXT, field_id, cause, is_certain=True, renamed_labels=renamed)
+    if old.attributes in ([], new.attributes) or new.attributes == list(range(1, len(old.attributes) + 1)):
+        return None  # a restore from a dump numbers them anew
+    is_extended = new.attributes[: len(old.attributes)] == old.attributes and not new.is_array
+    added = len(new.attributes) - len(old.attributes)
+    return ValueChange(ChangeKind.TEXT, field_id, "has other attributes", is_extended, added_attributes=added)

@@ -1,0 +1,253 @@
+"""Notice a migration that changed the hot table's values, by its catalog entries and a sample of its rows.
+
+While a change is open, no row leaves or returns to the table, so all moved rows need the same conversion
+(maintenance/convert.py). plan/value_changes.py has the rules.
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.plan.value_changes import TableComparison, find_predecessor, find_text_change, spans_days
+from tiering.lifecycle.schema.columns import ColumnLayout, column_aligner, read_layout, record_layout, warm_columns
+from tiering.model import Column, Dataset, Tier
+from tiering.model.migration import ChangeKind, MigrationState, SampledRow, ValueChange
+from tiering.stores.ledger import table_evidence as ledger
+from tiering.stores.ledger.columns import relabel_initial_default, table_identity, without_timeline
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions, table_facts
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, fetch, identifier
+from tiering.stores.postgres.rows.children import hot_columns
+
+log = logging.getLogger(__name__)
+
+GUIDE = "See docs/guides/migrations.md."
+
+
+@dataclass(frozen=True, slots=True)
+class TableEvidence:
+    """A table's state and sample, and the version that the ledger has of them."""
+
+    version: int
+    state: MigrationState
+    sample: list[SampledRow]
+
+
+def read_state(stores: Stores, dataset: Dataset) -> MigrationState:
+    """Return a table's state as it was last recorded."""
+    with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
+        return ledger.read_state(connection, dataset.name)[1]
+
+
+def is_altered(stores: Stores, dataset: Dataset, state: MigrationState) -> bool:
+    """Return whether the catalog has changed since a state was recorded. It reads no row of the table."""
+    with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+        return table_facts.read_signature(connection, dataset) != state.facts.signature
+
+
+def inspect_table(
+    stores: Stores, dataset: Dataset, layout: ColumnLayout, lock_timeout_ms: int | None = None
+) -> TableEvidence:
+    """Compare the hot table with the ledger's evidence, and return the evidence to replace it. Read-only.
+
+    Raises:
+        CommitConflict: the table is locked, or no longer has this layout.
+    """
+    with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
+        version, state = ledger.read_state(connection, dataset.name)
+        sample = ledger.read_sample(connection, dataset.name) if version else []
+        has_policy_columns = {c.name for c in layout.live}.issuperset(dataset.key)
+        if sample is None or not state.conversion.is_finished or not has_policy_columns:
+            return TableEvidence(version, state, sample or [])
+        horizon, tiers = (
+            ledger.read_horizon(connection, dataset.root.name),
+            ledger.list_stored_tiers(connection, dataset.name),
+        )
+    with stores.hot.transaction("sample", dataset.name, read_only=True, lock_timeout_ms=lock_timeout_ms) as connection:
+        execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", dataset.hot_table)
+        if [column[1:3] for column in hot_columns(connection, dataset)] != [(c.name, c.pg_type) for c in layout.live]:
+            raise errors.CommitConflict("sample", dataset.hot_table, "it was altered meanwhile", "Run it again.")
+        identity = without_timeline(table_identity(connection, dataset.hot_table))
+        facts = table_facts.read_facts(connection, dataset, identity, layout.stored)
+        columns = [column for column in layout.live if column.field_id in facts.columns]
+        was_retyped = any(change.kind is ChangeKind.TYPE for change in state.changes)
+        uses_time = all(column.name != dataset.time_column for column in layout.retyped)
+        sampler = table_facts.RowSampler(connection, dataset, columns, uses_time)
+        has_moved_rows = bool(tiers or list_waiting_tables(connection, dataset))
+        new_sample = sampler.draw(horizon) if horizon or has_moved_rows else []
+        if not has_moved_rows:
+            discarded = frozenset(column.field_id for column in layout.retired)
+            state = replace(state, facts=facts, horizon=horizon, changes=(), discarded=discarded)
+            return TableEvidence(version, state, new_sample)
+        new_columns = [column for column in columns if sample and column.field_id not in state.facts.columns]
+        comparison = TableComparison(
+            state,
+            facts,
+            layout.stored,
+            retyped={column.field_id for column in layout.retyped},
+            key=dataset.key,
+            sample_size=len(sample),
+            pairs=replace(sampler, uses_time=uses_time and not was_retyped).find(sample),
+            default_hashes={c.field_id: table_facts.hash_initial_default(connection, c) for c in new_columns},
+            watches_updates=bool(dataset.table) and spans_days(dataset.root, sample),
+        )
+    state = _next_state(stores, dataset, comparison, has_lake_files=Tier.COLD in tiers)
+    return TableEvidence(version, replace(state, horizon=horizon), new_sample)
+
+
+def _next_state(
+    stores: Stores, dataset: Dataset, comparison: TableComparison, *, has_lake_files: bool
+) -> MigrationState:
+    changes, types = list(comparison.find_changes()), dict(comparison.facts.types)
+    doubted_ids = {change.field_id for change in changes if change.kind is ChangeKind.VALUES}
+    for column in comparison.list_newly_required():
+        if column.field_id not in doubted_ids and _has_moved_nulls(stores, dataset, column):
+            changes.append(ValueChange(ChangeKind.VALUES, column.field_id, "had its NULLs filled and is NOT NULL"))
+    for field_id, old in comparison.state.facts.types.items():
+        has_text = has_lake_files or old.is_array  # compressed units store arrays as text
+        if has_text and field_id in types and (change := find_text_change(field_id, old, types[field_id])):
+            changes.append(change)
+            types[field_id] = old  # as in the lake files, so that a second change adds to the first
+    return replace(comparison.state, facts=replace(comparison.facts, types=types), changes=tuple(changes))
+
+
+def list_waiting_tables(connection: Connection, dataset: Dataset) -> list[str]:
+    """List those of the sealed parent and a child's late table that have rows."""
+    tables = [partitions.sealed_parent(dataset.name)]
+    if dataset.parent:
+        tables.append(partitions.late_partition(connection, dataset))
+    return [t for t in partitions.existing_relations(connection, tables) if partitions.has_rows(connection, t)]
+
+
+def _has_moved_nulls(stores: Stores, dataset: Dataset, column: Column) -> bool:
+    """Return whether a moved row may have NULL in a column. Of lake files, only the fingerprints are read."""
+
+    def has_nulls(connection: Connection, parent: str, relation: sql.Composable) -> bool:
+        rows = column_aligner(connection, parent, [column])(relation)
+        statement = sql.SQL("SELECT FROM {} WHERE num_nulls({}) = 1 LIMIT 1").format(rows, sql.Identifier(column.name))
+        return bool(fetch(connection, statement))
+
+    for record in stores.ledger.units(dataset.name):
+        if record.tier is Tier.COLD:
+            counts = {c.name: c.value_count for c in record.fingerprint.columns} if record.fingerprint else {}
+            if counts.get(column.name, 0 if column.initial_default is None else record.row_count) < record.row_count:
+                return True
+        elif record.tier is Tier.WARM:
+            with stores.warm.transaction("inspect", str(record.unit), read_only=True) as warm:
+                relation = stores.warm_tables.relation(warm, dataset, record, warm_columns(warm, dataset.name))
+                if has_nulls(warm, partitions.warm_parent(dataset.name), relation):
+                    return True
+    with stores.hot.transaction("inspect", dataset.name, read_only=True) as hot:
+        return any(has_nulls(hot, table, identifier(table)) for table in list_waiting_tables(hot, dataset))
+
+
+def record_changes(
+    stores: Stores, dataset: Dataset, lock_timeout_ms: int | None = None
+) -> tuple[ColumnLayout, TableEvidence]:
+    """Record the table's columns, the changes that `inspect_table` finds, and a new sample."""
+    while True:
+        layout, old_state = record_layout(stores, dataset), read_state(stores, dataset)
+        evidence = inspect_table(stores, dataset, layout, lock_timeout_ms)
+        if not evidence.state.conversion.is_finished:
+            return layout, evidence
+        with stores.warm.transaction("record evidence of", dataset.name) as connection:
+            if not ledger.put_state(connection, dataset.name, evidence.version, evidence.state, evidence.sample):
+                continue
+            is_relabelled = False
+            for field_id in old_state.facts.types:
+                old, new = _present_labels(old_state, field_id), _present_labels(evidence.state, field_id)
+                if renamed := {label: new[oid] for oid, label in old.items() if new.get(oid, label) != label}:
+                    is_relabelled |= relabel_initial_default(connection, dataset.name, field_id, renamed)
+        for change in evidence.state.changes:
+            if change not in old_state.changes:
+                log.warning("%s. %s", *describe_changes(dataset, layout, [change]))
+        return read_layout(stores, dataset) if is_relabelled else layout, replace(
+            evidence, version=evidence.version + 1
+        )
+
+
+def _present_labels(state: MigrationState, field_id: int) -> dict[str, str]:
+    labels = state.facts.types[field_id].labels if field_id in state.facts.types else {}
+    renamed = next((c.renamed_labels for c in state.changes if c.field_id == field_id and c.renamed_labels), {})
+    return {oid: renamed.get(label, label) for oid, label in labels.items()}
+
+
+def require_converted(
+    stores: Stores, dataset: Dataset, kinds: Collection[ChangeKind] = (ChangeKind.VALUES, ChangeKind.ROWS)
+) -> None:
+    """Raise IncompatibleColumns if a change of these kinds is open, or a conversion is unfinished.
+
+    Rows are read only if the catalog has changed, or if sampled rows are about to move.
+    """
+    with stores.warm.transaction("read evidence of", dataset.name, read_only=True) as connection:
+        state, horizon = (
+            ledger.read_state(connection, dataset.name)[1],
+            ledger.read_horizon(connection, dataset.root.name),
+        )
+    if horizon != state.horizon or is_altered(stores, dataset, state):
+        state = record_changes(stores, dataset, LOCK_TIMEOUT_MS)[1].state
+    if not state.conversion.is_finished:
+        raise errors.IncompatibleColumns("move rows of", dataset.name, *describe_unfinished(dataset))
+    if any(change.kind in kinds for change in state.changes):
+        cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
+        raise errors.IncompatibleColumns("move rows of", dataset.name, cause, remedy)
+
+
+def warn_of_unconverted_trash(stores: Stores, dataset: Dataset, move_id: int) -> None:
+    """Warn if the rows that a move has trashed may be from before a migration."""
+    state = read_state(stores, dataset)
+    if state.changes or move_id <= state.conversion.number:
+        log.warning(
+            "rows of %s return from the trash with their values from before a migration. %s", dataset.name, GUIDE
+        )
+
+
+def describe_unfinished(dataset: Dataset) -> tuple[str, str]:
+    """Return the cause and the remedy for a conversion that is running or was interrupted."""
+    return f"only some moved rows of {dataset.name} are converted", f"Run `tiering convert {dataset.name}` to finish."
+
+
+def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[ValueChange]) -> tuple[str, str]:
+    """Return the cause and the remedy for some changes."""
+    columns, causes = {column.field_id: column for column in layout.stored}, []
+    command, notes = [f"tiering convert {dataset.name}"], []
+    for change in changes:
+        column = columns.get(change.field_id)
+        if column is None:
+            causes.append(f"{dataset.hot_table} {change.cause}")
+            command.append("--keep-rows")
+            notes.append("To delete the moved rows too, give --discard-rows instead.")
+            continue
+        causes.append(f"column {column.name} of {dataset.name} {change.cause}")
+        if change.kind is ChangeKind.TYPE and column.name in layout.identifying:
+            notes.append(f"The type of {column.name} changes only after `tiering untier {dataset.root.name}`.")
+        if not change.is_certain:
+            predecessor = find_predecessor(column, layout.stored)
+            expression = predecessor.name if predecessor and predecessor.name in change.cause else "EXPRESSION"
+            command.append(f"--set {shlex.quote(f'{column.name} = {expression}')}")
+            notes.append("For a column whose moved values are right, give --keep COLUMN instead.")
+    remedy = " ".join([f"Run `{' '.join(dict.fromkeys(command))}`.", *dict.fromkeys(notes), GUIDE])
+    return f"{'; '.join(causes)}, but the rows that had moved are unchanged", remedy
+
+
+def list_return_obstacles(dataset: Dataset, layout: ColumnLayout, state: MigrationState) -> list[tuple[str, str]]:
+    """Return the cause and the remedy for each column whose values `untier` would discard or leave NULL."""
+    obstacles, command = [], f"tiering convert {dataset.name}"
+    if names := [column.name for column in layout.retired if column.field_id not in state.discarded]:
+        options = " ".join(f"--discard {shlex.quote(name)}" for name in names)
+        cause = f"moved rows have the last values of columns that {dataset.hot_table} has lost: {', '.join(names)}"
+        obstacles.append((cause, f"To let `tiering untier` leave them behind, run `{command} {options}`. {GUIDE}"))
+    for column in layout.live:
+        facts = state.facts.columns.get(column.field_id)
+        if column.unknown_until and facts and not (facts.is_generated or (facts.is_not_null and facts.has_default)):
+            assignment = shlex.quote(f"{column.name} = coalesce({column.name}, EXPRESSION)")
+            remedy = f"Run `{command} --set {assignment}`, or give --keep {shlex.quote(column.name)} for NULL. {GUIDE}"
+            obstacles.append((f"column {column.name} of {dataset.name} is unknown in rows that had moved", remedy))
+    return obstacles

@@ -1,0 +1,123 @@
+"""What the ledger keeps to notice an application's migration that changed values, and to convert the moved rows."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import StrEnum
+
+
+class ChangeKind(StrEnum):
+    """How a migration has made the moved rows differ from the hot table's."""
+
+    VALUES = "values"
+    """A column was given other values."""
+    TYPE = "type"
+    """A column has a type that the stored one cannot be widened to."""
+    TEXT = "text"
+    """An enum or composite type was altered, so the text in lake files is no longer valid."""
+    ROWS = "rows"
+    """The table was truncated."""
+
+
+@dataclass(frozen=True, slots=True)
+class ValueChange:
+    """A change that has not reached the moved rows.
+
+    Attributes:
+        field_id: of the column; 0 for ROWS.
+        cause: completes a sentence that begins with the column's name.
+        is_certain: the conversion is known, or fails where it is wrong, so the owner need not state it.
+        renamed_labels, added_attributes: the conversion of a certain TEXT change.
+    """
+
+    kind: ChangeKind
+    field_id: int
+    cause: str
+    is_certain: bool = False
+    renamed_labels: dict[str, str] = field(default_factory=dict)
+    added_attributes: int = 0
+
+    @property
+    def is_relabelling(self) -> bool:
+        """Whether the values are the same as before, and only their text differs."""
+        return self.is_certain and bool(self.renamed_labels or self.added_attributes)
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnFacts:
+    """A hot column in the catalog. Any ALTER of it changes its `version`; `has_default` includes an identity."""
+
+    name: str
+    pg_type: str
+    version: str
+    is_not_null: bool
+    has_default: bool
+    is_generated: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TypeFacts:
+    """An enum's labels by OID, or a composite type's attribute numbers."""
+
+    labels: dict[str, str]
+    attributes: list[int]
+    is_array: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TableFacts:
+    """A hot table in the catalog, with columns and types by field id. A rewrite changes its `file_number`."""
+
+    signature: str = ""
+    identity: str = ""
+    file_number: int = 0
+    columns: dict[int, ColumnFacts] = field(default_factory=dict)
+    types: dict[int, TypeFacts] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class SampledRow:
+    """A hot row: where to find it, and a 16-bit hash of each value by field id. NULL has no hash."""
+
+    time: str
+    ctid: str
+    xmin: str
+    key_hash: int
+    hashes: dict[int, int | None]
+
+
+@dataclass(frozen=True, slots=True)
+class Conversion:
+    """One run of `tiering convert`, which may take several attempts.
+
+    Attributes:
+        number: a move id. Copies that earlier moves have trashed are not converted.
+        expressions: field id → the owner's SQL.
+        retyped: the field id of a column's new type → that of its old one.
+    """
+
+    number: int = 0
+    expressions: dict[int, str] = field(default_factory=dict)
+    retyped: dict[int, int] = field(default_factory=dict)
+    discards_rows: bool = False
+    is_finished: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class MigrationState:
+    """A table as it was last seen, and what is open.
+
+    Attributes:
+        horizon: the end of the newest unit that has moved or is about to. The sample has only later rows.
+        discarded: the field ids whose moved values `untier` may leave behind.
+        ignored: the field ids that the application updates in bulk as a matter of course.
+        conversion: the latest one.
+    """
+
+    facts: TableFacts = field(default_factory=TableFacts)
+    horizon: datetime | None = None
+    changes: tuple[ValueChange, ...] = ()
+    discarded: frozenset[int] = frozenset()
+    ignored: frozenset[int] = frozenset()
+    conversion: Conversion = field(default_factory=Conversion)

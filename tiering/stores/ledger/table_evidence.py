@@ -1,0 +1,65 @@
+"""The ledger's evidence of each hot table (model/migration.py). Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from functools import cache
+
+from psycopg2.extensions import connection as Connection
+from pydantic import TypeAdapter
+
+from tiering.model.migration import MigrationState, SampledRow
+from tiering.stores.ledger.records import OPEN_STATES
+from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
+from tiering.stores.postgres.partitions import relation_exists
+
+
+@cache
+def _state_codec() -> TypeAdapter[MigrationState]:
+    return TypeAdapter(MigrationState)
+
+
+@cache
+def _sample_codec() -> TypeAdapter[list[SampledRow]]:
+    return TypeAdapter(list[SampledRow])
+
+
+def read_state(connection: Connection, dataset: str) -> tuple[int, MigrationState]:
+    """Return a dataset's state and its version, which is 0 if none is recorded, as in a ledger before version 5."""
+    statement = "SELECT version, state::text FROM tiering.table_evidence WHERE dataset = %s"
+    if relation_exists(connection, "tiering.table_evidence") and (row := fetch_one(connection, statement, (dataset,))):
+        return row[0], _state_codec().validate_json(row[1])
+    return 0, MigrationState()
+
+
+def read_sample(connection: Connection, dataset: str) -> list[SampledRow] | None:
+    """Return the sample of a dataset that has a state, oldest row first; None if this role may not read it."""
+    if not fetch_value(connection, "SELECT has_column_privilege('tiering.table_evidence', 'sample', 'SELECT')"):
+        return None
+    text = fetch_value(connection, "SELECT sample::text FROM tiering.table_evidence WHERE dataset = %s", (dataset,))
+    return _sample_codec().validate_json(text)
+
+
+def put_state(
+    connection: Connection, dataset: str, version: int, state: MigrationState, sample: list[SampledRow]
+) -> bool:
+    """Replace the given version of a dataset's evidence. Return False if somebody else has replaced it."""
+    statement = """INSERT INTO tiering.table_evidence AS e VALUES (%s, %s, %s, %s) ON CONFLICT (dataset) DO UPDATE
+                   SET version = excluded.version, state = excluded.state, sample = excluded.sample
+                   WHERE e.version + 1 = excluded.version"""
+    texts = _state_codec().dump_json(state).decode(), _sample_codec().dump_json(sample).decode()
+    return bool(execute(connection, statement, (dataset, version + 1, *texts)))
+
+
+def read_horizon(connection: Connection, dataset: str) -> datetime | None:
+    """Return the end of the newest unit that has left the hot tier or has an open move."""
+    statement = """SELECT greatest((SELECT end_at FROM tiering.unit WHERE dataset = %s ORDER BY begin_at DESC LIMIT 1),
+                                   (SELECT max(end_at) FROM tiering.move WHERE dataset = %s AND state = ANY(%s)))"""
+    horizon: datetime | None = fetch_value(connection, statement, (dataset, dataset, list(map(str, OPEN_STATES))))
+    return horizon
+
+
+def list_stored_tiers(connection: Connection, dataset: str) -> set[str]:
+    """Return which of the warm and the cold tier have rows of a dataset."""
+    statement = "SELECT DISTINCT tier FROM tiering.unit WHERE dataset = %s AND tier <> 'expired' AND row_count > 0"
+    return {tier for (tier,) in fetch(connection, statement, (dataset,))}

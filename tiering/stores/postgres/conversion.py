@@ -1,0 +1,146 @@
+"""The statements that convert moved rows after a migration. Methods join the caller's transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model import Column, Kind
+from tiering.model.migration import ChangeKind, Conversion, ValueChange
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
+from tiering.stores.postgres.rows.sealed import allow_writes
+
+LOADED_TABLE = "pg_temp.tiering_unconverted"
+
+
+@dataclass(frozen=True, slots=True)
+class RowConverter:
+    """Applies a conversion to rows that have the stored `columns`."""
+
+    columns: Sequence[Column]
+    conversion: Conversion
+    changes: Sequence[ValueChange]
+
+    @property
+    def text_changes(self) -> dict[int, ValueChange]:
+        """The changes after which a lake file's text is not valid input, by field id."""
+        return {change.field_id: change for change in self.changes if change.kind is ChangeKind.TEXT}
+
+    @property
+    def targets(self) -> list[Column]:
+        """The columns that change in every tier."""
+        return [c for c in self.columns if c.field_id in (*self.conversion.expressions, *self.conversion.retyped)]
+
+    @property
+    def segment_text_ids(self) -> set[int]:
+        """The `text_changes` that concern compressed units too, which store arrays as text."""
+        return {c.field_id for c in self.columns if c.field_id in self.text_changes and c.pg_type.endswith("[]")}
+
+    def with_text(self, text_ids: Collection[int]) -> tuple[Column, ...]:
+        """Return the columns for reading a copy that has the old text in some of them."""
+        columns = []
+        for column in self.columns:
+            if column.field_id in text_ids:
+                labels = self.text_changes[column.field_id].renamed_labels.items()
+                default = next((old for old, new in labels if new == column.initial_default), column.initial_default)
+                column = replace(column, pg_type="text", initial_default=default)
+            columns.append(column)
+        return tuple(columns)
+
+    def create_loaded_table(self, connection: Connection) -> None:
+        """Create `LOADED_TABLE` for this transaction."""
+        parts = (
+            sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type))
+            for c in self.with_text(self.text_changes)
+        )
+        execute_format(connection, "CREATE TEMP TABLE {} ({}) ON COMMIT DROP", LOADED_TABLE, sql.SQL(", ").join(parts))
+
+    def validate(self, connection: Connection) -> None:
+        """Have PostgreSQL check the expressions. As in any UPDATE, it refuses aggregates and sets."""
+        self.create_loaded_table(connection)
+        for column in self.targets:
+            statement = "SELECT FROM (SELECT {} FROM {}) moved WHERE {} IS NULL"
+            execute_format(connection, statement, self._inputs(self.text_changes), LOADED_TABLE, self._output(column))
+
+    def insert(self, connection: Connection, stage: str, relation: sql.Composable, text_ids: Collection[int]) -> int:
+        """Fill a table with the converted rows of a relation, and count them."""
+        statement = sql.SQL("INSERT INTO {} ({}) SELECT {} FROM (SELECT {} FROM {}) moved").format(
+            identifier(stage),
+            column_list([column.name for column in self.columns]),
+            sql.SQL(", ").join(map(self._output, self.columns)),
+            self._inputs(text_ids),
+            relation,
+        )
+        try:
+            return execute(connection, statement)
+        except (psycopg2.DataError, psycopg2.IntegrityError) as exc:
+            hint = "Run `tiering convert` with a --set that handles this value. Finished units stay as they are."
+            raise errors.PermanentError("convert rows for", stage, str(exc.diag.message_primary), hint) from exc
+
+    def discard_stage(self, connection: Connection, stage: str) -> None:
+        """Drop the table from which a verified lake file was written."""
+        partitions.drop(connection, stage)
+
+    def update_once(self, connection: Connection, table: str) -> None:
+        """Convert a sealed table or a child's late table in place. Its comment records that this was done."""
+        comment = f"tiering conversion {self.conversion.number}"
+        partitions.lock_table(connection, table, "SHARE ROW EXCLUSIVE")
+        if partitions.read_comment(connection, table) == comment:
+            return
+        statement = "SELECT FROM pg_trigger WHERE tgrelid = %s::regclass AND tgname = 'sealed_rows'"
+        is_fenced = bool(fetch(connection, statement, (partitions.regclass(table),)))
+        allow_writes(connection, table)
+        if self.conversion.discards_rows:
+            execute_format(connection, "DELETE FROM {}", table)
+        elif self.targets:
+            execute_format(
+                connection,
+                "UPDATE {} SET ({}) = (SELECT {} FROM (SELECT {}) moved)",
+                table,
+                column_list([column.name for column in self.targets]),
+                sql.SQL(", ").join(map(self._output, self.targets)),
+                self._inputs(()),
+            )
+        if is_fenced:
+            partitions.block_writes(connection, table)
+        execute_format(connection, "COMMENT ON TABLE {} IS {}", table, sql.Literal(comment))
+
+    def _inputs(self, text_ids: Collection[int]) -> sql.Composed:
+        """Return the select list that expressions see. As in USING, a retyped column's name means its old value."""
+        by_id, select_list = {column.field_id: column for column in self.columns}, []
+        for column in self.columns:
+            source = by_id[self.conversion.retyped.get(column.field_id, column.field_id)]
+            value: sql.Composable = sql.Identifier(source.name)
+            change = self.text_changes.get(source.field_id)
+            if change and not change.is_relabelling:
+                value = sql.SQL("{}::text").format(value)
+            elif change and source.field_id in text_ids:
+                value = sql.SQL("({})::{}").format(_corrected_text(source, change), sql.SQL(source.pg_type))
+            select_list.append(sql.SQL("{} AS {}").format(value, sql.Identifier(column.name)))
+        return sql.SQL(", ").join(select_list)
+
+    def _output(self, column: Column) -> sql.Composable:
+        expression = self.conversion.expressions.get(column.field_id)
+        value = sql.SQL(f"({expression}\n)") if expression else sql.Identifier(column.name)
+        # An explicit cast would cut a text that is too long, where the assignment refuses it.
+        return sql.SQL("{}::{}").format(value, sql.SQL("text" if column.kind is Kind.TEXT else column.pg_type))
+
+
+def _corrected_text(column: Column, change: ValueChange) -> sql.Composed:
+    name = sql.Identifier(column.name)
+    if change.added_attributes:
+        return sql.SQL("left({}, -1) || {}").format(name, sql.Literal("," * change.added_attributes + ")"))
+    is_array = column.pg_type.endswith("[]")
+    labels = sql.SQL("{}::text[]" if is_array else "ARRAY[{}]").format(name)
+    # Through texts that are too long for a label, because two labels may have swapped names.
+    steps = [(old, "_" * 64 + old) for old in change.renamed_labels]
+    steps += [("_" * 64 + old, new) for old, new in change.renamed_labels.items()]
+    for old, new in steps:
+        labels = sql.SQL("array_replace({}, {}, {})").format(labels, sql.Literal(old), sql.Literal(new))
+    return labels if is_array else sql.SQL("({})[1]").format(labels)
