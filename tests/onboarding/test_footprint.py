@@ -67,8 +67,21 @@ def test_an_enum_is_replaced_between_the_commands_that_the_failure_names(
 def test_an_enum_is_dropped_for_good(fresh_settings, tmp_path, tier):
     site = open_with_enum(fresh_settings, tmp_path, tier)
     site.ok("migration", "begin")
-    site.both("DROP INDEX open_rows; ALTER TABLE t ALTER s TYPE text, ALTER past TYPE text[]; DROP TYPE st")
+    site.both("DROP INDEX open_rows; ALTER TABLE t ALTER s TYPE text, DROP past; DROP TYPE st")
     site.ok("migration", "end")
+    site.ok("convert", "t", "--discard", "past")
+    assert_way_back(site)
+
+
+@slow
+def test_warm_rows_with_a_lost_label_are_converted_after_the_migration(fresh_settings, tmp_path):
+    site = open_with_enum(fresh_settings, tmp_path, "hot-to-warm")
+    site.ok("migration", "begin")
+    expression = "replace(s::text, 'done', 'failed')"
+    site.both(REPLACE_ENUM.replace("'done', ", "").replace("s::text", expression) + "; DROP TYPE st_old")
+    assert "tiering convert t" in site.tiering("migration", "end").err
+    site.ok("convert", "t", "--set", f"s = {expression}")
+    assert site.sql("TABLE live.t ORDER BY id") == site.twin("TABLE t ORDER BY id")
     assert_way_back(site)
 
 

@@ -64,6 +64,15 @@ def test_only_bad_rows_are_withheld_until_they_are_corrected_or_dropped(fresh_se
 
 
 @slow
+def test_a_bad_row_does_not_withhold_the_rows_that_it_refers_to(fresh_settings, tmp_path):
+    columns = "next int REFERENCES t (id), v int UNIQUE, UNIQUE (id)"
+    site = open_cold(fresh_settings, tmp_path, columns, "CASE WHEN n < 4 THEN n + 1 END, n")
+    site.both("DELETE FROM t WHERE id = 1; UPDATE t SET v = 1 WHERE id = 310")
+    assert site.tiering("untier", "t").code == 1
+    site.assert_all_in_place("t")
+
+
+@slow
 def test_children_follow_a_cascade_and_a_drop(fresh_two_database_settings, tmp_path):
     shop = OrdersInstallation.open(fresh_two_database_settings, tmp_path)
     shop.both("""ALTER TABLE orders DROP CONSTRAINT orders_customer_fkey,

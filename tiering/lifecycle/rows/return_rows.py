@@ -92,8 +92,13 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
         if tally.tries_every_row and not dataset.parent:
             with batches.transaction() as connection:
                 causes, is_violation = find_violations(connection, dataset, table)
-        for positions in batches.iter_positions(table, sql.SQL("NOT ") + is_violation):
-            _return_batch(batches, positions, skips_existing, tally)
+        while True:  # a linked row may have been refused only because it came before the row that it refers to
+            count_before = tally.row_count
+            for positions in batches.iter_positions(table, sql.SQL("NOT ") + is_violation):
+                _return_batch(batches, positions, skips_existing, tally)
+            if not batches.has_links or tally.row_count == count_before:
+                break
+            tally.refusals.clear()
         with batches.transaction() as connection:
             if sealed.drop_if_empty(connection, dataset, table):
                 return ReturnedRows(tally.row_count)
