@@ -10,8 +10,8 @@ from typing import Literal
 
 from prefect import flow
 
+import tasks.adopt
 from flows.runs import conclude_run, failed, inherits_parameters
-from tasks import adopt as tasks
 from tasks.outcomes import result_of
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
@@ -27,25 +27,25 @@ def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> FlowResult:
             since the last round; `verify` compares.
     """
     if step == "survey":
-        counts = tasks.survey()
-        tasks.show_collections(step, counts)
+        counts = tasks.adopt.survey()
+        tasks.adopt.show_collections(step, counts)
         read_count = sum(count.documents for count in counts)
         return conclude_run(FlowResult(f"{plural(read_count, 'document')} read, nothing written", read_count))
     if step == "follow":
-        result = tasks.follow()
+        result = tasks.adopt.follow()
         if isinstance(result, str):
             return conclude_run(FlowResult(result), "Skipped")
-        tasks.show_datasets(step, result.datasets)
-        tasks.show_collections(step, result.collections)
+        tasks.adopt.show_datasets(step, result.datasets)
+        tasks.adopt.show_collections(step, result.collections)
         return conclude_run(FlowResult(str(result), sum(dataset.written for dataset in result.datasets)))
     row_count = 0
     if step == "copy":
-        copied, counts = tasks.copy()
-        tasks.show_collections(step, counts)
+        copied, counts = tasks.adopt.copy()
+        tasks.adopt.show_collections(step, counts)
         row_count = sum(row.written for row in copied)
-    verified = tasks.verify(return_state=True)
+    verified = tasks.adopt.verify(return_state=True)
     compared, _ = result_of(verified)
-    tasks.show_datasets(step, compared)
+    tasks.adopt.show_datasets(step, compared)
     summary = f"{plural(row_count, 'row')} written, {sum(row.expected for row in compared):,} compared"
     if verified.is_failed():
         return failed(FlowResult(summary, row_count, {step: str(verified.message)}), f"{verified.message}. {summary}")

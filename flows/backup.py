@@ -14,8 +14,8 @@ from prefect import flow
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
+import tasks.backup
 from flows.runs import conclude_run, failed, inherits_parameters, name_run, owner, run_now
-from tasks import backup as tasks
 from tasks.outcomes import result_of, states_of
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.results import BackupResult, FlowResult
@@ -47,26 +47,26 @@ def backup(
         if_changed: for files and the configuration, skip the backup if it would equal the newest one.
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    if reason := tasks.why_outdated(store, kind):
+    if reason := tasks.backup.why_outdated(store, kind):
         return conclude_run(BackupResult(reason), "Skipped")
     now = run_now(at)
-    sources = [source] if source else tasks.list_sources(store)
+    sources = [source] if source else tasks.backup.list_sources(store)
     if not sources:
         return conclude_run(BackupResult(f"nothing to back up: the settings name no {store}"), "Skipped")
 
-    backups = tasks.take_backup.map(sources, store, kind, now, if_changed)
-    verified = tasks.verify.map(sources, backups, now)
+    backups = tasks.backup.take_backup.map(sources, store, kind, now, if_changed)
+    verified = tasks.backup.verify.map(sources, backups, now)
     # One test restore at a time: each needs a scratch server, and disk space for all of its data.
     restored = [
-        tasks.test_restore(server, backup_id, now, return_state=True)
+        tasks.backup.test_restore(server, backup_id, now, return_state=True)
         for server, backup_id in zip(sources, verified, strict=True)
         if proof
     ]
 
-    problems = tasks.report_failures(store, sources, states_of(backups), states_of(verified), restored)
+    problems = tasks.backup.report_failures(store, sources, states_of(backups), states_of(verified), restored)
     proven = [entry for state in restored if state.is_completed() and (entry := state.result())]
-    tasks.show_backups(proven)
-    tasks.mirror_catalogue()
+    tasks.backup.show_backups(proven)
+    tasks.backup.mirror_catalogue()
     backup_ids = [backup_id for state in states_of(backups) if state.is_completed() and (backup_id := state.result())]
     if backup_ids or problems:
         summary = f"{plural(len(backup_ids), 'backup')} of {store} taken, {len(proven)} verified by a test restore"
@@ -87,9 +87,9 @@ def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> 
         at: the time to run for, with a time zone. Default: the run's scheduled start.
         dry_run: report what would expire, and delete nothing.
     """
-    outcomes = tasks.apply_retention(run_now(at), owner(), dry_run)
-    tasks.show_retention(outcomes, dry_run)
-    tasks.mirror_catalogue()
+    outcomes = tasks.backup.apply_retention(run_now(at), owner(), dry_run)
+    tasks.backup.show_retention(outcomes, dry_run)
+    tasks.backup.mirror_catalogue()
     expired = sum(len(result.plan.removed) for result in outcomes)
     summary = f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}"
     for outcome in outcomes:
@@ -108,14 +108,14 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
     Args:
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    gaps = result_of(tasks.check_archive_gaps(run_now(at), ARCHIVE_LAG_MAX, return_state=True))
+    gaps = result_of(tasks.backup.check_archive_gaps(run_now(at), ARCHIVE_LAG_MAX, return_state=True))
     if gaps:
-        tasks.report_gaps(gaps)
+        tasks.backup.report_gaps(gaps)
     problems: dict[str, str] = {}
     for gap in gaps:
         archive = f"{gap.store}/{gap.source}"
         problems[archive] = f"{problems[archive]}; {gap.text}" if archive in problems else gap.text
-    if problem := result_of(tasks.check_monitor_liveness(return_state=True)):
+    if problem := result_of(tasks.backup.check_monitor_liveness(return_state=True)):
         problems["monitor"] = problem
     if problems:
         summary = f"{plural(len(gaps), 'problem')} with the WAL and oplog archives"

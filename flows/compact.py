@@ -8,8 +8,8 @@ from prefect import flow
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
+import tasks.compact
 from flows.runs import conclude_run, inherits_parameters, name_run, owner
-from tasks import compact as tasks
 from tasks.lifecycle import choose_datasets
 from tasks.outcomes import error_of, states_of
 from tiering.model.results import FlowResult
@@ -37,7 +37,7 @@ def compact(
     datasets = choose_datasets(data_class, dataset)
     if not datasets:
         return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
-    futures = tasks.compact_dataset.map(datasets, owner(), dry_run)
+    futures = tasks.compact.compact_dataset.map(datasets, owner(), dry_run)
 
     results, problems = [], {}
     for name, state in zip(datasets, states_of(futures), strict=True):
@@ -45,5 +45,5 @@ def compact(
             results += state.result()
         else:
             problems[name] = error_of(state)
-    summary = tasks.show_compacted(results, dry_run)
+    summary = tasks.compact.show_compacted(results, dry_run)
     return conclude_run(FlowResult(summary, len(results), problems))

@@ -14,8 +14,8 @@ from prefect.states import Cancelled
 from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
+import tasks.drill
 from flows.runs import completed, failed, inherits_parameters, owner, run_now
-from tasks import drill as tasks
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
 from tiering.model.backup import StoreName
@@ -46,41 +46,46 @@ def dr_drill(
             corruption started at a random second.
         quick: restore only the latest recovery point, not also a random one and the oldest.
     """
-    if reason := tasks.why_outdated(tier):
+    if reason := tasks.drill.why_outdated(tier):
         return completed(None, reason, "Skipped")
     now = attempt_began_at(at)
     seed = now.toordinal() if seed is None else seed
     with resource_scope():
-        choice = reraise_task_error(tasks.choose_points(tier, incident, seed, now, check, quick, return_state=True))
+        choice = reraise_task_error(
+            tasks.drill.choose_points(tier, incident, seed, now, check, quick, return_state=True)
+        )
         if incident is Incident.DATA_CORRUPTION and result_of(choice).points:
-            choice = reraise_task_error(tasks.search_corruption(wait_for=after_stages(choice), return_state=True))
+            choice = reraise_task_error(tasks.drill.search_corruption(wait_for=after_stages(choice), return_state=True))
         plan = result_of(choice)
         previous = after_stages(choice)
         for point in plan.points:
             previous = after_stages(_drill_point(plan, point, previous))
-        measured = tasks.measure_rto_rpo(wait_for=previous, return_state=True)
+        measured = tasks.drill.measure_rto_rpo(wait_for=previous, return_state=True)
     return conclude_drill(measured)
 
 
 def _drill_point(plan: DrillPlan, point: RecoveryPoint, previous: list[object]) -> State[None]:
     """Restore and verify all sources in parallel, compare them, at the latest point probe them, and stop them."""
     restored = [
-        tasks.restore_to_scratch.submit(point, source, wait_for=previous, return_state=False) for source in plan.sources
+        tasks.drill.restore_to_scratch.submit(point, source, wait_for=previous, return_state=False)
+        for source in plan.sources
     ]
     verified = [
-        tasks.verify_restore.submit(point, source, wait_for=after_stages(restore), return_state=False)
+        tasks.drill.verify_restore.submit(point, source, wait_for=after_stages(restore), return_state=False)
         for source, restore in zip(plan.sources, restored, strict=True)
     ]
     results_of([*restored, *verified])
-    compared = reraise_task_error(tasks.compare_stores(point, wait_for=after_stages(*verified), return_state=True))
+    compared = reraise_task_error(
+        tasks.drill.compare_stores(point, wait_for=after_stages(*verified), return_state=True)
+    )
     # One component at a time, because its probes are timed.
     probed = [
-        reraise_task_error(tasks.probe_component(component, wait_for=after_stages(compared), return_state=True))
+        reraise_task_error(tasks.drill.probe_component(component, wait_for=after_stages(compared), return_state=True))
         for component in plan.components
         if point.pick is Pick.LATEST
     ]
     return reraise_task_error(
-        tasks.stop_servers(point, wait_for=after_stages(*probed or [compared]), return_state=True)
+        tasks.drill.stop_servers(point, wait_for=after_stages(*probed or [compared]), return_state=True)
     )
 
 
@@ -92,10 +97,12 @@ def attempt_began_at(at: datetime | None) -> datetime:
 def conclude_drill(measured: State[DrillReport]) -> DrillReport:
     """Sign a drill's report, send notifications, publish the report, and return the run's final state."""
     report = result_of(measured)
-    title, body = tasks.summary_of(report)
-    evidence = tasks.keep_evidence(quote(report), wait_for=after_stages(measured))
-    notified = tasks.send_notification(title, body, report.passed, wait_for=after_stages(measured), return_state=True)
-    tasks.show_report(report, result_of(notified), evidence)
+    title, body = tasks.drill.summary_of(report)
+    evidence = tasks.drill.keep_evidence(quote(report), wait_for=after_stages(measured))
+    notified = tasks.drill.send_notification(
+        title, body, report.passed, wait_for=after_stages(measured), return_state=True
+    )
+    tasks.drill.show_report(report, result_of(notified), evidence)
     get_run_logger().info(body)
     return completed(report, title) if report.passed else failed(report, body)
 
@@ -131,21 +138,23 @@ def recover(
     if problem := _describe_conflict(incident, to, check):
         return failed(None, problem)
     run_dir = f"{directory}/{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
-    choice = tasks.choose_destinations(incident, stores or [], into or {}, run_dir, return_state=True)
+    choice = tasks.drill.choose_destinations(incident, stores or [], into or {}, run_dir, return_state=True)
     destinations, previous = result_of(choice), after_stages(choice)
     if not destinations.into:
         return completed(None, "no store is down or empty; to restore one anyway, name it in `stores`", "Skipped")
     if check:
-        searched = tasks.find_last_good_time(check, wait_for=previous, return_state=True)
+        searched = tasks.drill.find_last_good_time(check, wait_for=previous, return_state=True)
         if (target := result_of(searched)) is None:
             return completed(None, "`check` returns no rows at the latest recovery point", "Skipped")
         to, previous = target, after_stages(searched)
-    planned = tasks.plan_recovery(to, quote(destinations), timeline, cluster, wait_for=previous, return_state=True)
+    planned = tasks.drill.plan_recovery(
+        to, quote(destinations), timeline, cluster, wait_for=previous, return_state=True
+    )
     plan = result_of(planned)
-    if not (approved_by := tasks.request_approval(plan, APPROVAL_SECONDS)):
+    if not (approved_by := tasks.drill.request_approval(plan, APPROVAL_SECONDS)):
         return cast(None, cancel_unapproved())
     with resource_scope():
-        begin_state = tasks.begin_recovery(
+        begin_state = tasks.drill.begin_recovery(
             quote(destinations.into),
             quote(plan),
             approved_by,
@@ -154,20 +163,22 @@ def recover(
             return_state=True,
         )
         restored = [
-            reraise_task_error(tasks.recover_source(source, wait_for=after_stages(begin_state), return_state=True))
+            reraise_task_error(
+                tasks.drill.recover_source(source, wait_for=after_stages(begin_state), return_state=True)
+            )
             for source in result_of(begin_state)
         ]
-        finished = tasks.finish_recovery(
+        finished = tasks.drill.finish_recovery(
             quote(plan.at), approved_by, wait_for=after_stages(*restored), return_state=True
         )
     outcome = result_of(finished)
-    tasks.show_recovery(plan, outcome.recovered, outcome.remarks)
+    tasks.drill.show_recovery(plan, outcome.recovered, outcome.remarks)
     problems = "; ".join(recovered.text for recovered in outcome.recovered if not recovered.is_good)
     if outcome.reconciled and outcome.reconciled.losses:
         problems = f"restored, but rows are lost: {outcome.reconciled.summary}"
     title = f"{'FAILED to recover' if problems else 'Recovered'} to {plan.moment}, approved by {approved_by}"
     body = "\n".join([*(recovered.text for recovered in outcome.recovered), *outcome.remarks, *destinations.warnings])
-    tasks.send_notification(title, body, not problems, wait_for=after_stages(finished), return_state=True)
+    tasks.drill.send_notification(title, body, not problems, wait_for=after_stages(finished), return_state=True)
     get_run_logger().info(body)
     return failed(outcome, problems) if problems else completed(outcome, title)
 

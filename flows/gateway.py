@@ -5,8 +5,8 @@ from __future__ import annotations
 from prefect import flow
 from pydantic import AwareDatetime
 
+import tasks.gateway
 from flows.runs import conclude_run, inherits_parameters, name_run, run_now
-from tasks import gateway as tasks
 from tasks.outcomes import error_of
 from tiering.model.results import FlowResult
 
@@ -20,7 +20,7 @@ def trim(at: AwareDatetime | None = None) -> FlowResult:
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     now = run_now(at)
-    states = {name: tasks.trim(name, now, return_state=True) for name in tasks.list_collections()}
+    states = {name: tasks.gateway.trim(name, now, return_state=True) for name in tasks.gateway.list_collections()}
     trimmed = [state.result() for state in states.values() if state.is_completed()]
     problems = {name: error_of(state) for name, state in states.items() if not state.is_completed()}
     if not states:

@@ -7,8 +7,8 @@ from typing import Literal
 from prefect import flow
 from pydantic import AwareDatetime
 
+import tasks.preload
 from flows.runs import conclude_run, inherits_parameters, name_run, run_now
-from tasks import preload as tasks
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
@@ -22,8 +22,8 @@ def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | 
         market: the market whose trading hours and holidays the users follow.
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    training = tasks.train(run_now(at), market)
-    tasks.show_training(training)
+    training = tasks.preload.train(run_now(at), market)
+    tasks.preload.show_training(training)
     return conclude_run(FlowResult(str(training)))
 
 
@@ -31,5 +31,5 @@ def train_preload(market: Literal["CN", "HK", "US"] = "CN", at: AwareDatetime | 
 @flow(name="collect-reads", flow_run_name=name_run)
 def collect_reads() -> FlowResult:
     """Move the read log from its capped Redis stream to S3."""
-    minutes = tasks.collect_reads()
+    minutes = tasks.preload.collect_reads()
     return conclude_run(FlowResult(f"{plural(minutes, 'client minute')} of reads stored", minutes))

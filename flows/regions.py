@@ -12,9 +12,9 @@ from prefect import State, flow
 from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
+import tasks.regions
 from flows.drill import APPROVAL_SECONDS, attempt_began_at, cancel_unapproved, conclude_drill
 from flows.runs import completed, failed, inherits_parameters, name_run, owner
-from tasks import regions as tasks
 from tasks.drill import request_approval
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
@@ -31,10 +31,10 @@ def replication() -> Picture | None:
 
     The monitor polls once a minute, and starts this flow when a replica falls behind or catches up.
     """
-    picture = result_of(tasks.check_regions(return_state=True))
+    picture = result_of(tasks.regions.check_regions(return_state=True))
     if picture is None:
         return completed(None, ONE_REGION_MESSAGE, "Skipped")
-    tasks.show_region_status(picture)
+    tasks.regions.show_region_status(picture)
     if picture.problems:
         return failed(picture, "; ".join(picture.problems))
     return completed(picture, f"{picture.primary} takes writes, and every replica is up to date")
@@ -69,26 +69,28 @@ def region_drill(at: AwareDatetime | None = None) -> DrillReport | None:
         at: the run's time, with time zone; default: when the run was scheduled.
     """
     with resource_scope():
-        drill_state = tasks.open_drill(attempt_began_at(at), return_state=True)
+        drill_state = tasks.regions.open_drill(attempt_began_at(at), return_state=True)
         if not result_of(drill_state):
             return completed(None, ONE_REGION_MESSAGE, "Skipped")
         checks = [
             reraise_task_error(check(wait_for=after_stages(drill_state), return_state=True))
-            for check in (tasks.check_replicas, tasks.check_guard)
+            for check in (tasks.regions.check_replicas, tasks.regions.check_guard)
         ]
-        mirrors = tasks.find_mirrors(wait_for=after_stages(drill_state), return_state=True)
+        mirrors = tasks.regions.find_mirrors(wait_for=after_stages(drill_state), return_state=True)
         checks += [
-            reraise_task_error(tasks.compare_bucket(bucket, wait_for=after_stages(mirrors), return_state=True))
+            reraise_task_error(tasks.regions.compare_bucket(bucket, wait_for=after_stages(mirrors), return_state=True))
             for bucket in result_of(mirrors)
         ]
-        allowed = reraise_task_error(tasks.check_privileges(wait_for=after_stages(*checks), return_state=True))
-        failed_over = reraise_task_error(tasks.fail_over_to_clones(wait_for=after_stages(allowed), return_state=True))
-        measured = tasks.measure_rto_rpo(wait_for=after_stages(failed_over), return_state=True)
+        allowed = reraise_task_error(tasks.regions.check_privileges(wait_for=after_stages(*checks), return_state=True))
+        failed_over = reraise_task_error(
+            tasks.regions.fail_over_to_clones(wait_for=after_stages(allowed), return_state=True)
+        )
+        measured = tasks.regions.measure_rto_rpo(wait_for=after_stages(failed_over), return_state=True)
     return conclude_drill(measured)
 
 
 def _switch_region(to: str | None) -> Switch | None:
-    planned = tasks.plan_switch(to, return_state=True)
+    planned = tasks.regions.plan_switch(to, return_state=True)
     plan = result_of(planned)
     if plan is None:
         return completed(None, ONE_REGION_MESSAGE, "Skipped")
@@ -100,7 +102,7 @@ def _switch_region(to: str | None) -> Switch | None:
     with resource_scope():
         announced = _promote_region(plan, approved_by, planned)
         result = result_of(
-            tasks.reconcile(quote(result_of(announced)), wait_for=after_stages(announced), return_state=True)
+            tasks.regions.reconcile(quote(result_of(announced)), wait_for=after_stages(announced), return_state=True)
         )
     remark = f"reconciled: {result.reconciled.summary}" if result.reconciled else "run `tiering reconcile` there"
     return completed(result, f"{result.to} has replaced {result.old}, approved by {result.approved_by}; {remark}")
@@ -109,22 +111,24 @@ def _switch_region(to: str | None) -> Switch | None:
 def _promote_region(plan: SwitchPlan, approved_by: str, planned: State[SwitchPlan | None]) -> State[Switch]:
     """Run the steps of an approved failover. An error in one of them is raised before the next starts."""
     start = reraise_task_error(
-        tasks.begin_switch(quote(plan), approved_by, owner(), wait_for=after_stages(planned), return_state=True)
+        tasks.regions.begin_switch(quote(plan), approved_by, owner(), wait_for=after_stages(planned), return_state=True)
     )
-    fenced = reraise_task_error(tasks.fence(quote(plan.old), wait_for=after_stages(start), return_state=True))
-    drained = reraise_task_error(tasks.drain(wait_for=after_stages(fenced), return_state=True))
+    fenced = reraise_task_error(tasks.regions.fence(quote(plan.old), wait_for=after_stages(start), return_state=True))
+    drained = reraise_task_error(tasks.regions.drain(wait_for=after_stages(fenced), return_state=True))
     previous = after_stages(drained)
     for stores in result_of(start):
         if len(stores) == 1:  # it may wait for a person, and only the flow's own thread can be cancelled
             previous = after_stages(
-                reraise_task_error(tasks.promote(quote(stores[0]), wait_for=previous, return_state=True))
+                reraise_task_error(tasks.regions.promote(quote(stores[0]), wait_for=previous, return_state=True))
             )
         else:
-            promoted = [tasks.promote.submit(quote(store), wait_for=previous, return_state=False) for store in stores]
+            promoted = [
+                tasks.regions.promote.submit(quote(store), wait_for=previous, return_state=False) for store in stores
+            ]
             results_of(promoted)
             previous = after_stages(*promoted)
     verified = [
-        reraise_task_error(tasks.verify(quote(store), wait_for=previous, return_state=True))
+        reraise_task_error(tasks.regions.verify(quote(store), wait_for=previous, return_state=True))
         for store in result_of(drained)
     ]
-    return tasks.announce(wait_for=after_stages(*verified), return_state=True)
+    return tasks.regions.announce(wait_for=after_stages(*verified), return_state=True)

@@ -8,8 +8,8 @@ from prefect import flow, get_run_logger
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
+import tasks.rehydrate
 from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
-from tasks import rehydrate as tasks
 from tasks.outcomes import error_of, states_of
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
@@ -35,10 +35,12 @@ def rehydrate(
         keep_for: how long to keep the copies: `7d`, `12h`, `1mo`.
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    prepared = tasks.prepare.submit(dataset)
+    prepared = tasks.rehydrate.prepare.submit(dataset)
     prepared.result()
-    units = tasks.find_units(dataset, begin, end, wait_for=[prepared])
-    futures = tasks.rehydrate_unit.map([entry.unit.name for entry in units], units, run_now(at), keep_for, owner())
+    units = tasks.rehydrate.find_units(dataset, begin, end, wait_for=[prepared])
+    futures = tasks.rehydrate.rehydrate_unit.map(
+        [entry.unit.name for entry in units], units, run_now(at), keep_for, owner()
+    )
 
     results, problems = [], {}
     for requested, state in zip(units, states_of(futures), strict=True):
@@ -47,7 +49,7 @@ def rehydrate(
             get_run_logger().info("%s: %s %s", requested.unit, results[-1].state, results[-1].text)
         else:
             problems[str(requested.unit)] = error_of(state)
-    tasks.show_rehydrated(dataset, results)
+    tasks.rehydrate.show_rehydrated(dataset, results)
     waiting = [result for result in results if result.state == "waiting"]
     readable = sum(unit.until is not None for unit in results)
     summary = f"{plural(readable, 'unit')} readable in the warm tier"

@@ -8,8 +8,8 @@ from __future__ import annotations
 from prefect import flow
 from pydantic import AwareDatetime
 
+import tasks.restores
 from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
-from tasks import restores as tasks
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
@@ -41,10 +41,10 @@ def rehydrate_objects(
     """
     now, requested = run_now(at), []
     if dataset or prefix:
-        requested = tasks.request_restores(dataset, begin, end, prefix, now, owner(), days, speed)
-        tasks.show_requested(requested)
-    changes = tasks.poll_restores(now, owner())
-    tasks.report_changes(changes)
+        requested = tasks.restores.request_restores(dataset, begin, end, prefix, now, owner(), days, speed)
+        tasks.restores.show_requested(requested)
+    changes = tasks.restores.poll_restores(now, owner())
+    tasks.restores.report_changes(changes)
     ready = sum(change.record.restore_state.value == "AVAILABLE" for change in changes)
     expected = [record.ready_at for record in requested if record.ready_at]
     until = f", the last ready about {max(expected):%Y-%m-%d %H:%M}Z" if expected else ""

@@ -7,8 +7,8 @@ from typing import Literal
 from prefect import flow
 from pydantic import AwareDatetime
 
+import tasks.scaling
 from flows.runs import conclude_run, inherits_parameters, name_run, run_now
-from tasks import scaling as tasks
 from tasks.outcomes import result_of
 from tiering.model.results import FlowResult
 
@@ -22,6 +22,6 @@ def autoscale(at: AwareDatetime | None = None, store: Literal["redis", "postgres
         at: the time to run for, with a time zone. Default: the run's scheduled start.
         store: the Redis Cluster, whose nodes are masters, or PostgreSQL, whose nodes are replicas.
     """
-    scale = tasks.scale_redis if store == "redis" else tasks.scale_postgresql
+    scale = tasks.scaling.scale_redis if store == "redis" else tasks.scaling.scale_postgresql
     state = scale(run_now(at), return_state=True)
     return conclude_run(FlowResult(result_of(state)), str(state.name))

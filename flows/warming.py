@@ -11,8 +11,8 @@ from prefect import allow_failure, flow, get_run_logger, runtime, unmapped
 from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
+import tasks.warming
 from flows.runs import conclude_run, inherits_parameters, run_now
-from tasks import warming as tasks
 from tasks.outcomes import error_of, states_of
 from tiering.model.results import FlowResult
 
@@ -47,22 +47,24 @@ def warm_cache(
         dry_run: publish what would be loaded, and load nothing.
     """
     now, log = run_now(at), get_run_logger()
-    reasons = {exchange: tasks.market_closed_reason(exchange, now) for exchange in ([market] if market else MARKETS)}
+    reasons = {
+        exchange: tasks.warming.market_closed_reason(exchange, now) for exchange in ([market] if market else MARKETS)
+    }
     summaries, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], {}
     markets = [exchange for exchange, reason in reasons.items() if not reason]
     if not markets:
         return conclude_run(FlowResult("; ".join(summaries)), "Skipped")
-    prediction = tasks.predict_keys(now, return_state=True)
+    prediction = tasks.warming.predict_keys(now, return_state=True)
     if not prediction.is_completed():
         log.warning("no predictions: %s", prediction.message)
     predicted = prediction.result() if prediction.is_completed() else ()
     after: list[Any] = [allow_failure(prediction)]
-    futures = tasks.warm_market.map(markets, mode, now, unmapped(predicted), dry_run, wait_for=after)
+    futures = tasks.warming.warm_market.map(markets, mode, now, unmapped(predicted), dry_run, wait_for=after)
     for exchange, state in zip(markets, states_of(futures), strict=True):
         if not state.is_completed():
             problems[str(exchange)] = error_of(state)
         if not isinstance(result := state.result(raise_on_failure=False), BaseException):
-            tasks.show_warmed(result)
+            tasks.warming.show_warmed(result)
             summaries.append(f"{exchange}: {result}")
             log.info("%s: %s %s", exchange, result, " ".join(result.notes))
     summary = "; ".join(summaries) or "nothing was loaded"

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 @task(name="train preload", **EFFECT)
 def train(now: datetime, market: str) -> TrainingResult:
     """Train on the read log. The model is deployed only if it beats the baselines."""
-    from tiering.access.preload import model as preload
+    from tiering.access.preload import model as preload_model
 
     with open_task_stores() as stores:
-        return preload.train(stores, now, market=market)
+        return preload_model.train(stores, now, market=market)
 
 
 @task(name="collect reads", **EFFECT)

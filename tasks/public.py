@@ -82,15 +82,16 @@ def load_file(
         SchemaMismatch: the file is invalid, and nothing was loaded. The error gives the lines.
     """
     from tiering.ingest.files import api as files
+    from tiering.ingest.files.plan import zones
     from tiering.ingest.files.plan.columns import ColumnOptions
     from tiering.ingest.files.plan.values import Notation
-    from tiering.ingest.files.plan.zones import require_zone as zone_named
     from tiering.lifecycle.retention.past_retention import log_past_retention
 
     if on_conflict not in files.CONFLICTS:
         hint = f"Use one of {', '.join(files.CONFLICTS)}."
         raise errors.BadArgument("load", str(path), f"on_conflict is {on_conflict!r}", hint)
-    options, notation = ColumnOptions(constants or {}, columns or {}), Notation(zone=zone_named(zone) if zone else None)
+    options = ColumnOptions(constants or {}, columns or {})
+    notation = Notation(zone=zones.require_zone(zone) if zone else None)
     with open_task_stores() as stores:
         datasets = select_datasets(stores.policies, dataset)
         tables = files.validate_file(Path(path), files.describe_target(stores, dataset), options, notation)

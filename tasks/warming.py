@@ -34,10 +34,10 @@ def market_closed_reason(market: str, now: datetime) -> str:
 @task(name="predict keys", **PLAN)
 def predict_keys(now: datetime) -> tuple[KeyPrediction, ...]:
     """Predict the next reads with the deployed model; empty if there is none."""
-    from tiering.access.preload import model as preload
+    from tiering.access.preload import model as preload_model
 
     with open_task_stores() as stores:
-        return preload.predict(stores, now)
+        return preload_model.predict(stores, now)
 
 
 @task(name="warm cache", task_run_name="{mode} {market}", **EFFECT)

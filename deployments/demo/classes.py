@@ -9,7 +9,7 @@ from typing import Any
 from deployments.demo import terminal
 from deployments.demo.expectations import AUDIT, CHARTS, NEWS, DemoExpectations
 from deployments.demo.report import DemoFailed
-from tiering.erasure import api as erase
+from tiering.erasure import api as erasure
 from tiering.erasure.plan import DataSubject, ErasureRefused
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents import locations
@@ -102,14 +102,14 @@ def erase_person(stores: Stores, expected: DemoExpectations, now: datetime) -> t
     """
     person, reason = DataSubject(expected.person), "demo: the user's request"
     try:
-        erase.erase_person(stores, person, reason, "demo", now)
+        erasure.erase_person(stores, person, reason, "demo", now)
     except ErasureRefused as exc:
         dates = [o.until for o in exc.obstacles if o.until]
         rows = sum(o.row_count for o in exc.obstacles)
         refusal = f"refused: object lock on {plural(rows, 'row')} of the audit log until {max(dates):%Y-%m-%d}"
     else:
         raise DemoFailed("the erasure was not refused despite an object lock")
-    certificate = erase.erase_person(stores, person, reason, "demo", now, except_locked=True)
+    certificate = erasure.erase_person(stores, person, reason, "demo", now, except_locked=True)
     require_person_erased(stores, expected.person)
     datasets = {location["dataset"] for location in certificate["places"] if location["store"] != "results"}
     if datasets != expected.places:

@@ -12,7 +12,7 @@ from psycopg2 import sql
 from deployments.demo.expectations import scale_of
 from deployments.demo.report import DemoFailed
 from tiering.context import select_datasets
-from tiering.ingest.seed import api as seeding
+from tiering.ingest.seed import api as seed_api
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.install import install_dataset, install_tables, prepare_units
@@ -46,12 +46,12 @@ def install(stores: Stores, now: datetime) -> None:
         prepare_units(stores, dataset, now)
 
 
-def seed(stores: Stores, now: datetime) -> list[seeding.SeedResult]:
+def seed(stores: Stores, now: datetime) -> list[seed_api.SeedResult]:
     """Do what `tiering seed --class …` does for each class."""
     return [
         seeded
         for policy in stores.policies.classes
-        for seeded in seeding.seed(stores, now, scale_of(policy.name), data_class=policy.name)
+        for seeded in seed_api.seed(stores, now, scale_of(policy.name), data_class=policy.name)
     ]
 
 

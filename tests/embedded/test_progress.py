@@ -85,7 +85,7 @@ from tiering.embedded.progress import WaitProgress
 progress = WaitProgress(lambda: [int(sys.argv[1])], idle_seconds_max=5)
 Path("waits").touch()
 while not Path("ready").exists():
-    if cause := progress.stalled():
+    if cause := progress.stall_reason():
         sys.exit(cause)
     progress.pause()
 """

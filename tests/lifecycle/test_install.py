@@ -114,7 +114,7 @@ def test_number_of_bounds_that_a_move_reads_is_independent_of_the_partition_coun
     def read(day: int) -> int:
         world.insert_day(days_ago(day))
         (move_id,) = world.begin(Transition.HOT_TO_WARM)
-        return calls(lambda: lifecycle.run_move(world.stores, move_id, NOW, "test"), "_bounds")
+        return calls(lambda: lifecycle.run_move(world.stores, move_id, NOW, "test"), "_parse_bounds")
 
     world.insert_day(days_ago(0))
     among_few = read(20)

@@ -35,7 +35,7 @@ from tiering.access.read.results import (
     PRICE_COLUMNS,
     SENTIMENT_COLUMNS,
     Correlation,
-    Form,
+    ResultForm,
     convert_records,
     needs_arrow,
     to_form,
@@ -235,7 +235,7 @@ class Access:
         where: Mapping[str, Any] | None = None,
         columns: Sequence[str] = (),
         tier: Where = "auto",
-        form: Form = "rows",
+        form: ResultForm = "rows",
         newest_first: bool = False,
         limit: int = 0,
         budget: float | None = None,
@@ -295,7 +295,7 @@ class Access:
         days: int = 7,
         timeframe: str = "1m",
         columns: Sequence[str] = (),
-        form: Form = "rows",
+        form: ResultForm = "rows",
         budget: float | None = None,
     ) -> Any:
         """Return a symbol's bars of the last `days`, oldest first. Raises the same errors as `read`."""
@@ -311,7 +311,7 @@ class Access:
         begin: datetime,
         end: datetime,
         *,
-        form: Form = "rows",
+        form: ResultForm = "rows",
         budget: float | None = None,
     ) -> Any:
         """Return hourly sentiment as rows of symbol, hour, score and posts. Raises the same errors as `read`."""
@@ -333,7 +333,7 @@ class Access:
         *,
         lag: timedelta = timedelta(),
         timeframe: str = "1m",
-        form: Form = "rows",
+        form: ResultForm = "rows",
         budget: float | None = None,
     ) -> Correlation:
         """Correlate a symbol's hourly price changes (PostgreSQL) with its social sentiment (MongoDB).
@@ -374,7 +374,7 @@ class Access:
         """Return a ticket's status. Raises NotFound after an hour."""
         return await self._tickets.poll(ticket_id)
 
-    async def collect(self, ticket_id: str, form: Form = "arrow") -> Any:
+    async def collect(self, ticket_id: str, form: ResultForm = "arrow") -> Any:
         """Return the result of any process's ready ticket. Raises NotFound after an hour, or if it was too large."""
         return await self._tickets.collect(ticket_id, form)
 

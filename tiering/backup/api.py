@@ -11,9 +11,8 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.backup import catalogue as catalogues
 from tiering.backup import retention
-from tiering.backup.catalogue import Catalogue, Progress, no_progress, open_catalogue
+from tiering.backup.catalogue import Catalogue, Progress, mirror_to_postgres, no_progress, open_catalogue
 from tiering.backup.interface import StoreBackups
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import Timelines
@@ -22,7 +21,7 @@ from tiering.context import load_policies
 from tiering.model.backup import Backup, BackupKind, BackupState, BackupStrategy, CatalogueEntry, StoreName
 from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_settings, read_policies
-from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.postgres.connection import Postgres
 
 FILE_STORES = (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
@@ -198,7 +197,7 @@ def apply_retention(
 def mirror_catalogue(settings: Settings, catalogue: Catalogue) -> int:
     """Copy the catalogue to the warm database for SQL queries, and return the number of backups."""
     with closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database:
-        return catalogues.mirror_to_postgres(catalogue, database)
+        return mirror_to_postgres(catalogue, database)
 
 
 def describe_archives(
@@ -272,5 +271,5 @@ def _newest_in_mirror(settings: Settings) -> dict[tuple[str, str], datetime]:
         closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
         database.transaction("read", "the mirror of the catalogue", read_only=True) as connection,
     ):
-        return backup_rows.newest_backup_times(connection)
+        return newest_backup_times(connection)
     return {}

@@ -55,7 +55,7 @@ from tiering.model.backup import (
 )
 from tiering.model.text import plural
 from tiering.settings import RecoverySettings, Settings, load_recovery_settings
-from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.catalogue import mirror_catalogue
 from tiering.stores.limits import RECORD_RATIO_MAX, STORED_BYTES_MAX, decompressed_limit, over_limit_error, parse_json
 from tiering.stores.ports import ObjectStat
 from tiering.stores.postgres.connection import Postgres
@@ -412,7 +412,7 @@ def new_backup_id(kind: BackupKind, now: datetime) -> str:
 def mirror_to_postgres(catalogue: Catalogue, database: Postgres) -> int:
     """Copy the catalogue to PostgreSQL for SQL queries, and return the number of backups."""
     entries = catalogue.all_entries()
-    backup_rows.mirror_catalogue(database, entries)
+    mirror_catalogue(database, entries)
     return len(entries)
 
 

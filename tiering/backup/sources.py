@@ -22,13 +22,13 @@ def sources_of(settings: Settings, store: StoreName) -> dict[str, SecretStr]:
     A store that is not configured has no source. One that is not a server has a single source with an empty URL.
     """
     if store is StoreName.POSTGRESQL:
-        from tiering.backup.stores.postgres.wal import addresses_of as postgres_places
+        from tiering.backup.stores.postgres.wal import addresses_of
 
-        return servers_of(settings.hot_pg_url, settings.warm_pg_url, postgres_places)
+        return servers_of(settings.hot_pg_url, settings.warm_pg_url, addresses_of)
     if store is StoreName.MONGODB:
-        from tiering.stores.mongo.server.connection import url_addresses as mongo_places
+        from tiering.stores.mongo.server.connection import url_addresses
 
-        return servers_of(settings.hot_mongo_url, settings.warm_mongo_url, mongo_places)
+        return servers_of(settings.hot_mongo_url, settings.warm_mongo_url, url_addresses)
     if store is StoreName.REDIS:
         return {MAIN: settings.redis_url} if settings.redis_url else {}
     if store is StoreName.APPLICATION_DATA and not settings.app_data_dir:

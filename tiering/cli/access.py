@@ -73,10 +73,10 @@ def warm(
 
 
 def _predict_keys(stores: Stores, now: datetime) -> tuple[KeyPrediction, ...]:
-    from tiering.access.preload import model as preload
+    from tiering.access.preload import model as preload_model
 
     try:
-        return preload.predict(stores, now)
+        return preload_model.predict(stores, now)
     except errors.TieringError as exc:
         output.note(f"no predictions: {exc}")
         return ()
@@ -109,10 +109,10 @@ def train(at: At = None, as_json: Json = False) -> None:
     Examples:
         tiering preload train
     """
-    from tiering.access.preload import model as preload
+    from tiering.access.preload import model as preload_model
 
     with open_current_stores() as stores:
-        training = preload.train(stores, parse_time_option(at))
+        training = preload_model.train(stores, parse_time_option(at))
     output.emit(training, as_json)
     output.note(str(training))
 
@@ -124,11 +124,11 @@ def show_preload(at: At = None, as_json: Json = False) -> None:
     Examples:
         tiering preload show --at 2026-11-23T09:30+08:00
     """
-    from tiering.access.preload import model as preload
+    from tiering.access.preload import model as preload_model
 
     now = parse_time_option(at)
     with open_current_stores() as stores:
-        training, predictions = preload.latest_training(stores), preload.predict(stores, now)
+        training, predictions = preload_model.latest_training(stores), preload_model.predict(stores, now)
     rows = [[prediction.key, f"{prediction.probability:.2f}"] for prediction in predictions]
     title = f"keys expected at {now:%Y-%m-%d %H:%M}Z"
     output.emit(

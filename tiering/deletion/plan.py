@@ -67,7 +67,7 @@ def is_within_unit(unit: Unit, at: datetime | None) -> bool:
 
 
 def table_time(at: datetime | None) -> datetime | None:
-    """Return the time of a table's row if it is in a unit, as `partitions.is_dated` decides. Infinity has no zone."""
+    """Return the time of a table's row if it is in a unit, as `dated_condition` decides. Infinity has no zone."""
     return at if at and at.tzinfo and at >= EARLIEST.replace(day=2) and at.year < LATEST.year else None
 
 

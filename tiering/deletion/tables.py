@@ -24,9 +24,9 @@ from tiering.stores.ledger import trash
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_to_json
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres import late_guard, partitions
 from tiering.stores.postgres.connection import identifier
+from tiering.stores.postgres.copy import stream_table
 
 
 class TableDeletion(DeletionEffects):
@@ -186,7 +186,7 @@ def _copy_to_trash(context: MoveContext, deleted_table: str) -> int:
     ):
         rows = _unit_rows(context, writer)
         rows.create_rows_table()
-        pgcopy.stream_table(reader, identifier(deleted_table), writer, identifier(ROWS), context.columns())
+        stream_table(reader, identifier(deleted_table), writer, identifier(ROWS), context.columns())
         return rows.trash_visible_rows(_trash_table(context))
 
 

@@ -62,7 +62,7 @@ class Stack:
         services: which of SERVICES to run; default: all.
         report: receives (service, message) for each step, from several threads.
         may_download: let `up` install the server programs if they are missing.
-        unused: services that are neither run nor downloaded (needs.py); default: as at the last `up`.
+        unused: services that are neither run nor downloaded (required_servers.py); default: as at the last `up`.
     """
 
     def __init__(

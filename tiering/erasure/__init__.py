@@ -1,5 +1,5 @@
 """Erase a person's data from every tier and region and certify the result, as GDPR requires: `tiering erase`.
 
 Start with api.py, then rounds.py. tables.py, documents.py, lake.py and regions.py each erase from one kind of store.
-proof.py verifies, certificate.py records, and search.py finds erased people again by their hashes.
+verification.py verifies, certificate.py records, and search.py finds erased people again by their hashes.
 """

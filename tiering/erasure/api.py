@@ -20,12 +20,12 @@ from tiering.erasure.plan import DataSubject, OutstandingPlace, refusal_error
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
 from tiering.erasure.rounds import plan_erasure as plan_erasure
 from tiering.erasure.search import subject_datasets as subject_datasets
-from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores import redis as person_redis
+from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.erasure.verification import ErasureProof
 from tiering.erasure.verification import verify_erasure as verify_erasure
-from tiering.ingest.platform.stores import ledger as migration
+from tiering.ingest.platform.stores.ledger import lock_migration
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
@@ -139,10 +139,10 @@ def reapply_erasures(stores: Stores, now: datetime, actor: str, *, dry_run: bool
         messages += samples.erase_restored_samples(stores, registry, dry_run=dry_run)
         messages += [f"Erasures cannot be applied to {place.place}: {place.text}." for place in missing_places]
         has_redis = not any(place.store == "redis" for place in missing_places)
-        if has_redis and (count := person_redis.purge_stale_cache(stores.heat, registry.digest, dry_run=dry_run)):
+        if has_redis and (count := erasure_redis.purge_stale_cache(stores.heat, registry.digest, dry_run=dry_run)):
             messages.append(f"Redis has not seen every erasure, so it loses {plural(count, 'cached result')}.")
         if not dry_run:
-            erasures.put_checked_keys(stores.warm, search_result.clean, registry.digest)
+            erasure_ledger.put_checked_keys(stores.warm, search_result.clean, registry.digest)
         return messages + _finish_erasures(stores, now, actor, missing_places, dry_run=dry_run)
 
 
@@ -167,7 +167,7 @@ def _wait_for_migration(stores: Stores, wait_seconds: float) -> None:
     """Wait for a round of `tiering adopt` that began before the erasure was recorded, and may still copy the person."""
     is_held = retry_if_exception_type(errors.LeaseHeld)
     for attempt in Retrying(retry=is_held, stop=stop_after_delay(wait_seconds), reraise=True):
-        with attempt, migration.lock_migration(stores):
+        with attempt, lock_migration(stores):
             pass
 
 
@@ -183,7 +183,7 @@ def _reapply_erasure(
 ) -> Iterator[str]:
     person, request = DataSubject(name, subject.until, subject.later), subject.first
     plan = plan_erasure(stores, person, skipped_keys)
-    kept_places = erasures.kept_places(stores.warm, request.subject_hash)
+    kept_places = erasure_ledger.kept_places(stores.warm, request.subject_hash)
     obstacles = [obstacle for obstacle in plan.obstacles if obstacle.place not in kept_places]
     if not plan.erasable and not obstacles:
         return
@@ -217,7 +217,7 @@ def _datasets_with_manifest_hits(stores: Stores, proof: ErasureProof) -> list[Da
 
 def _purge_regions(stores: Stores, registry: ErasureRegistry, erasure: RunningErasure) -> regions.PurgeResult:
     purge_result = regions.purge_regions(stores, registry, erased.read_erased_objects(stores, is_synchronized=True))
-    erasures.record_regions(stores.warm, erasure, purge_result.deleted)
+    erasure_ledger.record_regions(stores.warm, erasure, purge_result.deleted)
     return purge_result
 
 
@@ -228,11 +228,13 @@ def _record_clean_objects(
     keys = (key for dataset in subject_datasets(stores) for key in lake.object_keys(stores, dataset))
     clean_keys = {key for key in keys if stores.location(key) not in unclean_places}
     if old_registry.requests:
-        clean_keys &= erasures.checked_keys(stores.warm, old_registry.digest)
-    erasures.put_checked_keys(stores.warm, clean_keys, new_registry.digest)
-    erasures.put_checked_keys(stores.warm, search.search_lake(stores, new_registry, ()).clean, new_registry.digest)
-    if not old_registry.requests or person_redis.read_marker(stores.heat) == old_registry.digest:
-        person_redis.set_marker(stores.heat, new_registry.digest)
+        clean_keys &= erasure_ledger.checked_keys(stores.warm, old_registry.digest)
+    erasure_ledger.put_checked_keys(stores.warm, clean_keys, new_registry.digest)
+    erasure_ledger.put_checked_keys(
+        stores.warm, search.search_lake(stores, new_registry, ()).clean, new_registry.digest
+    )
+    if not old_registry.requests or erasure_redis.read_marker(stores.heat) == old_registry.digest:
+        erasure_redis.set_marker(stores.heat, new_registry.digest)
 
 
 def _finish_erasures(
@@ -247,7 +249,7 @@ def _finish_erasures(
 
     `missing_places` lists the lake objects that could not be searched; None if the lake was not searched at all.
     """
-    certificates = erasures.list_unfinished_certificates(stores.warm)
+    certificates = erasure_ledger.list_unfinished_certificates(stores.warm)
     if not certificates:
         return []
     registry = erased.read_registry(stores, is_synchronized=True)
@@ -274,8 +276,8 @@ def _finish_erasures(
             continue
         erasure = certificate.open_erasure(stores, replace(requests[old_certificate["subject_hash"]], asked_by=actor))
         kept_places = [place for place in old_certificate["places"] if place["state"] == "KEPT"]
-        erasures.restore_places(stores.warm, erasure.erasure_id, kept_places)
-        erasures.record_regions(stores.warm, erasure, purge_result.deleted)
+        erasure_ledger.restore_places(stores.warm, erasure.erasure_id, kept_places)
+        erasure_ledger.record_regions(stores.warm, erasure, purge_result.deleted)
         document = certificate.issue_certificate(stores, erasure, old_certificate["proof"], outstanding, now, actor)
         state = "complete" if document["complete"] else "continued"
         messages.append(f"Erasure {erasure.follows} is {state}; the certificate is {document['object']}.")

@@ -15,7 +15,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.erasure.plan import OUT_OF_REACH, OutstandingPlace, certificate_text
-from tiering.erasure.stores import ledger as erasures
+from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.compliance.audit import anchor_head
@@ -44,10 +44,12 @@ def open_erasure(stores: Stores, request: ErasureRequest) -> RunningErasure:
             request, erasure_id=row.erasure_id, opened_at=row.opened_at, reason=row.reason, asked_by=row.asked_by
         )
     else:
-        request = replace(request, erasure_id=erasures.next_erasure_id(stores.warm), opened_at=server_time(stores.warm))
+        request = replace(
+            request, erasure_id=erasure_ledger.next_erasure_id(stores.warm), opened_at=server_time(stores.warm)
+        )
     compliance_records.add_records(stores, [request], requires_lake=True)
     if row is None:
-        erasures.put_erasure(stores.warm, request, request.asked_by, "erase-begun")
+        erasure_ledger.put_erasure(stores.warm, request, request.asked_by, "erase-begun")
     first_id = next((row.erasure_id for row in rows if row.closed_at), None)
     return RunningErasure(request, first_id)
 
@@ -63,7 +65,7 @@ def issue_certificate(
     stays_open: bool = False,
 ) -> dict[str, Any]:
     """Store the certificate and add its hash to the audit chain. Return it with its location and hash."""
-    request, places = erasure.request, _to_json_types(erasures.list_places(stores.warm, erasure))
+    request, places = erasure.request, _to_json_types(erasure_ledger.list_places(stores.warm, erasure))
     closed_at = max(server_time(stores.warm), request.opened_at)
     is_kept = any(place["state"] != "ERASED" for place in places)
     certificate = {
@@ -96,7 +98,7 @@ def issue_certificate(
         compliance_records.add_records(
             stores, [ErasureCertificate(request.subject_hash, request.opened_at, certificate)]
         )
-        erasures.close_erasure(stores.warm, erasure.erasure_id, certificate, sha256, actor)
+        erasure_ledger.close_erasure(stores.warm, erasure.erasure_id, certificate, sha256, actor)
     anchor_head(stores, now)
     log.info("erased erasure=%d places=%d hits=%d", erasure.erasure_id, len(places), len(proof["hits"]))
     return certificate | {"object": stores.location(key), "sha256": sha256}
@@ -117,12 +119,12 @@ def restore_erasure_rows(stores: Stores, registry: ErasureRegistry, actor: str, 
     for key in [] if dry_run else lost_keys:
         row = rows.get(key)
         erasure_id = (
-            row.erasure_id if row else erasures.put_erasure(stores.warm, requests[key], actor, "erase-restored")
+            row.erasure_id if row else erasure_ledger.put_erasure(stores.warm, requests[key], actor, "erase-restored")
         )
         if certificate := certificates.get(key):
             data = json.dumps(certificate, sort_keys=True, ensure_ascii=False).encode()
-            erasures.restore_places(stores.warm, erasure_id, certificate["places"])
-            erasures.close_erasure(stores.warm, erasure_id, certificate, hashlib.sha256(data).hexdigest(), actor)
+            erasure_ledger.restore_places(stores.warm, erasure_id, certificate["places"])
+            erasure_ledger.close_erasure(stores.warm, erasure_id, certificate, hashlib.sha256(data).hexdigest(), actor)
     return [f"Erasure {requests[key].erasure_id} is recorded in the ledger again." for key in lost_keys]
 
 

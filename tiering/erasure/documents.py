@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges
-from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores import mongo as person_documents
+from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.documents.trash import is_trash_collection
 from tiering.lifecycle.plan.compliance import subject_path
@@ -43,7 +43,7 @@ class DocumentErasure:
         """Yield the subject values of each collection of a dataset, with the earliest time of their documents."""
         for _, documents in list_servers(stores):
             for collection in _dataset_collections(documents, dataset):
-                yield from person_documents.iter_subjects(
+                yield from erasure_mongo.iter_subjects(
                     documents, collection, subject_path(dataset), time_field(dataset)
                 )
 
@@ -79,16 +79,16 @@ class DocumentErasure:
                 continue
             with stores.warm.transaction("erase", item.place, lock_timeout_ms=LOCK_TIMEOUT_MS) as ledger:
                 for begin in begins or [datetime.min]:
-                    erasures.require_no_hold(ledger, Unit(dataset.name, begin, begin))
+                    erasure_ledger.require_no_hold(ledger, Unit(dataset.name, begin, begin))
                 for begin in begins:
                     reset_for_erasure(ledger, dataset.name, begin)
-                removed_count = person_documents.remove_documents(
+                removed_count = erasure_mongo.remove_documents(
                     by_store[store], collection, subject_path(dataset), person, time_field(dataset), spared_ranges
                 )
                 if collection == f"warm_{dataset.name}":
                     _recount_warm_units(stores, dataset, by_store[store], collection, begins)
-                erasures.recount_rehydrated(ledger, collection, removed_count)
-                erasures.record_outcome(ledger, erasure, item.place, {"removed": removed_count})
+                erasure_ledger.recount_rehydrated(ledger, collection, removed_count)
+                erasure_ledger.record_outcome(ledger, erasure, item.place, {"removed": removed_count})
 
     def forget_emptied(self, stores: Stores, dataset: Dataset, unit: Unit) -> None:
         """Do nothing: MongoDB keeps no record of units."""
@@ -97,9 +97,7 @@ class DocumentErasure:
 def _document_times(
     documents: MongoDatabase, collection: str, dataset: Dataset, person: DataSubject
 ) -> list[datetime | None]:
-    return person_documents.document_times(
-        documents, collection, subject_path(dataset), person.name, time_field(dataset)
-    )
+    return erasure_mongo.document_times(documents, collection, subject_path(dataset), person.name, time_field(dataset))
 
 
 def list_servers(stores: Stores) -> list[tuple[str, MongoDatabase]]:

@@ -20,8 +20,8 @@ import pyarrow as pa
 from tiering import errors
 from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import DataSubject, OutstandingPlace, PersonRows, parse_unit_begin, subtract_fingerprint
-from tiering.erasure.stores import lake as person_parquet
-from tiering.erasure.stores import ledger as erasures
+from tiering.erasure.stores import lake as erasure_lake
+from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.compliance import compliance_records
 from tiering.lifecycle.documents.collections import fingerprint_file
@@ -39,8 +39,8 @@ from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.ledger.units import append_audit, read_units
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
-from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import read_footer
+from tiering.stores.parquet.file import read_parquet_batches
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute
 
 PARALLEL_READS = 8
@@ -98,7 +98,7 @@ def find_person_rows(
         location = stores.location(key)
         try:
             with open_object(stores, stores.objects, key) as file:
-                row_count = 0 if key in missing_keys else person_parquet.count_person_rows(file, dataset, person)
+                row_count = 0 if key in missing_keys else erasure_lake.count_person_rows(file, dataset, person)
             return row_count or int(location in trash_locations and _is_damaged(stores.objects, key))
         except errors.NotFound:  # swept meanwhile
             return 0
@@ -128,7 +128,7 @@ def times_after(
     """Yield the times of the person's rows in these places that are dated after `until`."""
     for key in (stores.key(item.place) for item in places if item.store == "lake"):
         with suppress(errors.NotFound, errors.CorruptCopy), open_object(stores, stores.objects, key) as file:
-            yield from person_parquet.times_after(file, dataset, person, until)
+            yield from erasure_lake.times_after(file, dataset, person, until)
 
 
 def list_missing_objects(
@@ -178,18 +178,18 @@ def erase_from_lake(
 
 def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, person: DataSubject) -> RewrittenFile:
     with open_lake_file(stores, record) as old_file:
-        columns = person_parquet.columns_of(old_file)
+        columns = erasure_lake.columns_of(old_file)
 
         def read_rows(*, keep: bool) -> Iterator[pa.RecordBatch]:
             old_file.seek(0)
-            batches = parquet.read_parquet_batches(old_file, columns)
-            return person_parquet.filter_batches(batches, dataset, person, keep=keep)
+            batches = read_parquet_batches(old_file, columns)
+            return erasure_lake.filter_batches(batches, dataset, person, keep=keep)
 
         hashed_columns = _fingerprint_columns(record, columns)
 
         def hash_old(version: int) -> Fingerprint:
             old_file.seek(0)
-            return fingerprint_file(dataset, parquet.read_parquet_batches(old_file, columns), hashed_columns, version)
+            return fingerprint_file(dataset, read_parquet_batches(old_file, columns), hashed_columns, version)
 
         old_fingerprint = record.fingerprint
         if (
@@ -213,7 +213,7 @@ def _rewrite_file(stores: Stores, dataset: Dataset, record: UnitRecord, person: 
         require_equal_fingerprints(
             str(record.unit),
             expected,
-            fingerprint_file(dataset, parquet.read_parquet_batches(file, columns), hashed_columns),
+            fingerprint_file(dataset, read_parquet_batches(file, columns), hashed_columns),
         )
     return RewrittenFile(record, new_record, erased_part.row_count)
 
@@ -235,7 +235,7 @@ def _swap_files(
         records = {record.unit.begin: record for record in read_units(connection, dataset.name)}
         swaps = [r for r in rewrites if records.get(r.old.unit.begin) == r.old]
         for item in swaps:
-            erasures.require_no_hold(connection, item.old.unit)
+            erasure_ledger.require_no_hold(connection, item.old.unit)
             reset_for_erasure(connection, dataset.name, item.old.unit.begin)
             forget_read_copy(stores, connection, dataset, item.old.unit.begin)
         if not swaps:
@@ -249,7 +249,7 @@ def _swap_files(
             details = {"before": item.old.sha256, "after": item.new.sha256 if item.new else "",
                        "rows_before": item.old.row_count, "rows_after": item.new.row_count if item.new else 0,
                        "new": item.new.location if item.new else ""}  # fmt: skip
-            erasures.record_outcome(connection, erasure, item.old.location, details, "FOUND")
+            erasure_ledger.record_outcome(connection, erasure, item.old.location, details, "FOUND")
         details = {"erasure": erasure.erasure_id, "files": len(swaps), "rows": sum(r.row_count for r in swaps)}
         append_audit(connection, actor, "erase-rewrite", dataset.name, None, details)
     for item in swaps:
@@ -270,7 +270,7 @@ def purge_old_objects(
         lock_publisher(connection, dataset.name)
         begins = {begin for item in places for begin in item.counts if begin is not None}
         for begin in sorted(begins):
-            erasures.require_no_hold(connection, Unit(dataset.name, begin, begin))
+            erasure_ledger.require_no_hold(connection, Unit(dataset.name, begin, begin))
             reset_for_erasure(connection, dataset.name, begin)
         execute(connection, "LOCK TABLE tiering.hold IN SHARE MODE")
         referenced = _expire_snapshots(stores, dataset)
@@ -293,7 +293,7 @@ def purge_old_objects(
         for place in old_locations:
             set_reclaimed(connection, "lake", place, is_gone=True)
             forget_objects(connection, stores.lake_bucket, [stores.key(place)])
-            erasures.record_outcome(connection, erasure, place, {})
+            erasure_ledger.record_outcome(connection, erasure, place, {})
         append_audit(
             connection,
             actor,

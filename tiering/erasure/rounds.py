@@ -18,8 +18,8 @@ from tiering.erasure import lake, samples, tables
 from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import DataSubject, ErasureObstacle, PersonRows
 from tiering.erasure.search import subject_datasets
-from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores import redis as person_redis
+from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cache import invalidate_cache
@@ -61,7 +61,7 @@ def plan_erasure(stores: Stores, person: DataSubject, skipped_keys: Collection[s
         for dataset in subject_datasets(stores)
         for item in _find_person_rows(stores, dataset, person, skipped_keys)
     ]
-    keys = person_redis.count_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
+    keys = erasure_redis.count_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
     places += [PersonRows("redis", f"redis {kind}", "", {None: count}) for kind, count in sorted(keys.items())]
     return ErasurePlan(tuple(places), tuple(o for item in places for o in _find_obstacles(stores, item)))
 
@@ -150,7 +150,9 @@ def run_rounds(
     marks.advance_marks(stores)
     _record_outcomes(stores, erasure, plan)
     changed_tables = [
-        p["place"] for p in erasures.list_places(stores.warm, erasure) if p["store"] in ("hot", "warm", samples.STORE)
+        p["place"]
+        for p in erasure_ledger.list_places(stores.warm, erasure)
+        if p["store"] in ("hot", "warm", samples.STORE)
     ]
     tables.refresh_statistics(stores, person, changed_tables)
     return plan
@@ -160,7 +162,9 @@ def _record_found_places(stores: Stores, erasure: RunningErasure, plan: ErasureP
     with stores.warm.transaction("note", "erasure") as connection:
         for item in plan.erasable:
             begin = next(iter(item.counts)) if len(item.counts) == 1 else None
-            erasures.record_place(connection, erasure, item.place, item.store, item.dataset, begin, item.row_count)
+            erasure_ledger.record_place(
+                connection, erasure, item.place, item.store, item.dataset, begin, item.row_count
+            )
 
 
 def _run_round(
@@ -169,7 +173,7 @@ def _run_round(
     """Erase from each tier once, hot first. Rows that move meanwhile are found in a colder tier or the next round."""
     places = plan.erasable
     unpurged_datasets = {
-        place["dataset"] for place in erasures.list_places(stores.warm, erasure)
+        place["dataset"] for place in erasure_ledger.list_places(stores.warm, erasure)
         if place["store"] == "lake" and place["state"] == "FOUND"
     }  # fmt: skip
     for dataset in subject_datasets(stores):
@@ -184,16 +188,16 @@ def _run_round(
             lake.erase_from_lake(stores, dataset, in_lake, person, erasure, now, actor)
         elif dataset.name in unpurged_datasets:
             lake.purge_old_objects(stores, dataset, [], erasure, actor)
-    person_redis.remove_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
+    erasure_redis.remove_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
 
 
 def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:
     """Mark each location as erased if nothing is left, or as kept, with the reason, if it was blocked."""
     remaining_places = {item.place for item in plan.found}
     with stores.warm.transaction("conclude", "erasure") as connection:
-        for place in erasures.list_places(stores.warm, erasure):
+        for place in erasure_ledger.list_places(stores.warm, erasure):
             if place["state"] == "FOUND" and place["place"] not in remaining_places:
-                erasures.record_outcome(connection, erasure, place["place"], {})
+                erasure_ledger.record_outcome(connection, erasure, place["place"], {})
         for o in plan.obstacles:
-            erasures.record_place(connection, erasure, o.place, "kept", o.dataset, o.begin, o.row_count)
-            erasures.record_outcome(connection, erasure, o.place, {"reason": o.reason, "until": o.until}, "KEPT")
+            erasure_ledger.record_place(connection, erasure, o.place, "kept", o.dataset, o.begin, o.row_count)
+            erasure_ledger.record_outcome(connection, erasure, o.place, {"reason": o.reason, "until": o.until}, "KEPT")

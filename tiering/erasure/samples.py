@@ -7,7 +7,7 @@ subject loses all its samples. The verdicts and counts stay.
 from __future__ import annotations
 
 from tiering.erasure.search import subject_datasets
-from tiering.erasure.stores import ledger as erasures
+from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.model.text import plural
@@ -21,12 +21,14 @@ STORE = "results"
 def erase_samples(stores: Stores, erasure: RunningErasure) -> None:
     """Delete the samples, and record that for the certificate. Call it once the person's rows are gone."""
     earlier_count = sum(
-        place["details"]["results"] for place in erasures.list_places(stores.warm, erasure) if place["store"] == STORE
+        place["details"]["results"]
+        for place in erasure_ledger.list_places(stores.warm, erasure)
+        if place["store"] == STORE
     )
     with stores.warm.transaction("erase", validations.SAMPLES) as connection:
         if count := validations.erase_samples(connection, [dataset.name for dataset in subject_datasets(stores)]):
-            erasures.record_place(connection, erasure, validations.SAMPLES, STORE, "", None, 0)
-            erasures.record_outcome(connection, erasure, validations.SAMPLES, {"results": earlier_count + count})
+            erasure_ledger.record_place(connection, erasure, validations.SAMPLES, STORE, "", None, 0)
+            erasure_ledger.record_outcome(connection, erasure, validations.SAMPLES, {"results": earlier_count + count})
 
 
 def erase_restored_samples(stores: Stores, registry: ErasureRegistry, *, dry_run: bool) -> list[str]:

@@ -17,9 +17,9 @@ from tiering import errors
 from tiering.erasure import lake
 from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import OutstandingPlace, parse_unit_begin
-from tiering.erasure.stores import lake as person_parquet
-from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores import redis as person_redis
+from tiering.erasure.stores import lake as erasure_lake
+from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.stores import redis as erasure_redis
 from tiering.lifecycle.lake.readable import UNREADABLE_CLASS
 from tiering.lifecycle.plan.compliance import ErasureRegistry
 from tiering.lifecycle.plan.storage_class import nearest_class
@@ -60,9 +60,9 @@ def search_stores(stores: Stores, registry: ErasureRegistry, erased_keys: Collec
         subjects = effects_of(dataset).subjects(stores, dataset)
         result.names |= _match_erased_names(registry, _with_earliest_times(dataset, subjects))
     try:
-        if person_redis.read_marker(stores.heat) != registry.digest:
+        if erasure_redis.read_marker(stores.heat) != registry.digest:
             result.names |= _match_erased_names(
-                registry, ((name, None) for name in person_redis.iter_subjects(stores.heat))
+                registry, ((name, None) for name in erasure_redis.iter_subjects(stores.heat))
             )
     except errors.TransientError as exc:  # an unavailable cache must not keep the stores from being reconciled
         result.unreadable.append(
@@ -76,7 +76,7 @@ def search_lake(stores: Stores, registry: ErasureRegistry, erased_keys: Collecti
 
     An object in deep archive is not read: it was checked when it was erased from, and a restore does not archive.
     """
-    result = SubjectSearch(skipped=erasures.checked_keys(stores.warm, registry.digest))
+    result = SubjectSearch(skipped=erasure_ledger.checked_keys(stores.warm, registry.digest))
     last_time = max(at for request in registry.requests for at in (request.until, *request.later))
 
     def search_object(dataset: Dataset, key: str) -> None:
@@ -116,7 +116,7 @@ def erased_names_in(
     try:
         with lake.open_object(stores, objects, key) as file:
             return _match_erased_names(
-                registry, _with_earliest_times(dataset, person_parquet.iter_subjects(file, dataset))
+                registry, _with_earliest_times(dataset, erasure_lake.iter_subjects(file, dataset))
             )
     except errors.NotFound:
         return None

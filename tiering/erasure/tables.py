@@ -16,8 +16,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges, subtract_fingerprint
-from tiering.erasure.stores import ledger as erasures
-from tiering.erasure.stores import postgres as person_rows
+from tiering.erasure.stores import ledger as erasure_ledger
+from tiering.erasure.stores import postgres as erasure_postgres
 from tiering.erasure.stores.ledger import RunningErasure
 from tiering.erasure.stores.postgres import (
     PersonTable,
@@ -43,7 +43,7 @@ from tiering.stores.ledger.takeover import delete_unit, reset_for_erasure
 from tiering.stores.ledger.trash import set_reclaimed
 from tiering.stores.ledger.units import append_audit, read_units
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import fingerprint as pghash
+from tiering.stores.postgres import fingerprint as postgres_fingerprint
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, column_list, execute, identifier
 
@@ -71,7 +71,7 @@ class TableErasure:
         for _, database in list_databases(stores):
             with database.transaction("list the subjects of", dataset.name, read_only=True) as connection:
                 for table in _list_person_tables(stores, connection, dataset):
-                    yield from person_rows.list_subjects(connection, dataset, table)
+                    yield from erasure_postgres.list_subjects(connection, dataset, table)
 
     def times_after(
         self, stores: Stores, dataset: Dataset, places: Sequence[PersonRows], person: DataSubject, until: datetime
@@ -83,7 +83,7 @@ class TableErasure:
                 bind_person(connection, person)
                 for table in _list_person_tables(stores, connection, dataset):
                     if (store, table.name) in place_keys:
-                        yield from person_rows.times_after(connection, dataset, table, until)
+                        yield from erasure_postgres.times_after(connection, dataset, table, until)
 
     def erase(
         self,
@@ -157,10 +157,10 @@ def _reset_moves(connection: Connection, dataset: Dataset, begins: Sequence[date
     for begin in begins:
         if begin is not None:
             unit = Unit(dataset.name, begin, unit_bounds(begin, dataset.unit)[1])
-            erasures.require_no_hold(connection, unit)
+            erasure_ledger.require_no_hold(connection, unit)
             reset_for_erasure(connection, dataset.name, begin)
     if None in begins:
-        erasures.require_no_hold(connection, Unit(dataset.name, EPOCH, EPOCH))
+        erasure_ledger.require_no_hold(connection, Unit(dataset.name, EPOCH, EPOCH))
 
 
 def _delete_person_rows(
@@ -190,8 +190,8 @@ def _delete_person_rows(
             # The unit may be removed and created again, and an empty trash table would then block its names.
             partitions.drop(connection, table.name)
             _mark_reclaimed(ledger, table.name)
-        erasures.recount_rehydrated(ledger, table.name, removed_count)
-        erasures.record_outcome(ledger, erasure, table.name, {"removed": removed_count})
+        erasure_ledger.recount_rehydrated(ledger, table.name, removed_count)
+        erasure_ledger.record_outcome(ledger, erasure, table.name, {"removed": removed_count})
 
 
 def _drop_table_copy(
@@ -206,7 +206,7 @@ def _drop_table_copy(
         _reset_moves(ledger, dataset, list(place.counts))
         partitions.drop(connection, table.name)
         _mark_reclaimed(ledger, table.name)
-        erasures.record_outcome(ledger, erasure, table.name, {"dropped": True})
+        erasure_ledger.record_outcome(ledger, erasure, table.name, {"dropped": True})
 
 
 def _mark_reclaimed(ledger: Connection, table: str) -> None:
@@ -230,15 +230,19 @@ def _rebuild_warm_unit(
         rows = warm.relation(connection, dataset, record, columns)
         bind_person(connection, person)
         condition = erasure_condition(dataset, types[dataset.subject], types[dataset.time_column], person)
-        before = pghash.fingerprint(connection, _filtered_relation(rows, sql.SQL("true")), columns, dataset.key)
-        erased_part = pghash.fingerprint(connection, _filtered_relation(rows, condition), columns, dataset.key)
+        before = postgres_fingerprint.fingerprint(
+            connection, _filtered_relation(rows, sql.SQL("true")), columns, dataset.key
+        )
+        erased_part = postgres_fingerprint.fingerprint(
+            connection, _filtered_relation(rows, condition), columns, dataset.key
+        )
         stage = partitions.stage_table(unit, "erased")
         partitions.drop(connection, stage)
         partitions.create_like(connection, stage, parent, unit, dataset)
         listed = column_list([c.name for c in columns])
         insert = sql.SQL("INSERT INTO {0} ({1}) SELECT {1} FROM {2} WHERE ({3}) IS NOT TRUE")
         execute(connection, insert.format(identifier(stage), listed, rows, condition))
-        after = pghash.fingerprint(connection, identifier(stage), columns, dataset.key)
+        after = postgres_fingerprint.fingerprint(connection, identifier(stage), columns, dataset.key)
         require_equal_fingerprints(str(unit), subtract_fingerprint(before, erased_part), after)
         _swap_warm_table(stores, connection, dataset, record, stage, after.row_count, erasure)
         details = {
@@ -247,7 +251,7 @@ def _rebuild_warm_unit(
             "rows_before": before.row_count,
             "rows_after": after.row_count,
         }
-        erasures.record_outcome(connection, erasure, record.location, details)
+        erasure_ledger.record_outcome(connection, erasure, record.location, details)
         append_audit(connection, actor, "erase-rebuild", dataset.name, unit.begin,
               {"erasure": erasure.erasure_id, "rows": erased_part.row_count})  # fmt: skip
     if not after.row_count:

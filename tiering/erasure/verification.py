@@ -21,9 +21,9 @@ from tiering import errors
 from tiering.erasure.documents import list_servers
 from tiering.erasure.plan import DataSubject, PersonRows
 from tiering.erasure.regions import other_regions
-from tiering.erasure.stores import lake as person_parquet
-from tiering.erasure.stores import mongo as person_documents
-from tiering.erasure.stores import redis as person_redis
+from tiering.erasure.stores import lake as erasure_lake
+from tiering.erasure.stores import mongo as erasure_mongo
+from tiering.erasure.stores import redis as erasure_redis
 from tiering.erasure.stores.postgres import bind_person, count_mentions, statistics_mentions, tables_with_text
 from tiering.erasure.tables import list_databases
 from tiering.model import Dataset
@@ -72,7 +72,7 @@ def verify_erasure(stores: Stores, person: DataSubject, skipped_regions: Collect
     """Scan every store and the other regions' lake buckets for a person. Read-only."""
     objects, object_hits = _scan_buckets(stores, person, skipped_regions)
     tables, table_hits = _scan_tables(stores, person)
-    keys, kinds = person_redis.scan_mentions(stores.heat, person.is_mentioned_in)
+    keys, kinds = erasure_redis.scan_mentions(stores.heat, person.is_mentioned_in)
     redis_hits = [SubjectMention(f"redis {kind}", plural(kinds.count(kind), "key")) for kind in sorted(set(kinds))]
     collections, document_hits = _scan_documents(stores, person)
     return ErasureProof(objects, tables, collections, keys, (*object_hits, *table_hits, *document_hits, *redis_hits))
@@ -83,7 +83,7 @@ def _scan_documents(stores: Stores, person: DataSubject) -> tuple[int, list[Subj
     for store, documents in list_servers(stores):
         for collection in documents.collections():
             count += 1
-            if batches := person_documents.count_mentions(documents, collection, person.is_mentioned_in):
+            if batches := erasure_mongo.count_mentions(documents, collection, person.is_mentioned_in):
                 hits.append(
                     SubjectMention(f"{store}:{collection}", f"{plural(batches, 'batch', 'batches')} of documents")
                 )
@@ -163,7 +163,7 @@ def _scan_bytes(stores: Stores, key: str, file: IO[bytes], data: mmap.mmap, pers
         dataset = _dataset_of(stores, key)
         subject = dataset.subject if dataset else ""
         try:
-            for column, count in person_parquet.count_mentions(file, subject, person.name, person.is_mentioned_in):
+            for column, count in erasure_lake.count_mentions(file, subject, person.name, person.is_mentioned_in):
                 yield f"{plural(count, 'value')} of column {column}"
         except (pa.ArrowException, errors.CorruptCopy, OSError):
             yield "damaged Parquet, which cannot be scanned"

@@ -23,7 +23,7 @@ from tiering.backup.sources import sources_of
 from tiering.backup.vault.opening import open_vault
 from tiering.context import load_policies
 from tiering.gateway.status import collect_gateway
-from tiering.gateway.stores.server import UpstreamServer as GatewayServer
+from tiering.gateway.stores.server import UpstreamServer
 from tiering.model.backup import StoreName
 from tiering.model.trading import (
     has_trading_hours,
@@ -108,7 +108,7 @@ def open_targets(settings: Settings, every_seconds: float) -> Iterator[list[Poll
             checks.append(("the drill reports", partial(_collect_drill_age, settings), DRILL_POLLS))
         targets += _targets_of(checks, every_seconds)
         if settings.platform_url is not None:
-            upstream = stack.enter_context(closing(GatewayServer(settings.platform_url, "tiering monitor")))
+            upstream = stack.enter_context(closing(UpstreamServer(settings.platform_url, "tiering monitor")))
             targets.append(PolledStore("gateway", partial(_collect_gateway, settings, stores, upstream), every_seconds))
         if collect_lag := open_lag_collector(settings, stack):
             targets.append(PolledStore("regions", collect_lag, MINUTE_POLLS * every_seconds))
@@ -142,7 +142,7 @@ def _collect_data(settings: Settings, stores: Stores) -> Sample:
     return collect_data(stores, datetime.now(UTC), backed_up_stores(settings))
 
 
-def _collect_gateway(settings: Settings, stores: Stores, server: GatewayServer) -> Sample:
+def _collect_gateway(settings: Settings, stores: Stores, server: UpstreamServer) -> Sample:
     """Leave a server alone that is only adopted: its login may be read-only, or the server retired."""
     return collect_gateway(server) if settings.gateway_listen or has_trimmed(stores) else Sample()
 

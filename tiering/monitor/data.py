@@ -17,7 +17,7 @@ from tiering.model.watched import Sample, Series
 from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.stores.units import quarantine_counts
 from tiering.originals.stores.ledger import followed_until
-from tiering.stores.ledger import catalogue as backup_rows
+from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.ledger.expiries import count_kept_units
 from tiering.stores.ledger.object_checks import list_damaged, list_repaired
 from tiering.stores.opening import Stores
@@ -35,7 +35,7 @@ def collect_data(stores: Stores, now: datetime, backed_up: Collection[str] = tup
     with stores.warm.transaction("inspect", "the ledger", read_only=True) as connection:
         if fetch(connection, "SELECT to_regclass('tiering.move')")[0][0]:
             for name, is_proven in (("backup_age", False), ("proven_backup_age", True)):
-                for (store, source), began_at in backup_rows.newest_backup_times(connection, proven=is_proven).items():
+                for (store, source), began_at in newest_backup_times(connection, proven=is_proven).items():
                     if store in backed_up:
                         values[Series(name, f"{store}/{source}")] = max(0.0, (now - began_at).total_seconds())
         if fetch(connection, "SELECT to_regclass('tiering.retention')")[0][0]:

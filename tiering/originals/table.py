@@ -20,8 +20,8 @@ from tiering.query.engine import BoundFilter, quote_identifier, quote_literal
 from tiering.query.kinds import TableScan
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import copy as pgcopy
 from tiering.stores.postgres.connection import execute, fetch_value, map_errors
+from tiering.stores.postgres.copy import write_rows
 from tiering.stores.postgres.late_guard import bypass_guard
 
 MEMORY, THREADS = "160MB", 1
@@ -60,7 +60,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
         schema = arrow_schema(columns)
         batch = pa.record_batch([values.get(name, [None] * count) for name in schema.names], schema=schema)
         execute(connection, "CREATE TEMP TABLE saved (LIKE hot.originals) ON COMMIT DROP")
-        pgcopy.write_rows(connection, "saved", columns, [batch])
+        write_rows(connection, "saved", columns, [batch])
         bypass_guard(connection)
         execute(connection, _UPSERT)
         connection.commit()

@@ -6,13 +6,13 @@ the hash of the previous one, so a missing record is detected. Failed drills are
 
 from __future__ import annotations
 
+import binascii
 import hashlib
 import json
 import logging
 import os
 import re
 from base64 import b64decode, b64encode
-from binascii import Error as NotBase64
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -109,7 +109,7 @@ def verify_record(data: bytes, trusted_keys: Sequence[str]) -> dict[str, Any]:
         document = record["document"]
         if record["kind"] != KIND or not isinstance(document, dict):
             raise KeyError("kind")
-    except (ValueError, KeyError, TypeError, AttributeError, NotBase64, errors.CorruptCopy):
+    except (ValueError, KeyError, TypeError, AttributeError, binascii.Error, errors.CorruptCopy):
         raise _invalid_evidence_error("it is not an evidence record", hint) from None
     if public_key not in trusted_keys:
         raise _invalid_evidence_error("its key is not among the trusted ones", "Pass the public key with --public-key.")
@@ -199,7 +199,7 @@ def signers_of(settings: Settings | RecoverySettings) -> list[EvidenceSigner]:
     if settings.evidence_key is not None:
         try:
             evidence_key = b64decode(settings.evidence_key.get_secret_value(), validate=True)
-        except (NotBase64, ValueError):
+        except (binascii.Error, ValueError):
             evidence_key = b""
         if len(evidence_key) != 32:
             raise errors.SettingsError("read", "TIERING_EVIDENCE_KEY", "it is not 32 bytes in base64")

@@ -20,15 +20,15 @@ from tiering import errors
 from tiering.backup.interface import RestoredStore
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
-from tiering.lifecycle.plan import audit as chain
+from tiering.lifecycle.plan.audit import ChainLink, find_breaks
 from tiering.lifecycle.plan.fsck import FindingCode
 from tiering.model import StorageClass
 from tiering.model.backup import StoreName
 from tiering.model.recovery import Objectives, Probe, ProbeQuery
 from tiering.model.text import plural
-from tiering.policy import probes as built_in
 from tiering.policy.kinds import row_datasets
 from tiering.policy.parser import parse_policies
+from tiering.policy.probes import PLANS_MOVES, READS_FILES, READS_LAKE, WRITES_MONGO, WRITES_POSTGRES
 from tiering.query.api import query
 from tiering.query.plan.syntax import BadQuery
 from tiering.recovery.plan.drill import key_of_query
@@ -155,8 +155,8 @@ def run_probe_query(
 def _probe_postgres(platform: RestoredPlatform) -> str:
     """Commit a transaction, and verify the audit trail's hash chain without its anchors in the lake's bucket."""
     xid = probes.write_to_postgres(platform.stores.hot)
-    links = (chain.ChainLink(*link) for link in audit.read_chain_links(platform.stores.warm))
-    if broken := next(chain.find_breaks(links, ()), None):
+    links = (ChainLink(*link) for link in audit.read_chain_links(platform.stores.warm))
+    if broken := next(find_breaks(links, ()), None):
         cause = f"the audit trail is broken: {broken.subject}: {broken.text}"
         raise errors.VerificationError("probe", "PostgreSQL", cause)
     return f"transaction {xid} committed, audit trail intact"
@@ -189,9 +189,9 @@ def _probe_files(platform: RestoredPlatform) -> str:
 
 
 _BUILT_IN_PROBES: Mapping[str, Callable[[RestoredPlatform], str]] = {
-    built_in.WRITES_POSTGRES: _probe_postgres,
-    built_in.WRITES_MONGO: lambda platform: probes.write_to_mongo(platform.stores.hot_documents),
-    built_in.PLANS_MOVES: _probe_due_moves,
-    built_in.READS_LAKE: _probe_lake,
-    built_in.READS_FILES: _probe_files,
+    WRITES_POSTGRES: _probe_postgres,
+    WRITES_MONGO: lambda platform: probes.write_to_mongo(platform.stores.hot_documents),
+    PLANS_MOVES: _probe_due_moves,
+    READS_LAKE: _probe_lake,
+    READS_FILES: _probe_files,
 }

@@ -1,7 +1,8 @@
 """The mirror: replicates a region's buckets to other regions, byte for byte.
 
 It polls the end of the WAL, the oplog and the heartbeats while they grow. Everything else is found by comparing full
-listings; `plan/pace.py` says how often. All state is in the target bucket, so the mirror can be killed and restarted.
+listings; `plan/listing_interval.py` says how often. All state is in the target bucket, so the mirror can be killed and
+restarted.
 
 A deletion in the source is recorded in the target, and applied after an undo window if the object is still missing.
 An object that an erasure deleted is never copied, and is deleted in the target as soon as its successor is there.
@@ -57,7 +58,7 @@ from tiering.stores.objects.inventory import (
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import PREFIX as OWNER_PREFIX
 from tiering.stores.ports import ObjectStat
-from tiering.stores.servers.heartbeat import PREFIX as HEARTBEATS
+from tiering.stores.servers.heartbeat import PREFIX as HEARTBEAT_PREFIX
 from tiering.stores.servers.heartbeat import ObjectBeats
 
 log = logging.getLogger(__name__)
@@ -246,13 +247,13 @@ class BucketMirror:
         )
         for origin, _ in self._copy_outdated(new_pairs, stop):
             assert origin is not None
-            tail.add(origin.key, min(now, origin.modified_at.timestamp()) if folder == HEARTBEATS else now)
+            tail.add(origin.key, min(now, origin.modified_at.timestamp()) if folder == HEARTBEAT_PREFIX else now)
         if last_key.rpartition("/")[0] != tail.keys[-1].rpartition("/")[0]:
             self._is_hurried = True  # a new timeline, whose history file is in another folder
         self._schedule_poll(folder, tail, now)
 
     def _schedule_poll(self, folder: str, tail: _FolderTail, now: float) -> None:
-        period = ObjectBeats.every.total_seconds() if folder == HEARTBEATS else 0.0
+        period = ObjectBeats.every.total_seconds() if folder == HEARTBEAT_PREFIX else 0.0
         tail.due_at = now + listing_interval.poll_pause(now - tail.active_at, period, self._interval)
 
     def compare(self, settled_before: datetime, *, read: bool = False) -> Iterator[MirrorDifference | None]:
@@ -408,7 +409,7 @@ def _growing_folder(bucket: str, key: str) -> str:
     """Return the folder to poll for an object's successors: the heartbeats, or all timelines of a WAL or oplog."""
     if bucket == "backups" and key.startswith("log/"):
         return "/".join(key.split("/")[:-1][:4]) + "/"
-    return HEARTBEATS if bucket == "files" and key.startswith(HEARTBEATS) else ""
+    return HEARTBEAT_PREFIX if bucket == "files" and key.startswith(HEARTBEAT_PREFIX) else ""
 
 
 def open_mirrors(settings: Settings, source: str, target: str) -> list[BucketMirror]:

@@ -9,12 +9,12 @@ from pydantic import SecretStr
 
 from tiering import errors
 from tiering.backup.sources import servers_of
-from tiering.backup.stores.postgres.wal import addresses_of as postgres_places
+from tiering.backup.stores.postgres.wal import addresses_of
 from tiering.model.operators import OperatorKind, parse_operator
 from tiering.regions.stores.fence import ManualFence, OperatedFence, PostgresFence, RedisFence, WriteFence
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import RegionSettings
-from tiering.stores.mongo.server.connection import url_addresses as mongo_places
+from tiering.stores.mongo.server.connection import url_addresses
 from tiering.stores.operators.elasticache import ElastiCache
 from tiering.stores.operators.opening import open_postgres_operator
 from tiering.stores.operators.patroni import open_patroni
@@ -23,12 +23,12 @@ from tiering.stores.operators.port import PostgresOperator, Promoter, not_promot
 
 def postgres_servers(region: RegionSettings) -> dict[str, SecretStr]:
     """Return the URL of each PostgreSQL server of a region, by source name."""
-    return servers_of(region.hot_pg_url, region.warm_pg_url, postgres_places)
+    return servers_of(region.hot_pg_url, region.warm_pg_url, addresses_of)
 
 
 def mongo_servers(region: RegionSettings) -> dict[str, SecretStr]:
     """Return the URL of each MongoDB replica set of a region, by source name."""
-    return servers_of(region.hot_mongo_url, region.warm_mongo_url, mongo_places)
+    return servers_of(region.hot_mongo_url, region.warm_mongo_url, url_addresses)
 
 
 def manual_stores(region: RegionSettings) -> tuple[str, ...]:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import binascii
 import hashlib
 from base64 import b64decode
-from binascii import Error as NotBase64
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -83,7 +83,7 @@ def _parse_keys(text: str) -> dict[bytes, bytes]:
     for encoded_key in filter(None, (encoded_key.strip() for encoded_key in text.split(","))):
         try:
             key = b64decode(encoded_key, validate=True)
-        except (NotBase64, ValueError):
+        except (binascii.Error, ValueError):
             key = b""
         if len(key) != KEY_BYTES:
             hint = 'Generate one: python -c "import base64, os; print(base64.b64encode(os.urandom(32)).decode())".'

@@ -133,7 +133,7 @@ INFERENCE: Final = Kind("inference", "inference:{model}:{name}", 30 * _MINUTE)
 # A row by primary key. `real_time` writes keep it current (write/through.py), so it is never served stale.
 ROW: Final = Kind("row", "row:{dataset}:{name}", _HOUR)
 
-# A user's pseudonym in the read log (read/reads.py). Its TTL limits how long reads can be linked to the user.
+# A user's pseudonym in the read log (read/read_log.py). Its TTL limits how long reads can be linked to the user.
 READER: Final = Kind("reader", "reader:{user_id}", 60 * _DAY, missing_seconds=0, by_user=True)
 
 KINDS: Final = (

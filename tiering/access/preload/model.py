@@ -27,7 +27,7 @@ from numpy.typing import NDArray
 from tiering import errors
 from tiering.access.plan.calendars import ZONES
 from tiering.access.preload import fit
-from tiering.access.preload import reads as read_log
+from tiering.access.preload import reads as preload_reads
 from tiering.access.preload.keys import SlotTtls, day_before, key_of, symbol_of, trading_hours_for
 from tiering.access.preload.plan.habits import FEATURES, SLOT_SECONDS, SLOTS, ReadHabits
 from tiering.access.preload.plan.model import (
@@ -96,13 +96,13 @@ def train(stores: Stores, now: datetime, *, market: str = MARKET, seed: int = 0)
     Raises:
         StoreUnavailable: Redis or the object store does not respond.
     """
-    read_log.collect(stores)
+    preload_reads.collect(stores)
     today = now.astimezone(ZONES[market]).date()
-    days = [day for day in read_log.load(stores, market, now - HISTORY) if day.day < today]
-    index = read_log.make_index(market, days, HABITS_MAX, READERS_MAX)
+    days = [day for day in preload_reads.load(stores, market, now - HISTORY) if day.day < today]
+    index = preload_reads.make_index(market, days, HABITS_MAX, READERS_MAX)
     symbols = {name: number for number, name in enumerate(sorted(set(map(symbol_of, index.habits))))}
     habits = ReadHabits(np.array([symbols[symbol_of(name)] for name in index.habits], np.int64), len(index.readers))
-    day_reads = [read_log.index_reads(market, day, index) for day in days]
+    day_reads = [preload_reads.index_reads(market, day, index) for day in days]
     try:
         model, scores = fit.fit(habits, day_reads, SlotTtls(index.habits, market), seed)
     except fit.NothingToLearn as exc:
@@ -258,14 +258,14 @@ def _replay_recent_reads(
 ) -> None:
     """Update the habits with the reads since training, up to the start of `slot`."""
     try:
-        read_log.collect(stores)
+        preload_reads.collect(stores)
     except errors.StoreUnavailable as exc:
         log.warning("the most recent reads are unavailable: %s", exc)
     assert training.until is not None
     today = now.astimezone(ZONES[training.market]).date()
     since = datetime.combine(training.until, time(), ZONES[training.market])
-    for day in read_log.load(stores, training.market, since):
-        reads = read_log.index_reads(training.market, day, index)
+    for day in preload_reads.load(stores, training.market, since):
+        reads = preload_reads.index_reads(training.market, day, index)
         for past_slot in range(SLOTS if day.day < today else slot):
             if day.day <= today:
                 habits.record_slot(past_slot, *reads.reads_in_slot(past_slot))

@@ -17,9 +17,8 @@ from tiering.access.directory import DatasetDirectory
 from tiering.access.read.kinds import RangeSource
 from tiering.access.read.ranges import RangeQuery, split_range
 from tiering.access.read.reconciled import ReconciliationCheck
-from tiering.access.read.results import Form
-from tiering.model import Dataset
-from tiering.model import Form as DatasetForm
+from tiering.access.read.results import ResultForm
+from tiering.model import Dataset, Form
 from tiering.stores.limits import parse_json
 
 _DESCRIPTION = b"tiering"
@@ -32,7 +31,7 @@ class ColdReader:
     def __init__(
         self,
         directory: DatasetDirectory,
-        sources: Mapping[DatasetForm, RangeSource],
+        sources: Mapping[Form, RangeSource],
         reconciled: ReconciliationCheck,
         seconds: float,
     ) -> None:
@@ -57,7 +56,7 @@ class ColdReader:
                 break
         return pa.concat_tables(parts).replace_schema_metadata({_DESCRIPTION: json.dumps([dataset.name, columns])})
 
-    async def convert_result(self, stored: pa.Table, form: Form) -> Any:
+    async def convert_result(self, stored: pa.Table, form: ResultForm) -> Any:
         """Convert the result of `read`. Raises SchemaMismatch if the table's columns have changed since."""
         dataset, columns = self._read_description(stored)
         return await self._sources[dataset.form].present(dataset, columns, stored, form)

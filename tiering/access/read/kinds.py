@@ -18,7 +18,7 @@ from tiering.access.read.documents import DocumentReader
 from tiering.access.read.fields import Document, convert_documents
 from tiering.access.read.ranges import RangeQuery, kept_changing_error
 from tiering.access.read.reconciled import ReconciliationCheck
-from tiering.access.read.results import Form, needs_arrow, to_form
+from tiering.access.read.results import ResultForm, needs_arrow, to_form
 from tiering.access.read.tables import TableReadPath
 from tiering.access.read.text_values import TextInterpreter
 from tiering.access.stores.mongo import pack_documents, unpack_documents
@@ -46,7 +46,7 @@ class RangeSource(Protocol):
     def join(self, dataset: Dataset, request: RangeQuery, parts: Sequence[Any], as_arrow: bool) -> Any:
         """Combine parts to the result."""
 
-    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
+    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: ResultForm) -> Any:
         """Convert the stored values of a whole range to the result, outside the event loop."""
 
 
@@ -89,7 +89,7 @@ class TableRanges(RangeSource):
         return pa.concat_tables(parts) if as_arrow else [row for part in parts for row in part]
 
     @override
-    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
+    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: ResultForm) -> Any:
         as_arrow, types = needs_arrow(form), await self._types(dataset, dict(columns))
         return await self._threads.convert(
             lambda wait: to_form(TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form)
@@ -148,7 +148,7 @@ class DocumentRanges(RangeSource):
         return convert_documents(dataset, request.columns, [document for part in parts for document in part], as_arrow)
 
     @override
-    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: Form) -> Any:
+    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: ResultForm) -> Any:
         as_arrow = needs_arrow(form)
         return await self._threads.convert(
             lambda _: to_form(convert_documents(dataset, columns, _from_bson_table(stored), as_arrow), form)

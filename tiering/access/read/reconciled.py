@@ -17,9 +17,18 @@ from tiering.access.stores.mongo import AsyncDocuments
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.times import format_changed_error
-from tiering.lifecycle.plan import marks as plan
 from tiering.lifecycle.plan.definitions import find_edits, find_namesakes
-from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, WARM_MONGO, Mark, MarkState
+from tiering.lifecycle.plan.marks import (
+    HOT_MONGO,
+    HOT_POSTGRES,
+    WARM_MONGO,
+    Mark,
+    MarkState,
+    compare_marks,
+    divergences_affecting,
+    require_lake_known,
+    require_unaffected,
+)
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.lifecycle.stores.mark_holders import COLLECTION
 from tiering.lifecycle.stores.mark_ledger import STATE_QUERY
@@ -73,7 +82,7 @@ class ReconciliationCheck:
                 await self._threads.read(lambda stores, _: require_definition(stores, dataset))
         if dataset.is_tiered and dataset.form is Form.TABLE and self._hot is self._ledger:
             with suppress(errors.AccessDenied):  # in one database, a client need not be able to read the marks
-                plan.require_lake_known(dataset.name, (await self._read_ledger([], seconds))[0])
+                require_lake_known(dataset.name, (await self._read_ledger([], seconds))[0])
         defined.add(dataset.name)
 
     async def require_reconciled(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:
@@ -106,13 +115,13 @@ class ReconciliationCheck:
                 [mark.number for marks in by_store.values() for mark in marks], seconds
             )
             state = state or latest
-            detected = (plan.compare_marks(store, marks, tokens, state) for store, marks in by_store.items())
-            divergences = plan.divergences_affecting([*state.recorded, *filter(None, detected)], stores)
+            detected = (compare_marks(store, marks, tokens, state) for store, marks in by_store.items())
+            divergences = divergences_affecting([*state.recorded, *filter(None, detected)], stores)
             if not divergences:
                 return
         units = await self._directory.locations(dataset.name, EARLIEST, LATEST, seconds)
         moved_until = {dataset.name: units[-1].end} if units else {}
-        plan.require_unaffected(
+        require_unaffected(
             dataset.name, begin, divergences, [mark for marks in by_store.values() for mark in marks], moved_until
         )
 

@@ -11,7 +11,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.access.column_types import ColumnType
 
-Form = Literal["rows", "arrow", "pandas"]
+ResultForm = Literal["rows", "arrow", "pandas"]
 """rows: a list of dicts; arrow: pyarrow.Table; pandas: pandas.DataFrame with Arrow's types kept."""
 
 CONVERSION_ERRORS = (pa.ArrowException, ValueError, TypeError, OverflowError)
@@ -39,7 +39,7 @@ class Correlation:
 
 def needs_arrow(form: str) -> bool:
     """Return whether a form is made from an Arrow table. Raises PermanentError for an unknown form."""
-    if form not in get_args(Form):
+    if form not in get_args(ResultForm):
         raise errors.PermanentError("read", str(form), "no such form", "Use 'rows', 'arrow' or 'pandas'.")
     return form != "rows"
 
@@ -63,14 +63,14 @@ def typed_array(column: ColumnType, values: Sequence[Any]) -> pa.Array:
         raise errors.PermanentError("read", column.name, cause, "Use form='rows', or omit it from `columns`.") from exc
 
 
-def convert_records(records: Sequence[Any], types: Mapping[str, Any], form: Form) -> Any:
+def convert_records(records: Sequence[Any], types: Mapping[str, Any], form: ResultForm) -> Any:
     """Convert the attributes of records that `types` names."""
     columns = {name: pa.array([getattr(record, name) for record in records], kind) for name, kind in types.items()}
     table = pa.table(columns)
     return to_form(table if needs_arrow(form) else table.to_pylist(), form)
 
 
-def to_form(result: Any, form: Form) -> Any:
+def to_form(result: Any, form: ResultForm) -> Any:
     """Convert an Arrow table to a DataFrame if that is the form. Return any other result unchanged."""
     if form != "pandas":
         return result

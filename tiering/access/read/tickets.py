@@ -24,7 +24,7 @@ from tiering import errors
 from tiering.access.codec import decode, encode
 from tiering.access.read.cold import ColdReader
 from tiering.access.read.ranges import RangeQuery
-from tiering.access.read.results import Form, to_ipc_stream
+from tiering.access.read.results import ResultForm, to_ipc_stream
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.stores.arrow.stream import read_stream
@@ -80,7 +80,7 @@ class Ticket:
         else:
             self._callbacks.append(callback)
 
-    async def result(self, seconds: float = 30.0, form: Form = "arrow") -> Any:
+    async def result(self, seconds: float = 30.0, form: ResultForm = "arrow") -> Any:
         """Wait for the result, and return it as `Access.read` does.
 
         Raises:
@@ -197,7 +197,7 @@ class TicketedReads:
         state, *fields = decode(entry.payload)
         return TicketStatus(TicketState(state), *fields)
 
-    async def collect(self, number: str, form: Form) -> Any:
+    async def collect(self, number: str, form: ResultForm) -> Any:
         """Return the result of any process's READY ticket. Raises like `poll`."""
         entry = await self._cache.get(f"ticket:{number}:stored")
         if entry.state != VALUE:

@@ -19,8 +19,7 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.files.restore import check_restored_files, restore_snapshot
-from tiering.backup.files.take import SnapshotSources
-from tiering.backup.files.take import take_snapshot as take_backup
+from tiering.backup.files.take import SnapshotSources, take_snapshot
 from tiering.backup.interface import (
     LATEST,
     Details,
@@ -77,7 +76,7 @@ class FileBackups(StoreBackups):
 
     @override
     def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
-        return take_backup(
+        return take_snapshot(
             self.catalogue, self.store, self.collect_sources(settings), now, source=self.source, progress=progress
         )
 

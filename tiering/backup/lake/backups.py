@@ -15,8 +15,7 @@ from typing_extensions import override
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.lake.restore import check_tables, restore_in_place
-from tiering.backup.lake.take import read_inventory
-from tiering.backup.lake.take import take_inventory as take_backup
+from tiering.backup.lake.take import read_inventory, take_inventory
 from tiering.backup.lake.upload import find_lost_buckets, upload_inventory
 from tiering.backup.stores.lake import read_table_pointers
 from tiering.backup.vault.opening import open_bucket
@@ -51,7 +50,7 @@ class LakeBackups(StoreBackups):
         buckets = buckets_of(settings)
         names = {role: bucket.bucket for role, bucket in buckets.items()}
         with closing(LedgerDatabase(settings.warm_pg_url)) as warm:
-            return take_backup(
+            return take_inventory(
                 self.catalogue, buckets, partial(read_table_pointers, warm), now, source=self.source, names=names,
                 progress=progress,
             )  # fmt: skip

@@ -17,7 +17,7 @@ from tiering.backup.interface import side_copy_error
 from tiering.backup.mongo.take import DumpedCollection, collection_facts, dump_collection, restoring_error
 from tiering.backup.stores.mongo import layout
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
-from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
+from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
 from tiering.stores.mongo.server.connection import CollectionShape, Incarnation, MongoServer
 from tiering.stores.mongo.server.entries import OplogPosition
@@ -97,7 +97,7 @@ def _dump_order(shape: CollectionShape) -> tuple[bool, bool, bool]:
 
     High-water marks and the gateway's records come first: they must not claim more than the later collections have.
     """
-    is_record = shape.database == GATEWAY or shape.name == MARKS
+    is_record = shape.database == GATEWAY or shape.name == MARKS_COLLECTION
     return not is_record, shape.name.startswith("trash_"), shape.name.startswith("warm_")
 
 

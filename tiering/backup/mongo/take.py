@@ -25,8 +25,8 @@ from tiering.backup.stores.mongo import layout
 from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.stores.bson.batches import RawBatch, hash_batches
-from tiering.stores.mongo.server import dump as mongo_dump
 from tiering.stores.mongo.server.connection import CollectionShape, Incarnation, MongoServer
+from tiering.stores.mongo.server.dump import CollectionDropped, read_documents
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,11 +168,11 @@ def dump_collection(
     """Store a collection's documents. `by_id` reads each `_id` once, even if it is deleted and inserted meanwhile."""
     name = shape.namespace
     by_id = by_id and not shape.options.keys() & {"capped", "clusteredIndex"}  # these have an order of their own
-    stream = _DocumentStream(mongo_dump.read_documents(server, name, by_id=by_id), lambda size: progress(size, name))
+    stream = _DocumentStream(read_documents(server, name, by_id=by_id), lambda size: progress(size, name))
     path = f"{layout.file_stem(shape.database)}/{layout.file_stem(shape.name)}.bson."
     try:
         parts = catalogue.vault.put_stream(f"{prefix}dump/{path}", stream)
-    except mongo_dump.CollectionDropped:
+    except CollectionDropped:
         return DumpedCollection(name, 0, 0, 0, (), is_gone=True)
     return DumpedCollection(name, stream.count, stream.hash_sum, stream.size_bytes, parts)
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from tiering import errors
-from tiering.cli import output as out
+from tiering.cli import output
 from tiering.cli.common import At, DataClassOption, Json, parse_time_option
 from tiering.cli.ingest.adopt import datasets_table, invalid_documents_table, limit_heaps, past_retention_after_copy
 from tiering.context import open_current_stores, select_datasets
@@ -102,7 +102,7 @@ def load(
         raise typer.BadParameter(f"one of {', '.join(api.CONFLICTS)}", param_hint="--on-conflict")
     paths, skipped_paths = find_files(file)
     if skipped_paths:
-        out.note(f"skipped because of their file extension: {_abbreviate([path.name for path in skipped_paths])}")
+        output.note(f"skipped because of their file extension: {_abbreviate([path.name for path in skipped_paths])}")
     named_dataset = dataset if is_dataset_given else ""
     if documents := collections_in(paths, named_dataset, source_kind):
         if constants or maps or ignored or header:
@@ -122,12 +122,12 @@ def load(
         dataset = dataset if is_dataset_given else _default_dataset(stores.policies, dataset)
         selected = select_datasets(stores.policies, dataset)
         target = api.describe_target(stores, dataset)
-        with out.progress("reading") as advance:
+        with output.progress("reading") as advance:
             by_file = api.validate_files(paths, target, options, notation, encoding=codec, progress=advance)
         all_tables = [table for tables in by_file for table in tables]
         _print_remarks(all_tables)
         if (units := api.count_units(stores, all_tables)) > UNITS_USUAL and _has_daily_bars(stores.policies, dataset):
-            out.note(f"the rows span {units:,} partitions of {dataset}; daily bars load faster into index_bars")
+            output.note(f"the rows span {units:,} partitions of {dataset}; daily bars load faster into index_bars")
         if dry_run:
             counts, notes = api.dry_run_load(stores, all_tables, on_conflict)
             new_rows = api.rows_by_hour(all_tables) if counts.inserted else {}
@@ -142,9 +142,11 @@ def load(
             return
         total, files = _load_files(stores, dataset, paths, by_file, on_conflict)
         past_retention = find_past_retention(stores, selected, parse_time_option(None))
-    fields = out.plain(total)
-    out.emit(fields | {"files": files, "past_retention": past_retention}, as_json, out.record_table("loaded", fields))
-    out.notes(past_retention)
+    fields = output.plain(total)
+    output.emit(
+        fields | {"files": files, "past_retention": past_retention}, as_json, output.record_table("loaded", fields)
+    )
+    output.notes(past_retention)
 
 
 def _load_files(
@@ -155,17 +157,17 @@ def _load_files(
 
     total = api.Loaded(dataset)
     files: list[dict[str, Any]] = []
-    with out.progress("loading", sum(table.summary.rows for tables in by_file for table in tables)) as advance:
+    with output.progress("loading", sum(table.summary.rows for tables in by_file for table in tables)) as advance:
         for path, tables in zip(paths, by_file, strict=True):
             try:
                 loaded = api.load(stores, tables, on_conflict, partial(advance, text=path.name), partial(advance, 0))
             except errors.TieringError:
                 if files:
                     message = f"{len(files)} of {len(paths)} files were loaded before this one"
-                    out.note(f"{message}. You can load them all again; existing rows are skipped.")
+                    output.note(f"{message}. You can load them all again; existing rows are skipped.")
                 raise
             total += loaded
-            files.append({"file": str(path)} | out.plain(loaded) | {"held": _violations(tables)})
+            files.append({"file": str(path)} | output.plain(loaded) | {"held": _violations(tables)})
     return total, files
 
 
@@ -197,25 +199,25 @@ def _load_documents(files: dict[Path, str], dataset: str, on_conflict: str, *, d
 
     with (
         open_current_stores() as stores,
-        out.progress("loading") as advance,
+        output.progress("loading") as advance,
         exports.read_documents(stores, files, dataset, advance) as exported,
     ):
         if exported.left_out and not dataset:
             names = [f"{name} ({count:,})" for name, count in exported.left_out.items()]
-            out.note(f"collections skipped: {_abbreviate(names)}; `tiering adopt survey` shows why")
+            output.note(f"collections skipped: {_abbreviate(names)}; `tiering adopt survey` shows why")
         if dry_run:
             _, counts = survey(exported, advance)
             rows = [(info.collection, info.documents, info.dataset, info.usable) for info in counts]
-            table = out.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
-            out.emit({"dry_run": True, "collections": counts}, as_json, table, invalid_documents_table(counts))
+            table = output.Table("collections", ["collection", "documents", "dataset", "usable"], rows)
+            output.emit({"dry_run": True, "collections": counts}, as_json, table, invalid_documents_table(counts))
             return
         targets = {DATASET_OF[info.name] for info in exported.collections()}
         install_targets(stores, [name for name in dict.fromkeys(DATASET_OF.values()) if name in targets])
         results, counts = exports.load(stores, exported, on_conflict, advance)
         past_retention = past_retention_after_copy(stores, results)
     document = {"datasets": results, "collections": counts, "past_retention": past_retention}
-    out.emit(document, as_json, datasets_table(results), invalid_documents_table(counts))
-    out.notes(past_retention)
+    output.emit(document, as_json, datasets_table(results), invalid_documents_table(counts))
+    output.notes(past_retention)
 
 
 def _parse_pairs(texts: Words, option: str) -> dict[str, str]:
@@ -238,9 +240,9 @@ def _print_remarks(tables: Sequence[ValidatedTable]) -> None:
         for remark in _remarks(table):
             files_of.setdefault(remark, []).append(table.reader.sheet.name)
     for remark, names in list(files_of.items())[:FILES_SHOWN]:
-        out.note(f"{_abbreviate(names)}: {remark}")
+        output.note(f"{_abbreviate(names)}: {remark}")
     if len(files_of) > FILES_SHOWN:
-        out.note(f"and {plural(len(files_of) - FILES_SHOWN, 'more remark')}; --dry-run --json shows all.")
+        output.note(f"and {plural(len(files_of) - FILES_SHOWN, 'more remark')}; --dry-run --json shows all.")
 
 
 def _remarks(table: ValidatedTable) -> list[str]:
@@ -284,7 +286,7 @@ def _show_dry_run(
 ) -> None:
     """Print a dry run: each column's source, the first rows, and what the load would count."""
     documents: list[dict[str, Any]] = []
-    output: list[out.Table] = []
+    shown_tables: list[output.Table] = []
     for table in tables:
         reader, summary = table.reader, table.summary
         columns = reader.describe_columns()
@@ -303,22 +305,22 @@ def _show_dry_run(
         if len(documents) > FILES_SHOWN:
             continue
         title = f"{reader.sheet.name}: {reader.sheet.format_name}, {plural(summary.rows, 'row')}"
-        output.append(out.Table(title, ["column", "source", "read as"], columns))
+        shown_tables.append(output.Table(title, ["column", "source", "read as"], columns))
         if summary.preview:
             headers = [name.replace("line_number", "line") for name in summary.preview[0]]
-            output.append(
-                out.Table("", headers, [[_cell_text(cell) for cell in row.values()] for row in summary.preview])
+            shown_tables.append(
+                output.Table("", headers, [[_cell_text(cell) for cell in row.values()] for row in summary.preview])
             )
     document = {"dataset": dataset, "dry_run": True, "files": documents, "would_load": counts, "notes": notes}
-    out.emit(
+    output.emit(
         document | {"past_retention": past_retention},
         as_json,
-        *output,
-        out.record_table("would load", out.plain(counts)),
+        *shown_tables,
+        output.record_table("would load", output.plain(counts)),
     )
-    out.notes([*notes[:FILES_SHOWN], *past_retention])
+    output.notes([*notes[:FILES_SHOWN], *past_retention])
     if len(documents) > FILES_SHOWN:
-        out.note(f"{FILES_SHOWN} of {len(documents)} tables shown; --json shows all.")
+        output.note(f"{FILES_SHOWN} of {len(documents)} tables shown; --json shows all.")
 
 
 def _cell_text(cell: Any) -> str:
@@ -346,11 +348,11 @@ def seed(
     from tiering.ingest.seed import api
 
     now = parse_time_option(at)
-    with open_current_stores() as stores, out.progress("seeding") as advance:
+    with open_current_stores() as stores, output.progress("seeding") as advance:
         scale = api.SeedScale(symbols, days, rows, number)
         if data_class:
             select_datasets(stores.policies, data_class=data_class)
         results = api.seed(stores, now, scale, lambda dataset, count: advance(count, dataset), data_class)
     headers = ["dataset", "units", "units skipped", "rows"]
-    table = out.Table("seeded", headers, [(s.dataset, s.units, s.units_left_alone, s.rows) for s in results])
-    out.emit({"at": now, "seeded": results}, as_json, table)
+    table = output.Table("seeded", headers, [(s.dataset, s.units, s.units_left_alone, s.rows) for s in results])
+    output.emit({"at": now, "seeded": results}, as_json, table)

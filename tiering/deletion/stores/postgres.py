@@ -159,7 +159,7 @@ class UnitRows:
     def insert_absent(self, trash: str, sources: Mapping[str, str], defaults: Mapping[str, str | None]) -> int:
         """Insert a trash table's rows into the hot table, except for KEYS and the keys that it has; return how many.
 
-        `sources` and `defaults` are as for `adopt.return_rows`. Triggers that could change the rows do not fire.
+        `sources` and `defaults` are as for `late_rows.return_rows`. Triggers that could change the rows do not fire.
 
         Raises:
             PermanentError: a row conflicts with one that has another key.

@@ -25,7 +25,7 @@ from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model.originals import ORIGINALS
 from tiering.model.text import plural
-from tiering.originals import restore as restoring
+from tiering.originals import restore as originals_restore
 from tiering.originals.mirror import MirrorCounts
 from tiering.originals.retention import discard_unused
 from tiering.originals.store import Originals, has_originals
@@ -126,9 +126,11 @@ def _run_full_pass(stores: Stores, platform: PlatformServer, progress: Progress,
 
 def restore(
     stores: Stores, target: PlatformServer, now: datetime, progress: Progress
-) -> list[restoring.RestoredCollection]:
+) -> list[originals_restore.RestoredCollection]:
     """Rebuild the platform's databases on an empty server. Raises like `originals.restore`."""
-    return restoring.restore(Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress)
+    return originals_restore.restore(
+        Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress
+    )
 
 
 def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) -> FollowRound:

@@ -49,7 +49,7 @@ class PassScope:
 
 
 class KeptPlatform:
-    """The platform as `Readable`, whose history is the originals of one pass, with trimmed and deleted documents."""
+    """The platform as a `DocumentSource`, whose history is one pass's originals, with trimmed and deleted documents."""
 
     def __init__(self, platform: PlatformServer, index: VersionIndex, filters: Mapping[str, Filters]) -> None:
         self._platform, self._index, self._filters = platform, index, filters

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from tiering.model.text import one_line
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import BY_NAME, AlertStates, Key, series_of
-from tiering.monitor.plan.metrics import BY_NAME as METRICS
+from tiering.monitor.plan.metrics import BY_NAME as METRICS_BY_NAME
 from tiering.monitor.plan.metrics import format_metric
 
 GATHER_SECONDS = 30.0
@@ -84,7 +84,7 @@ def format_notification(
         alert, state = BY_NAME[name], states[name, label]
         detail = (
             details.get(series_of((name, label)))
-            or f"Current value: {format_metric(METRICS[alert.metric], state.value)}."
+            or f"Current value: {format_metric(METRICS_BY_NAME[alert.metric], state.value)}."
         )
         lines.append(f"{name}{f' ({label})' if label else ''}: {alert.text} {shorten_detail(detail)} {alert.remedy}")
     lines += [f"{name}{f' ({label})' if label else ''} is resolved." for name, label in notification.resolved]

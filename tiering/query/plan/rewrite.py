@@ -146,6 +146,7 @@ class StatementRewriter:
                 (target, MacroPurpose.EQUALITY) for target in modifier.get("distinct_on_targets", ())
             ]:
                 number, path = nodes.select_position(item), item.get("column_names", ())
+                output: ResultField | None
                 if number:
                     output = _field_at(outputs, number)
                 elif len(path) == 1:

@@ -41,7 +41,7 @@ class SavedConfiguration:
         files: its own files, by their path in its directory.
         env: the text of its newest `.env`; empty if the backups have none.
         variables: those of `env`, overridden by a `.env` that is already in the working directory.
-        site: as in `Baseline`; empty if no heartbeat ever ran.
+        site: as in `PrimaryBaseline`; empty if no heartbeat ever ran.
     """
 
     files: Mapping[str, bytes]

@@ -65,7 +65,7 @@ class RebuildPlan:
 
     Attributes:
         target: the recovery target; None restores each store to its own latest point.
-        names: the names of the databases and buckets, by the keys of `Baseline.site`.
+        names: the names of the databases and buckets, by the keys of `PrimaryBaseline.site`.
         lost_buckets: the roles of the buckets to fill. A bucket of an external object store may have survived.
         notes: what will not be restored, and why.
         cluster: the PostgreSQL cluster's system identifier, if the vault has several.

@@ -28,8 +28,8 @@ from tiering.stores.lake.compact import CompactedFile
 from tiering.stores.ledger.columns import replace_columns, table_identity
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import append_audit
-from tiering.stores.parquet import file as parquet
 from tiering.stores.parquet.description import read_footer
+from tiering.stores.parquet.file import read_parquet_batches
 from tiering.stores.postgres.partitions import column_defaults
 from tiering.stores.postgres.rows.children import hot_columns
 
@@ -84,7 +84,7 @@ def verify_object(run: ReconcileRun, lake_object: LakeObject) -> UnitRecord | No
             file.seek(0)
             run.reserve_columns(lake_object, file)
             columns = compared_columns(run.dataset, columns_in_file(file, run.stored_columns()))
-            fingerprint = fingerprint_file(run.dataset, parquet.read_parquet_batches(file, columns), columns)
+            fingerprint = fingerprint_file(run.dataset, read_parquet_batches(file, columns), columns)
     except errors.CorruptCopy as exc:
         log.warning("not taken back location=%s cause=%s", lake_object.location, exc.cause)
         return None
@@ -100,7 +100,7 @@ def extract_unit(run: ReconcileRun, compacted: CompactedFile, unit: Unit) -> Lak
     record = UnitRecord(unit, Tier.COLD, compacted.location, False, 0, compacted.size_bytes, sha256=compacted.sha256)
 
     def rows(file: IO[bytes], columns: tuple[Column, ...]) -> Iterator[pa.RecordBatch]:
-        for batch in parquet.read_parquet_batches(file, columns):
+        for batch in read_parquet_batches(file, columns):
             times = row_times(batch, dataset)
             begin, end = (pa.scalar(bound).cast(times.type) for bound in (unit.begin, unit.end))
             yield batch.filter(pc.and_(pc.greater_equal(times, begin), pc.less(times, end)))

@@ -66,7 +66,7 @@ class ReplicaSetMember:
 
 
 class RegionMembers:
-    """The members that a URL lists; also implements `Fence`. Connects on first use."""
+    """The members that a URL lists; also implements `WriteFence`. Connects on first use."""
 
     def __init__(self, url: SecretStr, name: str) -> None:
         self.name, self._url = name, url

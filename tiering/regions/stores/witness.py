@@ -27,7 +27,7 @@ _RETRY_ON_CONFLICT = Retrying(
 
 @dataclass(frozen=True, slots=True)
 class PlainRecords:
-    """`Records` in any `ObjectStore`. Thread-safe."""
+    """A `RecordStore` in any `ObjectStore`. Thread-safe."""
 
     objects: ObjectStore
 

@@ -64,8 +64,7 @@ from tiering.stores.lake.schema import (
     table_properties,
 )
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.postgres import connection as postgres
-from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.connection import Postgres, execute, fetch_value, map_errors, translate_error
 
 _INSTALL_LOCK = 0x7469_6572_6C61_6B65  # "tierlake": serialises the creation of the catalog's tables
 
@@ -234,8 +233,8 @@ class IcebergLake:
         """
         arguments = {"catalog": CATALOG, "namespace": NAMESPACE, "dataset": staged.dataset}
         arguments |= {"old": staged.old_location, "new": staged.new_location}
-        with postgres.map_errors("commit to lake", staged.dataset):
-            row_count = postgres.execute(connection, _SWAP_POINTER, arguments)
+        with map_errors("commit to lake", staged.dataset):
+            row_count = execute(connection, _SWAP_POINTER, arguments)
         if row_count != 1:
             raise CommitConflict("commit to lake", staged.dataset, "the pointer moved since staging", "Stage it again.")
 
@@ -340,12 +339,12 @@ class IcebergLake:
     def _open_catalog(self) -> StagingCatalog:
         """Open the catalog, creating its schema, tables and namespace if they do not exist."""
         with self._database.transaction("open lake catalog", NAMESPACE) as connection:
-            postgres.execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
-            if postgres.fetch_value(connection, "SELECT to_regnamespace('tiering')") is None:
+            execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
+            if fetch_value(connection, "SELECT to_regnamespace('tiering')") is None:
                 # Commit now: the catalog creates its tables in this schema over its own connection.
-                postgres.execute(connection, "CREATE SCHEMA tiering")
+                execute(connection, "CREATE SCHEMA tiering")
                 connection.commit()
-                postgres.execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
+                execute(connection, "SELECT pg_advisory_xact_lock(%s)", (_INSTALL_LOCK,))
             catalog = open_catalog(self._database.url, self._objects)
             if not catalog.namespace_exists(NAMESPACE):
                 catalog.create_namespace(NAMESPACE)
@@ -470,12 +469,12 @@ def _drop_partial_bounds(table: Table, metadata: TableMetadata, data_file: DataF
 def _map_errors(operation: str, dataset: str) -> Iterator[None]:
     """Map the exceptions of pyiceberg and the catalog database. The object store's are already mapped."""
     try:
-        with postgres.map_errors(operation, dataset):
+        with map_errors(operation, dataset):
             yield
     except NoSuchTableError as exc:
         raise NotFound(operation, dataset, "has no lake table", "Run `tiering install` to create it.") from exc
     except DBAPIError as exc:  # SQLAlchemy wraps the driver's exceptions
         cause = exc.orig if isinstance(exc.orig, psycopg2.Error) else psycopg2.OperationalError(str(exc.orig))
-        raise postgres.translate_error(cause, operation, dataset) from exc
+        raise translate_error(cause, operation, dataset) from exc
     except SQLAlchemyError as exc:
         raise SettingsError(operation, dataset, type(exc).__name__, "Check TIERING_WARM_PG_URL.") from exc

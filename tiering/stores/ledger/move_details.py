@@ -89,7 +89,7 @@ class MoveDetails(BaseModel):
     partition: str = ""
     """The name that the owner gave to the unit's partition."""
     partition_objects: tuple[tuple[str, str, str], ...] = ()
-    """That partition's own indexes, keys and grants, as `existing.list_local_objects` lists them."""
+    """That partition's own indexes, keys and grants, as `owner_partitions.list_local_objects` lists them."""
     stage_table: str = ""
     """The table in which a merge builds the next generation."""
     late_table: Annotated[str, BeforeValidator(lambda stored: "" if stored is True else stored)] = ""

@@ -333,7 +333,7 @@ class Ledger:
     def place_hold(
         self, dataset: str, begin: datetime | None, reason: str, actor: str, placed_at: datetime | None = None
     ) -> None:
-        """Insert or replace a hold in the ledger alone. `lifecycle.holds.place_hold` also records it outside."""
+        """Insert or replace a hold in the ledger alone. `compliance.holds.place_hold` also records it outside."""
         with self.database.transaction("hold", dataset) as connection:
             execute(
                 connection,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from botocore import exceptions as boto
+from botocore import exceptions
 
 from tiering import errors
 from tiering.errors import TieringError
@@ -50,24 +50,24 @@ _BY_STATUS: dict[int, type[TieringError]] = {
 # The first match wins, so subclasses precede their parents. The last two rows cover mistakes in calls or in the
 # configuration; a test lists those classes by name, so that any class new in botocore gets reviewed.
 BY_CLASS: tuple[tuple[type[Exception], type[TieringError]], ...] = (
-    (boto.HTTPClientError, errors.StoreUnavailable),
-    (boto.ConnectionError, errors.StoreUnavailable),
-    (boto.IncompleteReadError, errors.StoreUnavailable),
-    (boto.WaiterError, errors.StoreUnavailable),
-    (boto.CapacityNotAvailableError, errors.Throttled),
-    (boto.ChecksumError, errors.CorruptCopy),
-    (boto.FlexibleChecksumError, errors.CorruptCopy),
-    (boto.NoCredentialsError, errors.AccessDenied),
-    (boto.PartialCredentialsError, errors.AccessDenied),
-    (boto.CredentialRetrievalError, errors.AccessDenied),
-    (boto.MetadataRetrievalError, errors.AccessDenied),
-    (boto.NoAuthTokenError, errors.AccessDenied),
-    (boto.TokenRetrievalError, errors.AccessDenied),
-    (boto.RefreshWithMFAUnsupportedError, errors.AccessDenied),
-    (boto.LoginError, errors.AccessDenied),
-    (boto.SSOError, errors.AccessDenied),
-    (boto.BotoCoreError, errors.SettingsError),
-    (boto.UndefinedModelAttributeError, errors.SettingsError),
+    (exceptions.HTTPClientError, errors.StoreUnavailable),
+    (exceptions.ConnectionError, errors.StoreUnavailable),
+    (exceptions.IncompleteReadError, errors.StoreUnavailable),
+    (exceptions.WaiterError, errors.StoreUnavailable),
+    (exceptions.CapacityNotAvailableError, errors.Throttled),
+    (exceptions.ChecksumError, errors.CorruptCopy),
+    (exceptions.FlexibleChecksumError, errors.CorruptCopy),
+    (exceptions.NoCredentialsError, errors.AccessDenied),
+    (exceptions.PartialCredentialsError, errors.AccessDenied),
+    (exceptions.CredentialRetrievalError, errors.AccessDenied),
+    (exceptions.MetadataRetrievalError, errors.AccessDenied),
+    (exceptions.NoAuthTokenError, errors.AccessDenied),
+    (exceptions.TokenRetrievalError, errors.AccessDenied),
+    (exceptions.RefreshWithMFAUnsupportedError, errors.AccessDenied),
+    (exceptions.LoginError, errors.AccessDenied),
+    (exceptions.SSOError, errors.AccessDenied),
+    (exceptions.BotoCoreError, errors.SettingsError),
+    (exceptions.UndefinedModelAttributeError, errors.SettingsError),
 )
 
 _HINTS: dict[type[TieringError], str] = {
@@ -89,7 +89,7 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
     try:
         yield
         record_store_call()
-    except (boto.ClientError, boto.BotoCoreError, boto.UndefinedModelAttributeError) as exc:
+    except (exceptions.ClientError, exceptions.BotoCoreError, exceptions.UndefinedModelAttributeError) as exc:
         raise translate_error(exc, operation, subject) from exc
 
 
@@ -98,7 +98,7 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
 
     No secret can leak: S3's messages contain at most the access key id, and botocore's the endpoint.
     """
-    if isinstance(exc, boto.ClientError):
+    if isinstance(exc, exceptions.ClientError):
         family, cause = _classify_response(exc)
     else:
         family = next((error for boto_error, error in BY_CLASS if isinstance(exc, boto_error)), errors.PermanentError)
@@ -106,14 +106,14 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
     hint = _HINTS.get(family, "")
     if "TIERING_S3_" in hint:
         hint += " A separate backup endpoint has TIERING_BACKUP_S3_* instead."
-    if isinstance(exc, boto.EndpointConnectionError | boto.ConnectTimeoutError):
+    if isinstance(exc, exceptions.EndpointConnectionError | exceptions.ConnectTimeoutError):
         return errors.store_down("S3", operation, subject, cause, hint)
     if "NoSuchBucket" in cause:
         hint = "Create it, or correct TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET or TIERING_FILES_BUCKET."
     return family(operation, subject, cause, hint)
 
 
-def _classify_response(exc: boto.ClientError) -> tuple[type[TieringError], str]:
+def _classify_response(exc: exceptions.ClientError) -> tuple[type[TieringError], str]:
     response = exc.response.get("Error", {})
     code, message = str(response.get("Code", "")), str(response.get("Message", ""))
     status = int(exc.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))

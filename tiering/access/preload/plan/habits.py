@@ -1,7 +1,7 @@
 """Per-key features of recurring read patterns, from which the next reads are predicted.
 
-A day has 144 ten-minute slots. After each slot, `note` records who read what. `features` then describes each key using
-only what is known before the next slot. All state consists of decayed counts, so memory and time do not grow with
+A day has 144 ten-minute slots. After each slot, `record_slot` notes who read what. `features` then describes each key
+using only what is known before the next slot. All state consists of decayed counts, so memory and time do not grow with
 history, and replaying a log gives the same features as live updates.
 
 Slots without reads do not decay the counts, so Friday's habits are still fresh on Monday morning.

@@ -33,7 +33,7 @@ LATE_OPTIONS = (
 )
 """Options that would reject, expire or copy documents during a load, and are therefore set afterwards."""
 _READ_ONLY_OPTIONS = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
-"""Collection options that the server reports but `create_collection` does not accept."""
+"""Collection options that the server reports but `create` does not accept."""
 _READ_ONLY_INDEX_FIELDS = ("ns", "background", "entryFormat", "multikey")
 """The same for indexes. The last two occur in oplog archives from SecantusDB."""
 
