@@ -77,7 +77,7 @@ def take_backup(
         new_backup = Backup(
             backup_id, StoreName.REDIS, source, kind, None, "cluster" if before.is_cluster else "single",
             now, max(now, datetime.now(UTC)), "", "", tuple(stored for part in parts for stored in part.objects),
-            _backup_facts(before, parts, min(moments)) | {"database": database_number(url)},
+            {**_backup_facts(before, parts, min(moments)), "database": database_number(url)},
         )  # fmt: skip
         catalogue.publish(new_backup)
     return new_backup
