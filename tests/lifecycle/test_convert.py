@@ -1,9 +1,12 @@
 """Migrations that change values, and `tiering convert`. The oracle is a twin table that gets the same statements."""
 
+import shlex
+
 import pytest
 
 from tests.support.setups.installation import NOW
 from tests.support.setups.shop import FAMILY, OrdersInstallation
+from tiering.stores.postgres.rows.sealed import allow_writes
 
 slow = pytest.mark.slow
 
@@ -272,3 +275,68 @@ def test_children_and_sealed_rows_are_converted_in_two_databases(fresh_two_datab
     shop.ok("convert", "items", "--set", "sku = length(sku)")
     shop.ok("untier", "orders")
     shop.assert_all_in_place(*FAMILY)
+
+
+def test_a_dry_run_shows_values_and_converts_nothing(site):
+    site.both(f"{SCALE}, ALTER doc TYPE jsonb")
+    preview = site.ok("convert", "t", "--set", "v = v * 10", "--dry-run", "--json").json
+    assert len(preview["units"]) == 2
+    assert [(value["old"], value["new"]) for value in preview["values"] if value["key"] == "40"] == [
+        ("40", "400"),
+        ('{"b":1,  "a":40}', '{"a": 40, "b": 1}'),
+    ]
+    assert site.tiering("convert", "t", "--set", "v = 1 / (id - 79)", "--dry-run").code == 2
+    assert "4000" in site.ok("convert", "t", "--set", "v = v * 100", "--dry-run").out
+    assert site.warns("v")
+    site.ok("convert", "t", "--set", "v = v * 100")
+    site.assert_returns()
+
+
+@slow
+def test_a_live_column_that_was_copied_is_not_discarded_unasked(site):
+    site.both("ALTER TABLE t ADD v2 bigint; UPDATE t SET v2 = v")
+    site.ok("convert", "t", "--set", "v2 = v")
+    site.both("ALTER TABLE t DROP v; ALTER TABLE t RENAME v2 TO v")
+    site.assert_same_column("v")
+    assert "--discard v_f3" in site.tiering("untier", "t").err
+
+
+@slow
+def test_the_hint_copies_a_replaced_column_only_if_the_migration_did(site):
+    site.both('ALTER TABLE t RENAME note TO "myNote"')
+    site.ok("install")
+    site.both(REPLACE.replace("= v;", "= v * 100;"))
+    site.both("""ALTER TABLE t ADD copy text; UPDATE t SET copy = "myNote"; ALTER TABLE t DROP "myNote";
+                 ALTER TABLE t RENAME copy TO "myNote";""")
+    command = site.tiering("untier", "t").err.split("`")[1].replace("EXPRESSION", "v_f3 * 100")
+    site.ok(*shlex.split(command)[1:], "--discard", "v_f3")
+    site.assert_returns()
+
+
+@slow
+def test_sealed_rows_are_converted_once_although_a_run_tries_to_return_them(site):
+    site.own("ALTER TABLE t ADD CONSTRAINT refusing CHECK (id <> 10)")
+    assert site.tiering("untier", "t", "--from", "2025-01-01", "--to", "2025-02-01").code == 1
+    site.own("ALTER TABLE t DROP CONSTRAINT refusing")
+    site.both(SCALE)
+    assert "division by zero" in site.tiering("convert", "t", "--set", "v = v * 100 + 0 / (id - 50)").err
+    [(table,)] = site.sql("SELECT tableoid::regclass::text FROM hot.t_sealed")
+    with site.uncommitted("SELECT") as connection:
+        allow_writes(connection, table)  # as for a quarantined unit
+    site.ok("convert", "t", "--set", "v = v * 100")
+    site.assert_returns()
+
+
+@slow
+def test_a_family_stays_together_and_moves_again_after_a_conversion(fresh_settings, tmp_path):
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    shop.move("orders", "hot-to-warm")
+    for assignment in ("created_at = created_at + interval '1 s'", "buyer = upper(buyer)"):
+        assert "children" in shop.tiering("convert", "orders", "--set", assignment).err
+    shop.both("ALTER TABLE items ALTER sku TYPE int USING length(sku)")
+    shop.both("INSERT INTO orders (number, created_at) VALUES ('March', '2025-03-05')")
+    assert shop.run("orders").code == 3
+    shop.ok("convert", "items", "--set", "sku = length(sku)")
+    shop.move("orders", "hot-to-warm")
+    assert shop.count("orders") == 10
+    shop.assert_same_answer(*FAMILY)

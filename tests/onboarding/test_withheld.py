@@ -113,3 +113,20 @@ def test_a_managed_partition_returns_without_its_bad_row_and_moves_again_with_it
     site.ok("untier", "market_bars", "--resume-tiering")
     site.move("market_bars", "hot-to-warm")
     assert site.count("market_bars") == 10
+
+
+@slow
+def test_nothing_cascades_from_an_empty_table_or_under_a_hold(fresh_settings, tmp_path):
+    site = open_cold(fresh_settings, tmp_path, "a int REFERENCES users ON DELETE CASCADE", "n % 10")
+
+    def untier():
+        [unit] = site.tiering("untier", "t", "--json").json["units"]
+        return unit["withheld"], unit["removed"]
+
+    site.own("DELETE FROM users")
+    assert untier() == (300, 0)
+    site.own("INSERT INTO users SELECT generate_series(1, 9)")
+    site.ok("hold", "place", "t", "--reason", "case")
+    assert untier() == (30, 0)
+    site.ok("hold", "lift", "t", "--reason", "closed")
+    assert untier() == (0, 30)

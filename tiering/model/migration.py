@@ -111,6 +111,7 @@ class MigrationState:
     Attributes:
         horizon: the end of the newest unit that has moved or is about to. The sample has only later rows.
         discarded: the field ids whose moved values `untier` may leave behind.
+        copied_from: field id → that of the column from which a conversion has filled it.
         ignored: the field ids that the application updates in bulk as a matter of course.
         conversion: the latest one.
     """
@@ -119,5 +120,6 @@ class MigrationState:
     horizon: datetime | None = None
     changes: tuple[ValueChange, ...] = ()
     discarded: frozenset[int] = frozenset()
+    copied_from: dict[int, int] = field(default_factory=dict)
     ignored: frozenset[int] = frozenset()
     conversion: Conversion = field(default_factory=Conversion)

@@ -25,7 +25,7 @@ from tiering.onboarding.untier_effects import Handover, UntierEffects
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UNUSUAL_KEEP, UnitRecord
 from tiering.stores.ledger.trash import put_in_trash
-from tiering.stores.ledger.units import append_audit
+from tiering.stores.ledger.units import append_audit, lock_hold_reason
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, column_list, execute_format, fetch_value, identifier
@@ -118,9 +118,10 @@ class TableUntier(UntierEffects):
         if dataset.parent:  # its rows go to its late table, and wait there for their parents
             return {dataset.name: Handover(sealer.unseal(stores, dataset, unit, table).problem)}
         tiered_tables = {other.hot_table for other in stores.policies.datasets if other.is_tiered}
-        with change_waiting_rows(stores, dataset, unit, table, "on-delete", now, actor) as (_, waiting):
-            for member in reversed(dataset.family):
-                waiting.apply_delete_actions(member, tiered_tables)
+        with change_waiting_rows(stores, dataset, unit, table, "on-delete", now, actor) as (ledger, waiting):
+            if not lock_hold_reason(ledger, unit):
+                for member in reversed(dataset.family):
+                    waiting.apply_delete_actions(member, tiered_tables)
         problem = sealer.unseal(stores, dataset, unit, table).problem
         withheld_counts = count_withheld_rows(stores, dataset, unit) if problem else {}
         return {

@@ -173,3 +173,25 @@ def test_a_repeated_value_in_a_partitioned_table_is_deleted_or_forced(open_shop)
     shop.ok("release", "events", "--force", "--reason", "both are real")
     shop.move("events", "merge")
     assert shop.count("warm.events") == 2001
+
+
+@pytest.mark.slow
+def test_a_rewrite_of_an_append_only_table_is_no_migration(open_shop):
+    readings = """INSERT INTO events SELECT 5000 + n, n, timestamptz '2026-06-01Z' + n / 10 * interval '1 h'
+                  FROM generate_series(0, 2999) n"""
+    shop = open_shop(readings, APPEND_ONLY)
+    shop.move("events", "hot-to-warm")
+    shop.both("ALTER TABLE events ALTER id TYPE int USING id + 0")
+    shop.ok("untier", "events")
+    shop.assert_all_in_place("events")
+
+
+@pytest.mark.slow
+def test_a_natural_key_may_allow_null(open_shop):
+    shop = open_shop("CREATE UNIQUE INDEX ON events (n, at)", (APPEND_ONLY[0], "time_column: at, key: [n, at]"))
+    remedies = [remark["remedy"] for remark in shop.tiering("doctor", "--json").json["remarks"]]
+    assert 'Run `ALTER TABLE "Shop"."events" ALTER "n" SET NOT NULL`.' in remedies
+    shop.move("events", "hot-to-warm")
+    shop.both("INSERT INTO events VALUES (5000, 1, '2025-01-01 00:10Z') ON CONFLICT (n, at) DO UPDATE SET id = 5000")
+    shop.ok("untier", "events")
+    shop.assert_all_in_place("events")

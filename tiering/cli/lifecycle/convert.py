@@ -30,17 +30,21 @@ def convert(
     ] = None,
     keep_rows: Annotated[bool, typer.Option("--keep-rows", help="After a truncation, keep the moved rows.")] = False,
     discard_rows: Annotated[bool, typer.Option("--discard-rows", help="After a truncation, delete them.")] = False,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Only list the units, and some old and new values.")
+    ] = False,
     at: At = None,
     as_json: Json = False,
 ) -> None:
     """Apply a migration to the rows that have moved.
 
     PostgreSQL evaluates the expressions while each warm and cold unit is rebuilt. Casts and renamed enum labels need
-    no option. `tiering doctor` lists what is open. After a crash, run the command again. See docs/guides/migrations.md.
+    no option. `tiering doctor` lists what is open. After a crash, run the command again. A conversion cannot be
+    undone, so try it with --dry-run first. See docs/guides/migrations.md.
 
     Examples:
         tiering convert market_bars
-        tiering convert market_bars --set "volume = volume * 100"
+        tiering convert market_bars --set "volume = volume * 100" --dry-run
     """
     from tiering.lifecycle.maintenance import convert
     from tiering.lifecycle.planning.survey import require_dataset
@@ -60,10 +64,25 @@ def convert(
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress(f"convert {dataset}") as advance:
         target = require_dataset(stores, dataset)
-        units = convert.convert(stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total))
-        changes = read_state(stores, target).changes
-        problems = [". ".join(describe_changes(target, read_layout(stores, target), changes))] if changes else []
+        problems = []
+        if dry_run:
+            units, values = convert.preview_conversion(stores, target, request, now)
+        else:
+            units = convert.convert(stores, target, request, now, actor(), lambda unit, total: advance(1, unit, total))
+            values = []
+            if changes := read_state(stores, target).changes:
+                problems.append(". ".join(describe_changes(target, read_layout(stores, target), changes)))
     headers, rows = ["unit", "tier", "rows"], [(record.unit.name, record.tier, record.row_count) for record in units]
-    document = {"units": [dict(zip(headers, row, strict=True)) for row in rows]}
-    output.emit(document, as_json, output.Table("deleted" if discard_rows else "rebuilt", headers, rows))
+    document = {
+        "dry_run": dry_run,
+        "units": [dict(zip(headers, row, strict=True)) for row in rows],
+        "values": [value._asdict() for value in values],
+    }
+    verb = "deleted" if discard_rows else "rebuilt"
+    tables = [output.Table(f"would be {verb}" if dry_run else verb, headers, rows)]
+    if values:
+        tables.append(
+            output.Table("values in the newest unit", ["key", "column", "old", "new"], values, keep_empty=True)
+        )
+    output.emit(document, as_json, *tables)
     output.exit_on_problems(problems)

@@ -20,7 +20,7 @@ from tiering.lifecycle.definitions.pin import drop_companions
 from tiering.lifecycle.install import follow_columns
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
-from tiering.lifecycle.maintenance.convert_unit import convert_unit, retry_while_moving
+from tiering.lifecycle.maintenance.convert_unit import convert_unit, open_unit_rows, retry_while_moving
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, record_layout
@@ -35,7 +35,7 @@ from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
-from tiering.stores.postgres.conversion import RowConverter
+from tiering.stores.postgres.conversion import ConvertedValue, RowConverter
 from tiering.stores.postgres.rows.children import hot_columns
 
 log = logging.getLogger(__name__)
@@ -98,10 +98,37 @@ def convert(
                 append_audit(connection, actor, "convert-done", dataset.name, None, {"number": state.conversion.number})
             marks.advance_marks(stores)
         record_changes(stores, dataset)
-        for move in stores.ledger.moves(dataset.name, [State.QUARANTINED]):
-            if "tiering convert" in move.problem:
-                lifecycle.release_unit(stores, move.unit, actor)
+        for name in {dataset.name, dataset.root.name}:  # a child's change also stops the topmost table
+            for move in stores.ledger.moves(name, [State.QUARANTINED]):
+                if "tiering convert" in move.problem:
+                    lifecycle.release_unit(stores, move.unit, actor)
         return units
+
+
+def preview_conversion(
+    stores: Stores, dataset: Dataset, request: ConvertRequest, now: datetime
+) -> tuple[list[UnitRecord], list[ConvertedValue]]:
+    """Return the units that `convert` would rebuild, and some values of the newest one. Raises as `convert`.
+
+    Like any run, it follows the table's columns. It records no answer.
+    """
+    require_convertible(stores, dataset)
+    marks.require_reconciled(stores, "convert", marks.stores_of(stores, dataset))
+    layout, evidence = record_changes(stores, dataset)
+    follow_columns(stores, dataset, layout)
+    state, conversion, _ = _apply_answers(dataset, layout, evidence.state, request)
+    casts = {c.field_id: partitions.quote_name(c.name) for c in layout.retyped if c.name not in layout.identifying}
+    conversion = replace(conversion, expressions=casts | conversion.expressions)
+    converter = _build_converter(_read_columns(stores, dataset)[1], replace(state, conversion=conversion))
+    units = _list_pending_units(stores, dataset, converter) if converter.has_work else []
+    if not units or conversion.discards_rows:
+        return units, []
+    newest = max(units, key=lambda record: record.unit.begin)
+    if newest.tier is Tier.COLD:
+        readable.require_all_readable(stores, [newest], now)
+    with stores.warm.transaction("convert", newest.unit.name) as connection:
+        relation, text_ids = open_unit_rows(stores, connection, dataset, newest, converter)
+        return units, converter.preview(connection, dataset, relation, text_ids, layout.live)
 
 
 def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) -> None:
@@ -154,20 +181,35 @@ def _find_ids(dataset: Dataset, names: Iterable[str], columns: Sequence[Column],
     return [ids[name] for name in names]
 
 
+def _reject_inherited_columns(dataset: Dataset, names: Collection[str]) -> None:
+    """Refuse to change the time or subject of parents alone. Their children would not return, or not be erased."""
+    for name in (dataset.time_column, dataset.subject):
+        if name in names and dataset.children and not dataset.parent:
+            cause = f"the moved rows of its children have a copy of {name}"
+            hint = f"Give --keep {name}, run `tiering untier {dataset.name}`, and UPDATE the rows that have returned."
+            raise errors.BadArgument("convert", dataset.name, cause, hint)
+
+
 def _apply_answers(
     dataset: Dataset, layout: ColumnLayout, state: MigrationState, request: ConvertRequest
 ) -> tuple[MigrationState, Conversion, set[int]]:
     """Return the state with the request's decisions, the conversion that it asks for, and the ids that it settles."""
+    _reject_inherited_columns(dataset, request.expressions)
     ids = _find_ids(dataset, request.expressions, layout.stored, "column")
     expressions = dict(zip(ids, request.expressions.values(), strict=True))
     ignored = _find_ids(dataset, request.ignored, layout.live, "column")
     settled = {*ids, *ignored, *_find_ids(dataset, request.kept, layout.stored, "column")}
     discarded = set(_find_ids(dataset, request.discarded, layout.retired, "dropped column"))
-    discarded |= {c.field_id for c in layout.stored if c.name in expressions.values() and c.field_id not in ids}
-    state, last = (
-        replace(state, discarded=state.discarded | discarded, ignored=state.ignored.union(ignored)),
-        state.conversion,
+    ids_by_sql = {text: c.field_id for c in layout.stored for text in (c.name, partitions.quote_name(c.name))}
+    copied_from = {field_id: ids_by_sql[text] for field_id, text in expressions.items() if text in ids_by_sql}
+    discarded |= {column.field_id for column in layout.retired if column.field_id in copied_from.values()}
+    state = replace(
+        state,
+        discarded=state.discarded | discarded,
+        copied_from=state.copied_from | copied_from,
+        ignored=state.ignored.union(ignored),
     )
+    last = state.conversion
     if not last.is_finished:
         if not expressions.keys() <= {*last.expressions, *last.retyped, *(c.field_id for c in state.changes)}:
             raise errors.BadArgument("convert", dataset.name, *value_changes.describe_unfinished(dataset))
@@ -234,8 +276,7 @@ def _record_request(
     types = {number: facts for number, facts in state.facts.types.items() if number not in converter.text_changes}
     facts = replace(state.facts, signature="", columns=_renumber(state.facts.columns, new_ids), types=types)
     state = replace(state, facts=facts, discarded=state.discarded.union(new_ids))
-    has_work = bool(converter.targets or converter.text_changes or conversion.discards_rows)
-    if rebuilds := has_work and bool(has_moved_rows or conversion.number):
+    if rebuilds := converter.has_work and bool(has_moved_rows or conversion.number):
         _require_rebuildable(stores, dataset, converter, now)
     with stores.warm.transaction("convert", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         take_advisory_lock(connection, f"tiering.columns.{dataset.name}")

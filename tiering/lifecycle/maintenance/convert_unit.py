@@ -10,6 +10,9 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
 from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_abandoned, cancel_move
 from tiering.lifecycle.integrity import marks
@@ -97,21 +100,26 @@ def _replace_copy(context: MoveContext, old_copy: UnitRecord, converter: RowConv
         context.audit(connection, "convert-rewrite", rows_before=old_copy.row_count, rows=count, tier=old_copy.tier)
 
 
+def open_unit_rows(
+    stores: Stores, connection: Connection, dataset: Dataset, record: UnitRecord, converter: RowConverter
+) -> tuple[sql.Composable, set[int]]:
+    """Return a relation of a unit's rows, and the field ids that are text in it. A lake file is loaded and verified."""
+    if record.tier is Tier.WARM:
+        has_segments = record.is_compressed and stores.warm_tables.compressed_types(dataset, converter.columns)
+        text_ids = converter.segment_text_ids if has_segments else set()
+        return stores.warm_tables.relation(connection, dataset, record, converter.with_text(text_ids)), text_ids
+    converter.create_loaded_table(connection)
+    with open_stored_unit(stores, dataset, record, converter.with_text(converter.text_changes)) as copy:
+        copy.load(connection, LOADED_TABLE, partial(require_equal_fingerprints, str(record.unit)))
+    return identifier(LOADED_TABLE), set(converter.text_changes)
+
+
 def _fill_stage(context: MoveContext, old_copy: UnitRecord, converter: RowConverter, stage: str) -> int:
-    """Convert a unit's rows into a stage table. A lake file is first verified in the types that it has."""
+    """Convert a unit's rows into a stage table."""
     stores, dataset, subject = context.stores, context.dataset, str(old_copy.unit)
     hot_to_warm.create_stage(context, stage)
     with stores.warm.transaction("convert", subject) as connection:
-        if old_copy.tier is Tier.WARM:
-            has_segments = old_copy.is_compressed and stores.warm_tables.compressed_types(dataset, converter.columns)
-            text_ids = converter.segment_text_ids if has_segments else set()
-            relation = stores.warm_tables.relation(connection, dataset, old_copy, converter.with_text(text_ids))
-            count = converter.insert(connection, stage, relation, text_ids)
-        else:
-            converter.create_loaded_table(connection)
-            with open_stored_unit(stores, dataset, old_copy, converter.with_text(converter.text_changes)) as copy:
-                copy.load(connection, LOADED_TABLE, partial(require_equal_fingerprints, subject))
-            count = converter.insert(connection, stage, identifier(LOADED_TABLE), converter.text_changes)
+        count = converter.insert(connection, stage, *open_unit_rows(stores, connection, dataset, old_copy, converter))
     if count != old_copy.row_count:
         cause = f"it has {count} rows, and the ledger has {old_copy.row_count}"
         raise errors.FingerprintMismatch("convert", subject, cause, "Run `tiering fsck --deep`.")

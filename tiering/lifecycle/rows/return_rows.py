@@ -83,7 +83,8 @@ def _drain_sealed_table(stores: Stores, dataset: Dataset, table: str, tally: _Re
     with open_batches(stores, dataset, table) as batches:
         with batches.transaction() as connection:
             # If either side can have a key twice, a row with the same key is another row, not a newer version.
-            is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key)
+            # A key with NULL equals no other, and keeps the sealed table from getting a primary key.
+            is_unique = partitions.unique_key_covers(connection, dataset.table, dataset.key, ignores_nulls=True)
             skips_existing = is_unique and sealed.add_primary_key(connection, table, dataset)
         if batches.has_links:
             _return_linked_rows(batches, skips_existing, tally)

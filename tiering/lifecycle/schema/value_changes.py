@@ -168,9 +168,9 @@ def record_changes(
         for change in evidence.state.changes:
             if change not in old_state.changes:
                 log.warning("%s. %s", *describe_changes(dataset, layout, [change]))
-        return read_layout(stores, dataset) if is_relabelled else layout, replace(
-            evidence, version=evidence.version + 1
-        )
+        if is_relabelled:
+            layout = read_layout(stores, dataset)
+        return layout, replace(evidence, version=evidence.version + 1)
 
 
 def _present_labels(state: MigrationState, field_id: int) -> dict[str, str]:
@@ -209,6 +209,11 @@ def warn_of_unconverted_trash(stores: Stores, dataset: Dataset, move_id: int) ->
         )
 
 
+def _column_sql(column: Column) -> str:
+    is_plain = column.name.isidentifier() and column.name.islower()
+    return column.name if is_plain else partitions.quote_name(column.name)
+
+
 def describe_unfinished(dataset: Dataset) -> tuple[str, str]:
     """Return the cause and the remedy for a conversion that is running or was interrupted."""
     return f"only some moved rows of {dataset.name} are converted", f"Run `tiering convert {dataset.name}` to finish."
@@ -229,8 +234,9 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
         if change.kind is ChangeKind.TYPE and column.name in layout.identifying:
             notes.append(f"The type of {column.name} changes only after `tiering untier {dataset.root.name}`.")
         if not change.is_certain:
-            predecessor = find_predecessor(column, layout.stored)
-            expression = predecessor.name if predecessor and predecessor.name in change.cause else "EXPRESSION"
+            predecessor, expression = find_predecessor(column, layout.stored), "EXPRESSION"
+            if predecessor and change.cause.endswith(predecessor.name):
+                expression = _column_sql(predecessor)
             command.append(f"--set {shlex.quote(f'{column.name} = {expression}')}")
             notes.append("For a column whose moved values are right, give --keep COLUMN instead.")
     remedy = " ".join([f"Run `{' '.join(dict.fromkeys(command))}`.", *dict.fromkeys(notes), GUIDE])
@@ -247,7 +253,7 @@ def list_return_obstacles(dataset: Dataset, layout: ColumnLayout, state: Migrati
     for column in layout.live:
         facts = state.facts.columns.get(column.field_id)
         if column.unknown_until and facts and not (facts.is_generated or (facts.is_not_null and facts.has_default)):
-            assignment = shlex.quote(f"{column.name} = coalesce({column.name}, EXPRESSION)")
+            assignment = shlex.quote(f"{column.name} = coalesce({_column_sql(column)}, EXPRESSION)")
             remedy = f"Run `{command} --set {assignment}`, or give --keep {shlex.quote(column.name)} for NULL. {GUIDE}"
             obstacles.append((f"column {column.name} of {dataset.name} is unknown in rows that had moved", remedy))
     return obstacles

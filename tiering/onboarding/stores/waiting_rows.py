@@ -84,11 +84,14 @@ class WaitingRows:
     def apply_delete_actions(self, dataset: Dataset, tiered_tables: Collection[str]) -> None:
         """Do to the rows whose referenced row is gone what their foreign key declares.
 
-        A row that a tiered table lacks may only be in another tier, so keys to such tables are left out.
+        A row that a tiered table lacks may only be in another tier, so keys to such tables are left out. So are keys
+        to an empty table, which may have been created again after a loss.
         """
         keys = constraints.outgoing_keys(self.connection, dataset.hot_table)
         for key in sorted(keys, key=lambda key: key.on_delete != constraints.CASCADE):
             if not key.is_action_certain or key.target in tiered_tables:
+                continue
+            if not partitions.has_rows(self.connection, key.target):
                 continue
             orphans = key.orphan_condition(dataset.name) + sql.SQL(" AND NOT ") + constraints.is_superseded(dataset)
             if key.on_delete == constraints.CASCADE:

@@ -4,19 +4,30 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import psycopg2
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Column, Kind
+from tiering.model import Column, Dataset, Kind
 from tiering.model.migration import ChangeKind, Conversion, ValueChange
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import column_list, execute, execute_format, fetch, identifier
 from tiering.stores.postgres.rows.sealed import allow_writes
 
 LOADED_TABLE = "pg_temp.tiering_unconverted"
+PREVIEW_ROWS = 5
+
+
+class ConvertedValue(NamedTuple):
+    """A value of the row with `key`, before and after a conversion, as text."""
+
+    key: str
+    column: str
+    old: str | None
+    new: str | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +47,11 @@ class RowConverter:
     def targets(self) -> list[Column]:
         """The columns that change in every tier."""
         return [c for c in self.columns if c.field_id in (*self.conversion.expressions, *self.conversion.retyped)]
+
+    @property
+    def has_work(self) -> bool:
+        """Whether any stored row would change."""
+        return bool(self.targets or self.text_changes or self.conversion.discards_rows)
 
     @property
     def segment_text_ids(self) -> set[int]:
@@ -82,6 +98,38 @@ class RowConverter:
         except (psycopg2.DataError, psycopg2.IntegrityError) as exc:
             hint = "Run `tiering convert` with a --set that handles this value. Finished units stay as they are."
             raise errors.PermanentError("convert rows for", stage, str(exc.diag.message_primary), hint) from exc
+
+    def preview(
+        self,
+        connection: Connection,
+        dataset: Dataset,
+        relation: sql.Composable,
+        text_ids: Collection[int],
+        live: Sequence[Column],
+    ) -> list[ConvertedValue]:
+        """Convert a relation's values to the types of the `live` columns, and return a few, changed ones first."""
+        template = sql.SQL(
+            """SELECT * FROM (SELECT concat_ws(', ', {}), {}, {}::text, {}::text FROM (SELECT {} FROM {}) moved)
+                             preview (key, name, before, after)
+               ORDER BY before COLLATE "C" IS NOT DISTINCT FROM after, key LIMIT {}"""
+        )
+        live_by_id, values = {column.field_id: column for column in live}, []
+        for column in self.targets:
+            statement = template.format(
+                column_list(dataset.table_key or dataset.key),
+                sql.Literal(column.name),
+                sql.Identifier(column.name),
+                self._output(live_by_id.get(column.field_id, column)),
+                self._inputs(text_ids),
+                relation,
+                sql.Literal(PREVIEW_ROWS),
+            )
+            try:
+                values += [ConvertedValue(*row) for row in fetch(connection, statement)]
+            except (psycopg2.DataError, psycopg2.ProgrammingError) as exc:
+                hint = f"Give --set another expression for {column.name}."
+                raise errors.BadArgument("convert", dataset.name, str(exc.diag.message_primary), hint) from exc
+        return values
 
     def discard_stage(self, connection: Connection, stage: str) -> None:
         """Drop the table from which a verified lake file was written."""

@@ -437,7 +437,7 @@ def described_columns(connection: Connection, table: str) -> list[tuple[str, str
     return [column[1:] for column in columns]
 
 
-def unique_key_covers(connection: Connection, table: str, key: Sequence[str]) -> bool:
+def unique_key_covers(connection: Connection, table: str, key: Sequence[str], *, ignores_nulls: bool = False) -> bool:
     """Return whether a valid unique index on the key, or on a subset of it, guarantees that the key is unique."""
     rows = fetch(
         connection,
@@ -447,12 +447,17 @@ def unique_key_covers(connection: Connection, table: str, key: Sequence[str]) ->
              AND x.indexprs IS NULL GROUP BY x.indexrelid""",
         (regclass(table),),
     )
-    return any(not_null and set(columns) <= set(key) for columns, not_null in rows)
+    return any((not_null or ignores_nulls) and set(columns) <= set(key) for columns, not_null in rows)
+
+
+def quote_name(name: str) -> str:
+    """Quote an identifier without a connection, as for a hint."""
+    return '"' + name.replace('"', '""') + '"'
 
 
 def regclass(table: str) -> str:
     """Quote `schema.table` for to_regclass()."""
-    return ".".join('"' + part.replace('"', '""') + '"' for part in table.split(".", 1))
+    return ".".join(map(quote_name, table.split(".", 1)))
 
 
 def partition_column(connection: Connection, table: str) -> str | None:

@@ -106,8 +106,8 @@ class RowSampler:
         if pages > SAMPLE_PAGES and not self.dataset.parent:
             rows = self._select(condition, f"TABLESAMPLE SYSTEM ({100 * SAMPLE_PAGES / pages:f}) REPEATABLE (0)")
             if len(rows) > SAMPLE_ROWS / 2:
-                return rows
-        return self._select(condition)
+                return self._without_shared_keys(rows)
+        return self._without_shared_keys(self._select(condition))
 
     def find(self, sample: Sequence[SampledRow]) -> list[tuple[SampledRow, SampledRow]]:
         """Pair sampled rows with their present versions. Only those that were written since are searched by key."""
@@ -119,6 +119,18 @@ class RowSampler:
         by_key = {row.key_hash: row for row in self._select(self._matches(written))} if written else {}
         pairs = ((row, in_place.get((row.key_hash, row.ctid, row.xmin)) or by_key.get(row.key_hash)) for row in sample)
         return [(old, new) for old, new in pairs if new]
+
+    def _without_shared_keys(self, rows: list[SampledRow]) -> list[SampledRow]:
+        """Leave out the rows of an append-only table that share their time, by which alone `find` could find them."""
+        if not rows or not self.dataset.append_only:
+            return rows
+        if self.dataset.parent:
+            return []
+        statement = sql.SQL("SELECT {} FROM {} WHERE {} GROUP BY 1 HAVING count(*) = 1").format(
+            self._key_hash, join_ancestors(self.connection, self.dataset), self._matches(rows)
+        )
+        unique_hashes = {key_hash for (key_hash,) in fetch(self.connection, statement)}
+        return [row for row in rows if row.key_hash in unique_hashes]
 
     def _own(self, name: str) -> sql.Identifier:
         return sql.Identifier(self.dataset.name, name)

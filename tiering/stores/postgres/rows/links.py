@@ -17,7 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.model import Dataset
 from tiering.stores.postgres.connection import column_list, fetch, identifier
-from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows.catalog import ForeignKey, referencing_keys
 from tiering.stores.postgres.rows.children import foreign_key, join_ancestors
 
@@ -60,12 +60,8 @@ def list_links(connection: Connection, dataset: Dataset) -> list[Link]:
 
 def drop_constraints_hint(keys: Sequence[ForeignKey]) -> str:
     """Return the statements that drop foreign keys, for a message."""
-    statements = (f"ALTER TABLE {regclass(key.table)} DROP CONSTRAINT {_quote_name(key.name)}" for key in keys)
+    statements = (f"ALTER TABLE {regclass(key.table)} DROP CONSTRAINT {quote_name(key.name)}" for key in keys)
     return f"`{'; '.join(statements)}`"
-
-
-def _quote_name(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
 
 
 def find_linked_rows(

@@ -11,7 +11,7 @@ from tiering.model import Dataset
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
-from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.partitions import quote_name, regclass
 from tiering.stores.postgres.rows import catalog
 from tiering.stores.postgres.rows.links import drop_constraints_hint, list_links
 
@@ -157,7 +157,15 @@ def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Table
         cause = f"no index of {table} begins with {time_column}, so each plan and each unit's move scans the table"
         yield TableObstacle(cause, _create_index_hint(table, [time_column]), False)
     key = [name for name in dataset.key if name not in dataset.inherited]
-    if not dataset.append_only and not partitions.unique_key_covers(connection, table, key):
+    if dataset.append_only or partitions.unique_key_covers(connection, table, key):
+        return
+    if not dataset.parent and partitions.unique_key_covers(connection, table, key, ignores_nulls=True):
+        columns = partitions.described_columns(connection, table)
+        names = [name for name, _, is_not_null in columns if name in key and not is_not_null]
+        cause = f"the key of {table} allows NULL in {', '.join(names)}, and a unit with such a row is quarantined"
+        clauses = ", ".join(f"ALTER {quote_name(name)} SET NOT NULL" for name in names)
+        yield TableObstacle(cause, f"Run `ALTER TABLE {regclass(table)} {clauses}`.", False)
+    else:
         cause = f"no unique index on NOT NULL columns of {table} guarantees the key ({', '.join(key)})"
         if not dataset.parent:
             cause += ", so a unit with a duplicate is quarantined, and a late duplicate replaces the moved row"
@@ -166,5 +174,5 @@ def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Table
 
 
 def _create_index_hint(table: str, columns: Sequence[str]) -> str:
-    columns_sql = ", ".join('"' + name.replace('"', '""') + '"' for name in columns)
+    columns_sql = ", ".join(map(quote_name, columns))
     return f"Run `CREATE INDEX CONCURRENTLY ON {regclass(table)} ({columns_sql})`."

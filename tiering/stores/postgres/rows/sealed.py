@@ -57,7 +57,9 @@ def create_sealed(connection: Connection, dataset: Dataset, unit: Unit) -> str:
 
 def allow_writes(connection: Connection, table: str) -> None:
     """Allow writes to a sealed table again."""
-    execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {0}; COMMENT ON TABLE {0} IS NULL", table)
+    execute_format(connection, "DROP TRIGGER IF EXISTS sealed_rows ON {}", table)
+    if is_withheld(connection, table):  # any other comment keeps a conversion from being applied twice
+        execute_format(connection, "COMMENT ON TABLE {} IS NULL", table)
     execute_format(connection, _DELETABLE, table)
 
 
