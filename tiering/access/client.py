@@ -48,7 +48,7 @@ from tiering.access.read.tickets import Ticket, TicketStatus
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import VALUE, pack_header
 from tiering.access.stores.cache.trust import TRUST_SECONDS, CacheTrust
-from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.watch import Watch
 from tiering.access.write.archival import ArchivalWriter
@@ -82,8 +82,8 @@ class Access:
         if not settings.is_one_database:
             self.hot = postgres(settings.hot_pg_url, "hot PostgreSQL")
         self._bulk = AsyncPostgres(settings.hot_pg_url, "hot PostgreSQL", size=2)
-        self._hot_documents = AsyncDocuments(settings.hot_mongo_url, "hot MongoDB")
-        self._warm_documents = AsyncDocuments(settings.warm_mongo_url or settings.hot_mongo_url, "warm MongoDB")
+        self._hot_documents = AsyncMongoDatabase(settings.hot_mongo_url, "hot MongoDB")
+        self._warm_documents = AsyncMongoDatabase(settings.warm_mongo_url or settings.hot_mongo_url, "warm MongoDB")
         self.cache = CacheClient(settings.redis_url)
         self._directory = DatasetDirectory(policies, self.hot, self.warm)
         self.trust = CacheTrust(self.warm, self.cache.set_epoch, self._directory.invalidate_locations)

@@ -46,17 +46,17 @@ class DatasetMover:
     effects: Mapping[Transition, TransitionEffects]
     guarded_steps: tuple[MoveStep, ...] = (MoveStep.COMMIT,)
 
-    def changed_stores(self, work: MoveContext) -> frozenset[str]:
+    def changed_stores(self, context: MoveContext) -> frozenset[str]:
         """Name the stores outside the ledger's database that a move changes. Any other store may be down meanwhile."""
         return frozenset({LAKE})
 
-    def require_suite(self, work: MoveContext) -> None:
+    def require_suite(self, context: MoveContext) -> None:
         """Raise PolicyError if the dataset's suite cannot run. That is no reason to seal or quarantine a unit."""
 
-    def prepare_seal(self, work: MoveContext) -> None:
+    def prepare_seal(self, context: MoveContext) -> None:
         """Finish whatever must precede the seal of a unit."""
 
-    def retire_source(self, work: MoveContext) -> None:
+    def retire_source(self, context: MoveContext) -> None:
         """Hide a committed move's source from readers. If a reader's lock prevents this, the next run does it.
 
         The caller has advanced the high-water marks since the commit.
@@ -79,19 +79,19 @@ class _TableMover(DatasetMover):
         Transition.EXPIRE: TableExpiry(),
     }
 
-    def changed_stores(self, work: MoveContext) -> frozenset[str]:
-        if work.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
-            return _with_lake(work.record, frozenset())
-        return _with_lake(work.record, marks.stores_of(work.stores, work.dataset))
+    def changed_stores(self, context: MoveContext) -> frozenset[str]:
+        if context.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
+            return _with_lake(context.record, frozenset())
+        return _with_lake(context.record, marks.stores_of(context.stores, context.dataset))
 
-    def require_suite(self, work: MoveContext) -> None:
-        if work.record.transition is Transition.WARM_TO_COLD:
-            require_runnable_suite(work.dataset, work.stored_columns(), work.stores.warm)
+    def require_suite(self, context: MoveContext) -> None:
+        if context.record.transition is Transition.WARM_TO_COLD:
+            require_runnable_suite(context.dataset, context.stored_columns(), context.stores.warm)
         else:
-            require_runnable_suite(work.dataset, work.columns(), work.stores.hot)
+            require_runnable_suite(context.dataset, context.columns(), context.stores.hot)
 
-    def retire_source(self, work: MoveContext) -> None:
-        _retire_unless_locked(hot_to_warm.retire_source, work)
+    def retire_source(self, context: MoveContext) -> None:
+        _retire_unless_locked(hot_to_warm.retire_source, context)
 
     def retire_leftover_sources(
         self, stores: Stores, dataset: Dataset, now: datetime, owner: str, repeat_commit: Callable[[int], object]
@@ -120,13 +120,13 @@ class _DocumentMover(DatasetMover):
     }
     guarded_steps = tuple(MoveStep)
 
-    def changed_stores(self, work: MoveContext) -> frozenset[str]:
-        return _with_lake(work.record, marks.stores_of(work.stores, work.dataset))
+    def changed_stores(self, context: MoveContext) -> frozenset[str]:
+        return _with_lake(context.record, marks.stores_of(context.stores, context.dataset))
 
-    def require_suite(self, work: MoveContext) -> None:
-        require_runnable_suite(work.dataset, document_columns(work.dataset), work.stores.hot)
+    def require_suite(self, context: MoveContext) -> None:
+        require_runnable_suite(context.dataset, document_columns(context.dataset), context.stores.hot)
 
-    def prepare_seal(self, work: MoveContext) -> None:
+    def prepare_seal(self, context: MoveContext) -> None:
         """Finish retiring the sources of the unit's earlier moves, whichever run committed them.
 
         Retiring removes the documents that equal a move's copy, so it must happen while readers still use that copy.
@@ -134,19 +134,21 @@ class _DocumentMover(DatasetMover):
         Raises:
             LeaseHeld: another run is retiring a source; retry.
         """
-        ledger = work.stores.ledger
-        for earlier in ledger.moves(work.dataset.name, [State.COMMITTED], work.unit.begin):
+        ledger = context.stores.ledger
+        for earlier in ledger.moves(context.dataset.name, [State.COMMITTED], context.unit.begin):
             if earlier.details.has_unretired_source:
-                with ledger.lease(earlier.move_id, work.owner) as record:
+                with ledger.lease(earlier.move_id, context.owner) as record:
                     marks.guard_move(
-                        work.stores, MoveStep.SEAL, self.changed_stores(work.with_record(record)), advances=True
+                        context.stores, MoveStep.SEAL, self.changed_stores(context.with_record(record)), advances=True
                     )
-                    self.retire_source(work.with_record(record))
+                    self.retire_source(context.with_record(record))
                 if ledger.read_move(earlier.move_id).details.has_unretired_source:
-                    raise errors.CommitConflict("seal", str(work.record), f"the source of {earlier} is not retired yet")
+                    raise errors.CommitConflict(
+                        "seal", str(context.record), f"the source of {earlier} is not retired yet"
+                    )
 
-    def retire_source(self, work: MoveContext) -> None:
-        _retire_unless_locked(collections.retire_source, work)
+    def retire_source(self, context: MoveContext) -> None:
+        _retire_unless_locked(collections.retire_source, context)
 
     def retire_leftover_sources(
         self, stores: Stores, dataset: Dataset, now: datetime, owner: str, repeat_commit: Callable[[int], object]
@@ -177,7 +179,7 @@ def _with_lake(record: MoveRecord, databases: frozenset[str]) -> frozenset[str]:
     return databases | {LAKE} if "s3://" in record.source + record.target else databases
 
 
-def _retire_unless_locked(retire: Callable[[MoveContext], None], work: MoveContext) -> None:
-    if work.record.transition is not Transition.ARCHIVE:
+def _retire_unless_locked(retire: Callable[[MoveContext], None], context: MoveContext) -> None:
+    if context.record.transition is not Transition.ARCHIVE:
         with contextlib.suppress(errors.CommitConflict):
-            retry_conflicts(retire, work)
+            retry_conflicts(retire, context)

@@ -29,27 +29,27 @@ class UndoEffects(Protocol):
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
         """Return those of the open moves to the warm tier whose source a delete has emptied and trashed."""
 
-    def cancel(self, work: MoveContext, connection: Connection) -> None:
+    def cancel(self, context: MoveContext, connection: Connection) -> None:
         """Give back what an open move has taken, and trash what it has made."""
 
-    def recount(self, work: MoveContext, connection: Connection, unit: Unit) -> None:
+    def recount(self, context: MoveContext, connection: Connection, unit: Unit) -> None:
         """Correct a warm unit's record after its move was cancelled."""
 
-    def require_complete(self, work: MoveContext, plan: UndoPlan) -> None:
+    def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
         """Raise CorruptCopy if the returning copy lacks rows."""
 
-    def give_back(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> int:
+    def give_back(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> int:
         """Return the trashed late rows to where they came from, and count them."""
 
-    def retire(self, work: MoveContext, connection: Connection, plan: UndoPlan) -> None:
+    def retire(self, context: MoveContext, connection: Connection, plan: UndoPlan) -> None:
         """Trash the present warm copy."""
 
-    def reinstate(self, work: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
+    def reinstate(self, context: MoveContext, connection: Connection, plan: UndoPlan, unit: Unit) -> UnitRecord:
         """Make the trashed copy the unit's warm copy."""
 
     def finish(
         self,
-        work: MoveContext,
+        context: MoveContext,
         connection: Connection,
         plan: UndoPlan,
         cold: UnitRecord | None,

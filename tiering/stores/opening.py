@@ -19,7 +19,7 @@ from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.ownership import require_own_bucket
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.guard import Ownership
-from tiering.stores.owner.holders import open_holders
+from tiering.stores.owner.holders import open_claim_holders
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, VAULT, WARM_MONGO
 from tiering.stores.ports import BeforeWrite, ObjectStore
 from tiering.stores.postgres.connection import Postgres
@@ -110,7 +110,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             hot_documents.guard, warm_documents.guard = ownership.guard(HOT_MONGO), ownership.guard(WARM_MONGO)
             return hot_documents, warm_documents
 
-        ownership = Ownership(warm, hot, open_holders(settings, open_guarded_documents))
+        ownership = Ownership(warm, hot, open_claim_holders(settings, open_guarded_documents))
         keys = settings.s3_access_key, settings.s3_secret_key, settings.s3_region
         objects = S3Objects(settings.s3_url, settings.lake_bucket, *keys, guard=ownership.guard(LAKE))
         files = replace(objects, bucket=settings.files_bucket, guard=ownership.guard(FILES))

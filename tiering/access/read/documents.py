@@ -19,7 +19,7 @@ from tiering.access.directory import DatasetDirectory, unit_at
 from tiering.access.read.fields import Document, path_of, top_fields, value_at
 from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, cold_unit_error, kept_changing_error
 from tiering.access.stores.driver_values import sort_key
-from tiering.access.stores.mongo import AsyncDocuments, unpack_documents
+from tiering.access.stores.mongo import AsyncMongoDatabase, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
 from tiering.model.document_time import instant_of, time_filter
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
@@ -83,7 +83,7 @@ class DocumentReader:
     """The read path for documents. Bound to one event loop."""
 
     def __init__(
-        self, directory: DatasetDirectory, hot: AsyncDocuments, warm: AsyncDocuments, threads: StoreThreads
+        self, directory: DatasetDirectory, hot: AsyncMongoDatabase, warm: AsyncMongoDatabase, threads: StoreThreads
     ) -> None:
         self._directory, self._hot, self._warm, self._threads = directory, hot, warm, threads
 
@@ -137,7 +137,7 @@ class DocumentReader:
                 return visible
             size *= GROWTH
 
-    def _collection_for(self, dataset: Dataset, tier: Tier) -> tuple[AsyncDocuments, str]:
+    def _collection_for(self, dataset: Dataset, tier: Tier) -> tuple[AsyncMongoDatabase, str]:
         return (self._hot, dataset.hot_collection) if tier is Tier.HOT else (self._warm, f"warm_{dataset.name}")
 
     async def _find_versions(self, read: _DocumentRead, tier: Tier, documents: Sequence[Document]) -> list[Document]:

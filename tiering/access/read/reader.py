@@ -22,7 +22,7 @@ from tiering.access.read.tables import OutdatedViewError, TableReadPath, Undecod
 from tiering.access.read.tickets import TicketedReads
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.fair_timeout import FairTimeout
-from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.model import Dataset, Form
 
@@ -40,7 +40,7 @@ class RangeReader:
         self,
         directory: DatasetDirectory,
         postgres: tuple[AsyncPostgres, AsyncPostgres],
-        mongo: tuple[AsyncDocuments, AsyncDocuments],
+        mongo: tuple[AsyncMongoDatabase, AsyncMongoDatabase],
         threads: StoreThreads,
         cache: CacheClient,
         budgets: Budgets,

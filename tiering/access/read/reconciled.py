@@ -13,7 +13,7 @@ from typing import Any
 from tiering import errors
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
-from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents.times import format_changed_error
@@ -50,8 +50,8 @@ class ReconciliationCheck:
         directory: DatasetDirectory,
         hot: AsyncPostgres,
         ledger: AsyncPostgres,
-        hot_documents: AsyncDocuments,
-        warm_documents: AsyncDocuments,
+        hot_documents: AsyncMongoDatabase,
+        warm_documents: AsyncMongoDatabase,
         threads: StoreThreads,
     ) -> None:
         self._threads = threads

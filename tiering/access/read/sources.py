@@ -15,7 +15,7 @@ from tiering.access.plan.freshness import realised_volatility
 from tiering.access.plan.keys import Key, market_of
 from tiering.access.read.ranges import RangeQuery, make_range
 from tiering.access.read.reader import RangeReader
-from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Tier
@@ -56,7 +56,7 @@ class CacheLoaders:
         self,
         directory: DatasetDirectory,
         postgres: tuple[AsyncPostgres, AsyncPostgres],
-        documents: AsyncDocuments,
+        documents: AsyncMongoDatabase,
         reader: RangeReader,
         seconds: float,
         note_volatility: Callable[[str, float], None],

@@ -54,7 +54,7 @@ def _bson_error(operation: str, subject: str, exc: Exception) -> errors.Permanen
     return errors.PermanentError(operation, subject, f"PyMongo cannot convert a value: {str(exc)[:500]}")
 
 
-class AsyncDocuments:
+class AsyncMongoDatabase:
     """One MongoDB database. Connects lazily, and is bound to one event loop."""
 
     def __init__(self, url: SecretStr | None, name: str) -> None:
@@ -65,7 +65,7 @@ class AsyncDocuments:
         self._opened_for = 0
 
     def __repr__(self) -> str:
-        return f"AsyncDocuments({self.name})"
+        return f"AsyncMongoDatabase({self.name})"
 
     def _collection(self, name: str) -> Any:
         if self._url is None or not self._url.get_secret_value():

@@ -21,7 +21,7 @@ from tiering.access.metrics import ClientMetrics
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.journal.appending import WriteJournal
 from tiering.access.stores.journal_rows import CopyLines, put_lines
-from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_documents
+from tiering.access.stores.mongo import AsyncMongoDatabase, pack_documents, unpack_documents
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.model import Form
@@ -78,7 +78,7 @@ class JournalFlusher:
         self,
         directory: DatasetDirectory,
         hot: AsyncPostgres,
-        documents: AsyncDocuments,
+        documents: AsyncMongoDatabase,
         replaced: ReplacedDocuments,
         cache: CacheClient,
         metrics: ClientMetrics,

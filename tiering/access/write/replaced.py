@@ -8,7 +8,7 @@ from contextlib import suppress
 from tiering import errors
 from tiering.access.invalidation import KEY_INPUTS, LISTED_DOCUMENTS, Row, affected_keys
 from tiering.access.plan.keys import Key
-from tiering.access.stores.mongo import AsyncDocuments
+from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.model import Dataset
 
 WARM_SECONDS = 0.5
@@ -18,11 +18,11 @@ WARM_SECONDS = 0.5
 class ReplacedDocuments:
     """Looks up hot and warm documents before they are replaced. Cold ones cannot be found by `_id` in time."""
 
-    def __init__(self, hot: AsyncDocuments, warm: AsyncDocuments) -> None:
+    def __init__(self, hot: AsyncMongoDatabase, warm: AsyncMongoDatabase) -> None:
         self._hot, self._warm = hot, warm
 
     async def keys_of(self, dataset: Dataset, documents: Sequence[Row], seconds: float) -> list[Key]:
-        """Return the keys that list the stored versions of these documents. Raises like `AsyncDocuments.find`."""
+        """Return the keys that list the stored versions of these documents. Raises like `AsyncMongoDatabase.find`."""
         if dataset.name not in LISTED_DOCUMENTS:
             return []
         where, fields = {"_id": {"$in": [doc["_id"] for doc in documents]}}, [*KEY_INPUTS, dataset.time_column]

@@ -33,7 +33,7 @@ from tiering.access.read.by_key import KeyReader
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
 from tiering.access.stores.cache.trust import CacheTrust
-from tiering.access.stores.mongo import AsyncDocuments, pack_documents, unpack_documents
+from tiering.access.stores.mongo import AsyncMongoDatabase, pack_documents, unpack_documents
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.rows import group_by_columns
@@ -78,7 +78,7 @@ class WriteThrough:
         directory: DatasetDirectory,
         reading: KeyReader,
         hot: AsyncPostgres,
-        documents: AsyncDocuments,
+        documents: AsyncMongoDatabase,
         replaced: ReplacedDocuments,
         metrics: ClientMetrics,
     ) -> None:

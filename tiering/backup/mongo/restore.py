@@ -29,7 +29,7 @@ from tiering.errors import AlreadyExists, BadArgument, CorruptCopy, FingerprintM
 from tiering.model.backup import Backup, BackupState, LogRange, StoreName
 from tiering.model.text import plural
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.stores.mongo.server.connection import Incarnation, MongoServer
+from tiering.stores.mongo.server.connection import MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.dump import drop_user_databases
 from tiering.stores.mongo.server.entries import (
     OplogPosition,
@@ -165,12 +165,12 @@ def _build_indexes(replay: OplogReplay, backup: Backup) -> None:
 
 def _next_incarnation(
     catalogue: Catalogue, server: MongoServer, plan: MongoRestorePlan, is_side_copy: bool
-) -> Incarnation:
+) -> OplogHistoryId:
     if is_side_copy and (incarnation := server.incarnation()):
         backups = catalogue.backups(StoreName.MONGODB, plan.backup.source)
         is_side_copy = all(backup.incarnation != incarnation.name for backup in backups)
     fork = {"parent": plan.backup.incarnation, "position": str(plan.until), "at": plan.until_at.isoformat()}
-    return Incarnation(uuid4().hex[:16], is_side_copy=is_side_copy, fork=fork)
+    return OplogHistoryId(uuid4().hex[:16], is_side_copy=is_side_copy, fork=fork)
 
 
 def plan_restore(

@@ -19,7 +19,7 @@ from tiering.backup.stores.mongo import layout
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
 from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
-from tiering.stores.mongo.server.connection import CollectionShape, Incarnation, MongoServer
+from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.postgres.connection import Postgres
 
@@ -101,7 +101,7 @@ def _dump_order(shape: CollectionShape) -> tuple[bool, bool, bool]:
     return not is_record, shape.name.startswith("trash_"), shape.name.startswith("warm_")
 
 
-def _read_incarnation(server: MongoServer) -> Incarnation | None:
+def _read_incarnation(server: MongoServer) -> OplogHistoryId | None:
     """Return what a restore has recorded on the server, and refuse an unfinished restore or a side copy."""
     incarnation = None
     with suppress(AccessDenied):  # the user may be limited to the application's databases

@@ -25,7 +25,7 @@ from tiering.backup.stores.mongo import layout
 from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.stores.bson.batches import RawBatch, hash_batches
-from tiering.stores.mongo.server.connection import CollectionShape, Incarnation, MongoServer
+from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.dump import CollectionDropped, read_documents
 
 
@@ -91,7 +91,7 @@ def take_backup(
     return new_backup
 
 
-def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, now: datetime) -> Incarnation:
+def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, now: datetime) -> OplogHistoryId:
     """Return the incarnation that identifies a server's history, assigning one on first use.
 
     Raises:

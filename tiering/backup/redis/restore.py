@@ -17,7 +17,7 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
-from tiering.backup.redis.take import MasterPart, master_parts
+from tiering.backup.redis.take import MasterNodeBackup, master_parts
 from tiering.backup.stores.redis.keys import (
     copy_keys,
     count_keys,
@@ -80,7 +80,7 @@ def open_loaded_backup(
         yield LoadedRedisBackup(backup, urls, keys, expired)
 
 
-def check_slot_map(backup: Backup, parts: Sequence[MasterPart]) -> None:
+def check_slot_map(backup: Backup, parts: Sequence[MasterNodeBackup]) -> None:
     """Raise VerificationError unless every slot of a cluster backup belongs to exactly one master."""
     if not backup.facts["is_cluster"]:
         return
@@ -140,7 +140,7 @@ def _choose_sources(copy: LoadedRedisBackup, into: SecretStr) -> tuple[SecretStr
     return (url,)
 
 
-def _fetch_master_files(catalogue: Catalogue, part: MasterPart, path: Path) -> Path:
+def _fetch_master_files(catalogue: Catalogue, part: MasterNodeBackup, path: Path) -> Path:
     if not part.files:
         return _write_file(catalogue, part.objects, path)
     path.mkdir(mode=0o700)
@@ -164,7 +164,7 @@ def _write_file(catalogue: Catalogue, objects: Sequence[StoredObject], path: Pat
     return path
 
 
-def _check_loaded_keys(backup: Backup, part: MasterPart, url: SecretStr) -> int:
+def _check_loaded_keys(backup: Backup, part: MasterNodeBackup, url: SecretStr) -> int:
     """Compare a server's keys with its snapshot's record, and return how many have expired."""
     state = read_loaded_keys(url)
     subject = f"{backup.backup_id} master {part.node_id[:8]}"

@@ -25,7 +25,7 @@ from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, node_u
 
 
 @dataclass(frozen=True, slots=True)
-class MasterPart:
+class MasterNodeBackup:
     """One master's part of a backup.
 
     Attributes:
@@ -99,12 +99,12 @@ def check_slots_stable(topology: ClusterTopology, source: str) -> None:
         raise StoreUnavailable("back up", subject, cause, "`redis-cli --cluster check` shows the missing slots.")
 
 
-def master_parts(backup: Backup) -> list[MasterPart]:
+def master_parts(backup: Backup) -> list[MasterNodeBackup]:
     """Parse the masters' parts from a backup's facts; raise PermanentError if it is not a Redis backup."""
     objects = {stored.name: stored for stored in backup.objects}
     try:
         return [
-            MasterPart(
+            MasterNodeBackup(
                 str(part["node_id"]), tuple((int(begin), int(end)) for begin, end in part["slots"]), int(part["keys"]),
                 int(part["expiring"]), int(part["offset"]), tuple(objects[name] for name in part["objects"]),
                 tuple((str(file), tuple(objects[name] for name in names)) for file, names in part.get("files", [])),
@@ -131,17 +131,17 @@ def snapshot_at(catalogue: Catalogue, source: str, at: datetime) -> Backup:
 
 def _take_rdb(
     catalogue: Catalogue, url: SecretStr, master: ClusterMaster, prefix: str, progress: Progress
-) -> MasterPart:
+) -> MasterNodeBackup:
     subject = f"{master.host}:{master.port}"
     with open_snapshot(node_url(url, master), subject) as (info, stream):
         objects = catalogue.vault.put_stream(f"{prefix}rdb.", stream)
     progress(sum(stored.size_bytes for stored in objects), subject)
-    return MasterPart(master.node_id, master.slots, info.keys, info.expiring, info.offset, objects)
+    return MasterNodeBackup(master.node_id, master.slots, info.keys, info.expiring, info.offset, objects)
 
 
 def _take_aof(
     catalogue: Catalogue, url: SecretStr, master: ClusterMaster, prefix: str, progress: Progress
-) -> MasterPart:
+) -> MasterNodeBackup:
     subject = f"{master.host}:{master.port}"
     with open_aof_files(node_url(url, master), subject) as aof:
         vault = catalogue.vault
@@ -152,10 +152,10 @@ def _take_aof(
             files.append((file.name, parts))
     objects = tuple(stored for _, file_parts in files for stored in file_parts)
     progress(sum(stored.size_bytes for stored in objects), subject)
-    return MasterPart(master.node_id, master.slots, aof.keys, aof.expiring, aof.offset, objects, tuple(files))
+    return MasterNodeBackup(master.node_id, master.slots, aof.keys, aof.expiring, aof.offset, objects, tuple(files))
 
 
-def _backup_facts(topology: ClusterTopology, parts: list[MasterPart], moment: datetime) -> Mapping[str, object]:
+def _backup_facts(topology: ClusterTopology, parts: list[MasterNodeBackup], moment: datetime) -> Mapping[str, object]:
     masters = [
         {
             "node_id": part.node_id,

@@ -24,12 +24,12 @@ from tiering.stores.postgres.locks import lock_exclusively
 class TableSealer(Protocol):
     """Seals and unseals the units of one table layout."""
 
-    def seal_unit(self, work: MoveContext) -> MoveRecord:
+    def seal_unit(self, context: MoveContext) -> MoveRecord:
         """Seal a unit that is still hot."""
 
-    def seal_late_rows(self, work: MoveContext) -> MoveRecord:
+    def seal_late_rows(self, context: MoveContext) -> MoveRecord:
         """Seal the rows that have arrived since their unit left."""
-        return self.seal_unit(work)
+        return self.seal_unit(context)
 
     def unseal(self, stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
         """Return a sealed table's rows to the hot table."""
@@ -47,69 +47,73 @@ def sealer_of(stores: Stores, dataset: Dataset) -> TableSealer:
 
 
 class _RowSealer(TableSealer):
-    def seal_unit(self, work: MoveContext) -> MoveRecord:
-        return seal_rows(work)
+    def seal_unit(self, context: MoveContext) -> MoveRecord:
+        return seal_rows(context)
 
     def unseal(self, stores: Stores, dataset: Dataset, unit: Unit, table: str) -> ReturnedRows:
         return return_sealed_rows(stores, dataset, table)
 
 
 class _OwnerPartitionSealer(TableSealer):
-    def seal_unit(self, work: MoveContext) -> MoveRecord:
-        return detach.seal_partition(work)
+    def seal_unit(self, context: MoveContext) -> MoveRecord:
+        return detach.seal_partition(context)
 
 
 class _ManagedPartitionSealer(TableSealer):
-    def seal_unit(self, work: MoveContext) -> MoveRecord:
+    def seal_unit(self, context: MoveContext) -> MoveRecord:
         """Move the unit's partition from the hot parent to the sealed one, in one short transaction."""
-        _add_bounds_constraint(work)
-        sealed = _seal_partition(work)
+        _add_bounds_constraint(context)
+        sealed = _seal_partition(context)
         if sealed is None:
             # Rows that arrived before their partition existed can be planned before it is created.
-            create_units(work.stores, work.dataset, [(work.unit.begin, work.unit.end)])
-            sealed = _seal_partition(work)
+            create_units(context.stores, context.dataset, [(context.unit.begin, context.unit.end)])
+            sealed = _seal_partition(context)
         if sealed is None:
             raise errors.NotFound(
-                "seal", str(work.unit), "no such hot partition", "It may have been detached by hand: `tiering fsck`."
+                "seal", str(context.unit), "no such hot partition", "It may have been detached by hand: `tiering fsck`."
             )
-        with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-            late_guard.record_unused_columns(connection, sealed.name, work.unit, work.dataset)
-        return work.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
+        with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+            late_guard.record_unused_columns(connection, sealed.name, context.unit, context.dataset)
+        return context.advance_and_commit(State.SEALED, source=sealed.name, bytes_before=sealed.size_bytes)
 
-    def seal_late_rows(self, work: MoveContext) -> MoveRecord:
-        table = partitions.hot_partition(work.unit)
-        parent, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
-        with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+    def seal_late_rows(self, context: MoveContext) -> MoveRecord:
+        table = partitions.hot_partition(context.unit)
+        parent, sealed = partitions.hot_parent(context.dataset), partitions.sealed_parent(context.dataset.name)
+        with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
             if not partitions.relation_exists(connection, table):
-                partitions.create_like(connection, table, parent, work.unit, work.dataset)
+                partitions.create_like(connection, table, parent, context.unit, context.dataset)
                 lock_exclusively(connection, sealed)
-                extract_late_rows(connection, table, work.unit, work.dataset)
+                extract_late_rows(connection, table, context.unit, context.dataset)
                 partitions.block_writes(connection, table)
-                partitions.attach(connection, sealed, table, work.unit, work.dataset)
+                partitions.attach(connection, sealed, table, context.unit, context.dataset)
             size = partitions.size_bytes(connection, table)
-        return work.advance_and_commit(State.SEALED, source=table, bytes_before=size)
+        return context.advance_and_commit(State.SEALED, source=table, bytes_before=size)
 
 
-def _add_bounds_constraint(work: MoveContext) -> None:
+def _add_bounds_constraint(context: MoveContext) -> None:
     """Give the partition a validated CHECK of its bounds, so that attaching it needs no scan. Users' may lack one."""
-    hot, subject = work.stores.hot, f"bounds of {work.unit}"
+    hot, subject = context.stores.hot, f"bounds of {context.unit}"
     with hot.transaction("state", subject, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = partitions.find_partition(connection, work.dataset, partitions.hot_parent(work.dataset), work.unit)
-        if partition is None or not partitions.add_bounds_check(connection, partition.name, work.unit, work.dataset):
+        partition = partitions.find_partition(
+            connection, context.dataset, partitions.hot_parent(context.dataset), context.unit
+        )
+        if partition is None or not partitions.add_bounds_check(
+            connection, partition.name, context.unit, context.dataset
+        ):
             return
     with hot.transaction("validate", subject) as connection:
         partitions.validate_bounds(connection, partition.name)
 
 
-def _seal_partition(work: MoveContext) -> partitions.Partition | None:
-    hot, sealed = partitions.hot_parent(work.dataset), partitions.sealed_parent(work.dataset.name)
-    with work.stores.hot.transaction("seal", str(work.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
-        partition = partitions.find_partition(connection, work.dataset, hot, work.unit)
+def _seal_partition(context: MoveContext) -> partitions.Partition | None:
+    hot, sealed = partitions.hot_parent(context.dataset), partitions.sealed_parent(context.dataset.name)
+    with context.stores.hot.transaction("seal", str(context.unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
+        partition = partitions.find_partition(connection, context.dataset, hot, context.unit)
         if partition:
-            lock_exclusively(connection, hot, partition.name, partitions.late_partition(connection, work.dataset))
+            lock_exclusively(connection, hot, partition.name, partitions.late_partition(connection, context.dataset))
             partitions.detach(connection, hot, partition.name)
             partitions.drop_foreign_keys(connection, partition.name)
             partitions.block_writes(connection, partition.name)
-            partitions.attach(connection, sealed, partition.name, work.unit, work.dataset)
-            late_guard.add_units(connection, work.dataset, [(work.unit.begin, work.unit.end)], partition.name)
-        return partition or partitions.find_partition(connection, work.dataset, sealed, work.unit)
+            partitions.attach(connection, sealed, partition.name, context.unit, context.dataset)
+            late_guard.add_units(connection, context.dataset, [(context.unit.begin, context.unit.end)], partition.name)
+        return partition or partitions.find_partition(connection, context.dataset, sealed, context.unit)

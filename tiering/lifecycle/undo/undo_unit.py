@@ -45,14 +45,14 @@ _retry_conflicts = retry_policy(errors.CommitConflict, attempts=8, pause=0.05)
 class UndoResult:
     """The result of an undo: the rows of the unit's copy, and the late rows that were given back."""
 
-    way: UndoPlan
+    plan: UndoPlan
     row_count: int
     late_count: int
 
     @property
     def recovered_count(self) -> int:
         """How many of its rows a unit whose copy was missing has again."""
-        return min(self.row_count + self.late_count, self.way.present.row_count)
+        return min(self.row_count + self.late_count, self.plan.present.row_count)
 
 
 def return_to_superseded(
@@ -177,9 +177,9 @@ def _written_copy(move: MoveRecord) -> SupersededCopy:
 class _UnitUndo:
     """One unit's undo, inside the ledger's transaction."""
 
-    work: MoveContext
+    context: MoveContext
     connection: Connection
-    way: UndoPlan
+    plan: UndoPlan
 
     def run(
         self,
@@ -190,7 +190,7 @@ class _UnitUndo:
         reason: str,
     ) -> UndoResult:
         """Bring the copies back and record the result."""
-        context, connection, plan = self.work, self.connection, self.way
+        context, connection, plan = self.context, self.connection, self.plan
         open_moves = [move for move in moves if move.move_id == open_id]
         latest_unit = max([plan.present.unit, *(move.unit for move in open_moves)])
         unit = replace(latest_unit, generation=latest_unit.generation + 1)
@@ -213,9 +213,9 @@ class _UnitUndo:
 
     def _undo_files(self, unit: Unit) -> UnitRecord | None:
         """Keep the objects of an expired unit, which are all still in place. A unit in STANDARD has no record."""
-        trash.remove_from_trash(self.connection, self.way.items)
-        move, kind = self.way.move, self.way.present.storage_class
-        location = self.way.present.location
+        trash.remove_from_trash(self.connection, self.plan.items)
+        move, kind = self.plan.move, self.plan.present.storage_class
+        location = self.plan.present.location
         record = UnitRecord(unit, tier_of(kind), location, False, move.row_count, move.bytes_before, storage_class=kind)
         return None if kind is StorageClass.STANDARD else record
 
@@ -228,7 +228,7 @@ class _UnitUndo:
         open_moves: Sequence[MoveRecord],
     ) -> tuple[UnitRecord | None, int]:
         """Return the unit of a table or collection. The hot tier is changed first, as readers lock it first."""
-        context, connection, plan = self.work, self.connection, self.way
+        context, connection, plan = self.context, self.connection, self.plan
         cold_copy = self._verified_object(unit, moves) if plan.tier is Tier.COLD else None
         if not plan.is_missing:
             effects.require_complete(context, plan)
@@ -252,32 +252,34 @@ class _UnitUndo:
 
     def _announce_restored_rows(self, late_count: int) -> None:
         """Make running queries start again, and a later restore of the hot store noticeable. Commits at once."""
-        stores, unit = self.work.stores, self.way.present.unit
+        stores, unit = self.context.stores, self.plan.present.unit
         with stores.warm.transaction("undo", unit.name) as connection:
-            append_audit(connection, self.work.owner, trash.GIVE_BACK, unit.dataset, unit.begin, {"rows": late_count})
-        marks.advance_marks(stores, marks.stores_of(stores, self.work.dataset))
+            append_audit(
+                connection, self.context.owner, trash.GIVE_BACK, unit.dataset, unit.begin, {"rows": late_count}
+            )
+        marks.advance_marks(stores, marks.stores_of(stores, self.context.dataset))
 
     def _verified_object(self, unit: Unit, moves: Sequence[MoveRecord]) -> UnitRecord:
         """Read the returning object and check its hash. One in deep archive is checked by its metadata alone."""
-        record = self.way.copy and _trashed_object_record(self.work.stores, self.way.copy, moves, unit)
+        record = self.plan.copy and _trashed_object_record(self.context.stores, self.plan.copy, moves, unit)
         if not record:
             raise errors.CommitConflict("undo", unit.name, "its superseded object has just been deleted")
         if not is_deep_archived(record):
-            with lake_file.open_lake_file(self.work.stores, record):
+            with lake_file.open_lake_file(self.context.stores, record):
                 pass
         return record
 
     def _switch_objects(self, restored_copy: UnitRecord | None) -> None:
         """Exchange the present object for the returning one, in the trash and in the Iceberg table."""
-        stores, name, present_copy = self.work.stores, self.work.dataset.name, self.way.present
-        if restored_copy and self.way.copy:
-            trash.remove_from_trash(self.connection, [self.way.copy])
+        stores, name, present_copy = self.context.stores, self.context.dataset.name, self.plan.present
+        if restored_copy and self.plan.copy:
+            trash.remove_from_trash(self.connection, [self.plan.copy])
         is_cold = present_copy.tier is Tier.COLD
         if is_cold and object_exists(stores.objects, stores.key(present_copy.location)):
-            self.work.record_trash(self.connection, "lake", present_copy.location, present_copy.size_bytes)
+            self.context.record_trash(self.connection, "lake", present_copy.location, present_copy.size_bytes)
         remove = [present_copy.location] if is_cold and not is_deep_archived(present_copy) else []
         add = [restored_copy] if restored_copy and not is_deep_archived(restored_copy) else []
-        if self.way.is_missing and (add or remove):
+        if self.plan.is_missing and (add or remove):
             try:
                 published = {file.location for file in stores.lake.files(name)}
             except errors.NotFound:

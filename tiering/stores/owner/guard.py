@@ -25,7 +25,7 @@ from tiering.stores.mongo.opening import open_documents
 from tiering.stores.objects.backups import is_same_location, open_backup_location
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner import ledger, plan
-from tiering.stores.owner.holders import BucketClaims, ClaimHolder, open_holders
+from tiering.stores.owner.holders import BucketClaims, ClaimHolder, open_claim_holders
 from tiering.stores.owner.plan import LAKE, LedgerFacts, OwnerClaim, OwnerRefusal, StoreFacts
 from tiering.stores.postgres.connection import Postgres
 
@@ -265,7 +265,7 @@ def open_ownership(settings: Settings) -> Iterator[Ownership]:
 def _create_ownership(settings: Settings, exit_stack: ExitStack) -> Ownership:
     """MongoDB is rarely needed here, so it is opened for each request, and closed with `exit_stack`."""
     warm, hot = Postgres(settings.warm_pg_url, "warm PostgreSQL"), Postgres(settings.hot_pg_url, "hot PostgreSQL")
-    return Ownership(warm, hot, open_holders(settings, lambda: open_documents(settings, exit_stack)))
+    return Ownership(warm, hot, open_claim_holders(settings, lambda: open_documents(settings, exit_stack)))
 
 
 def standalone_guard(settings: Settings, name: str, mirror: S3Objects | None = None) -> WriteGuard:

@@ -135,7 +135,7 @@ class MongoClaims:
         return False
 
 
-def open_holders(
+def open_claim_holders(
     settings: Settings, open_documents: Callable[[], tuple[MongoDatabase, MongoDatabase]]
 ) -> dict[str, ClaimHolder]:
     """Return the configured stores by name, the lake first, without a network call."""

@@ -119,7 +119,7 @@ def existing_relations(connection: Connection, names: Sequence[str]) -> list[str
 def require_not_rewritten(connection: Connection, names: Sequence[str]) -> None:
     """Raise NotFound if a partition was rewritten since the transaction's snapshot, to which it may appear empty.
 
-    Changing a column's type rewrites a table, and so does moving late rows under logical replication (`adopt.py`).
+    Changing a column's type rewrites a table, and so does moving late rows under logical replication (`late_rows.py`).
     """
     row = fetch_one(
         connection,

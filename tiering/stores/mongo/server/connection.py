@@ -64,7 +64,7 @@ class CollectionShape:
 
 
 @dataclass(frozen=True, slots=True)
-class Incarnation:
+class OplogHistoryId:
     """Identifies a server's history. Every restore starts a new one, because the oplog positions differ.
 
     Attributes:
@@ -228,22 +228,22 @@ class MongoServer:
         options = dict(listing.get("options", {}))
         return CollectionShape(database, name, kind, options, indexes, UUID(bytes=bytes(uuid)).hex if uuid else "")
 
-    def incarnation(self) -> Incarnation | None:
+    def incarnation(self) -> OplogHistoryId | None:
         """Return the server's incarnation; None if none has been recorded."""
         with map_errors("query", self.name):
             document = self._incarnation_collection().find_one({"_id": "current"})
         if document is None:
             return None
         flags = bool(document.get("is_restoring")), bool(document.get("is_side_copy"))
-        return Incarnation(str(document["name"]), *flags, fork=document.get("fork", {}))
+        return OplogHistoryId(str(document["name"]), *flags, fork=document.get("fork", {}))
 
-    def record_incarnation(self, incarnation: Incarnation, *, note: str, now: datetime) -> None:
+    def record_incarnation(self, incarnation: OplogHistoryId, *, note: str, now: datetime) -> None:
         """Record a new incarnation."""
         document = {"_id": "current", **asdict(incarnation), "note": note, "at": now}
         with map_errors("name", self.name):
             self._incarnation_collection().replace_one({"_id": "current"}, document, upsert=True)
 
-    def ensure_incarnation(self, name: str, now: datetime) -> Incarnation:
+    def ensure_incarnation(self, name: str, now: datetime) -> OplogHistoryId:
         """Return the server's incarnation, recording one called `name` if it has none."""
         document = {"name": name, "is_restoring": False, "note": "first backup", "at": now}
         with map_errors("name", self.name):

@@ -186,7 +186,7 @@ def copy_rows_back(
     sources: Mapping[str, str],
     initial: Mapping[str, str | None],
 ) -> int:
-    """Like `adopt.return_rows`, for a dataset that moves by rows. Raises as `move_rows_back`."""
+    """Like `late_rows.return_rows`, for a dataset that moves by rows. Raises as `move_rows_back`."""
     first, *children = read_members(connection, dataset, "")
     values: dict[str, sql.Composable] = {name: sql.Literal(text) for name, text in initial.items()}
     values |= {name: sql.Identifier(source) for name, source in sources.items()}
