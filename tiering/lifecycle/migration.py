@@ -12,7 +12,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle import install
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.lifecycle.schema.live_view import suspend_view
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.stores.ledger.columns import known_columns, put_columns, tagged_columns
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, partitions
@@ -78,7 +78,7 @@ def _record_as_text(stores: Stores, dataset: Dataset, enums: set[str]) -> None:
 
 
 def _list_installed_tables(stores: Stores) -> list[Dataset]:
-    datasets = [dataset for dataset in stores.policies.datasets if dataset.form is Form.TABLE and dataset.is_tiered]
+    datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     with stores.warm.transaction("list", "warm tables", read_only=True) as connection:
         return [d for d in datasets if partitions.relation_exists(connection, partitions.warm_parent(d.name))]
 
