@@ -94,6 +94,17 @@ def test_a_column_replaced_by_a_filled_copy_keeps_its_moved_values(site):
 
 
 @slow
+def test_a_delete_does_not_select_by_unconverted_values(site):
+    site.both(SCALE)
+    delete = ("delete", "t", "--where", "v BETWEEN 1 AND 150", "--yes")
+    assert site.tiering(*delete).code == 1
+    site.ok("convert", "t", "--set", "v = v * 100")
+    site.ok(*delete)
+    site.twin("DELETE FROM t WHERE v BETWEEN 1 AND 150")
+    site.assert_same_column("v")
+
+
+@slow
 @pytest.mark.parametrize(
     ("migration", "column", "expression", "partitions"),
     [

@@ -15,11 +15,12 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, verify_copy
 from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, read_layout
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
-from tiering.lifecycle.schema.value_changes import warn_of_unconverted_trash
+from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm, merge
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
 from tiering.lifecycle.tables.undo import map_trashed_columns, open_hot_transaction
 from tiering.model import Column, Dataset, State, Tier, Unit
+from tiering.model.migration import ChangeKind
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord, fingerprint_to_json
@@ -50,6 +51,8 @@ class TableDeletion(DeletionEffects):
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Give the sealed and warm tables the hot table's present columns, and read them."""
         install_dataset(stores, dataset)
+        # The condition has seen the values from before a migration, so it may have selected other rows.
+        require_converted(stores, dataset, (ChangeKind.VALUES, ChangeKind.TEXT), "delete from")
         read_layout(dataset)
 
     def locate_trash(self, context: MoveContext) -> tuple[str, str]:

@@ -180,7 +180,10 @@ def _present_labels(state: MigrationState, field_id: int) -> dict[str, str]:
 
 
 def require_converted(
-    stores: Stores, dataset: Dataset, kinds: Collection[ChangeKind] = (ChangeKind.VALUES, ChangeKind.ROWS)
+    stores: Stores,
+    dataset: Dataset,
+    kinds: Collection[ChangeKind] = (ChangeKind.VALUES, ChangeKind.ROWS),
+    operation: str = "move rows of",
 ) -> None:
     """Raise IncompatibleColumns if a change of these kinds is open, or a conversion is unfinished.
 
@@ -194,10 +197,10 @@ def require_converted(
     if horizon != state.horizon or is_altered(stores, dataset, state):
         state = record_changes(stores, dataset, LOCK_TIMEOUT_MS)[1].state
     if not state.conversion.is_finished:
-        raise errors.IncompatibleColumns("move rows of", dataset.name, *describe_unfinished(dataset))
+        raise errors.IncompatibleColumns(operation, dataset.name, *describe_unfinished(dataset))
     if any(change.kind in kinds for change in state.changes):
         cause, remedy = describe_changes(dataset, read_layout(stores, dataset), state.changes)
-        raise errors.IncompatibleColumns("move rows of", dataset.name, cause, remedy)
+        raise errors.IncompatibleColumns(operation, dataset.name, cause, remedy)
 
 
 def warn_of_unconverted_trash(stores: Stores, dataset: Dataset, move_id: int) -> None:
