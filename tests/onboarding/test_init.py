@@ -57,6 +57,17 @@ def test_it_names_what_will_change_and_changes_nothing(site):
 
 
 @pytest.mark.slow
+def test_a_key_to_a_child_is_not_reported_as_left_behind(site):
+    site.sql(
+        """CREATE TABLE flows (id int PRIMARY KEY);
+           CREATE TABLE runs (id int PRIMARY KEY, created_at timestamptz, flow_id int REFERENCES flows);
+           CREATE TABLE states (id int PRIMARY KEY, run_id int NOT NULL REFERENCES runs ON DELETE CASCADE);
+           ALTER TABLE runs ADD state_id int REFERENCES states ON DELETE SET NULL"""
+    )
+    assert "its foreign keys to public.flows will not" in said(init(site, "runs")[0]["public.runs"])
+
+
+@pytest.mark.slow
 def test_a_sample_gives_the_size_by_age(site):
     site.sql(
         """CREATE TABLE logs (id int PRIMARY KEY, line text, at timestamptz) WITH (fillfactor = 10);

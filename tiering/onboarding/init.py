@@ -131,7 +131,7 @@ class _Inspection:
         candidate.row_count = round(sum(candidate.days.values()))
         self._complete_entry(candidate, time)
         for member, dataset in zip(candidate.family, datasets, strict=True):
-            member.findings += dict.fromkeys(_table_findings(database, dataset))
+            member.findings += dict.fromkeys(_table_findings(database, dataset, datasets))
 
     def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
@@ -208,7 +208,9 @@ def _key_entry(key: list[str]) -> dict[str, object]:
     return {"key": key} if key else {"append_only": True}
 
 
-def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[CandidateFinding]:
+def _table_findings(
+    database: DatabaseReflection, dataset: Dataset, family: Sequence[Dataset]
+) -> Iterator[CandidateFinding]:
     connection, structure = database.connection, database.read_keys(dataset.table)
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
     yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
@@ -224,9 +226,9 @@ def _table_findings(database: DatabaseReflection, dataset: Dataset) -> Iterator[
         yield CandidateFinding("it has no key, so it is append-only: a row that is written again is kept twice", remedy)
     elif not dataset.parent and not dataset.table_key:
         yield CandidateFinding(f"a new row with the key ({', '.join(dataset.key)}) of a moved row replaces that row")
-    family_tables = {dataset.table, dataset.parent and dataset.parent.table}
+    family_tables = {member.table for member in family}
     if parents := sorted({reference.parent for reference in structure.references} - family_tables):
-        remedy = "A row cannot come back while the row that it refers to is missing."
+        remedy = "If a referenced row is deleted, `tiering untier` applies the ON DELETE action or withholds the row."
         yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
 
 
