@@ -218,6 +218,30 @@ def test_moves_wait_for_a_conversion_and_no_unit_is_converted_twice(site):
 
 
 @slow
+def test_mistaken_commands_change_no_moved_value(site, caplog):
+    site.both("ALTER TABLE t ALTER price TYPE bigint USING price * 8")
+    site.ok("install")
+    assert caplog.text.split("`")[1::2] == ["tiering convert t --set 'price = EXPRESSION'"]
+    assert "coalesce(COLUMN, VALUE)" in caplog.text
+    site.ok("convert", "t", "--set", "price = price * 8")
+    assert site.ok("convert", "t", "--set", "price=PRICE*8", "--json").json["units"] == []
+    assert "already applied" in site.tiering("convert", "t", "--set", "price = price * 8", "--set", "v = v").err
+
+    refusal = site.tiering("convert", "t", "--set", "note = note, v = 1")
+    assert refusal.code == 2
+    assert 'syntax error at or near ",". HINT: Give one --set for each column' in refusal.err
+
+    assert "invalid input syntax" in site.tiering("convert", "t", "--set", "v = note").err
+    site.ok("convert", "t", "--keep", "v")
+
+    site.both(SCALE)
+    caplog.clear()
+    site.ok("convert", "t", "--set", "v = v * 100")
+    assert "tiering convert" not in caplog.text
+    site.assert_returns()
+
+
+@slow
 def test_only_an_update_of_the_whole_table_is_a_migration(site):
     for number in range(80, 120):
         site.own(f"UPDATE t SET ratio = -1 WHERE id = {number}")

@@ -22,6 +22,7 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.maintenance.convert_unit import convert_unit, open_unit_rows, retry_while_moving
 from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.plan.value_changes import find_repeated_expressions
 from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, record_layout
 from tiering.lifecycle.schema.table_layout import read_table_layout
@@ -114,7 +115,7 @@ def preview_conversion(
     """
     require_convertible(stores, dataset)
     marks.require_reconciled(stores, "convert", marks.stores_of(stores, dataset))
-    layout, evidence = record_changes(stores, dataset)
+    layout, evidence = record_changes(stores, dataset, warns=False)
     follow_columns(stores, dataset, layout)
     state, conversion, _ = _apply_answers(dataset, layout, evidence.state, request)
     casts = {c.field_id: partitions.quote_name(c.name) for c in layout.retyped if c.name not in layout.identifying}
@@ -133,7 +134,7 @@ def preview_conversion(
 
 def prepare_return(stores: Stores, dataset: Dataset, now: datetime, actor: str) -> None:
     """Apply a table's certain changes before an untier, or raise IncompatibleColumns if the owner has to decide."""
-    layout, evidence = record_changes(stores, dataset)
+    layout, evidence = record_changes(stores, dataset, warns=False)
     state = evidence.state
     if not state.conversion.is_finished:
         raise errors.IncompatibleColumns("untier", dataset.name, *value_changes.describe_unfinished(dataset))
@@ -213,7 +214,9 @@ def _apply_answers(
     if not last.is_finished:
         if not expressions.keys() <= {*last.expressions, *last.retyped, *(c.field_id for c in state.changes)}:
             raise errors.BadArgument("convert", dataset.name, *value_changes.describe_unfinished(dataset))
-        return state, replace(last, expressions=last.expressions | expressions), settled
+        answered = [column for column in layout.stored if column.field_id in settled.intersection(last.expressions)]
+        unchanged = {column.field_id: partitions.quote_name(column.name) for column in answered}
+        return state, replace(last, expressions=last.expressions | unchanged | expressions), settled
     if request.discards_rows and all(change.kind is not ChangeKind.ROWS for change in state.changes):
         hint = f"To delete rows in every tier, run `tiering delete {dataset.name}`."
         raise errors.BadArgument("convert", dataset.name, "no truncation of its table is open", hint)
@@ -226,11 +229,12 @@ def _apply_answers(
             cause = f"{column.name} identifies the moved rows, so its type and its values cannot both change"
             hint = f"Revert it, give --keep {column.name}, run `tiering untier {dataset.root.name}`, and migrate."
             raise errors.BadArgument("convert", dataset.name, cause, hint)
-    if (
-        expressions
-        and expressions == last.expressions
-        and all(change.field_id not in expressions for change in state.changes)
-    ):
+    if repeated_ids := find_repeated_expressions(state, expressions):
+        if repeated_ids != expressions.keys():
+            names = ", ".join(column.name for column in layout.stored if column.field_id in repeated_ids)
+            cause = f"the last conversion has already applied that expression to {names}"
+            hint = "Leave that --set out. To apply an expression a second time, put it in parentheses."
+            raise errors.BadArgument("convert", dataset.name, cause, hint)
         log.warning("the last conversion of %s had the same expressions, so it is not repeated", dataset.name)
         expressions = {}
     return state, Conversion(0, expressions, {}, bool(request.discards_rows), is_finished=False), settled
@@ -256,7 +260,7 @@ def _record_request(
     stores: Stores, dataset: Dataset, request: ConvertRequest, now: datetime, actor: str
 ) -> TableEvidence:
     """Check the request, and record it in one transaction with the new columns."""
-    layout, evidence = record_changes(stores, dataset)
+    layout, evidence = record_changes(stores, dataset, warns=False)
     state, conversion, settled = _apply_answers(dataset, layout, evidence.state, request)
     source, old_columns = _read_columns(stores, dataset)
     has_moved_rows = _has_moved_rows(stores, dataset)
@@ -326,12 +330,8 @@ def _list_pending_units(stores: Stores, dataset: Dataset, converter: RowConverte
 
 
 def _require_rebuildable(stores: Stores, dataset: Dataset, converter: RowConverter, now: datetime) -> None:
-    try:
-        with stores.warm.transaction("convert", dataset.name) as connection:
-            converter.validate(connection)
-    except errors.PermanentError as exc:
-        hint = f"Give --set an expression over {', '.join(column.name for column in converter.columns)}."
-        raise errors.BadArgument("convert", dataset.name, exc.cause, hint) from exc
+    with stores.warm.transaction("convert", dataset.name) as connection:
+        converter.validate(connection, dataset.name)
     for hold in stores.ledger.holds(dataset.name):
         hint = "Lift the hold first: `tiering hold lift`."
         raise errors.HeldError("convert", dataset.name, f"rows are under legal hold: {hold.reason}", hint)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -169,6 +170,19 @@ def spans_days(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:
         if is_epoch(dataset):
             return len({float(row.time) * MICROS_PER[dataset.time_format] // 86_400e6 for row in sample}) > 1
     return len({row.time[:10] for row in sample}) > 1
+
+
+def find_repeated_expressions(state: MigrationState, expressions: Mapping[int, str]) -> set[int]:
+    """Return the field ids that the last conversion gave the same expression, and that have not changed since."""
+    last = state.conversion.expressions
+    field_ids = (expressions.keys() & last.keys()) - {change.field_id for change in state.changes}
+    return {field_id for field_id in field_ids if _split_sql(expressions[field_id]) == _split_sql(last[field_id])}
+
+
+def _split_sql(expression: str) -> list[str]:
+    """Split SQL into tokens, so that spacing and case matter only within quotes."""
+    tokens = re.findall(r"""('(?:\\.|[^'])*'|"[^"]*"|\$.*\$)|(\w+|\S)""", expression, re.DOTALL)
+    return [quoted or plain.lower() for quoted, plain in tokens]
 
 
 def find_predecessor(column: Column, stored: Sequence[Column]) -> Column | None:

@@ -149,7 +149,7 @@ def _has_moved_nulls(stores: Stores, dataset: Dataset, column: Column) -> bool:
 
 
 def record_changes(
-    stores: Stores, dataset: Dataset, lock_timeout_ms: int | None = None
+    stores: Stores, dataset: Dataset, lock_timeout_ms: int | None = None, *, warns: bool = True
 ) -> tuple[ColumnLayout, TableEvidence]:
     """Record the table's columns, the changes that `inspect_table` finds, and a new sample."""
     while True:
@@ -165,9 +165,8 @@ def record_changes(
                 old, new = _present_labels(old_state, field_id), _present_labels(evidence.state, field_id)
                 if renamed := {label: new[oid] for oid, label in old.items() if new.get(oid, label) != label}:
                     is_relabelled |= relabel_initial_default(connection, dataset.name, field_id, renamed)
-        for change in evidence.state.changes:
-            if change not in old_state.changes:
-                log.warning("%s. %s", *describe_changes(dataset, layout, [change]))
+        if warns and any(change not in old_state.changes for change in evidence.state.changes):
+            log.warning("%s. %s", *describe_changes(dataset, layout, evidence.state.changes))
         if is_relabelled:
             layout = read_layout(stores, dataset)
         return layout, replace(evidence, version=evidence.version + 1)
@@ -241,6 +240,10 @@ def describe_changes(dataset: Dataset, layout: ColumnLayout, changes: Sequence[V
             if predecessor and change.cause.endswith(predecessor.name):
                 expression = _column_sql(predecessor)
             command.append(f"--set {shlex.quote(f'{column.name} = {expression}')}")
+            if expression == "EXPRESSION":
+                notes.append(
+                    "EXPRESSION replaces every moved value; to fill only NULLs, write coalesce(COLUMN, VALUE)."
+                )
             notes.append("For a column whose moved values are right, give --keep COLUMN instead.")
     remedy = " ".join([f"Run `{' '.join(dict.fromkeys(command))}`.", *dict.fromkeys(notes), GUIDE])
     return f"{'; '.join(causes)}, but the rows that had moved are unchanged", remedy

@@ -77,12 +77,20 @@ class RowConverter:
         )
         execute_format(connection, "CREATE TEMP TABLE {} ({}) ON COMMIT DROP", LOADED_TABLE, sql.SQL(", ").join(parts))
 
-    def validate(self, connection: Connection) -> None:
+    def validate(self, connection: Connection, dataset_name: str) -> None:
         """Have PostgreSQL check the expressions. As in any UPDATE, it refuses aggregates and sets."""
         self.create_loaded_table(connection)
         for column in self.targets:
             statement = "SELECT FROM (SELECT {} FROM {}) moved WHERE {} IS NULL"
-            execute_format(connection, statement, self._inputs(self.text_changes), LOADED_TABLE, self._output(column))
+            try:
+                execute_format(
+                    connection, statement, self._inputs(self.text_changes), LOADED_TABLE, self._output(column)
+                )
+            except (psycopg2.DataError, psycopg2.ProgrammingError, psycopg2.NotSupportedError) as exc:
+                names = ", ".join(c.name for c in self.columns if c.field_id not in self.conversion.retyped.values())
+                cause = f"{column.name} cannot be computed: {exc.diag.message_primary}"
+                hint = f"Give one --set for each column, with an expression over {names}."
+                raise errors.BadArgument("convert", dataset_name, cause, hint) from exc
 
     def insert(self, connection: Connection, stage: str, relation: sql.Composable, text_ids: Collection[int]) -> int:
         """Fill a table with the converted rows of a relation, and count them."""
@@ -175,9 +183,11 @@ class RowConverter:
 
     def _output(self, column: Column) -> sql.Composable:
         expression = self.conversion.expressions.get(column.field_id)
-        value = sql.SQL(f"({expression}\n)") if expression else sql.Identifier(column.name)
+        value = sql.SQL(f"{expression}\n") if expression else sql.Identifier(column.name)
         # An explicit cast would cut a text that is too long, where the assignment refuses it.
-        return sql.SQL("{}::{}").format(value, sql.SQL("text" if column.kind is Kind.TEXT else column.pg_type))
+        pg_type = "text" if column.kind is Kind.TEXT else column.pg_type
+        # In mere parentheses, `1, b = 2` would be a row, which has a cast to text.
+        return sql.SQL("CAST({} AS {})").format(value, sql.SQL(pg_type))
 
 
 def _corrected_text(column: Column, change: ValueChange) -> sql.Composed:

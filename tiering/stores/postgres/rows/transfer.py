@@ -21,7 +21,7 @@ from tiering.stores.postgres.rows.catalog import ForeignKey
 from tiering.stores.postgres.rows.children import columns_equal, foreign_key, hot_columns, join_ancestors
 from tiering.stores.postgres.rows.obstacles import SKIP_TRIGGER
 
-REFUSAL_HINT = "Change the row that has the value now, restore the row that is referred to, or relax the constraint."
+REFUSAL_HINT = "Relax the constraint, or restore a missing referenced row, or change the row that took a unique value."
 
 
 @dataclass(frozen=True, slots=True)
