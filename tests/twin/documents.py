@@ -46,6 +46,9 @@ class Documents(Pair):
         self.world.execute("UPDATE typed SET seen = '0001-01-01Z' WHERE seen = '-infinity'")
         return "typed"
 
+    def read_both(self):
+        return [list(collection.find()) for collection in (self.hot, self.twin)]
+
     def has_late_rows(self, day):
         return any(at and time_of(day) <= at < time_of(day + 1) for at in map(self.time_in, self.hot.find()))
 

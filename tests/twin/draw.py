@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import cycle, islice
 from random import Random
 
 from tests.twin import document_reads, documents, existing, table_reads, tables
 from tests.twin import operations as op
 from tests.twin.columns import KEY_TYPES, TYPES
 from tests.twin.fields import TIME_FORMATS
+from tests.twin.migrations import MIGRATIONS
 
 FORMS = ("tables", "documents", *existing.LAYOUTS)
 COLUMNS = 9
-READS_PER_CHANGE = 11
+READS_PER_CHANGE, READS_PER_MIGRATION = 11, 80
 
 
 def draw_history(form, seed, reads):
@@ -23,10 +25,15 @@ def draw_history(form, seed, reads):
     readers = (table_reads if form != "documents" else document_reads).READERS
     if form in existing.LAYOUTS:
         time, late = list(existing.TIMES)[seed % len(existing.TIMES)], "replace" if form == "rows" else setup.late
-        setup, readers = replace(setup, layout=form, time=time, late=late), existing.READERS
+        on_delete = existing.ON_DELETE[seed % len(existing.ON_DELETE)]
+        setup, readers = replace(setup, layout=form, time=time, late=late, on_delete=on_delete), existing.READERS
     changes = [_draw_change(random, form, writes) for _ in range(reads // READS_PER_CHANGE)]
     changes = _interleave(random, changes, _draw_moves(random, form))
-    operations = [op.Write("upsert", day, _draw_slots(random, 5, 8), _draw_seed(random)) for day in op.DAYS]
+    if form != "documents":
+        _insert_migrations(random, changes, reads // READS_PER_MIGRATION)
+    if form in existing.LAYOUTS:
+        changes.append([op.DeleteReferenced(random.choice(op.MARKETS)), op.Move("hot-to-warm", 1)])
+    operations = _draw_first_rows(random)
     cold = set()
     for number, group in enumerate(changes):
         operations += group
@@ -35,7 +42,20 @@ def draw_history(form, seed, reads):
             operations.append(_draw_read(random, readers, getattr(group[-1], "day", None), cold))
         if isinstance(group[-1], op.Delete) and random.random() < 0.5:
             operations.append(op.UndoDelete())
-    return op.History(setup, tuple(operations))
+    return op.History(setup, (*operations, op.UntierAll()))
+
+
+def _draw_first_rows(random):
+    return [op.Write("upsert", day, _draw_slots(random, 5, 8), _draw_seed(random)) for day in op.DAYS]
+
+
+def _insert_migrations(random, groups, count):
+    """Insert migrations of different kinds, mostly after the first moves. A truncated table is filled again."""
+    for change in islice(cycle(random.sample(list(MIGRATIONS), len(MIGRATIONS))), count):
+        group = [op.Migrate(change, _draw_seed(random))]
+        if change == "truncate":
+            group += [*_draw_first_rows(random), op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0)]
+        groups.insert(random.randint(len(groups) // 8, len(groups)), group)
 
 
 def _days_made_cold(operation):
@@ -62,7 +82,7 @@ def _draw_table(random, seed):
     return op.Table(
         databases=1 + seed % 2,
         key=KEY_TYPES[seed % len(KEY_TYPES)],
-        types=tuple(names[(seed * COLUMNS + n) % len(names)] for n in range(COLUMNS)),
+        types=(*(names[(seed * COLUMNS + n) % len(names)] for n in range(COLUMNS)), "enum"),
         late=random.choice(("replace", "replace", "replace", "keep", "refuse")),
         cold_rows=random.choice(("error", "error", "omit")),
         is_extreme=random.random() < 0.2,
@@ -84,12 +104,13 @@ def _draw_moves(random, form):
         groups.insert(random.randint(3, len(groups)), [other])
     if form in existing.LAYOUTS:
         groups.insert(random.randint(2, len(groups)), [op.Untier(random.choice((0, 1)))])
-        groups.append([op.Untier(day) for day in op.OLD_DAYS])
     return groups
 
 
 def _draw_change(random, form, writes):
-    (kind,) = random.choices(("write", "delete", "alter"), (80, 8, 12 if form != "documents" else 0))
+    (kind,) = random.choices(("write", "delete", "alter", "reimport"), (76, 8, 12 if form != "documents" else 0, 4))
+    if kind == "reimport":
+        return op.Reimport(random.choice(op.OLD_DAYS[:-1]), _draw_seed(random))
     if kind == "delete":
         return op.Delete(random.choice(("command", "client")), *_draw_days(random, None), _draw_seed(random))
     if kind == "alter":

@@ -8,9 +8,10 @@ from zoneinfo import ZoneInfo
 from tests.history.world import time_of
 from tests.twin import table_reads
 from tests.twin.compare import require_same
-from tests.twin.operations import DAYS
-from tests.twin.pair import place_of
-from tests.twin.tables import KEY, TWIN, Tables, _has_key
+from tests.twin.migrations import REMEDY, follow_remedy
+from tests.twin.operations import DAYS, MARKETS, OLD_DAYS
+from tests.twin.pair import Failed, place_of
+from tests.twin.tables import TWIN, Tables, _has_key
 
 LAYOUTS = ("partitions", "rows")
 TIMES = {
@@ -25,11 +26,12 @@ TIMES = {
 READERS = {name: reader for name, reader in table_reads.READERS.items() if not name.endswith(" key")}
 """Without the cache keys of the trading platform's own table."""
 
+ON_DELETE = ("CASCADE", "SET NULL", "NO ACTION")
 DAY_WITHOUT_PARTITION = 1
 
 
 class ExistingTables(Tables):
-    """`corrected` has the keys that were written to an ordinary table while an older row with them was away."""
+    """`corrected` has the symbol and time of each row written to an ordinary table while its older one was away."""
 
     hot = '"Shop"."Price Bars"'
 
@@ -48,6 +50,11 @@ class ExistingTables(Tables):
             for day in sorted({*DAYS} - {DAY_WITHOUT_PARTITION}):
                 bounds = f"FROM ({self._bound(time_of(day))}) TO ({self._bound(time_of(day + 1))})"
                 run(f'CREATE TABLE "Shop"."Day {day}" PARTITION OF {self.hot} FOR VALUES {bounds}')
+        if self.setup.on_delete:
+            run("CREATE TABLE markets (name text PRIMARY KEY)")
+            run("INSERT INTO markets SELECT unnest($1::text[])", MARKETS)
+            for table in (self.hot, TWIN):
+                run(f"ALTER TABLE {table} ADD FOREIGN KEY (market) REFERENCES markets ON DELETE {self.setup.on_delete}")
         return {"table": self.hot.replace('"', "")} | self.keys
 
     def _value(self, at):
@@ -76,10 +83,10 @@ class ExistingTables(Tables):
         distinct = {(self.place_of(day, slot), slot // 6): slot for slot in slots}  # a date has no time of day
         return super().write(way, day, tuple(distinct.values()), seed, is_partial)
 
-    def _choose_row(self, *arguments):
-        row = super()._choose_row(*arguments)
+    def _choose_row(self, day, slot, *arguments):
+        row = super()._choose_row(day, slot, *arguments) | {"market": MARKETS[slot % len(MARKETS)]}
         if self._is_away(row):
-            self.corrected.add(tuple(map(row.get, KEY)))
+            self.corrected.add((row["symbol"], row["ts"]))
         return row
 
     def _is_away(self, row):
@@ -88,11 +95,35 @@ class ExistingTables(Tables):
     def _write_sql(self, way, rows, facts):
         """An ordinary table has no triggers: SQL does not see a row that is away, and a new one takes its place."""
         if way == "remove":  # which would withdraw only the correction
-            rows = [row for row in rows if tuple(map(row.get, KEY)) not in self.corrected]
+            rows = [row for row in rows if (row["symbol"], row["ts"]) not in self.corrected]
         elif way != "update" and not (way == "insert" and self._found(self.hot, rows)):
             self.world.execute(f"DELETE FROM {TWIN} WHERE {_has_key(filter(self._is_away, rows))}")
         if rows:
             super()._write_sql(way, rows, facts)
+
+    def deletereferenced(self, market):
+        action, condition = self.setup.on_delete, f"market = '{market}'"
+        if not action:
+            return False
+        if action != "SET NULL":  # deleting a late row is refused, or withdraws only the correction
+            self.move("merge", OLD_DAYS[-1])
+        if action == "NO ACTION":  # the application cascades, as Django does
+            self.world.execute(f"DELETE FROM {self.hot} WHERE {condition}; DELETE FROM {TWIN} WHERE {condition}")
+        self.world.execute("DELETE FROM markets WHERE name = $1", market)
+        if action == "SET NULL":  # in so many of the rows, it can look like a backfill
+            if REMEDY.search(warning := self.world.tiering("install", "--at", time_of(0)).err):
+                follow_remedy(self, warning, {})
+        try:
+            self.run_untier()
+        except Failed as refusal:
+            if action != "NO ACTION" or f"tiering withheld {self.name}" not in str(refusal):
+                raise
+            self.command("withheld", self.name, "--where", condition, "--drop")
+            self.counts["noticed: withheld rows"] += 1
+        self.untierall()
+        self.world.execute("INSERT INTO markets VALUES ($1)", market)
+        self.world.clear_cache()
+        return True
 
     def untier(self, day):
         is_done = super().untier(day)

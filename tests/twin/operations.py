@@ -17,6 +17,7 @@ YOUNG_DAY = 30_000
 
 DAYS = (*OLD_DAYS, YOUNG_DAY)
 SYMBOLS = ("AA", "BB")
+MARKETS = ("US", "HK", "CN")
 TIMES_OF_DAY = (timedelta(0), timedelta(hours=12, seconds=1), timedelta(days=1, microseconds=-1))
 SLOTS = range(12)
 
@@ -31,6 +32,7 @@ class Table:
         is_extreme: some values are beyond Python's types, such as dates BC.
         layout: `partitions` or `rows` for an owner's table (existing.py).
         time: the kind of its time column, a key of `TIMES` there.
+        on_delete: the action of its foreign key, if it has one.
     """
 
     databases: int
@@ -41,6 +43,7 @@ class Table:
     is_extreme: bool = False
     layout: str = ""
     time: str = "timestamptz"
+    on_delete: str = ""
 
 
 @dataclass(frozen=True)
@@ -87,6 +90,29 @@ class Alter:
 
 
 @dataclass(frozen=True)
+class Migrate:
+    """Change values, and apply the remedy that the product names. `change` is a key of `MIGRATIONS`."""
+
+    change: str
+    seed: int
+
+
+@dataclass(frozen=True)
+class Reimport:
+    """Upsert all rows of a day by their natural key, merge, and upsert them again."""
+
+    day: int
+    seed: int
+
+
+@dataclass(frozen=True)
+class DeleteReferenced:
+    """Delete a row that an owner's table refers to, and untier, which applies the foreign key's action."""
+
+    market: str
+
+
+@dataclass(frozen=True)
 class Move:
     """Run a transition at a time when the units up to `day` are due."""
 
@@ -109,6 +135,11 @@ class Untier:
     """Return a unit to the hot tier, and allow it to move again."""
 
     day: int
+
+
+@dataclass(frozen=True)
+class UntierAll:
+    """Return all units, and compare the application's table or collection with the twin."""
 
 
 @dataclass(frozen=True)

@@ -14,6 +14,7 @@ from tests.history.model import Violation, require
 from tests.history.world import DAY_0, time_of
 from tests.twin import operations as op
 from tests.twin.cases import Attempt, find_case
+from tests.twin.compare import require_same
 from tests.twin.world import DUE_AFTER_DAYS
 from tiering.errors import TieringError
 
@@ -79,6 +80,10 @@ class Pair(ABC):
     @abstractmethod
     def typed_twin(self):
         """Return a relation in PostgreSQL that has the twin's rows in the typed `columns` of queries and the lake."""
+
+    @abstractmethod
+    def read_both(self):
+        """Return all rows of the hot table or collection, and those of the twin."""
 
     @abstractmethod
     def has_late_rows(self, day):
@@ -164,11 +169,28 @@ class Pair(ABC):
         if self.tier(day) == "hot":
             return False
         span = "--from", time_of(day), "--to", time_of(day + 1)
-        self.command("untier", self.name, *span)
+        self.run_untier(*span)
         self._read_ledger()
         require(self.tier(day) == "hot", "an untiered unit is in the ledger", self.units)
         self.command("untier", self.name, *span, "--resume-tiering")
         return True
+
+    def untierall(self):
+        self.run_untier()
+        self._read_ledger()
+        require(not self.units, "an untiered unit is in the ledger", self.units)
+        require_same("the untiered rows differ", *self.read_both(), is_ordered=False)
+        self.counts["compared: untiered rows, hot"] += 1
+        self.command("untier", self.name, "--resume-tiering")
+
+    def run_untier(self, *span):
+        self.command("untier", self.name, *span)
+
+    def reimport(self, day, seed):
+        self.write("upsert", day, op.SLOTS, seed, is_partial=False)
+        self.move("merge", day)
+        self._read_ledger()
+        self.write("upsert", day, op.SLOTS, seed, is_partial=False)
 
     def sweep(self):
         """Sweep in the next century, when every undo window and every rehydration has ended."""

@@ -22,8 +22,15 @@ SUFFIXES = ("csv", "tsv", "csv.gz", "json", "jsonl", "xlsx")
 
 def compare_rows(pair, reader, begin, end, random):
     """Compare the values and types of some columns, through a Parquet file."""
-    columns, path = _choose_columns(pair, random), pair.world.directory / "result.parquet"
-    rest = f"WHERE {_choose_condition(pair, begin, end, random)} ORDER BY {listed(pair.key)}"
+    _compare_columns(pair, reader, _choose_columns(pair, random), _choose_condition(pair, begin, end, random))
+
+
+def compare_all_rows(pair, reader):
+    _compare_columns(pair, reader, pair.columns, "true")
+
+
+def _compare_columns(pair, reader, columns, condition):
+    path, rest = pair.world.directory / "result.parquet", f"WHERE {condition} ORDER BY {listed(pair.key)}"
     is_all = len(columns) == len(pair.columns) and "_raw" not in columns
     pair.command("query", f"SELECT {'*' if is_all else listed(columns)} FROM {pair.name} {rest}", "--out", path)
     result = parquet.read_table(path)

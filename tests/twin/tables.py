@@ -10,7 +10,9 @@ import asyncpg
 from tests.history.model import require
 from tests.history.world import time_of
 from tests.twin.columns import CREATE_TYPES, TYPES, choose, listed, literal, quoted, typed
-from tests.twin.pair import REFUSED, Pair, place_of
+from tests.twin.migrations import follow_remedy, run_migration
+from tests.twin.pair import REFUSED, Failed, Pair, place_of
+from tests.twin.queries import compare_all_rows
 
 TWIN = "twin"
 KEY = ("symbol", "ts", "n")
@@ -77,8 +79,14 @@ class Tables(Pair):
         columns = (f"{typed(quoted(column), name)} AS {quoted(column)}" for column, name in self.columns.items())
         return f"(SELECT {', '.join(columns)} FROM {TWIN})"
 
+    def read_both(self):
+        return [self.world.fetch(f"SELECT t::text FROM {table} t") for table in (self.hot, TWIN)]
+
     def has_late_rows(self, day):
-        return bool(self.world.fetch(f"SELECT FROM {self.hot} WHERE {self.in_range(time_of(day), time_of(day + 1))}"))
+        return bool(self.count_hot_rows(day))
+
+    def count_hot_rows(self, day):
+        return len(self.world.fetch(f"SELECT FROM {self.hot} WHERE {self.in_range(time_of(day), time_of(day + 1))}"))
 
     def in_iceberg(self, day):
         """Iceberg v2 has no defaults, so a file that is older than a column with a default has no value for it."""
@@ -221,12 +229,23 @@ class Tables(Pair):
         clause = getattr(self, f"_{change.partition(' ')[0]}")(random, change == "add default")
         if clause is None:
             return False
-        if change == "widen" and not self.setup.layout:
-            self.world.execute(f"DROP VIEW IF EXISTS live.{self.name} CASCADE")
-        self.world.execute(f"ALTER TABLE {self.hot} {clause}; ALTER TABLE {TWIN} {clause}")
-        self.world.clear_cache()
-        self.is_installed = self.is_confirmed = False
+        self.change_both(f"ALTER TABLE <table> {clause}", drops_view=change == "widen")
+        self.is_confirmed = False
         return True
+
+    def migrate(self, change, seed):
+        if not run_migration(self, change, Random(seed)):
+            return False
+        compare_all_rows(self, f"the table after {change}")
+        self.counts["compared: migrated rows, all"] += 1
+        return True
+
+    def change_both(self, statements, *, drops_view):
+        if drops_view and not self.setup.layout:
+            self.world.execute(f"DROP VIEW IF EXISTS live.{self.name} CASCADE")
+        self.world.execute("; ".join(statements.replace("<table>", table) for table in (self.hot, TWIN)))
+        self.world.clear_cache()
+        self.is_installed = False
 
     def confirm_values(self):
         """State that the migrations changed no value, which a table with so few hot rows cannot always show."""
@@ -238,22 +257,26 @@ class Tables(Pair):
         self.confirm_values()
         super().move(transition, day)
 
-    def untier(self, day):
+    def run_untier(self, *span):
         self.confirm_values()
-        if dropped := self.world.fetch("SELECT name FROM tiering.lake_column WHERE NOT is_live", side="warm"):
-            self.command("convert", self.name, *(f"--discard={column['name']}" for column in dropped))
-        return super().untier(day)
+        try:
+            super().run_untier(*span)
+        except Failed as refusal:
+            if "--discard " not in str(refusal):
+                raise
+            follow_remedy(self, str(refusal), {})
+            super().run_untier(*span)
 
     def install(self):
         if not self.is_installed:
             self.command("install", "--at", time_of(0))
         self.is_installed = True
 
-    def _choose_name(self, random):
+    def choose_name(self, random):
         return random.choice([name for name in NAMES if name not in self.columns] or [None])
 
     def _add(self, random, has_default):
-        name, column = random.choice(sorted(TYPES)), self._choose_name(random)
+        name, column = random.choice(sorted(TYPES)), self.choose_name(random)
         if column is None:
             return None
         self.columns[column] = name
@@ -267,7 +290,7 @@ class Tables(Pair):
         return clause
 
     def _rename(self, random, _):
-        old, new = random.choice(self.others), self._choose_name(random)
+        old, new = random.choice(self.others), self.choose_name(random)
         if new is None:
             return None
         self.columns = {new if column == old else column: name for column, name in self.columns.items()}

@@ -24,6 +24,15 @@ def test_a_short_random_history(form, servers):
     assert {name.rpartition(", ")[2] for name in counts if name.startswith("compared")} >= {"warm", "cold"}
 
 
+def test_a_table_returns_after_a_migration_a_repeated_import_and_a_cascade(servers):
+    setup = op.Table(1, "text", ("integer",), layout="rows", on_delete="CASCADE")
+    steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=1) for day in (0, 1, 3)]
+    steps += [op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0), op.Migrate("using", 1)]
+    steps += [op.Reimport(1, 2), op.DeleteReferenced("HK")]
+    counts = check(op.History(setup, tuple(steps)), servers)
+    assert counts["noticed: using"] == counts["compared: untiered rows, hot"] == 1
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
 def test_a_kept_history(name, servers):

@@ -13,6 +13,7 @@ from tests.twin import operations as op
 from tests.twin.columns import TYPES
 from tests.twin.compare import require_same
 from tests.twin.draw import FORMS, draw_history
+from tests.twin.migrations import MIGRATIONS
 
 
 @pytest.mark.parametrize(
@@ -59,6 +60,14 @@ def test_every_way_to_write_and_to_read_is_drawn(form, writes, readers):
     assert {one.way for one in drawn if isinstance(one, op.Write)} == writes.keys()
     assert {one.reader for one in drawn if isinstance(one, op.Read)} == readers.keys()
     assert {op.Delete, op.UndoDelete, op.Move, op.Compact, op.Rehydrate, op.Sweep} <= set(map(type, drawn))
+
+
+def test_every_migration_is_drawn_and_every_history_ends_with_an_untier():
+    histories = [draw_history(form, seed, 400).operations for form in FORMS for seed in range(3)]
+    drawn = [one for operations in histories for one in operations]
+    assert {one.change for one in drawn if isinstance(one, op.Migrate)} == MIGRATIONS.keys()
+    assert {op.Reimport, op.DeleteReferenced} <= set(map(type, drawn))
+    assert {operations[-1] for operations in histories} == {op.UntierAll()}
 
 
 def test_every_column_type_is_drawn():
