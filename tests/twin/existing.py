@@ -111,7 +111,8 @@ class ExistingTables(Tables):
             self.world.execute(f"DELETE FROM {self.hot} WHERE {condition}; DELETE FROM {TWIN} WHERE {condition}")
         self.world.execute("DELETE FROM markets WHERE name = $1", market)
         if action == "SET NULL":  # in so many of the rows, it can look like a backfill
-            if REMEDY.search(warning := self.world.tiering("install", "--at", time_of(0)).err):
+            warning = self.world.tiering("install", "--at", time_of(0)).err
+            if REMEDY.search(warning):
                 follow_remedy(self, warning, {})
         try:
             self.run_untier()

@@ -171,4 +171,36 @@ KEPT = {
             Read(reader="iceberg", day=0, last=1, seed=0),
         ),
     ),
+    # The remedy copied the old values, although the sample showed that they had changed.
+    "a column is replaced by one with other values": History(
+        Table(databases=1, key="text", types=("integer",), layout="rows"),
+        (
+            *(Write(way="upsert", day=day, slots=ALL, seed=1) for day in (0, 3)),
+            Move(transition="hot-to-warm", day=0),
+            Migrate(change="replace", seed=0),
+            UntierAll(),
+        ),
+    ),
+    # The remedy's expression had the old column's name without quotes.
+    "a column with capitals is replaced": History(
+        Table(databases=1, key="text", types=("integer",), layout="rows"),
+        (
+            *(Write(way="upsert", day=day, slots=ALL, seed=1) for day in (0, 3)),
+            Move(transition="hot-to-warm", day=0),
+            Alter(change="rename", seed=26),
+            Migrate(change="replace", seed=2),
+            UntierAll(),
+        ),
+    ),
+    # The remedy copied the dropped column, of which the sample had no values to compare.
+    "a filled column reuses the name of a dropped one": History(
+        Table(databases=1, key="text", types=("integer", "text"), layout="rows"),
+        (
+            *(Write(way="upsert", day=day, slots=ALL, seed=1) for day in (0, 3)),
+            Move(transition="hot-to-warm", day=0),
+            Alter(change="drop", seed=1),
+            Migrate(change="add and fill", seed=15),
+            UntierAll(),
+        ),
+    ),
 }

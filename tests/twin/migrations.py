@@ -22,7 +22,7 @@ class Migration:
 
     Attributes:
         statements: with `<table>` for the table's name.
-        expressions: column → its new value, for when a message asks for it.
+        expressions: column → its new value, for when a message asks for it. `<old>` is the column that it replaced.
         recent_rows_min: with fewer recent rows, it need not be noticed (docs/guides/migrations.md).
     """
 
@@ -80,7 +80,8 @@ def follow_remedy(pair, message, expressions):
     for place, word in enumerate(words):
         column = word.partition(" = ")[0].strip('"')
         if "EXPRESSION" in word and column in expressions:
-            words[place] = word.replace("EXPRESSION", expressions[column])
+            old_name = "".join(re.findall(rf"is now ({column}_f\d+)", message)[:1])
+            words[place] = word.replace("EXPRESSION", expressions[column].replace("<old>", quoted(old_name)))
         elif "EXPRESSION" in word:
             words[place - 1 : place + 1] = "--keep", column
     pair.counts["units: convert"] += len(pair.command(*words)["units"])
@@ -97,12 +98,16 @@ def _next_value(pair, column, random):
 
 
 def _replace(pair, column, random):
-    old_type, name = pair.columns.pop(column), quoted(column)
+    """Replace a column by a copy, or by one that is computed from it."""
+    name = quoted(column)
+    value = name if random.random() < 0.5 else _next_value(pair, column, random)
+    old_type = pair.columns.pop(column)
     pair.columns[column] = TYPES[old_type].wider or old_type
     pair.required.discard(column)
     return Migration(
-        f"ALTER TABLE <table> ADD filled {TYPES[pair.columns[column]].sql}; UPDATE <table> SET filled = {name}; "
-        f"ALTER TABLE <table> DROP {name}; ALTER TABLE <table> RENAME filled TO {name}"
+        f"ALTER TABLE <table> ADD filled {TYPES[pair.columns[column]].sql}; UPDATE <table> SET filled = {value}; "
+        f"ALTER TABLE <table> DROP {name}; ALTER TABLE <table> RENAME filled TO {name}",
+        {column: value.replace(name, "<old>", 1)},
     )
 
 

@@ -257,6 +257,10 @@ class Tables(Pair):
         self.confirm_values()
         super().move(transition, day)
 
+    def delete(self, way, day, last, seed):
+        self.confirm_values()
+        super().delete(way, day, last, seed)
+
     def run_untier(self, *span):
         self.confirm_values()
         try:

@@ -114,11 +114,11 @@ class TableComparison:
             [(old.hashes.get(field_id, default), new.hashes[field_id], new.xmin) for old, new in self.pairs]
         )
 
-    def _may_be_copy(self, field_id: int, source_id: int) -> bool:
-        """Return False if the sample shows that a column does not have the values that another one had."""
+    def _is_copy(self, field_id: int, source_id: int) -> bool:
+        """Return whether the sample shows that a column has the values that another one had."""
         pairs = [(old, new) for old, new in self.pairs if source_id in old.hashes]
-        cells = [(old.hashes[source_id], new.hashes[field_id], new.xmin) for old, new in pairs]
-        return not ColumnComparison(cells).is_systematic(0.5)
+        values = ColumnComparison([(old.hashes[source_id], new.hashes[field_id], new.xmin) for old, new in pairs])
+        return values.value_count > 0 and not values.is_systematic(0.5)
 
     def _has_new_type(self, field_id: int) -> bool:
         old, new = self.state.facts.columns.get(field_id), self.facts.columns.get(field_id)
@@ -146,7 +146,7 @@ class TableComparison:
         settled_ids = {*self.state.discarded, self.state.copied_from.get(field_id)}
         if predecessor and predecessor.field_id not in settled_ids and has_taken_name:
             cause = f"has replaced the column that is now {predecessor.name}"
-            return cause if self._may_be_copy(field_id, predecessor.field_id) else f"{cause} with other values"
+            return cause if self._is_copy(field_id, predecessor.field_id) else f"{cause}, possibly with other values"
         if old is None:
             is_filled = len(values.changed) >= max(GROUP_ROWS_MIN, len(self.pairs) / 2) or values.is_bulk_update
             is_known = column.unknown_until and self.facts.columns[field_id].has_default
