@@ -185,7 +185,7 @@ def _undo_move(
         return replace(move, refusal=f"{exc.cause}. {exc.hint}".rstrip(". "), warning="")
     if result is None:
         return replace(move, refusal="it has moved meanwhile, or its trash is incomplete: `tiering fsck`", warning="")
-    return replace(move, returns_to=result.way.tier, row_count=result.row_count, late_count=result.late_count)
+    return replace(move, returns_to=result.plan.tier, row_count=result.row_count, late_count=result.late_count)
 
 
 @contextmanager

@@ -33,14 +33,14 @@ def return_to_trash(run: ReconcileRun, record: UnitRecord) -> bool:
     row_count = result.recovered_count
     run.reload_unit(unit)
     run.report_repair(unit, f"returned to its superseded copy ({plural(row_count, 'row')})")
-    for number in result.way.revived_deletes(run.dataset.form):
+    for number in result.plan.revived_deletes(run.dataset.form):
         run.report_repair(
             unit, f"has the rows of delete {number} again, because that copy is older; run the delete again"
         )
     if row_count < record.row_count:
         text = "its copy is missing, and the superseded one has fewer rows"
         run.report_loss(unit, record.row_count - row_count, text, is_final=True)
-    elif result.way.lacks_late or result.way.revived_deletes(run.dataset.form):
+    elif result.plan.lacks_late or result.plan.revived_deletes(run.dataset.form):
         differing = max(1, result.row_count - record.row_count)
         text = "its copy is missing, and the superseded one is older: at least this many rows differ"
         run.report_loss(unit, differing, text, is_final=True, is_substitution=True)
