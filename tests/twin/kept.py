@@ -203,4 +203,23 @@ KEPT = {
             UntierAll(),
         ),
     ),
+    # The view's text was the same, so it was not replaced, and went on reading the retired column.
+    "the view follows a column that has a new field id": History(
+        Table(databases=2, key="text", types=("timestamp",), cold_rows="omit", layout="rows"),
+        (
+            *(Write(way="upsert", day=day, slots=ALL, seed=1) for day in (0, 3)),
+            Move(transition="hot-to-warm", day=0),
+            Migrate(change="using", seed=1),
+            *(Read(reader="live", day=0, last=0, seed=seed) for seed in range(8)),
+        ),
+    ),
+    "the view follows a last column that is replaced": History(
+        Table(databases=1, key="text", types=("text",), layout="rows"),
+        (
+            *(Write(way="upsert", day=day, slots=ALL, seed=1) for day in (0, 3)),
+            Move(transition="hot-to-warm", day=0),
+            Migrate(change="replace", seed=0),
+            *(Read(reader="live", day=0, last=0, seed=seed) for seed in range(8)),
+        ),
+    ),
 }

@@ -142,7 +142,9 @@ def _define_view(
         )
 
     all_rows, within = build_select(False), build_select(True)
-    digest = hashlib.sha256((all_rows + within).as_string(connection).encode()).hexdigest()[:16]
+    # A view stays bound to a retired column, although the same text now means its successor.
+    later_ids = "".join(f" {column.field_id}" for column in columns if column.field_id > len(columns))
+    digest = hashlib.sha256(((all_rows + within).as_string(connection) + later_ids).encode()).hexdigest()[:16]
     if stores.is_one_database:
         tiers = "hot and warm"
     elif in_warm:
