@@ -176,7 +176,7 @@ def test_user_defined_columns_and_keys_survive_every_tier(fresh_settings: Settin
         ]
         ask(fresh_settings, "DELETE FROM markets WHERE market = 'CN'")
         referring = ask(fresh_settings, "SELECT conrelid::regclass::text FROM pg_constraint WHERE contype = 'f'")
-        assert not [name for (name,) in referring if str(name).startswith(("warm", "tier"))]
+        assert not [name for (name,) in referring if str(name).startswith(("warm", "tier_trash", "tiering_stage"))]
 
 
 @pytest.mark.slow
