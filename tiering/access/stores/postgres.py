@@ -121,7 +121,12 @@ class AsyncPostgres:
             async with FairTimeout(seconds):
                 pool = self._pool or await self._ensure_pool()
                 connection = await pool.acquire()
-                result = await action(connection)
+                try:
+                    result = await action(connection)
+                except asyncpg.InvalidCachedStatementError:
+                    # A migration has changed a result's type. asyncpg has dropped its prepared statements, but does
+                    # not repeat one in a transaction, which is now rolled back.
+                    result = await action(connection)
         except TimeoutError:
             self.breaker.record_failure(time.monotonic())
             self._terminate(connection)
