@@ -66,7 +66,7 @@ def test_user_packages_named_flows_or_tasks_coexist_with_ours(tmp_path: Path) ->
     variables = os.environ | {"PYTHONPATH": str(theirs)}
     done = subprocess.run(command_of("look"), cwd=tmp_path, env=variables, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    ours = [f"{PROJECT}/{name}.py" for name in ("flows/lifecycle", "tasks/options", "deployments/pause")]
+    ours = [f"{PROJECT}/{name}.py" for name in ("flows/lifecycle", "tasks/options", "deployments/runtime/pause")]
     assert done.stdout.splitlines() == [*ours, str(theirs / "flows" / "own.py")]
 
 
