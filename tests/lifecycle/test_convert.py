@@ -281,6 +281,18 @@ def test_a_truncation_is_noticed(fresh_settings, tmp_path, option, count, partit
 
 
 @slow
+def test_a_truncation_is_told_from_a_deletion_although_some_keys_return(site):
+    site.own("DELETE FROM t WHERE id > 85")
+    site.sql('VACUUM FULL "Shop".t')
+    assert not site.warns("*")
+    site.ok("install")
+    site.own("TRUNCATE t; INSERT INTO t (id, at) VALUES (80, '2026-06-01Z')")
+    assert site.warns("*")
+    site.ok("convert", "t", "--discard-rows")
+    assert site.query("SELECT id FROM t") == [(80,)]
+
+
+@slow
 @pytest.mark.parametrize("is_rebuilt", [False, True])
 def test_a_dropped_column_is_left_behind_only_on_request(site, is_rebuilt):
     site.both("ALTER TABLE t DROP note")

@@ -83,11 +83,7 @@ class TableComparison:
         """Yield the changes of values, types and rows that are new or still open."""
         before = self.state.facts
         known = {(change.kind, change.field_id): change for change in self.state.changes}
-        is_key_altered = any(self._is_rewritten(c.field_id) for c in self.stored if c.name in self.key)
-        is_emptied = self.sample_size and not self.pairs and before.file_number != self.facts.file_number
-        if (ChangeKind.ROWS, 0) in known or (
-            is_emptied and before.identity == self.facts.identity and not is_key_altered
-        ):
+        if (ChangeKind.ROWS, 0) in known or self._is_truncated():
             yield ValueChange(ChangeKind.ROWS, 0, "was truncated")
         for column in self.stored:
             field_id = column.field_id
@@ -107,6 +103,21 @@ class TableComparison:
             old, new = self.state.facts.columns.get(column.field_id), self.facts.columns.get(column.field_id)
             if new and new.is_not_null and not (old.is_not_null if old else new.has_default):
                 yield column
+
+    def _is_truncated(self) -> bool:
+        """Return whether the table has a new file without the sampled rows, of which a few may have been inserted anew.
+
+        VACUUM FULL and CLUSTER keep a row's xmin. ALTER TABLE and pg_repack do not, but they keep the rows.
+        """
+        before = self.state.facts
+        if not self.sample_size or before.identity != self.facts.identity:
+            return False
+        if before.file_number == self.facts.file_number:
+            return False
+        if not self.pairs:
+            return not any(self._is_rewritten(column.field_id) for column in self.stored if column.name in self.key)
+        are_all_new = all(old.xmin != new.xmin for old, new in self.pairs)
+        return are_all_new and len(self.pairs) <= self.sample_size / 2 and before.columns == self.facts.columns
 
     def _compare(self, field_id: int) -> ColumnComparison:
         default = self.default_hashes.get(field_id)
