@@ -39,6 +39,8 @@ export T
 JOBS ?= 3
 # With `make check test`, do not run the pure tests twice.
 CHECKED := $(if $(filter check,$(MAKECMDGOALS)),$(addprefix --ignore=,$(PURE)))
+# In the targets that CI runs, a test that hangs for half an hour is named, with every thread's stack, and ends the run.
+STOP_HANGS := -o faulthandler_timeout=1800 -o faulthandler_exit_on_timeout=true --max-worker-restart=0
 # Test servers keep their data in memory if 8 GB is free there. On disk the tests take about 10% longer.
 MEMORY := $(shell df -Pk /dev/shm 2>/dev/null | awk 'NR == 2 && $$4 > 8000000 {print "/dev/shm"}')
 
@@ -142,14 +144,14 @@ endef
 
 test: $(TEST_STAMP) ## test every feature on real servers, with fixed seeds (T=path_or_feature)
 	@[ -e "$${T%%::*}" ] && marks= || marks='not slow'  # an explicit path includes its slow tests
-	$(PYTEST) -m "$$marks"
+	$(PYTEST) $(STOP_HANGS) -m "$$marks"
 
 test-all: $(TEST_STAMP) ## run all tests, including slow ones, with random seeds (T=path_or_feature)
 	@export SEED="$${SEED:-random}"
 	$(PYTEST)
 
 test-slow: $(TEST_STAMP) ## run slow tests for BUDGET minutes, recently changed features first; list the rest
-	@$(PYTEST) --budget $(BUDGET)
+	@$(PYTEST) $(STOP_HANGS) --budget $(BUDGET)
 
 bench: $(TEST_STAMP) ## run or resume the benchmarks (FULL=1: full size); writes build/bench.json
 	@$(VENV)/bin/tiering servers install >/dev/null

@@ -20,13 +20,15 @@ slow = pytest.mark.slow
 def migrating(shop, statement):
     """Move the events, and run a statement between two of the batches. Yields the move's result."""
     when = "AFTER DELETE ON events FOR EACH ROW WHEN (OLD.id = 1 AND current_setting('tiering.moving') = 'on')"
-    waits = "EXISTS (SELECT FROM pg_locks WHERE relation = TG_RELID AND NOT granted)"
-    shop.own(TRIGGER.format("pause", when, f"WHILE NOT {waits} LOOP PERFORM pg_sleep(0.01); END LOOP; RETURN NULL"))
+    # The pause ends when the statement waits for the batch, or when the test has moved on, whether it failed or not.
+    ends = "EXISTS (SELECT FROM pg_locks WHERE relation = TG_RELID AND NOT granted) OR pg_try_advisory_xact_lock(7)"
+    shop.own(TRIGGER.format("pause", when, f"WHILE NOT ({ends}) LOOP PERFORM pg_sleep(0.01); END LOOP; RETURN NULL"))
+    sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
     with ThreadPoolExecutor(1) as pool:
-        ran = pool.submit(shop.run, "events")
-        sleeping = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()"
-        wait_until(lambda: ran.done() or shop.sql(sleeping), "the first batch runs")
-        shop.both(statement)
+        with shop.uncommitted("SELECT pg_advisory_xact_lock(7)"):
+            ran = pool.submit(shop.run, "events")
+            wait_until(lambda: ran.done() or shop.sql(sleeping), "the first batch runs")
+            shop.both(statement)
         yield ran.result()
     shop.own("DROP TRIGGER pause ON events")
 
