@@ -127,6 +127,14 @@ def fresh_settings(stack: Stack) -> Iterator[Settings]:
     _drop_fresh(stack, [name], name)
 
 
+@pytest.fixture(scope="module")
+def module_settings(stack: Stack) -> Iterator[Settings]:
+    """Like `fresh_settings`, shared by the tests of one module."""
+    name = f"t{next(_numbers)}_{secrets.token_hex(3)}"
+    yield _open_fresh(stack, name, name, name)
+    _drop_fresh(stack, [name], name)
+
+
 @pytest.fixture
 def fresh_two_database_settings(stack: Stack) -> Iterator[Settings]:
     """Empty buckets, and separate empty hot and warm databases; removed after the test."""

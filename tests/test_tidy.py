@@ -20,7 +20,8 @@ ORDER = (
     *("model", "errors", "launch", "manual", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
     *("schemas", "stores"),
     "suite_files",
-    *("context", "embedded", "lifecycle", "query", "deletion", "backup", "onboarding", "recovery", "access"),
+    *("context", "embedded", "lifecycle", "query", "lake_service", "deletion", "backup"),
+    *("onboarding", "recovery", "access"),
     *("originals", "gateway", "ingest", "erasure", "scaling", "regions", "monitor", "kernels", "cli"),
 )
 LIBRARY = tuple(f"tiering.{package}" for package in ORDER)

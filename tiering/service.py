@@ -6,8 +6,18 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
+from tiering import errors
+
 Reporter = Callable[[str], None]
 """Receives a service's progress messages, one line at a time."""
+
+
+def parse_address(listen: str) -> tuple[str, int]:
+    """Split host:port. Raises SettingsError."""
+    host, _, port = listen.rpartition(":")
+    if not host or not port.isdecimal() or int(port) > 65535:
+        raise errors.SettingsError("listen", listen, "invalid address", "Use host:port, such as 127.0.0.1:27018.")
+    return host.strip("[]"), int(port)
 
 
 class Service(ABC):

@@ -18,14 +18,6 @@ CONNECTIONS_MAX = 2000
 HANDSHAKE_SECONDS, _ACCEPT_SECONDS = 30.0, 0.5
 
 
-def parse_address(listen: str) -> tuple[str, int]:
-    """Split host:port. Raises SettingsError."""
-    host, _, port = listen.rpartition(":")
-    if not host or not port.isdecimal() or int(port) > 65535:
-        raise errors.SettingsError("listen", listen, "invalid address", "Use host:port, such as 127.0.0.1:27018.")
-    return host.strip("[]"), int(port)
-
-
 def load_certificate(file: Path) -> ssl.SSLContext:
     """Prepare TLS for clients. Raises SettingsError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

@@ -12,10 +12,10 @@ from typing_extensions import override
 from tiering import errors
 from tiering.context import load_policies
 from tiering.gateway.keeper import StubKeeper, open_keeper
-from tiering.gateway.listener import GatewayListener, load_certificate, parse_address
+from tiering.gateway.listener import GatewayListener, load_certificate
 from tiering.gateway.traffic import RunningCommands
 from tiering.originals.store import Originals
-from tiering.service import Reporter, Service
+from tiering.service import Reporter, Service, parse_address
 from tiering.settings import Settings, load_settings
 from tiering.stores.opening import open_stores
 

@@ -329,7 +329,7 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
     ]
     if files:
         md5_column = f"md5(r.{quote_identifier(RAW_COLUMN)}) AS {quote_identifier(MD5_COLUMN)}"
-        lake = _read_parquet_call(scan, files, defaults or ColumnDefaults())
+        lake = read_parquet_call(scan, files, defaults or ColumnDefaults())
         parts.append(f"SELECT {select_list.replace(quote_identifier(MD5_COLUMN), md5_column)} FROM {lake} AS r{tests}")
     with duck.map_errors("define view", name):
         engine.execute(f"CREATE OR REPLACE TEMP VIEW {quote_identifier(name)} AS {' UNION ALL '.join(parts)}")
@@ -353,7 +353,7 @@ def _equality_condition(scan: DatasetScan, name: str) -> str:
     return f"(o.{column} = r.{column} OR (o.{column} IS NULL AND r.{column} IS NULL AND {left} = {right}))"
 
 
-def _read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:
+def read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:
     """Read lake files by field id, so that a column added after a file was written has its initial default."""
     fields = [(c.field_id, c.name, _duck_type(c)) for c in scan.columns if c.name not in (MD5_COLUMN, RAW_COLUMN)]
     if {MD5_COLUMN, RAW_COLUMN} & {c.name for c in scan.columns}:

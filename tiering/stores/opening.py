@@ -23,6 +23,7 @@ from tiering.stores.owner.holders import open_claim_holders
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, VAULT, WARM_MONGO
 from tiering.stores.ports import BeforeWrite, ObjectStore
 from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.lake_server import LakeEndpoint
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.warm.native import WarmTables
 from tiering.stores.warm.timescale import ChosenWarm
@@ -51,6 +52,7 @@ class Stores:
     is_one_database: bool
     scratch_dir: Path | None
     heat: HeatCounters
+    lake_endpoint: LakeEndpoint
     ownership: Ownership
     """Every bucket and MongoDB here checks it before a write."""
     open_mirrors: Callable[[], dict[str, S3Objects]] = dict
@@ -137,6 +139,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             is_one_database=settings.is_one_database,
             scratch_dir=settings.scratch_dir,
             heat=heat,
+            lake_endpoint=LakeEndpoint.from_settings(settings),
             ownership=ownership,
             open_mirrors=partial(_open_mirrors, settings, policies, objects.guard),
             open_regions=partial(_open_mirrors, settings, policies, objects.guard, needs_database=False),

@@ -206,6 +206,17 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
         raise family(operation, subject, " ".join(str(exc).split())) from exc
 
 
+@contextmanager
+def map_stream_errors(operation: str, subject: str) -> Iterator[None]:
+    """Like `map_errors`, also for a streamed result, whose errors Arrow raises as OSError with DuckDB's text."""
+    classes = {"Out of Memory": duckdb.OutOfMemoryException, "HTTP": duckdb.HTTPException, "IO": duckdb.IOException}
+    with map_errors(operation, subject):
+        try:
+            yield
+        except OSError as exc:
+            raise classes.get(str(exc).partition(" Error")[0], duckdb.Error)(str(exc)) from exc
+
+
 def is_decoding_error(error: BaseException) -> bool:
     """Return whether a mapped error may come from a damaged file. DuckDB has no class for that, and rarely names it."""
     while error.__cause__ is not None and not isinstance(error, duckdb.Error):

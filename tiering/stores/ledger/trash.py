@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.model import Unit
+from tiering.model import Transition, Unit
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.ledger.units import TRASH_COLUMNS, append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
@@ -114,6 +114,19 @@ def is_in_trash(connection: Connection, store: str, location: str) -> bool:
         "SELECT 1 FROM tiering.trash WHERE store = %s AND location = %s AND move_id > 0 AND reclaimed_at IS NULL"
     )
     return fetch_one(connection, statement, (store, location)) is not None
+
+
+def find_superseded_file(connection: Connection, unit: Unit, location: str) -> TrashRecord | None:
+    """Return a unit's lake file in the trash, unless rows of the unit have since been deleted or converted."""
+    row = fetch_one(
+        connection,
+        f"""SELECT {TRASH_COLUMNS} FROM tiering.trash t
+            WHERE store = 'lake' AND location = %s AND dataset = %s AND begin_at = %s AND reclaimed_at IS NULL
+              AND NOT EXISTS (SELECT FROM tiering.move m WHERE (m.dataset, m.begin_at) = (t.dataset, t.begin_at)
+                  AND m.move_id >= t.move_id AND m.transition = %s AND m.state IN ('COMMITTED', 'RECLAIMED'))""",
+        (location, unit.dataset, unit.begin, Transition.DELETE.value),
+    )
+    return TrashRecord(*row) if row else None
 
 
 def count_collection_items(connection: Connection, collection: str) -> int:

@@ -1,0 +1,84 @@
+"""What must hold before a slice is read. Each failure is an error, because postgres_fdw passes no warning on."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from tiering import errors
+from tiering.lake_service.plan.statements import SliceScan
+from tiering.lake_service.plan.wire import Refusal, SqlState
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.schema import value_changes
+from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
+from tiering.model import Column, Dataset, Tier, Unit
+from tiering.model.migration import MigrationState
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.survey import list_unit_records
+from tiering.stores.ledger.trash import find_superseded_file
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
+
+
+@dataclass(frozen=True, slots=True)
+class ServedTable:
+    """A dataset's columns, and the changes that its moved rows have not followed."""
+
+    dataset: Dataset
+    layout: ColumnLayout
+    migration: MigrationState
+
+    def require_columns(self, field_ids: Collection[int]) -> dict[int, Column]:
+        """Return these columns and the time column by field id, if the lake has their present values.
+
+        Raises:
+            Refusal: the table has no such column.
+            IncompatibleColumns: a conversion is open, or is needed.
+        """
+        dataset, changes = self.dataset, self.migration.changes
+        columns = {c.field_id: c for c in self.layout.live if c.field_id in field_ids or c.name == dataset.time_column}
+        if not self.migration.conversion.is_finished:
+            raise errors.IncompatibleColumns("read", dataset.name, *value_changes.describe_unfinished(dataset))
+        if any(change.field_id in (0, *columns) for change in changes):
+            cause, remedy = value_changes.describe_changes(dataset, self.layout, changes)
+            raise errors.IncompatibleColumns("read", dataset.name, cause, remedy)
+        if unknown_ids := set(field_ids) - columns.keys():
+            cause = f"{dataset.name} has no column with field id {min(unknown_ids)}"
+            raise Refusal(SqlState.UNDEFINED_COLUMN, cause, "Run `tiering install` to update its views.")
+        return columns
+
+
+def describe_table(stores: Stores, name: str) -> ServedTable:
+    """Describe a dataset that may be served. Raises Refusal for any other."""
+    dataset = stores.policies.dataset(name)
+    if dataset is None or dataset.hot != "postgresql":
+        hint = "Give the service the policy file that `tiering install` used."
+        raise Refusal(SqlState.UNDEFINED_TABLE, f"the policy has no dataset {name} with `cold_rows: read`", hint)
+    require_definition(stores, dataset)
+    layout, migration = read_layout(stores, dataset), value_changes.read_state(stores, dataset)
+    if migration.facts.columns and value_changes.is_altered(stores, dataset, migration):
+        # The reader may hold or block this lock while it waits for us, a deadlock that PostgreSQL cannot see.
+        migration = value_changes.inspect_table(stores, dataset, layout, LOCK_TIMEOUT_MS).state
+    return ServedTable(dataset, layout, migration)
+
+
+def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:
+    """Return the ledger's record of each listed file: a cold unit's, or one that a move has since put in the trash.
+
+    Raises:
+        Refusal: the ledger has no such file of this dataset. No other location is ever opened.
+    """
+    records = []
+    with stores.warm.transaction("read", scan.dataset, read_only=True) as connection:
+        units = list_unit_records(connection, scan.dataset, (min(file.begin for file in scan.files), scan.end))
+        cold_units = {(record.unit.begin, record.location): record for record in units if record.tier is Tier.COLD}
+        for file in scan.files:
+            unit = Unit(scan.dataset, file.begin, file.end)
+            if record := cold_units.get((file.begin, file.location)):
+                records.append(record)
+            elif item := find_superseded_file(connection, unit, file.location):
+                records.append(UnitRecord(unit, Tier.COLD, item.location, False, 0, item.size_bytes))
+            else:
+                cause = f"the ledger does not have the file that this snapshot lists for {unit.name}"
+                raise Refusal(SqlState.OUTDATED_SNAPSHOT, cause, "Retry the transaction.")
+    return records

@@ -1,0 +1,147 @@
+"""A session's cursors. While it has any, it is one of the service's few readers."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+
+import pyarrow as pa
+
+from tiering.lake_service.limits import Cancellation, ServiceUsage, out_of_memory
+from tiering.lake_service.plan import wire
+from tiering.lake_service.plan.rows import encode_rows, joined_bytes
+from tiering.lake_service.plan.statements import Declare, SetDepth
+from tiering.lake_service.plan.wire import Refusal, SqlState
+from tiering.lake_service.slices import Batches, SliceReader
+from tiering.stores.opening import Stores
+
+_POLL_SECONDS = 0.1
+_ITEM_BYTES, _STREAM_BYTES = 256, 1 << 18
+"""Estimates: of a cursor's file, hint or column, and of what an open result holds outside DuckDB's limit."""
+
+
+@dataclass(slots=True)
+class _Cursor:
+    declaration: Declare
+    depth: int
+    batches: Batches | None = None
+    pending_rows: pa.BinaryArray | None = None
+    declaration_bytes: int = 0
+    pending_bytes: int = 0
+
+
+class SessionCursors:
+    """The open cursors by name. Methods raise Refusal for an unknown one, and at a limit."""
+
+    def __init__(self, current_stores: Callable[[], Stores], usage: ServiceUsage, cancellation: Cancellation) -> None:
+        self._current_stores, self._usage, self._cancellation = current_stores, usage, cancellation
+        self._cursors: dict[str, _Cursor] = {}
+        self._reader: SliceReader | None = None
+        self._admission, self._held_bytes = ExitStack(), 0
+        self.depth = 0
+
+    @property
+    def is_lingering(self) -> bool:
+        """Whether the session is a reader without a cursor."""
+        return self._reader is not None and not self._cursors
+
+    def admit(self) -> SliceReader:
+        """Wait until the session is a reader."""
+        if self._reader is None:
+            stores, limits = self._current_stores(), self._usage.limits
+            deadline = time.monotonic() + limits.wait_seconds
+            while not self._usage.readers.acquire(timeout=_POLL_SECONDS):
+                self._cancellation.check()
+                if time.monotonic() > deadline:
+                    hint = "Retry, close cursors on cold rows, or raise TIERING_LAKE_SERVICE_READERS."
+                    raise Refusal(SqlState.TOO_MANY_CONNECTIONS, "too many queries are reading cold rows", hint)
+            self._admission.callback(self._usage.readers.release)
+            self._reader = self._admission.enter_context(closing(SliceReader(stores, self._usage, self._cancellation)))
+        return self._reader
+
+    def release(self) -> None:
+        """Close all cursors, and let another session read."""
+        with self._admission:
+            self._reader = None
+            for name in list(self._cursors):
+                self.close(name)
+
+    def set_depth(self, statement: SetDepth) -> None:
+        """Follow the client's transaction and savepoints."""
+        self.depth = statement.depth
+        for name, cursor in list(self._cursors.items()):
+            if cursor.depth > self.depth and statement.closes_cursors:
+                self.close(name)
+            cursor.depth = min(cursor.depth, self.depth)
+        if not self.depth:
+            self.release()
+
+    def declare(self, declaration: Declare) -> None:
+        """Open a cursor. Nothing is read until the first fetch."""
+        self.close(declaration.cursor)
+        size = _ITEM_BYTES * declaration.width
+        if scan := declaration.scan:
+            texts = [scan.dataset, *(file.location for file in scan.files), *(value or "" for _, value in scan.hints)]
+            size += sum(_ITEM_BYTES + len(text) for text in texts)
+        self.admit()
+        self._reserve(size)
+        self._cursors[declaration.cursor] = _Cursor(declaration, self.depth, declaration_bytes=size)
+
+    def rewind(self, name: str) -> None:
+        """Return a cursor to its start."""
+        cursor = self._find(name)
+        self._forget_rows(cursor)
+        if cursor.batches:
+            cursor.batches.close()
+        cursor.batches = None
+
+    def close(self, name: str) -> None:
+        """Close a cursor, if it is open."""
+        if name in self._cursors:
+            self.rewind(name)
+            self._held_bytes -= self._cursors.pop(name).declaration_bytes
+
+    def fetch(self, name: str, count: int) -> Iterator[bytes | memoryview]:
+        """Yield the messages of the next `count` rows, a batch at a time. There are fewer only at the end."""
+        cursor = self._find(name)
+        yield wire.row_description(cursor.declaration.width)
+        try:
+            while count and (rows := self._next_rows(cursor)) is not None:
+                sent_rows, cursor.pending_rows = rows[:count], rows[count:]
+                count -= len(sent_rows)
+                self._usage.count(rows=len(sent_rows))
+                yield joined_bytes(sent_rows)
+        except BaseException:
+            self.close(name)  # its next fetch would look like the end
+            raise
+
+    def _next_rows(self, cursor: _Cursor) -> pa.BinaryArray | None:
+        if cursor.batches is None:
+            if cursor.declaration.scan is None:
+                return None
+            cursor.batches = self.admit().read(cursor.declaration.scan)
+        while not cursor.pending_rows:
+            self._forget_rows(cursor)
+            if (batch := next(cursor.batches, None)) is None:
+                return None
+            size = 2 * batch.nbytes + _STREAM_BYTES  # the batch and its messages
+            self._reserve(size)
+            cursor.pending_bytes = size
+            cursor.pending_rows = encode_rows(batch)
+        return cursor.pending_rows
+
+    def _reserve(self, size: int) -> None:
+        if self._held_bytes + size > self._usage.limits.reader_bytes // 4:
+            raise out_of_memory("the rows of the open cursors need more memory than a reader has")
+        self._held_bytes += size
+
+    def _forget_rows(self, cursor: _Cursor) -> None:
+        self._held_bytes -= cursor.pending_bytes
+        cursor.pending_rows, cursor.pending_bytes = None, 0
+
+    def _find(self, name: str) -> _Cursor:
+        if name not in self._cursors:
+            raise Refusal(SqlState.INVALID_CURSOR, f"cursor {name} does not exist")
+        return self._cursors[name]

@@ -1,0 +1,94 @@
+"""What the sessions share, and the limits that bound the service's memory, connections and waits."""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from tiering.lake_service.plan.wire import Refusal, SqlState
+
+SMALL_MESSAGE_BYTES = 1 << 14
+"""The largest message of a client that has not logged in, or has not been admitted as a reader."""
+
+
+@dataclass(frozen=True, slots=True)
+class ServiceLimits:
+    """The service's limits.
+
+    Attributes:
+        readers: how many sessions read the lake at once. The others wait for `wait_seconds`.
+        reader_bytes: the memory of each: three quarters for DuckDB, and the rest for its cursors' pending rows.
+        sessions: how many are logged in. As many further connections may be logging in, or cancelling.
+        linger_seconds: how long a session without cursors stays a reader, since a rescan opens its next one at once.
+        idle_seconds: how long a session outside a transaction stays. postgres_fdw reconnects by itself.
+        stall_seconds: how long a client may be silent in a transaction, or accept no rows.
+    """
+
+    readers: int
+    reader_bytes: int
+    sessions: int = 100
+    message_bytes: int = 8 << 20
+    login_seconds: float = 30
+    wait_seconds: float = 60
+    linger_seconds: float = 1
+    idle_seconds: float = 60
+    stall_seconds: float = 6 * 3600
+
+
+class ServiceUsage:
+    """The free places under the limits, and the counts of work done."""
+
+    def __init__(self, limits: ServiceLimits) -> None:
+        self.limits = limits
+        self.readers, self.sessions = threading.Semaphore(limits.readers), threading.Semaphore(limits.sessions)
+        self.counts = Counter(dict.fromkeys(("connections", "scans", "files", "rows", "errors"), 0))
+        self._lock = threading.Lock()
+
+    def count(self, **amounts: int) -> None:
+        """Add to the counts."""
+        with self._lock:
+            self.counts.update(amounts)
+
+
+class Cancellation:
+    """Lets another thread end a session's running statement."""
+
+    def __init__(self) -> None:
+        self._lock, self._is_requested = threading.Lock(), False
+        self._interrupt: Callable[[], None] | None = None
+
+    def request(self) -> None:
+        """Cancel the running statement, if there is one."""
+        with self._lock:
+            self._is_requested = True
+            if self._interrupt:
+                self._interrupt()
+
+    def reset(self) -> None:
+        """Forget a request that came between two statements."""
+        self._is_requested = False
+
+    def check(self) -> None:
+        """Raise Refusal if the statement has been cancelled."""
+        if self._is_requested:
+            raise Refusal(SqlState.CANCELLED, "the statement was cancelled")
+
+    @contextmanager
+    def interrupting(self, interrupt: Callable[[], None]) -> Iterator[None]:
+        """Let a request call `interrupt`. The block then raises Refusal: an interrupted result may look complete."""
+        self._interrupt = interrupt
+        try:
+            self.check()
+            yield
+        finally:
+            with self._lock:
+                self._interrupt = None
+            self.check()
+
+
+def out_of_memory(cause: str) -> Refusal:
+    """Return the error for a statement that needs more than a reader's memory."""
+    return Refusal(SqlState.OUT_OF_MEMORY, cause, "Select fewer columns, or raise TIERING_LAKE_SERVICE_READER_BYTES.")

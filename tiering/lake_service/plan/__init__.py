@@ -1,0 +1,1 @@
+"""The protocol, the statements and the login, without I/O."""

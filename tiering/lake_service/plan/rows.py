@@ -1,0 +1,42 @@
+"""Encode rows for PostgreSQL: DuckDB writes each value's text, and Arrow joins them, without a loop over rows."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+BATCH_ROWS_MAX, BATCH_BYTES = 8192, 1 << 20
+
+
+def choose_batch_rows(group_rows: int, row_bytes: float) -> int:
+    """Choose the rows per batch from a file's largest row group, and the average row of its widest one.
+
+    Both matter: dictionary encoding hides the size of repeated values, but the writer has limited the group by it.
+    """
+    return max(1, min(BATCH_ROWS_MAX, group_rows, int(BATCH_BYTES / max(1, row_bytes))))
+
+
+def encode_rows(batch: pa.RecordBatch) -> pa.BinaryArray:
+    """Return a DataRow message for each row of a batch of text columns."""
+    offsets = pa.py_buffer(np.arange(0, 4 * batch.num_rows + 1, 4, dtype=np.int32))
+
+    def as_int32(numbers: Any) -> pa.BinaryArray:
+        return pa.Array.from_buffers(pa.binary(), len(numbers), [None, offsets, pa.py_buffer(numbers.astype(">i4"))])
+
+    fields, sizes = [], np.full(batch.num_rows, 6)
+    for column in batch.columns:
+        lengths = pc.binary_length(column).fill_null(-1).to_numpy()
+        sizes += 4 + np.maximum(lengths, 0)
+        fields += [as_int32(lengths), column.view(pa.binary())]
+    header = (b"D", as_int32(sizes), batch.num_columns.to_bytes(2))
+    return pc.binary_join_element_wise(*header, *fields, b"", null_handling="replace")
+
+
+def joined_bytes(rows: pa.BinaryArray) -> memoryview:
+    """Return the messages of a slice of `encode_rows`, without copying them."""
+    _, offsets, content = rows.buffers()
+    starts = np.frombuffer(offsets, np.int32)
+    return memoryview(content)[starts[rows.offset] : starts[rows.offset + len(rows)]]
