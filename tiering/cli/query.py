@@ -38,7 +38,7 @@ def query(
     """Query all tiers with one SQL statement.
 
     Each dataset is a table of the same name that contains every hot, warm and cold row exactly once. A query can only
-    read datasets: it has no access to files, other hosts or settings, and cannot change anything.
+    read tables: it has no access to files, other hosts or settings, and cannot change anything.
 
     Times are in UTC. Values that do not fit a typed column (NaN in a numeric, infinity, year 294276) are NULL and cause
     a warning; select the `_exact` column to get them as text.
@@ -63,6 +63,7 @@ def query(
             memory_limit=memory,
             progress=lambda place, count: advance(count, place),
             may_use_replica=True,
+            is_ad_hoc=True,
             warn=warnings.append,
         )
     warnings = list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings

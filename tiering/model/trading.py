@@ -19,6 +19,9 @@ SYMBOL_COLUMN, MARKET_COLUMN = "symbol", "market"
 INDEX_DEFAULT = (SYMBOL_COLUMN, "session_id")
 """The declared fields that are indexed if a dataset has no `index`, as they were before that key existed."""
 
+QUERY_VIEWS, VIEW_TIME_COLUMN = {"market_data": BARS, "social_media_sentiment": "social_posts"}, "timestamp"
+"""The names that the platform's SQL has for two datasets and their time columns, which `tiering query` accepts."""
+
 TRADING_SUITES = (
     *("market_bars", "technical_indicators", "financial_statements", "user_activity", "audit_log"),
     *("news", "social_posts", "social_sentiment"),

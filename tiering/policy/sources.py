@@ -10,7 +10,7 @@ from tiering.policy.kinds import rules_of
 from tiering.policy.reader import PolicyKey
 
 _TABLE = re.compile(r'("?)([^".]+)\1\.("?)([^".]+)\3')
-_OWN_SCHEMAS = ("warm", "live", "tiering", "tiering_stage", "tier_trash")
+OWN_SCHEMAS = ("warm", "live", "tiering", "tiering_stage", "tier_trash")
 _NAME_BYTES_MAX = 63
 
 
@@ -19,7 +19,7 @@ def read_table(value: object, at: PolicyKey) -> str:
     match = _TABLE.fullmatch(value) if isinstance(value, str) and value.isprintable() else None
     if not match or any(len(part.encode()) > _NAME_BYTES_MAX for part in match.groups()):
         raise at.error(f"{value!r} is not a table's name with its schema", "For example public.orders.")
-    if match[2] in _OWN_SCHEMAS:
+    if match[2] in OWN_SCHEMAS:
         raise at.error(f"the schema {match[2]} is reserved for tiering's own tables", "Use another schema.")
     return f"{match[2]}.{match[4]}"
 

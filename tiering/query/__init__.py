@@ -1,6 +1,7 @@
 """Query the hot, warm and cold tiers with one SQL statement: `tiering query`.
 
-Start with api.py. plan/syntax.py finds the filters to push down, tables.py and documents.py fetch the rows, and
+Start with api.py. sources.py resolves the table names, plan/syntax.py finds the filters to push down, and
+plan/dialect.py what to warn of. fetching.py has tables.py and documents.py fetch the rows, and
 engine.py combines them in DuckDB. statement.py runs the SELECT with PostgreSQL's meaning of the types, and export/
 writes the result to a file. kinds.py has what differs between tables and documents.
 """

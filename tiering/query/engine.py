@@ -6,15 +6,15 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
-from datetime import datetime
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
 from typing import Any
 
 import pyarrow as pa
 from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
-from tiering.model.table_time import time_of
+from tiering.model.table_time import epoch_number, is_epoch, time_of
 from tiering.model.trading import (
     SYMBOL_COLUMN,
 )
@@ -32,6 +32,7 @@ log = logging.getLogger(__name__)
 Progress = Callable[[str, int], None]
 """Called with (place, rows) as rows are fetched."""
 
+_BEFORE_ANY_ROW = datetime(1000, 1, 1, tzinfo=UTC)
 _TYPES: dict[Kind, str] = {
     Kind.BOOL: "BOOLEAN",
     Kind.INT2: "INTEGER",
@@ -93,13 +94,15 @@ class DatasetScan(ABC):
     def read_columns(stores: Stores, dataset: Dataset, select: Node) -> tuple[Column, ...]:
         """Return the columns that a dataset has in a statement."""
 
-    @abstractmethod
-    def fetch(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime]:
-        """Load the hot and warm rows, define the view, and return the units' starts. Raises NotFound if one moves."""
+    def without_rows(self) -> DatasetScan:
+        """Return a scan of the same columns that no row matches, and that counts as no access."""
+        earliest_time = epoch_number(self.dataset, _BEFORE_ANY_ROW) if is_epoch(self.dataset) else _BEFORE_ANY_ROW
+        return replace(self, bounds=(BoundFilter(self.dataset.time_column, "<", (earliest_time,)),), now=None)
 
-    def fetch_from_replica(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime] | None:
-        """Like `fetch`, with the hot rows of a replica. Return None to fall back to the primary."""
-        return None
+    @property
+    def pushed_bounds(self) -> tuple[BoundFilter, ...]:
+        """The filters that the store applies."""
+        return (*self.bounds, *self.value_bounds)
 
     def find_summary(self, select: Node) -> AggregateSummary | None:
         """Return the aggregates of a statement, if the store can compute them."""

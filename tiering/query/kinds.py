@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections.abc import Sequence
-from datetime import datetime
+from dataclasses import dataclass, replace
 from typing import Any
 
 from typing_extensions import override
 
-from tiering import errors
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Column, Dataset, Form, Kind
 from tiering.query import tables
-from tiering.query.defaults import lake_defaults, report_value_changes
-from tiering.query.engine import KINDS_WITH_SPECIALS, ColumnDefaults, DatasetScan, Progress, quote_identifier
+from tiering.query.defaults import lake_defaults
+from tiering.query.engine import (
+    KINDS_WITH_SPECIALS,
+    BoundFilter,
+    ColumnDefaults,
+    DatasetScan,
+    Progress,
+    fill_table,
+    quote_identifier,
+)
 from tiering.query.plan.aggregates import AggregateSummary, find_summary
 from tiering.query.plan.syntax import Node
-from tiering.query.replicas import open_replica
+from tiering.query.tables import ScannedUnits, StatementSnapshot
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.opening import Stores
-
-log = logging.getLogger(__name__)
+from tiering.stores.postgres.partitions import described_columns
 
 
 class TableScan(DatasetScan):
@@ -33,25 +39,9 @@ class TableScan(DatasetScan):
     def read_columns(stores: Stores, dataset: Dataset, select: Node) -> tuple[Column, ...]:
         return read_layout(stores, dataset).live
 
-    @override
-    def fetch(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime]:
-        with report_value_changes(stores, self):
-            return tables.fetch(engine, stores, self, progress)
-
-    @override
-    def fetch_from_replica(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime] | None:
-        if self.dataset.append_only:  # without a key, a row that moves between two snapshots would count twice
-            return None
-        with open_replica(stores) as on_replica:
-            if on_replica is None:
-                return None
-            try:
-                return self.fetch(engine, on_replica, progress)
-            except errors.InDeepArchive:
-                raise
-            except errors.TieringError as exc:  # the replica stopped, or WAL replay conflicted with the read
-                log.info("falling back to the primary dataset=%s cause=%s", self.dataset.name, exc.cause)
-                return None
+    def load_rows(self, engine: Any, stores: Stores, snapshot: StatementSnapshot, progress: Progress) -> ScannedUnits:
+        """Load the rows that are in PostgreSQL. Raises NotFound if the snapshot is outdated."""
+        return tables.load_rows(engine, stores, snapshot, self, progress)
 
     @override
     def find_summary(self, select: Node) -> AggregateSummary | None:
@@ -77,6 +67,35 @@ class TableScan(DatasetScan):
         return self.dataset.key
 
 
+@dataclass(frozen=True, slots=True)
+class UntieredScan(TableScan):
+    """A scan of a table that has all its rows in the hot database."""
+
+    is_empty: bool = False
+
+    @staticmethod
+    @override
+    def read_columns(stores: Stores, dataset: Dataset, select: Node) -> tuple[Column, ...]:
+        with stores.hot.transaction("describe", dataset.name, read_only=True) as connection:
+            return plan_columns(described_columns(connection, dataset.hot_table))
+
+    @override
+    def load_rows(self, engine: Any, stores: Stores, snapshot: StatementSnapshot, progress: Progress) -> ScannedUnits:
+        for place in ("late", "hot", "sealed", "warm"):
+            fill_table(engine, self, place, (), progress)
+        if not self.is_empty:
+            tables.load_untiered_rows(engine, snapshot.hot, self, progress)
+        return ScannedUnits([], [])
+
+    @override
+    def without_rows(self) -> DatasetScan:
+        return replace(self, is_empty=True)
+
+    @override
+    def find_summary(self, select: Node) -> AggregateSummary | None:
+        return None
+
+
 class DocumentScan(DatasetScan):
     """A scan of a MongoDB collection. A document's raw bytes and hash are columns only if the statement names them."""
 
@@ -90,11 +109,10 @@ class DocumentScan(DatasetScan):
             columns.append(Column(MD5_COLUMN, "text", Kind.TEXT))
         return tuple(columns)
 
+    @property
     @override
-    def fetch(self, engine: Any, stores: Stores, progress: Progress) -> list[datetime]:
-        from tiering.query import documents  # imports MongoDB's driver
-
-        return documents.fetch(engine, stores, self, progress)
+    def pushed_bounds(self) -> tuple[BoundFilter, ...]:
+        return tuple(bound for bound in self.bounds if bound.column == self.dataset.time_column)
 
     @override
     def superseded_tests(self, engine: Any) -> list[str]:
@@ -117,4 +135,6 @@ class DocumentScan(DatasetScan):
 
 def scan_class_of(dataset: Dataset) -> type[DatasetScan]:
     """Choose how to scan a dataset of rows or documents."""
+    if not dataset.is_tiered:
+        return UntieredScan
     return DocumentScan if dataset.form is Form.DOCUMENTS else TableScan

@@ -10,24 +10,38 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+import numpy as np
 import pyarrow as pa
 
 from tiering import errors
-from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model import EXACT_COLUMN
 from tiering.query.engine import DatasetScan
 from tiering.query.export.values import NUMBER_AS_TEXT
+from tiering.query.kinds import TableScan
 from tiering.query.macros import Macros
+from tiering.query.plan.dialect import NUMERIC_CAST, DialectDifference, find_differences, has_misread_json_operator
 from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_numeric
 from tiering.query.plan.operands import Macro, OperandRewriter
 from tiering.query.plan.rewrite import StatementRewriter
-from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, walk_tree
+from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, require_select, walk_tree
 from tiering.query.stores import catalog, duck
 from tiering.query.summaries import rewrite_over_summaries
 from tiering.query.views import DatasetView
 from tiering.stores.opening import Stores
 
 _OVERFLOW = re.compile(r"Overflow in \w+ of DECIMAL|Needed scale \d+")
+_OTHER_ENGINE = "`--engine postgres` gives PostgreSQL's result."
+_JSON_HINT = "`->` and `->>` bind more loosely than AND in DuckDB. Add parentheses: `(props ->> 'plan') = 'a'`."
+_DIALECT_HINTS = (
+    (
+        r'timestamp field format: "[-\d]{10}([ T]\d\d:\d\d)? ?[-+Z]',
+        "A time with an offset needs its seconds: '2026-08-01 00:00:00+08'.",
+    ),
+    (r"Function with name to_char ", "Write `strftime(time, '%Y-%m-%d')`, or `format` for a number."),
+    (r"Function with name date_bin ", "Write `time_bucket(interval '7 days', time, timestamptz '2026-01-05')`."),
+    (r"types '(@>|<@)\(|Type with name jsonb ", "DuckDB has no `jsonb`. Compare a member: `(props ->> 'plan') = 'a'`."),
+    (r"must appear in the GROUP BY", "Add the column to GROUP BY, even if that has the table's primary key."),
+)
 _HINTS = (
     # The statement has been parsed, so a parser error is about the name that was given to `query_table`.
     (r"^Permission Error|^Catalog Error: Table with|^Parser Error", ONLY_DATA + " Tables: {tables}."),
@@ -45,16 +59,24 @@ class PreparedStatement:
 
     Attributes:
         outputs: the result's columns; empty if no column is stored as text.
+        has_only_tables: whether PostgreSQL could run it, because it reads no documents.
     """
 
     text: str
     macros: Sequence[Macro]
     outputs: Sequence[ResultField]
     warnings: Sequence[str]
+    differences: Sequence[DialectDifference]
+    has_only_tables: bool
+    has_misread_json_operator: bool
+
+    def with_other_engine(self, advice: str) -> str:
+        """Add the other engine to a warning or hint about the dialect, if it is an alternative."""
+        return f"{advice} {_OTHER_ENGINE}" if self.has_only_tables else advice
 
 
 def prepare_statement(
-    engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[DatasetScan]
+    engine: Any, stores: Stores, text: str, select: Node, scans: Sequence[DatasetScan], *, checks_dialect: bool
 ) -> PreparedStatement:
     """Rewrite a statement that computes with columns that are stored as text, or whose scan has a summary.
 
@@ -71,18 +93,26 @@ def prepare_statement(
         new_select = rewrite_over_summaries(engine, select, scans[0], scans[0].summary)
     if names := ", ".join(sorted(rewriter.unconverted)):
         warnings.append(f"SUMMARIZE and COLUMNS(…) compare {names} as text. Name a column to compare its values.")
+    columns = [column for scan in scans for column in scan.visible_columns]
+    differences = find_differences(select, text, columns) if checks_dialect else []
     if any(is_plain_numeric(node, text) for node in walk_tree(new_select)):
-        warnings.append(
-            "A cast to NUMERIC rounds to 3 decimal places in DuckDB. To keep more, write `::numeric(38, 10)`."
-        )
-    text = text if new_select == select else duck.query_text(engine, new_select)
-    return PreparedStatement(text, list(rewriter.operands.macros.values()), outputs, warnings)
+        differences.append(DialectDifference(NUMERIC_CAST))
+    is_unchanged = new_select == require_select(duck.parse_sql(engine, text))
+    return PreparedStatement(
+        text if is_unchanged else duck.query_text(engine, new_select),
+        list(rewriter.operands.macros.values()),
+        outputs,
+        warnings,
+        differences,
+        has_only_tables=all(isinstance(scan, TableScan) for scan in scans),
+        has_misread_json_operator=has_misread_json_operator(select),
+    )
 
 
 def _dataset_fields(stores: Stores, scan: DatasetScan, has_exact: bool) -> list[ResultField]:
     dataset = scan.dataset.name
     as_text = scan.postgres_text_columns
-    types = catalog.text_types(stores.hot, require_dataset(stores, dataset), as_text) if as_text else {}
+    types = catalog.text_types(stores.hot, scan.dataset, as_text) if as_text else {}
     origins = {name: TextOrigin(kind, frozenset({(dataset, name)})) for name, kind in types.items()}
     return [ResultField(c.name, origins.get(c.name)) for c in scan.visible_columns] + (
         [ResultField(EXACT_COLUMN)] if has_exact else []
@@ -97,14 +127,26 @@ def run_statement(
     warn: Callable[[str], None],
 ) -> pa.Table:
     """Run a statement on the datasets' views. Raises BadQuery with a hint that fits DuckDB's error."""
-    with _add_error_hints(stores), duck.map_errors("query", "SQL"):
+    with _add_error_hints(stores, prepared), duck.map_errors("query", "SQL"):
         views = {need.dataset: DatasetView(engine, scan, need) for scan, need in scans}
         warnings = [*prepared.warnings, *Macros(engine, stores.hot, views).define(prepared.macros)]
         result = _execute_with_widening(engine, prepared.text, list(views.values()))
         warnings += [warning for view in views.values() for warning in view.missing_values()]
-    for warning in warnings:
+        for difference in prepared.differences:
+            if _affects_data(difference, list(views.values()), result):
+                warnings.append(prepared.with_other_engine(difference.warning))
+    for warning in dict.fromkeys(warnings):
         warn(warning)
     return _with_numbers_marked(result, prepared.outputs)
+
+
+def _affects_data(difference: DialectDifference, views: Sequence[DatasetView], result: pa.Table) -> bool:
+    if difference.characters:
+        return any(view.has_text(difference.characters, difference.columns) for view in views)
+    if difference.needs_infinity:
+        floats = (column for column in result.columns if pa.types.is_floating(column.type))
+        return any(not np.isfinite(column.drop_null().to_numpy()).all() for column in floats)
+    return True
 
 
 def _execute_with_widening(engine: Any, text: str, views: Sequence[DatasetView]) -> pa.Table:
@@ -125,15 +167,24 @@ def _execute_with_widening(engine: Any, text: str, views: Sequence[DatasetView])
 
 
 @contextmanager
-def _add_error_hints(stores: Stores) -> Iterator[None]:
+def _add_error_hints(stores: Stores, prepared: PreparedStatement) -> Iterator[None]:
     try:
         yield
     except errors.PermanentError as exc:
         if type(exc) is not errors.PermanentError:
             raise
-        hint = next((hint for pattern, hint in _HINTS if re.search(pattern, exc.cause)), DIALECT)
+        hint = _choose_hint(exc.cause, prepared)
         tables = ", ".join(d.name for d in stores.policies.datasets if d.is_tiered)
         raise BadQuery("query", "SQL", exc.cause, hint.format(tables=tables)) from exc
+
+
+def _choose_hint(cause: str, prepared: PreparedStatement) -> str:
+    for pattern, hint in _DIALECT_HINTS:
+        if re.search(pattern, cause):
+            return prepared.with_other_engine(hint)
+    if prepared.has_misread_json_operator and cause.startswith(("Conversion", "Binder")):
+        return prepared.with_other_engine(_JSON_HINT)
+    return next((hint for pattern, hint in _HINTS if re.search(pattern, cause)), prepared.with_other_engine(DIALECT))
 
 
 def _with_numbers_marked(result: pa.Table, outputs: Sequence[ResultField]) -> pa.Table:

@@ -23,7 +23,7 @@ from tiering.model.trading import (
     SYMBOL_COLUMN,
 )
 from tiering.policy.spans import EARLIEST
-from tiering.query.api import UNITS_HEATED_MAX, open_stored_view
+from tiering.query.api import open_stored_view
 from tiering.query.engine import (
     KINDS_WITH_SPECIALS,
     BoundFilter,
@@ -34,6 +34,7 @@ from tiering.query.engine import (
     quote_identifier,
     quote_literal,
 )
+from tiering.query.fetching import UNITS_HEATED_MAX
 from tiering.query.kinds import DocumentScan, TableScan
 from tiering.query.lake import open_files
 from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns

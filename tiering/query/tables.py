@@ -6,7 +6,7 @@ One statement reads many partitions, because ten years of daily units are thousa
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence, Set
-from contextlib import nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
 from itertools import chain, islice
@@ -21,9 +21,10 @@ from tiering.lifecycle.schema.columns import column_aligner, warm_columns
 from tiering.model import Column, Kind, Tier
 from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown_values
-from tiering.query.engine import DatasetScan, Progress, define_view, fill_table, single_threaded
+from tiering.query.engine import DatasetScan, Progress, define_view, fill_table
 from tiering.query.lake import open_files
 from tiering.query.plan.partitions import PartitionRange, choose_partitions
+from tiering.query.stores import catalog
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records as homes_of
 from tiering.stores.ledger.survey import tables_with_pages
@@ -41,62 +42,101 @@ TABLES_PER_STATEMENT = 100
 """Tables per statement. Each costs planning time and two locks, and a server has locks for a few thousand tables."""
 
 
-def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> list[datetime]:
-    """Load a dataset's hot and warm rows into DuckDB, and define its view over them and the lake files.
+@dataclass(frozen=True, slots=True)
+class StatementSnapshot:
+    """The transactions in which a statement reads all its tables. With one database they are the same.
 
-    Returns:
-        The start of each unit that was read.
+    Attributes:
+        audit_position: with two databases, the end of the audit trail before either snapshot.
+    """
+
+    hot: Connection
+    warm: Connection
+    audit_position: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ScannedUnits:
+    """The start of each unit that a scan reads, and the cold ones among them."""
+
+    begins: list[datetime]
+    cold: list[UnitRecord]
+
+
+@contextmanager
+def open_snapshot(stores: Stores, subject: str) -> Iterator[StatementSnapshot]:
+    """Open a snapshot of the hot database, and then one of the ledger's if that is another."""
+    if stores.is_one_database:
+        with stores.hot.snapshot("query", subject) as hot:
+            yield StatementSnapshot(hot, hot)
+        return
+    with stores.warm.transaction("query", subject) as connection:
+        position = audit_position(connection)
+    with stores.hot.snapshot("query", subject) as hot, stores.warm.snapshot("query", subject) as warm:
+        for connection in (hot, warm):
+            execute(connection, "SELECT")  # the first statement takes the snapshot
+        yield StatementSnapshot(hot, warm, position)
+
+
+def load_rows(
+    engine: Any, stores: Stores, snapshot: StatementSnapshot, scan: DatasetScan, progress: Progress
+) -> ScannedUnits:
+    """Load a dataset's hot and warm rows into DuckDB.
 
     Raises:
         NotFound: a table in the snapshot was renamed or rewritten meanwhile; retry.
     """
-    name, position = scan.dataset.name, None
+    name, hot, warm = scan.dataset.name, snapshot.hot, snapshot.warm
     summaries.reset_table(engine, scan)
-    if not stores.is_one_database:
-        with stores.warm.transaction("query", name) as connection:
-            position = audit_position(connection)
-    with single_threaded(engine), stores.hot.snapshot("query", name) as hot:
-        require_every_row(hot, scan.dataset)
-        late = [p for p in [partitions.late_partition(hot, scan.dataset)] if partitions.relation_exists(hot, p)]
-        attached = _bounded_partitions(hot, scan, partitions.hot_parent(scan.dataset))
-        sealed = _bounded_partitions(hot, scan, partitions.sealed_parent(name))
-        # The warm snapshot must be taken after the hot one, which the queries above have established.
-        with nullcontext(hot) if stores.is_one_database else stores.warm.snapshot("query", name) as warm:
-            if position is not None:
-                require_nothing_given_back(warm, name, position)
-            copies = {copy.unit: copy.as_warm for copy in list_copies(warm, name)}
-            # Prefer a rehydrated copy of the same generation: it has the same rows and is faster than the file.
-            records = [copies.get(r.unit, r) for r in homes_of(warm, name) if r.tier is not Tier.EXPIRED]
-            units = (record.unit for record in records)
-            choice = choose_partitions(attached, sealed, units, scan.overlaps, is_owners_table=bool(scan.dataset.table))
-            late += choice.late
-            reader = _PlaceReader(engine, hot, scan, "late", progress)
-            hiding_rows = reader.fill(
-                reader.read_overriding_rows(list(_late_rows(hot, scan, late)), choice.departed_until)
-            )
-            partitions.require_not_rewritten(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
-            hot_tables = tables_with_pages(hot, choice.hot)
-            reader = replace(reader, place="hot")
-            reader.fill(reader.read_matching_rows([identifier(table) for table in hot_tables]))
-            leaving_tables = [*choice.moved, *choice.sealed]
-            relations = _sealed_rows(hot, scan, tables_with_pages(hot, leaving_tables), set(choice.moved))
-            reader = replace(reader, place="sealed")
-            hiding_rows += reader.fill(
-                reader.read_rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds])
-            )
-            partitions.require_not_rewritten(hot, [*hot_tables, *leaving_tables])
-            matching_records = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
-            warm_records = [record for record in matching_records if record.tier is Tier.WARM]
-            reader = replace(reader, connection=warm, place="warm")
-            _fill_warm(stores, reader, warm_records, may_be_hidden=hiding_rows > 0)
-            partitions.require_not_rewritten(warm, [record.location for record in warm_records])
+    require_every_row(hot, scan.dataset)
+    late = [p for p in [partitions.late_partition(hot, scan.dataset)] if partitions.relation_exists(hot, p)]
+    attached = _bounded_partitions(hot, scan, partitions.hot_parent(scan.dataset))
+    sealed = _bounded_partitions(hot, scan, partitions.sealed_parent(name))
+    if snapshot.audit_position is not None:
+        require_nothing_given_back(warm, name, snapshot.audit_position)
+    copies = {copy.unit: copy.as_warm for copy in list_copies(warm, name)}
+    # Prefer a rehydrated copy of the same generation: it has the same rows and is faster than the file.
+    records = [copies.get(r.unit, r) for r in homes_of(warm, name) if r.tier is not Tier.EXPIRED]
+    units = (record.unit for record in records)
+    choice = choose_partitions(attached, sealed, units, scan.overlaps, is_owners_table=bool(scan.dataset.table))
+    late += choice.late
+    reader = _PlaceReader(engine, hot, scan, "late", progress)
+    hiding_rows = reader.fill(reader.read_overriding_rows(list(_late_rows(hot, scan, late)), choice.departed_until))
+    catalog.require_not_replaced(hot, [*late, scan.dataset.hot_table, scan.dataset.root.hot_table])
+    hot_tables = tables_with_pages(hot, choice.hot)
+    reader = replace(reader, place="hot")
+    reader.fill(reader.read_matching_rows([identifier(table) for table in hot_tables]))
+    leaving_tables = [*choice.moved, *choice.sealed]
+    relations = _sealed_rows(hot, scan, tables_with_pages(hot, leaving_tables), set(choice.moved))
+    reader = replace(reader, place="sealed")
+    hiding_rows += reader.fill(reader.read_rows(relations, scan.columns, [bound.as_sql() for bound in scan.bounds]))
+    catalog.require_not_replaced(hot, [*choice.hot, *leaving_tables])
+    matching_records = [record for record in records if scan.overlaps(record.unit.begin, record.unit.end)]
+    warm_records = [record for record in matching_records if record.tier is Tier.WARM]
+    reader = replace(reader, connection=warm, place="warm")
+    _fill_warm(stores, reader, warm_records, may_be_hidden=hiding_rows > 0)
+    partitions.require_not_rewritten(warm, [record.location for record in warm_records])
     cold = [record for record in matching_records if record.tier is Tier.COLD]
+    return ScannedUnits(choice.attached_begins + [record.unit.begin for record in [*warm_records, *cold]], cold)
+
+
+def load_untiered_rows(engine: Any, hot: Connection, scan: DatasetScan, progress: Progress) -> None:
+    """Load the rows of a table that has no other tier. Raises like `load_rows`."""
+    table = scan.dataset.hot_table
+    reader = _PlaceReader(engine, hot, scan, "hot", progress)
+    reader.fill(reader.read_matching_rows([identifier(table)]))
+    catalog.require_not_replaced(hot, catalog.list_with_descendants(hot, table))
+
+
+def add_cold_units(
+    engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord], progress: Progress
+) -> None:
+    """Define a dataset's view over the rows that were loaded and the lake files."""
     if scan.now:
         readable.require_all_readable(stores, cold, scan.now)
     define_view(engine, scan, *open_files(engine, stores, scan, cold))
     warn_of_unknown_values(engine, scan)
     progress("cold files", len(cold))
-    return choice.attached_begins + [record.unit.begin for record in [*warm_records, *cold]]
 
 
 def _bounded_partitions(hot: Connection, scan: DatasetScan, parent: str) -> list[PartitionRange]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,12 +24,16 @@ class DatasetView:
 
     def __post_init__(self) -> None:
         self.engine.execute(f"ALTER VIEW {quote_identifier(self.scan.dataset.name)} RENAME TO {self.stored_view}")
-        self.engine.execute(f"CREATE TEMP SEQUENCE {self.scan.dataset.name}_nulls")
+        self.engine.execute(f"CREATE TEMP SEQUENCE {self._sequence}")
         self._define()
 
     @property
+    def _sequence(self) -> str:
+        return f"nulls_{self.scan.dataset.name.encode().hex()}"  # `nextval` cannot take every quoted name
+
+    @property
     def _count_null(self) -> str:
-        return f"nextval('{self.scan.dataset.name}_nulls')"
+        return f"nextval('{self._sequence}')"
 
     @property
     def stored_view(self) -> str:
@@ -72,15 +76,26 @@ class DatasetView:
                 c.name, f"CAST({quote_identifier(c.name)} AS DECIMAL({max(c.precision, WIDE_DIGITS)}, {scale}))"
             )
 
+    def has_text(self, pattern: str, names: Collection[str]) -> bool:
+        """Return whether a regular expression matches a text in these columns; in any column if there are none."""
+        tests = [
+            f"regexp_matches({quote_identifier(column.name)}, {quote_literal(pattern)})"
+            for column in self.scan.visible_columns
+            if column.kind in (Kind.TEXT, Kind.EXACT_TEXT) and (column.name in names or not names)
+        ]
+        condition, values = self.scan.condition
+        statement = f"SELECT 1 FROM {self.stored_view} WHERE {condition} AND ({' OR '.join(tests)}) LIMIT 1"
+        return bool(tests and self.engine.execute(statement, values).fetchall())
+
     def missing_values(self) -> Iterator[str]:
         """After the statement has run, describe the values that it saw as NULL because only `_exact` has them."""
         dataset, columns = self.scan.dataset, self._lossy_columns()
         has_nulls = self.engine.execute(f"SELECT {self._count_null} > 1").fetchone()[0]
         if not has_nulls and dataset.time_column not in columns:
             return
-        source = (
-            self.stored_view if has_nulls else quote_identifier(f"{dataset.name} late")
-        )  # a row with such a time has no unit
+        # A row with such a time has no unit.
+        is_only_late = dataset.is_tiered and not has_nulls
+        source = quote_identifier(f"{dataset.name} late") if is_only_late else self.stored_view
         condition, values = self.scan.condition
         result = self.engine.execute(
             f"""SELECT name, count(*), min({EXACT_COLUMN} ->> name) FROM (

@@ -17,7 +17,7 @@ from typing import Any
 from tiering.query.plan import nodes
 from tiering.query.plan.nodes import UNKNOWN, NameScope, ResultField, TextOrigin
 from tiering.query.plan.operands import MacroPurpose, OperandRewriter, column_error
-from tiering.query.plan.syntax import Node, walk_tree
+from tiering.query.plan.syntax import VIEW_SCHEMA, Node, walk_tree
 from tiering.query.plan.text_types import JSON_PART, ComparisonFamily
 
 _EQUALITIES = ("COMPARE_EQUAL", "COMPARE_NOTEQUAL", "COMPARE_DISTINCT_FROM", "COMPARE_NOT_DISTINCT_FROM")
@@ -53,7 +53,8 @@ class StatementRewriter:
 
     def rewrite(self, select: Node, datasets: Mapping[str, Sequence[ResultField]]) -> list[ResultField]:
         """Rewrite a statement and return its result's columns. Raises BadQuery if an operation cannot be exact."""
-        return self._visit_query(select, NameScope(datasets))
+        qualified_names = {f"{VIEW_SCHEMA}.{name}": fields for name, fields in datasets.items()}
+        return self._visit_query(select, NameScope({**datasets, **qualified_names}))
 
     # -- queries ------------------------------------------------------------------------------------------------
 
@@ -229,6 +230,8 @@ class StatementRewriter:
                 return self._visit_join(node, outer)
             case "BASE_TABLE" if not node["schema_name"]:
                 fields = outer.tables.get(node["table_name"].lower(), fields)
+            case "BASE_TABLE" if node["schema_name"] == VIEW_SCHEMA:
+                fields = outer.tables.get(f"{VIEW_SCHEMA}.{node['table_name']}", fields)
             case "SUBQUERY":
                 fields = self._visit_query(node["subquery"]["node"], outer)
             case "EXPRESSION_LIST":

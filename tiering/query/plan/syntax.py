@@ -25,18 +25,18 @@ _OPERATORS = {
 _MIRRORED_OPERATORS = {"=": "=", ">": "<", ">=": "<=", "<": ">", "<=": ">="}
 _JOINS = ("INNER", "LEFT", "RIGHT", "OUTER")
 _NOW_FUNCTIONS = ("now", "get_current_timestamp", "current_timestamp", "transaction_timestamp", "current_date", "today")
+_NOW_KEYWORDS = ("current_date", "current_timestamp", "localtimestamp")
+"""The parser takes these for columns, and a column of that name does take their place."""
 _ARITHMETIC = ("+", "-")
 _IMMUTABLE_FUNCTIONS = (
-    "to_years",
-    "to_months",
-    "to_weeks",
-    "to_days",
-    "to_hours",
-    "to_minutes",
-    "to_seconds",
-    "trunc",
-    "date_trunc",
-)
+    "to_years", "to_months", "to_weeks", "to_days", "to_hours", "to_minutes", "to_seconds", "trunc", "date_trunc",
+    "to_timestamp", "make_date", "make_timestamp", "make_timestamptz", "timezone", "*", "/",
+)  # fmt: skip
+_TABLE_READERS = ("query_table", "histogram", "histogram_values")
+"""The table functions that take a table's name."""
+
+VIEW_CATALOG, VIEW_SCHEMA = "temp", "main"
+"""Where DuckDB keeps the views of the fetched rows."""
 
 _DATA_FUNCTIONS = (
     "unnest", "range", "generate_series", "repeat", "repeat_row", "json_each", "json_tree", "summary", "histogram",
@@ -44,7 +44,7 @@ _DATA_FUNCTIONS = (
     "duckdb_types", "duckdb_views", "pragma_table_info", "pg_timezone_names", "icu_calendar_names",
 )  # fmt: skip
 """The allowed table functions: value generators, table metadata and DuckDB's own catalogs."""
-ONLY_DATA = "A query can read only the datasets, not files, other hosts or settings."
+ONLY_DATA = "A query can read only the datasets and your tables, not the ledger, files, other hosts or settings."
 DIALECT = "Queries use DuckDB's SQL; docs/guides/queries.md lists the differences from PostgreSQL."
 
 
@@ -112,16 +112,25 @@ def find_dataset_needs(select: Node, columns_of: Mapping[str, Sequence[str]]) ->
     """List what a query needs from each dataset that it names. `select` is the result of `require_select`."""
     tables = [node for node in walk_tree(select) if node.get("type") == "BASE_TABLE"]
     words = set(_iter_strings(select))
+    has_table_reader = any(
+        node.get("function", {}).get("function_name") in _TABLE_READERS for node in walk_tree(select)
+    )
+    hidden_keywords = _defined_names(select, columns_of).intersection(_NOW_KEYWORDS)
     needs = []
     for dataset, columns in columns_of.items():
-        references = [node for node in tables if _is_dataset(node, dataset)]
+        references = [node for node in tables if node["table_name"].lower() == dataset and is_view_reference(node)]
         if references:
-            used_columns = (
-                columns
-                if _needs_all_columns(select, references, columns)
-                else [c for c in columns if c.lower() in words]
-            )
-            filters = tuple(_pushdown_filters(select, references[0], columns)) if len(references) == 1 else ()
+            used_columns = columns
+            if not _needs_all_columns(select, references, columns):
+                renamed_count = max(len(node["column_name_alias"]) for node in references)
+                used_columns = [*columns[:renamed_count], *(c for c in columns[renamed_count:] if c.lower() in words)]
+            filters: tuple[ColumnFilter, ...] = ()
+            if len(references) == 1 and not has_table_reader:
+                filters = tuple(
+                    condition
+                    for condition in _pushdown_filters(select, references[0], columns)
+                    if hidden_keywords.isdisjoint(_iter_strings(list(condition.values)))
+                )
             needs.append(DatasetNeed(dataset, tuple(used_columns), filters, EXACT_COLUMN in words))
     return needs
 
@@ -132,8 +141,15 @@ def count_filters(select: Node) -> int:
     return sum(2 if condition["type"] == "COMPARE_BETWEEN" else 1 for condition in conditions)
 
 
-def _is_dataset(table: Node, dataset: str) -> bool:
-    return str(table["table_name"]).lower() == dataset and not table["schema_name"]
+def is_view_reference(table: Node) -> bool:
+    """Return whether DuckDB looks for a table's name among the views of the fetched rows."""
+    return {table["catalog_name"].lower(), table["schema_name"].lower()} <= {"", VIEW_CATALOG, VIEW_SCHEMA}
+
+
+def _defined_names(select: Node, columns_of: Mapping[str, Sequence[str]]) -> set[str]:
+    """Return the names of all columns and aliases."""
+    aliases = [node.get(key) for node in walk_tree(select) for key in ("alias", "aliases", "column_name_alias")]
+    return set(_iter_strings([aliases, *map(list, columns_of.values())]))
 
 
 def _needs_all_columns(select: Node, references: Sequence[Node], columns: Sequence[str]) -> bool:
@@ -151,7 +167,7 @@ def _needs_all_columns(select: Node, references: Sequence[Node], columns: Sequen
             first_name = str(node["column_names"][0]).lower()
             if first_name in rows and (len(node["column_names"]) == 1 and first_name not in names):
                 return True
-    return any(node["column_name_alias"] for node in references)
+    return False
 
 
 def _pushdown_filters(select: Node, table: Node, columns: Sequence[str]) -> Iterator[ColumnFilter]:
@@ -160,21 +176,24 @@ def _pushdown_filters(select: Node, table: Node, columns: Sequence[str]) -> Iter
         (n for n in walk_tree(select) if n.get("type") == "SELECT_NODE" and _can_push_down(n["from_table"], table)),
         None,
     )
-    if own_select is None or not own_select.get("where_clause") or table["column_name_alias"] or table["sample"]:
+    if own_select is None or not own_select.get("where_clause") or table["sample"]:
         return
-    is_alone = own_select["from_table"] is table
-    output_aliases = {str(e.get("alias", "")).lower() for e in own_select["select_list"]}
+    joins = walk_tree(own_select["from_table"])
+    merged_names = {name.lower() for join in joins for name in join.get("using_columns", ())}
+    has_natural_join = any(join.get("ref_type") == "NATURAL" for join in walk_tree(own_select["from_table"]))
+    names = [name.lower() for name in (*table["column_name_alias"], *columns[len(table["column_name_alias"]) :])]
     alias = str(table["alias"] or table["table_name"]).lower()
 
     def column_of(node: Node) -> str | None:
         if node.get("class") != "COLUMN_REF":
             return None
         path = [str(part).lower() for part in node["column_names"]]
-        # An unqualified name may belong to another table of a join, or be an alias from the select list.
-        is_own_column = (
-            path[0] == alias if len(path) == 2 else len(path) == 1 and is_alone and path[0] not in output_aliases
+        # In WHERE a column wins over an alias, and a name that two tables have is an error unless a join merges them.
+        is_own_column = path[:-1] == [alias] or (
+            len(path) == 1 and path[0] not in merged_names and not has_natural_join
         )
-        return next((c for c in columns if c.lower() == path[-1]), None) if is_own_column else None
+        matches = [column for column, name in zip(columns, names, strict=False) if name == path[-1]]
+        return matches[0] if is_own_column and len(matches) == 1 else None
 
     for condition in _conjuncts(own_select["where_clause"]):
         yield from _filters_of(condition, column_of)
@@ -229,6 +248,8 @@ def _is_constant(node: Node, with_now: bool = False) -> bool:
     kind = node.get("class")
     if kind == "CONSTANT":
         return True
+    if kind == "COLUMN_REF":
+        return with_now and ".".join(node["column_names"]).lower() in _NOW_KEYWORDS
     if kind == "CAST":
         return _is_constant(node["child"], with_now)
     if kind != "FUNCTION":

@@ -1,16 +1,74 @@
-"""Ask PostgreSQL what a table's types are based on, and how it orders their values."""
+"""Ask PostgreSQL which table a name means, what its types are based on, and how it orders their values."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.model import Dataset
 from tiering.query.plan.text_types import TextType, classify_type
 from tiering.stores.postgres.connection import Postgres, fetch
 from tiering.stores.postgres.partitions import hot_parent, regclass
+
+_DESCENDANTS = """down (oid) AS (SELECT {} UNION SELECT inhrelid FROM pg_inherits JOIN down ON inhparent = down.oid)"""
+_RELATIONS = f"""
+    SELECT n.nspname || '.' || c.relname, family.is_stored, family.names,
+           (SELECT attname FROM pg_attribute WHERE attrelid = c.oid AND attnum > 0 AND NOT attisdropped
+            ORDER BY has_column_privilege(c.oid, attnum, 'SELECT') DESC, attnum LIMIT 1)
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace, LATERAL (
+        WITH RECURSIVE {_DESCENDANTS.format("c.oid")},
+             up (oid) AS (SELECT c.oid UNION SELECT inhparent FROM pg_inherits JOIN up ON inhrelid = up.oid)
+        SELECT bool_and(r.relkind IN ('r', 'p', 'm')), array_agg(s.nspname || '.' || r.relname)
+        FROM (TABLE down UNION TABLE up) related JOIN pg_class r USING (oid)
+        JOIN pg_namespace s ON s.oid = r.relnamespace) family (is_stored, names)
+    WHERE lower(c.relname) = lower(%(name)s::name) AND c.relkind IN ('r', 'p', 'm', 'v', 'f')
+      AND CASE %(schema)s WHEN '' THEN pg_table_is_visible(c.oid) ELSE lower(n.nspname) = lower(%(schema)s::name) END
+      AND n.nspname !~ '^(pg_|_timescaledb|information_schema$)|[.]'
+    ORDER BY 1"""
+
+
+@dataclass(frozen=True, slots=True)
+class CatalogRelation:
+    """A table or view, named as `schema.name` without quotes.
+
+    Attributes:
+        is_stored: it is no view, and neither it nor any of its partitions is a foreign table.
+        relatives: itself, and its ancestors and descendants by partitioning or inheritance.
+        first_column: the first one that the role may read, if there is any.
+    """
+
+    name: str
+    is_stored: bool
+    relatives: list[str]
+    first_column: str
+
+
+def find_relations(database: Postgres, schema: str, name: str) -> list[CatalogRelation]:
+    """List the relations of a name in any letter case, in a schema or else on the search path. None is a catalog."""
+    with database.transaction("describe", name, read_only=True) as connection:
+        return [CatalogRelation(*row) for row in fetch(connection, _RELATIONS, {"schema": schema, "name": name})]
+
+
+def list_with_descendants(connection: Connection, table: str) -> list[str]:
+    """List a table, and the partitions and inheriting tables that it has in the snapshot."""
+    statement = f"""WITH RECURSIVE {_DESCENDANTS.format("to_regclass(%s)::oid")}
+                    SELECT nspname || '.' || relname FROM down JOIN pg_class USING (oid)
+                    JOIN pg_namespace n ON n.oid = relnamespace"""
+    return [name for (name,) in fetch(connection, statement, (regclass(table),))] or [table]
+
+
+def require_not_replaced(connection: Connection, tables: Sequence[str]) -> None:
+    """Raise NotFound if a table was created, rewritten or truncated after the snapshot, to which it appears empty."""
+    statement = """SELECT t FROM unnest(%s::text[]) t LEFT JOIN pg_class c ON c.oid = to_regclass(t)
+                   WHERE to_regclass(t) IS NOT NULL
+                     AND (c.oid IS NULL OR c.relfilenode <> pg_relation_filenode(c.oid))"""
+    for (table,) in fetch(connection, statement, ([regclass(table) for table in tables],)):
+        raise errors.NotFound("read", table, "it was rewritten during the read", "Try again.")
 
 
 def text_types(database: Postgres, dataset: Dataset, columns: Sequence[str]) -> dict[str, TextType]:

@@ -1,0 +1,195 @@
+"""The default engine beside an untiered twin: it gives PostgreSQL's answer, a warning, or an error with a remedy."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation, is_same_value
+from tiering.context import load_policies
+from tiering.query.api import query
+from tiering.query.plan import dialect
+from tiering.query.plan.syntax import BadQuery
+from tiering.stores.opening import open_stores
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def site(module_settings, tmp_path_factory):
+    with ReportingInstallation.open(module_settings, tmp_path_factory.mktemp("site"), DASHBOARD, TPCH) as opened:
+        policies = load_policies(opened.directory / "deployments" / "policies.yaml")
+        with open_stores(module_settings, policies) as opened.stores:
+            yield opened
+
+
+def run(site, statement, **options):
+    """Return the rows and the warnings."""
+    warnings = []
+    result = query(site.stores, statement, warn=warnings.append, is_ad_hoc=True, **options)
+    return list(zip(*(column.to_pylist() for column in result.columns), strict=True)), warnings
+
+
+def compare(site, queries):
+    """Return the comparison with the twin, and the names of the queries that have a warning."""
+    warned_statements = set()
+
+    def read(statement):
+        rows, warnings = run(site, statement)
+        assert all("--engine postgres" in warning for warning in warnings)
+        warned_statements.update([statement] if warnings else [])
+        return rows
+
+    comparison = site.compare(queries, read)
+    warned = {name for name, statement in queries.items() if statement in warned_statements}
+    print(len(comparison.equal), "equal; different:", list(comparison.different), "warned:", sorted(warned))
+    return comparison, warned
+
+
+def test_tpch_is_answered_as_by_postgresql(site):
+    comparison, warned = compare(site, TPCH.queries())
+    assert len(comparison.equal) == 22
+    assert warned == {"q1", "q8", "q14", "q17", "q22"}, "those with a quotient or an average of decimals"
+
+
+def test_every_difference_but_collation_and_null_order_has_a_warning(site):
+    queries = DASHBOARD.queries()
+    comparison, warned = compare(site, queries)
+    assert set(comparison.failed) == {
+        "month_label",
+        "date_bin",
+        "json_contains",
+        "json_filter",
+        "gap_fill",
+        "group_by_key",
+    }
+    assert all("--engine postgres" in error for error in comparison.failed.values())
+    assert warned == {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast"}
+    with_explicit_order = {
+        "top_amounts": queries["top_amounts"].replace("DESC", "DESC NULLS FIRST"),
+        "by_city": queries["by_city"].replace("ORDER BY 1", 'ORDER BY city COLLATE "C"'),
+    }
+    assert set(comparison.different) - warned <= set(with_explicit_order)
+    assert len(compare(site, with_explicit_order)[0].equal) == 2
+
+
+def count(condition):
+    return f"count(*) FILTER (WHERE {condition})"
+
+
+DIFFERENCES = (  # the warning, the expression, and the remedy
+    (dialect.INTEGER_DIVISION, "sum(qty / 2)", "sum(qty // 2)"),
+    (dialect.LIKE_ESCAPE, count(r"path LIKE '%user\_list%'"), count(r"path LIKE '%user\_list%' ESCAPE '\'")),
+    (dialect.SIMILAR_TO, count("path SIMILAR TO '/api/%'"), count("regexp_full_match(path, '/api/.*')")),
+    (dialect.REGEX_MATCH, count("path !~ '^/api/'"), count("NOT regexp_matches(path, '^/api/')")),
+    (dialect.FLOAT_CAST, "sum(amount)::float", "sum(amount)::float8"),
+    (dialect.NUMERIC_CAST, "min(amount * 0.001)::numeric", "min(amount * 0.001)::numeric(38, 10)"),
+    (
+        dialect.PERCENTILE,
+        "percentile_cont(0.5) WITHIN GROUP (ORDER BY amount) FILTER (WHERE id < 3)",
+        "percentile_cont(0.5) WITHIN GROUP (ORDER BY amount::float8) FILTER (WHERE id < 3)",
+    ),
+    (dialect.SECONDS, "max(extract(second FROM created_at))", "max(extract(microseconds FROM created_at)) * 0.000001"),
+    (dialect.ROUNDED_HALVES, "sum(round(latency))", "sum(round_even(latency, 0))"),
+    (dialect.REAL_OPERAND, count("ratio > 0.1"), count("ratio::float8 > 0.1")),
+    (dialect.REAL_OPERAND, "max(ratio * 3)", "max(ratio::float8 * 3)"),
+    (dialect.EMPTY_ARRAY, count("array_length(tags, 1) IS NULL"), count("nullif(len(tags), 0) IS NULL")),
+    (dialect.ZONE_OFFSET, "max(created_at) AT TIME ZONE 'UTC+8'", "max(created_at) AT TIME ZONE 'Etc/GMT+8'"),
+    (dialect.LENGTH_CAST, count("city::varchar(3) = 'Gie'"), count("left(city, 3) = 'Gie'")),
+    (dialect.LETTER_CASE, count("upper(city) = 'GIEẞEN'"), None),
+    (dialect.SUBSTRING_PATTERN, "max(substring(path FROM '1'))", "max(regexp_extract(path, '1'))"),
+    (dialect.ROW_COMPARISON, count("(qty, id) > (5, 9)"), count("qty > 5 OR qty = 5 AND id > 9")),
+)
+
+
+@pytest.mark.parametrize(("warning", "expression", "remedy"), DIFFERENCES, ids=range(len(DIFFERENCES)))
+def test_a_difference_has_its_warning_and_a_remedy(site, warning, expression, remedy):
+    expected = site.twin(f"SELECT {expression} FROM events")
+    rows, warnings = run(site, f"SELECT {expression} FROM events")
+    assert not is_same_value(rows, expected)
+    assert [text.partition(" `--engine postgres`")[0] for text in warnings] == [warning]
+    if remedy:
+        rows, warnings = run(site, f"SELECT {remedy} FROM events")
+        assert (is_same_value(rows, expected), warnings) == (True, []), (rows, expected)
+
+
+def test_division_by_zero_has_a_warning(site):
+    for expression in ("latency / qty", "id % qty", count("latency / qty > 1")):
+        (warning,) = run(site, f"SELECT {expression} FROM events")[1]
+        assert dialect.ZERO_DIVISOR in warning
+
+
+SAME = (
+    "SELECT upper(path), lower(city), latency / id, round(amount / 3, 1) FROM events WHERE id = 5",
+    "SELECT count(*), (SELECT count(*) FROM public.events) FROM events WHERE id = 5",
+    "SELECT public.users.plan, max(e.kind) FROM public.users, public.events e WHERE users.id = user_id GROUP BY 1",
+    "WITH events AS (SELECT * FROM public.events WHERE id < 9) SELECT max(kind), count(*) FROM events WHERE id > 2",
+    "WITH events AS (SELECT 1 AS kind), users AS (SELECT 1) SELECT max(kind), count(*) FROM public.events, users",
+    "WITH users AS (SELECT * FROM users WHERE id < 9) SELECT count(*) FROM users",
+    "SELECT user_id, count(*) FROM public.events WHERE user_id = 7 GROUP BY events.user_id",
+    "SELECT count(*), count(plan) FROM events LEFT JOIN users USING (id) WHERE id > 400",
+    "SELECT count(*) FROM events AS e (user_id, ts, id) WHERE id = 7",
+    "SELECT id + 1 AS id FROM events WHERE id = 3999",
+)
+
+
+@pytest.mark.parametrize("statement", SAME, ids=range(len(SAME)))
+def test_an_ordinary_statement_has_the_same_answer_and_no_warning(site, statement):
+    rows, warnings = run(site, statement)
+    assert is_same_value(sorted(rows), sorted(site.twin(statement)))
+    assert warnings == []
+
+
+@pytest.mark.parametrize("name", ["temp.events", "temp.main.events", "query_table('events')"])
+def test_a_filter_does_not_reach_another_use_of_its_table(site, name):
+    assert run(site, f"SELECT count(*), (SELECT count(*) FROM {name}) FROM events WHERE id = 5")[0] == [(1, 4000)]
+
+
+def test_refused_sql_has_a_hint_that_works(site):
+    for expression, hint, remedy in (
+        (count("ok AND props ->> 'plan' = 'a'"), "parentheses", count("ok AND (props ->> 'plan') = 'a'")),
+        (count("created_at > '2026-03-01 00:00+08'"), "seconds", count("created_at > '2026-03-01 00:00:00+08'")),
+        (count("""props @> '{"plan": "a"}'"""), "->>", count("(props ->> 'plan') = 'a'")),
+        ("to_char(max(created_at), 'YYYY-MM')", "strftime", "strftime(max(created_at), '%Y-%m')"),
+        (
+            "date_bin('7 days', min(created_at), '2026-01-05')",
+            "time_bucket",
+            "time_bucket(interval '7 days', min(created_at), timestamptz '2026-01-05')",
+        ),
+    ):
+        with pytest.raises(BadQuery) as refused:
+            run(site, f"SELECT {expression} FROM events")
+        assert hint in refused.value.hint
+        assert run(site, f"SELECT {remedy} FROM events")[0] == site.twin(f"SELECT {expression} FROM events")
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT id FROM events WHERE created_at > current_date + 36500 - 7",
+        "SELECT id FROM events WHERE created_at > CURRENT_TIMESTAMP + 100 * interval '1 year'",
+        "SELECT id FROM events WHERE created_at BETWEEN to_timestamp(1781000000) AND to_timestamp(1782000000)",
+        "SELECT date_trunc('day', created_at) AS created_at FROM events WHERE created_at > '2026-06-10 12:00'",
+        "SELECT plan FROM events JOIN users ON users.id = user_id WHERE created_at > '2026-06-10' AND plan = 'pro'",
+        "SELECT id FROM public.events WHERE public.events.created_at > '2026-06-10'",
+    ],
+)
+def test_common_time_filters_are_pushed_down(site, statement):
+    fetched = Counter()
+    rows, _ = run(site, statement, progress=lambda place, count: fetched.update({place: count}))
+    assert sorted(rows) == sorted(site.twin(statement))
+    assert (fetched["cold files"], fetched["warm"], fetched["late"] < 100) == (0, 0, True)
+
+
+def test_explain_reads_rows_only_with_analyze(site):
+    statement = "SELECT plan, max(kind) FROM events JOIN users USING (id) WHERE created_at < '2025-06-30' GROUP BY 1"
+    fetched = Counter()
+    lines, _ = run(site, f"EXPLAIN {statement}", progress=lambda place, count: fetched.update({place: count}))
+    assert fetched.total() == 0
+    assert any(line.startswith("  Units: 0 of") and " warm, 1 of" in line for (line,) in lines)
+    lines, _ = run(site, f"explain analyze {statement}")
+    assert any("GROUP_BY (rows=3 " in line for (line,) in lines)
+    for refused in ("EXPLAIN ANALYZE DELETE FROM events", "EXPLAIN (FORMAT xml) SELECT 1", "EXPLAIN SELECT nothing"):
+        with pytest.raises(BadQuery):
+            run(site, refused)

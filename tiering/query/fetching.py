@@ -1,0 +1,105 @@
+"""Fetch the rows of a statement: all its tables in one snapshot, and each collection by itself."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from tiering import errors
+from tiering.lifecycle.integrity import marks
+from tiering.query import tables
+from tiering.query.defaults import report_value_changes
+from tiering.query.engine import DatasetScan, Progress, single_threaded
+from tiering.query.kinds import TableScan
+from tiering.query.replicas import open_replica
+from tiering.stores.opening import Stores
+
+log = logging.getLogger(__name__)
+
+UNITS_HEATED_MAX = 100
+"""A query that reads more units than this does not count as an access to any of them."""
+
+ATTEMPTS = 6
+"""How often the rows are read before giving up. A query fails only if a unit moves during every attempt."""
+
+UnitBegins = dict[str, list[datetime]]
+"""The start of each unit that was read, by dataset."""
+
+
+def fetch_scans(
+    engine: Any, stores: Stores, scans: Sequence[DatasetScan], progress: Progress, may_use_replica: bool
+) -> None:
+    """Make the rows of each scan available as a view, and count the accesses."""
+    tiered_scans = [scan for scan in scans if scan.dataset.is_tiered]
+    for scan in tiered_scans:
+        marks.require_readable(stores, scan.dataset, scan.begin)
+    begins: UnitBegins = {}
+    if table_scans := [scan for scan in scans if isinstance(scan, TableScan)]:
+        if may_use_replica:
+            begins = _fetch_from_replica(engine, stores, table_scans, progress)
+        if not begins:
+            begins = _retry_after_moves(table_scans, partial(_fetch_tables, engine, stores, table_scans, progress))
+    for scan in scans:
+        if not isinstance(scan, TableScan):
+            begins |= _retry_after_moves([scan], partial(_fetch_documents, engine, stores, scan, progress))
+    for scan in tiered_scans:
+        if scan.now:
+            units = begins[scan.dataset.name]
+            stores.heat.touch(
+                scan.dataset.name, scan.now, units if len(units) <= UNITS_HEATED_MAX else (), scan.symbols
+            )
+
+
+def _fetch_tables(engine: Any, stores: Stores, scans: Sequence[TableScan], progress: Progress) -> UnitBegins:
+    with ExitStack() as reports:
+        for scan in scans:
+            if scan.dataset.is_tiered:
+                reports.enter_context(report_value_changes(stores, scan))
+        with single_threaded(engine), tables.open_snapshot(stores, _list_names(scans)) as snapshot:
+            units = {scan.dataset.name: scan.load_rows(engine, stores, snapshot, progress) for scan in scans}
+        for scan in scans:  # the snapshot does not wait for the lake
+            tables.add_cold_units(engine, stores, scan, units[scan.dataset.name].cold, progress)
+    return {name: scanned_units.begins for name, scanned_units in units.items()}
+
+
+def _fetch_documents(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) -> UnitBegins:
+    from tiering.query import documents  # imports MongoDB's driver
+
+    return {scan.dataset.name: documents.fetch(engine, stores, scan, progress)}
+
+
+def _fetch_from_replica(engine: Any, stores: Stores, scans: Sequence[TableScan], progress: Progress) -> UnitBegins:
+    """Fetch tables with the hot rows of a replica. Return nothing to fall back to the primary."""
+    if any(scan.dataset.append_only for scan in scans):
+        return {}  # without a key, a row that moves between two snapshots would count twice
+    with open_replica(stores) as on_replica:
+        if on_replica is None:
+            return {}
+        try:
+            return _fetch_tables(engine, on_replica, scans, progress)
+        except errors.InDeepArchive:
+            raise
+        except errors.TieringError as exc:  # the replica stopped, or WAL replay conflicted with the read
+            log.info("falling back to the primary dataset=%s cause=%s", _list_names(scans), exc.cause)
+            return {}
+
+
+def _retry_after_moves(scans: Sequence[DatasetScan], fetch: Callable[[], UnitBegins]) -> UnitBegins:
+    for attempt in range(1, ATTEMPTS + 1):
+        try:
+            return fetch()
+        except errors.NotFound as exc:
+            # A move has renamed a table that the snapshot listed, so fetch everything again.
+            if attempt == ATTEMPTS:
+                cause = f"units moved during each of {ATTEMPTS} attempts: {exc.cause}"
+                raise errors.StoreUnavailable("query", _list_names(scans), cause, "Try again.") from exc
+            log.info("retrying dataset=%s cause=%s", _list_names(scans), exc.cause)
+    raise AssertionError("the last attempt returns or raises")
+
+
+def _list_names(scans: Sequence[DatasetScan]) -> str:
+    return ", ".join(scan.dataset.name for scan in scans)

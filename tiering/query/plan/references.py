@@ -1,0 +1,54 @@
+"""Find the table names of a statement, and point them at the views that hold the fetched rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from tiering.query.plan.syntax import VIEW_CATALOG, VIEW_SCHEMA, BadQuery, Node, walk_tree
+
+
+def find_table_references(part: Any, cte_names: frozenset[str] = frozenset()) -> Iterator[Node]:
+    """Yield the references to tables, without those to a CTE that is in scope."""
+    if isinstance(part, list):
+        for child in part:
+            yield from find_table_references(child, cte_names)
+    elif isinstance(part, dict):
+        if part.get("type") == "BASE_TABLE" and (part["schema_name"] or part["table_name"].lower() not in cte_names):
+            yield part
+        for entry in part.get("cte_map", {}).get("map", ()):
+            yield from find_table_references(entry["value"], cte_names)
+            cte_names |= {entry["key"].lower()}
+        for key, child in part.items():
+            if key == "right" and part.get("type") == "RECURSIVE_CTE_NODE":
+                yield from find_table_references(child, cte_names | {part["cte_name"].lower()})
+            elif key != "cte_map":
+                yield from find_table_references(child, cte_names)
+
+
+def redirect_references(select: Node, targets: Sequence[tuple[Node, str]]) -> None:
+    """Make each reference read a view, under the name that it had. A CTE cannot hide the view.
+
+    Raises:
+        BadQuery: only the schema tells the columns of two tables apart.
+    """
+    for reference, view in targets:
+        schema, name = reference["schema_name"].lower(), reference["table_name"].lower()
+        if not schema and name == view:
+            continue
+        if not reference["alias"]:
+            _unqualify_columns(select, schema, name, [node for node, target in targets if target == view])
+        alias = reference["alias"] or reference["table_name"]
+        reference.update(catalog_name=VIEW_CATALOG, schema_name=VIEW_SCHEMA, table_name=view, alias=alias)
+
+
+def _unqualify_columns(select: Node, schema: str, table: str, references: Sequence[Node]) -> None:
+    """Turn `schema.table.column` into `table.column`."""
+    paths = [node["column_names"] for node in walk_tree(select) if node.get("class") == "COLUMN_REF"]
+    qualified_paths = [path for path in paths if [part.lower() for part in path[-3:-1]] == [schema, table]]
+    for node in walk_tree(select) if qualified_paths else ():
+        is_namesake = "class" not in node and (node.get("alias") or node.get("table_name", "")).lower() == table
+        if is_namesake and node not in references:
+            raise BadQuery("query", "SQL", f"several tables are called {table}", "Give each of them an alias.")
+    for path in qualified_paths:
+        del path[:-2]

@@ -1,0 +1,100 @@
+"""Decide what each table name of a statement means: a dataset, an untiered table, or a view of the trading policy."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.model import Column, Dataset, Policy, Span
+from tiering.model.trading import QUERY_VIEWS, VIEW_TIME_COLUMN
+from tiering.policy.kinds import row_datasets
+from tiering.policy.sources import OWN_SCHEMAS
+from tiering.query.kinds import scan_class_of
+from tiering.query.plan.references import find_table_references, redirect_references
+from tiering.query.plan.syntax import ONLY_DATA, BadQuery, Node, is_view_reference
+from tiering.query.stores import catalog
+from tiering.stores.opening import Stores
+
+
+@dataclass(frozen=True, slots=True)
+class QuerySource:
+    """A table of a statement. An untiered one is described as a dataset that never moves."""
+
+    dataset: Dataset
+    columns: tuple[Column, ...]
+
+
+def resolve_sources(stores: Stores, select: Node, *, allows_untiered: bool) -> dict[str, QuerySource]:
+    """Return a statement's tables by the names of their views, and make it use those. DuckDB reports unknown names.
+
+    Raises:
+        BadQuery: a name is ambiguous, or means a relation that a query may not read.
+    """
+    datasets = {dataset.name: dataset for dataset in row_datasets(stores.policies)}
+    sources: dict[str, QuerySource] = {}
+    targets = []
+    for reference in find_table_references(select):
+        name = reference["table_name"].lower()
+        dataset = None if reference["schema_name"] else datasets.get(name)
+        if dataset is None and not reference["catalog_name"]:
+            dataset = _find_in_postgres(stores, reference, allows_untiered)
+        is_trading_view = dataset is None and name in QUERY_VIEWS and name not in datasets
+        if dataset is None and is_view_reference(reference):
+            dataset = datasets.get(QUERY_VIEWS[name] if is_trading_view else name)
+        if dataset is None:
+            continue
+        if dataset.name not in sources:
+            if dataset.is_tiered:
+                require_definition(stores, dataset)
+            sources[dataset.name] = QuerySource(dataset, scan_class_of(dataset).read_columns(stores, dataset, select))
+        if is_trading_view:
+            _rename_time_column(reference, sources[dataset.name])
+        targets.append((reference, dataset.name))
+    redirect_references(select, targets)
+    return sources
+
+
+def _rename_time_column(reference: Node, source: QuerySource) -> None:
+    names = [column.name for column in source.columns]
+    aliases = [*names[: names.index(source.dataset.time_column)], VIEW_TIME_COLUMN]
+    reference["column_name_alias"] += aliases[len(reference["column_name_alias"]) :]
+
+
+def _find_in_postgres(stores: Stores, reference: Node, allows_untiered: bool) -> Dataset | None:
+    """Look a name up in the hot database. A dataset's hot table stands for all its tiers."""
+    schema, name = reference["schema_name"], reference["table_name"]
+    datasets = {dataset.hot_table: dataset for dataset in stores.policies.datasets if dataset.hot == "postgresql"}
+    for table, dataset in datasets.items():
+        if not schema and dataset.name == name.lower():
+            schema, name = table.split(".", 1)
+    relations = catalog.find_relations(stores.hot, schema, name)
+    if not relations:
+        return None
+    if len(relations) > 1:
+        cause = f"{' and '.join(relation.name for relation in relations)} differ only in letter case"
+        raise BadQuery("query", "SQL", cause, "DuckDB ignores it. Use `--engine postgres`.")
+    relation = relations[0]
+    tiered_tables = {table for table, dataset in datasets.items() if dataset.is_tiered}
+    if relation.name in tiered_tables:
+        return datasets[relation.name]
+    if not allows_untiered:
+        raise BadQuery("query", "SQL", f"{relation.name} is not tiered", "Only `tiering query` reads such a table.")
+    if relation.name not in datasets and relation.name.partition(".")[0] in ("hot", *OWN_SCHEMAS):
+        raise BadQuery("query", "SQL", f"{relation.name} is in a schema of tiering itself", ONLY_DATA)
+    for table in sorted(tiered_tables.intersection(relation.relatives)):
+        cause = f"{relation.name} lacks the rows that have left {table}"
+        raise BadQuery("query", "SQL", cause, f"Read the dataset {datasets[table].name}.")
+    if not relation.is_stored:
+        hint = "Name the tables themselves: a view of a tiered table has only its hot rows."
+        raise BadQuery("query", "SQL", f"{relation.name} is a view or has rows on a foreign server", hint)
+    return Dataset(
+        name=relation.name.lower(),
+        policy=Policy("untiered", None, None, None, None),
+        hot="postgresql",
+        warm="postgresql",
+        time_column=relation.first_column,  # fetched if the statement names no column
+        key=(),
+        unit=Span(),
+        state="declared",
+        table=relation.name,
+    )
