@@ -51,7 +51,8 @@ def draw_history(seed, length):
     while len(operations) < length - len(ENDING):
         operations += draw.next()
     table = "" if draw.world == "regions" else ("", "/ordinary", "/partitioned")[seed % 3]
-    return History(draw.world + table, (*operations[: max(0, length - len(ENDING))], *ENDING))
+    views = "+views" if draw.world != "two-databases" and seed % 4 != 3 else ""
+    return History(draw.world + table + views, (*operations[: max(0, length - len(ENDING))], *ENDING))
 
 
 class _Draw:

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
 
+import psycopg2
+
 from tests.history import operations as op
 from tests.history.kill import run_killed
 from tests.history.model import MIRROR, Key, Model, Violation, require
@@ -48,13 +50,14 @@ def run_history(history, stack, report=lambda line: None):
 @contextmanager
 def open_world(kind, stack):
     with tempfile.TemporaryDirectory(prefix="tiering-history-") as name:
+        kind, _, views = kind.partition("+")
         directory, (kind, _, table) = Path(name), kind.partition("/")
         world = (
             RegionalEnvironment(directory)
             if kind == "regions"
             else SharedServerEnvironment(directory, stack, kind == "one-database")
         )
-        world.owners_table = table
+        world.owners_table, world.has_views = table, bool(views)
         with closing(world):
             world.open()
             yield world
@@ -340,6 +343,8 @@ class Simulator:
         for is_lost, group in groupby(days, lambda day: (dataset, day) in self.model.lost_units):
             span = list(group)
             where = f"ts >= '{time_of(span[0])}' AND ts < '{time_of(span[-1] + 1)}'" if span != days else "true"
+            if dataset == op.TABLE and self.world.has_views:
+                self._check_view(span, where, is_lost)
             ran = self.world.tiering("query", f"SELECT person, ts, note FROM {dataset} WHERE {where}", "--json")
             if ran.code:
                 require(is_lost or not self.model.is_reconciled, "a query fails", ran.err)
@@ -351,6 +356,16 @@ class Simulator:
             self.model.lost_units -= {(dataset, day) for day in span}
             self.model.observe(dataset, span, rows)
             self.counts["queries checked"] += 1
+
+    def _check_view(self, days, where, is_lost):
+        try:
+            rows = self.world.read_view(where)
+        except psycopg2.Error as error:
+            require(is_lost or not self.model.is_reconciled, "the view fails", error)
+            self.counts["views refused"] += 1
+            return
+        self.model.observe(op.TABLE, days, rows)
+        self.counts["views checked"] += 1
 
     def _check_edited_rows(self, dataset, name, time_column):
         since = time_of(UPDATED_DAY if time_column == "updated_at" else -UPDATED_DAY)

@@ -17,6 +17,7 @@ from pymongo import MongoClient, ReplaceOne
 from tests.history.model import DUE_AFTER_DAYS, RESTORE_WINDOW_DAYS, Key
 from tests.history.operations import DOCUMENTS, TABLE
 from tests.support.logins import make_logins_cheap
+from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.installation import Installation
 from tiering.context import open_current_stores
 
@@ -133,6 +134,7 @@ class HistoryEnvironment(ABC):
         other: the settings of the other region.
         staging: another database on the same buckets, if there is one.
         points: the restore points that can be reached, with what the world needs to reach them.
+        has_views: whether the table has `cold_rows: read`.
         damaged: the ETags of the objects that were damaged.
     """
 
@@ -141,6 +143,7 @@ class HistoryEnvironment(ABC):
     staging: InterruptibleInstallation | None = None
     is_one_database = True
     owners_table = ""
+    has_views = False
 
     def __init__(self, directory):
         self.directory = directory
@@ -148,6 +151,7 @@ class HistoryEnvironment(ABC):
         self.damaged = set()
         self._mongo_clients = {}
         self._stores = None
+        self.lake_service = SiteLakeService()
         (directory / "policies.yaml").write_text(POLICY)
 
     @abstractmethod
@@ -176,6 +180,7 @@ class HistoryEnvironment(ABC):
 
     def disconnect(self):
         """Close the connections of the commands, before a server is copied or replaced."""
+        self.lake_service.close()
         if self._stores is not None:
             self._stores.close()
             self._stores = None
@@ -188,7 +193,7 @@ class HistoryEnvironment(ABC):
     def write_settings(self, region, settings):
         """Write a region's `.env`, and the copy of it that the other region reads. Return its installation."""
         settings = settings | {"region": region, "regions_dir": self.directory}
-        settings |= {"policies": self.directory / "policies.yaml"}
+        settings |= {"policies": self.directory / "policies.yaml", "lake_service_listen": self.lake_service.address}
         text = "".join(f"TIERING_{name.upper()}='{value}'\n" for name, value in settings.items())
         (self.directory / region).mkdir(exist_ok=True)
         for file in (self.directory / f".env.{region}", self.directory / region / ".env"):
@@ -199,9 +204,8 @@ class HistoryEnvironment(ABC):
         self.key, create = OWNERS_TABLES.get(self.owners_table, ("person, ts", CREATE_TABLE))
         self.create_table = f"CREATE SCHEMA app; {create}"
         self.table = f"{'app' if self.owners_table else 'hot'}.{TABLE}"
-        if self.owners_table:
-            policy = POLICY.replace("key: [person, ts]", f"table: {self.table}, key: [{self.key}]")
-            (self.directory / "policies.yaml").write_text(policy)
+        keys = f"table: {self.table}, " * bool(self.owners_table) + "cold_rows: read, " * self.has_views
+        (self.directory / "policies.yaml").write_text(POLICY.replace("key: [person, ts]", f"{keys}key: [{self.key}]"))
         self.site.sql(self.create_table)
         self.site.ok("install", "--at", clock_on(0))
 
@@ -273,6 +277,11 @@ class HistoryEnvironment(ABC):
                 ON CONFLICT ({self.key}) DO UPDATE SET note = excluded.note, updated_at = excluded.updated_at""",
             (json.dumps([row | {"id": _id_of(row)} for row in _rows_of(values)], default=str),),
         )
+
+    def read_view(self, where):
+        """Return the (key, value) of the matching rows of the table's history view."""
+        self.lake_service.start(self.site)
+        return read_notes(str(self.site.sql(f"SELECT note FROM history.{TABLE} WHERE {where}")))
 
     def read_own(self, dataset):
         """Return the (key, value) of the rows that the application finds in its table or collection."""

@@ -134,3 +134,26 @@ def test_with_two_databases_neither_view_is_complete(fresh_two_database_settings
             assert answer(run, "SELECT 1 FROM live.market_bars LIMIT 1") == "refused"
     with site.entered(), access.open_sync_access() as client:
         assert len(client.read("market_bars", days_ago(50), NOW + timedelta(days=1))) == 6
+
+
+@pytest.mark.slow
+def test_a_snapshot_from_before_a_move_is_refused(fresh_settings, tmp_path):
+    site = Installation.on(fresh_settings, tmp_path)
+    for age in (0, AGES["cold"]):
+        site.add_bars(days_ago(age), 2)
+    site.move("market_bars", "hot-to-warm")
+    snapshot = "BEGIN ISOLATION LEVEL REPEATABLE READ", "SELECT 1"
+    with session(site, *snapshot) as older:
+        site.ok("install", "--at", NOW + timedelta(days=9))  # only creates partitions
+        assert older(COUNT) == [(4,)]
+    for command in (
+        ("run", "compress", "--dataset", "market_bars", "--at", days_ago(700)),
+        ("run", "warm-to-cold", "--dataset", "market_bars", "--at", NOW),
+        ("undo", f"market_bars/{COLD:%Y-%m-%d}", "--at", NOW),
+    ):
+        with session(site, *snapshot) as older:
+            print(site.ok(*command).out)
+            with pytest.raises(psycopg2.errors.SerializationFailure):
+                older(COUNT)
+    with session(site, *snapshot) as newer:
+        assert newer(COUNT) == [(4,)]

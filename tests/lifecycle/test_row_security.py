@@ -146,3 +146,27 @@ def test_a_separate_warm_database_refuses_limited_roles(fresh_two_database_setti
         run("SET ROLE pg_read_all_data")
         with pytest.raises(DENIED, match="cannot be applied in the warm database"):
             run(ROWS.format("live.market_bars"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("partitioning", ["", "PARTITION BY RANGE (at)"], ids=["ordinary", "partitioned"])
+def test_a_hidden_late_row_still_replaces_its_older_version(partitioning, fresh_settings, tmp_path, roles):
+    site, reader = Installation.configured(fresh_settings, tmp_path), roles["reader"]
+    (tmp_path / "deployments" / "policies.yaml").write_text(
+        "app: {hot_to_warm: 1mo, compression: 2mo, warm_to_cold: 9y, retention: 10y}\n"
+        "datasets: {events: {class: app, table: public.events, time_column: at, key: [id, at], unit: 1mo}}"
+    )
+    site.sql(f"CREATE TABLE events (id int, at timestamptz, tenant text, PRIMARY KEY (at, id)) {partitioning}")
+    if partitioning:
+        site.sql("CREATE TABLE january PARTITION OF events FOR VALUES FROM ('2025-01-01Z') TO ('2025-02-01Z')")
+    site.sql("ALTER TABLE events ENABLE ROW LEVEL SECURITY; CREATE POLICY own ON events USING (tenant = 't0')")
+    site.ok("install")
+    site.sql("INSERT INTO events VALUES (1, '2025-01-05Z', 't0'), (2, '2025-01-05Z', 't0'), (3, %s, 't0')", (NOW,))
+    site.move("events", "hot-to-warm")
+    site.sql("INSERT INTO events VALUES (1, '2025-01-05Z', 't1')")
+    site.sql(f"GRANT USAGE ON SCHEMA live TO {reader}; GRANT SELECT ON events, live.events TO {reader}")
+    [(late_keys,)] = site.sql("SELECT oid::regprocedure FROM pg_proc WHERE prosecdef AND proname ^@ 'events_'")
+    with session(site, f"SET ROLE {reader}") as run:
+        assert run("SELECT id FROM live.events ORDER BY id") == [(2,), (3,)]
+        with pytest.raises(DENIED):
+            run(f"SELECT {late_keys}")

@@ -6,20 +6,24 @@ from dataclasses import replace
 from itertools import cycle, islice
 from random import Random
 
-from tests.twin import document_reads, documents, existing, table_reads, tables
+from tests.twin import document_reads, documents, existing, table_reads, tables, view_reads
 from tests.twin import operations as op
 from tests.twin.columns import KEY_TYPES, TYPES
 from tests.twin.fields import TIME_FORMATS
 from tests.twin.migrations import MIGRATIONS
 
-FORMS = ("tables", "documents", *existing.LAYOUTS)
+FORMS = ("tables", "documents", *existing.LAYOUTS, "views")
+"""The form `views` has `cold_rows: read`, on each of the three forms of tables in turn."""
+
 COLUMNS = 9
 READS_PER_CHANGE, READS_PER_MIGRATION = 11, 80
 
 
 def draw_history(form, seed, reads):
     """Draw a history with this many reads. Its units grow older as it proceeds, so that each is read in every tier."""
-    random = Random(f"{form} {seed}")
+    random, has_views = Random(f"{form} {seed}"), form == "views"
+    if has_views:
+        form = ("tables", *existing.LAYOUTS)[seed % 3]
     setup = _draw_table(random, seed) if form != "documents" else _draw_collection(seed)
     writes = tables.WRITES if form != "documents" else documents.WRITES
     readers = (table_reads if form != "documents" else document_reads).READERS
@@ -27,6 +31,8 @@ def draw_history(form, seed, reads):
         time, late = list(existing.TIMES)[seed % len(existing.TIMES)], "replace" if form == "rows" else setup.late
         on_delete = existing.ON_DELETE[seed % len(existing.ON_DELETE)]
         setup, readers = replace(setup, layout=form, time=time, late=late, on_delete=on_delete), existing.READERS
+    if has_views:
+        setup, readers = replace(setup, databases=1, cold_rows="read"), view_reads.READERS
     changes = [_draw_change(random, form, writes) for _ in range(reads // READS_PER_CHANGE)]
     changes = _interleave(random, changes, _draw_moves(random, form))
     if form != "documents":

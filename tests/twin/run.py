@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 from tests.history.model import Violation
 from tests.history.simulator import Outcome
-from tests.twin import document_reads, existing, table_reads
+from tests.twin import document_reads, existing, table_reads, view_reads
 from tests.twin.documents import Documents
 from tests.twin.operations import Table
 from tests.twin.tables import Tables
@@ -12,6 +14,10 @@ from tests.twin.world import open_world
 
 
 def open_pair(world, setup, report=lambda line: None):
+    if isinstance(setup, Table) and setup.cold_rows == "read":
+        pair = (existing.ExistingTables if setup.layout else Tables)(world, setup, view_reads.READERS, report)
+        world.lake_service.start(world.site)
+        return pair
     if isinstance(setup, Table) and setup.layout:
         return existing.ExistingTables(world, setup, existing.READERS, report)
     if isinstance(setup, Table):
@@ -25,8 +31,10 @@ def run_history(history, servers, report=lambda line: None):
         pair = open_pair(world, history.world, report)
         for number, operation in enumerate(history.operations, start=1):
             report(f"{number:4} {operation}")
+            is_watched = pair.readers is view_reads.READERS and isinstance(operation, view_reads.MOVES)
             try:
-                pair.step(operation)
+                with view_reads.compared_throughout(pair) if is_watched else nullcontext():
+                    pair.step(operation)
             except Violation as violation:
                 return Outcome(history.operations[:number], pair.counts, violation)
         return Outcome(history.operations, pair.counts)

@@ -30,7 +30,7 @@ def compare_live(pair, reader, begin, end, random):
     is_complete = not pair.is_in_lake(begin, end) and (
         world.is_one_database or side == "warm" or pair.tiers(begin, end) == {"hot"}
     )
-    if not is_guarded and not is_complete:
+    if not is_guarded and not is_complete and pair.setup.cold_rows != "read":
         return False
     condition, values = pair.twins_condition(begin, end, pair.as_values(pair.choose_filter(random)))
     statement = f"SELECT t::text FROM {{}} t WHERE {condition} ORDER BY ts, symbol, n"

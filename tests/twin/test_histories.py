@@ -57,7 +57,12 @@ def lose_documents(pair):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("setup", "plant"), [(op.Table(1, "text", ("numeric", "jsonb")), lose_rows), (op.Collection(1), lose_documents)]
+    ("setup", "plant"),
+    [
+        (op.Table(1, "text", ("numeric", "jsonb")), lose_rows),
+        (op.Table(1, "text", ("numeric", "jsonb"), cold_rows="read"), lose_rows),
+        (op.Collection(1), lose_documents),
+    ],
 )
 def test_every_reader_notices_a_planted_difference(setup, plant, servers):
     with open_world(servers, setup.databases) as world:

@@ -29,7 +29,7 @@ from tiering.lifecycle.schema.columns import (
 )
 from tiering.lifecycle.schema.creation import create_hot_tables
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy, require_tierable
-from tiering.lifecycle.schema.live_view import create_view
+from tiering.lifecycle.schema.live_view import create_view, release_tables
 from tiering.lifecycle.schema.table_layout import read_table_layout, reject_foreign_keys, table_layout_of
 from tiering.lifecycle.schema.value_changes import record_changes
 from tiering.model import Column, Dataset, Form, Tier, Unit
@@ -45,7 +45,6 @@ from tiering.stores.postgres.connection import (
     LOCK_TIMEOUT_MS,
     Postgres,
     execute,
-    execute_format,
     fetch,
     fetch_one,
     take_advisory_lock,
@@ -336,8 +335,8 @@ def _create_hot_partition(stores: Stores, dataset: Dataset, unit: Unit) -> None:
 def _update_companions(
     connection: Connection, dataset: Dataset, companions: Sequence[tuple[str, Sequence[WantedColumn]]]
 ) -> None:
-    """Apply the hot table's schema to its companions. Widening a type requires dropping the view first."""
+    """Apply the hot table's schema to its companions. Widening a type requires that no view uses it."""
     if any(would_change_types(connection, table, columns) for table, columns in companions):
-        execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
+        release_tables(connection, dataset)
     for table, columns in companions:
         sync_columns(connection, table, columns)

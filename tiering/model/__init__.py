@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
 
+from tiering.model.cold_rows import ColdRows as ColdRows
 from tiering.model.columns import EXACT_COLUMN as EXACT_COLUMN
 from tiering.model.columns import Column as Column
 from tiering.model.columns import Kind as Kind
@@ -36,13 +37,6 @@ class Form(StrEnum):
 
 
 _FORM_BY_HOT_STORE = {"postgresql": Form.TABLE, "mongodb": Form.DOCUMENTS, "s3": Form.FILES}
-
-
-class ColdRows(StrEnum):
-    """What `live.<dataset>` does about the rows that its database does not have."""
-
-    OMIT = "omit"
-    ERROR = "error"
 
 
 class Importance(StrEnum):
@@ -188,7 +182,8 @@ class Dataset:
         time_format, time_zone: how the time is written, and the zone of times that have none.
         late: what a plain INSERT does to a row that has left the hot tier: "replace", "keep" or "refuse".
         wait_for_backup: whether a unit may leave a store only once a backup of that store contains it.
-        cold_rows: whether a query of the live view that reaches cold rows omits them or fails.
+        cold_rows: whether a query of the live view that reaches cold rows omits them, fails or reads them.
+        history_schema: with `cold_rows: read`, the schema of the view that is named like its table.
         schema: the SQL file that creates its hot table, relative to the policy file; empty if there is none.
         index: the declared fields of documents that get an index together with the time.
         table, collection: the owner's existing `schema.name` or collection; empty if it is named after the dataset.
@@ -232,6 +227,7 @@ class Dataset:
     acknowledge: tuple[str, ...] = ()
     replica_lag_seconds: float = 10.0
     append_only: bool = False
+    history_schema: str = "history"
 
     @property
     def is_tiered(self) -> bool:

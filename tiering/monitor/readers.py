@@ -12,6 +12,7 @@ from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.model import ColdRows, Dataset, Tier
 from tiering.model.text import plural
+from tiering.monitor.cold_rows import check_cold_rows
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, footprint, partitions
@@ -38,16 +39,19 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
     yield from _check_migrations(stores, dataset, layout, has_units=bool(units))
     if not _is_view_current(stores, dataset, layout):
         text = "it is missing, or older than the hot table's columns, its row-level security or the policy file"
-        verdict = DoctorVerdict.PROBLEM if is_secured or dataset.cold_rows is ColdRows.ERROR else DoctorVerdict.LIMIT
+        is_guarded = is_secured or dataset.cold_rows is not ColdRows.OMIT
+        verdict = DoctorVerdict.PROBLEM if is_guarded else DoctorVerdict.LIMIT
         yield DoctorRemark(view, "rows", verdict, text, "Run `tiering install`.")
     else:
         text = f"it {live_view.describe_omitted_rows(dataset, is_one_database=stores.is_one_database)}"
         omitted = [record for record in units if record.tier is Tier.COLD or not stores.is_one_database]
         if omitted and dataset.cold_rows is ColdRows.OMIT:
-            remedy = "Use `tiering query` for all tiers. For an error instead, set `cold_rows: error` on the dataset."
+            remedy = "Use `tiering query` for all tiers, or set `cold_rows: read` or `cold_rows: error` on the dataset."
             yield DoctorRemark(view, "rows", DoctorVerdict.LIMIT, text, remedy)
         else:
             yield DoctorRemark(view, "rows", DoctorVerdict.OK, text)
+        if dataset.cold_rows is ColdRows.READ:
+            yield from check_cold_rows(stores, dataset)
     if is_secured:
         ok_text = "only roles that bypass its policies can read the other tables directly"
         yield from summarize_faults(

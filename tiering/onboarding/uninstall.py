@@ -23,7 +23,7 @@ from tiering.stores.ledger.trash import has_open_erasure
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.owner.take_over import end_installation
-from tiering.stores.postgres import partitions
+from tiering.stores.postgres import history_views, partitions, slices
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 
 T = TypeVar("T")
@@ -94,8 +94,11 @@ def uninstall(stores: Stores, actor: str) -> list[str]:
 def _remove_from_postgres(stores: Stores, database: Postgres, names: Sequence[str]) -> Iterator[str]:
     for table, triggers in _in_transaction(database, installed.list_triggers):
         _in_transaction(database, installed.drop_triggers, table, triggers)
+    _in_transaction(database, history_views.drop_views)
     for relation in _in_transaction(database, installed.list_relations, names):
         _in_transaction(database, installed.drop_relation, *relation)
+    for name in names:
+        _in_transaction(database, slices.drop_cold_table, name)
     for dataset in stores.policies.datasets:
         if dataset.table:
             _in_transaction(database, installed.drop_late_table, dataset.name)

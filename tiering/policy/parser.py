@@ -55,7 +55,7 @@ PRICED_PLACES = ("hot", "warm", *StorageClass)
 SWEEP_DEFAULTS = {"undo_window": "1d", "grace": "1d", "restore_window": "0h"}
 REQUIRED_KEYS = ("class", "time_column", "key", "unit")
 OPTIONAL_KEYS = (
-    *("parent", "acknowledge", "replica_lag_seconds", "append_only"),
+    *("parent", "acknowledge", "replica_lag_seconds", "append_only", "history_schema"),
     *("hot", "warm", "fingerprint", "suite", "sort", "overrides", "state"),
     *("time_format", "time_zone", "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
@@ -171,12 +171,22 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         table=read_table(fields["table"], at / "table") if "table" in fields else "",
         collection=read_collection(fields["collection"], at / "collection") if "collection" in fields else "",
         append_only=append_only,
+        history_schema=_read_history_schema(fields, at / "history_schema"),
     )
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
     dataset = _with_row_keys(dataset, fields, at)
     _check_form(dataset, at)
     return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
+
+
+def _read_history_schema(fields: dict[str, Any], at: PolicyKey) -> str:
+    if "history_schema" in fields and fields.get("cold_rows") != ColdRows.READ:
+        raise at.error("applies only with `cold_rows: read`", "Remove the key.")
+    name = fields.get("history_schema", "history")
+    if not isinstance(name, str) or not _COLUMN_NAME.fullmatch(name):
+        raise at.error(f"{name!r} is not the name of a schema", "Use letters, digits and underscores.")
+    return name
 
 
 def _read_append_only(fields: dict[str, Any], at: PolicyKey) -> bool:
@@ -229,7 +239,7 @@ def _check_form(dataset: Dataset, at: PolicyKey) -> None:
         raise (at / "time_zone").error("applies only to ISO text", "Write time_format: iso, or remove time_zone.")
     if dataset.late != "replace" and dataset.hot != "postgresql":
         raise (at / "late").error("applies only to tables", "A late document or file always replaces the older one.")
-    if dataset.cold_rows is ColdRows.ERROR and dataset.hot != "postgresql":
+    if dataset.cold_rows is not ColdRows.OMIT and dataset.hot != "postgresql":
         raise (at / "cold_rows").error("only tables have a live view", "Remove the key.")
     if dataset.schema and dataset.hot != "postgresql":
         raise (at / "schema").error("only tables have a schema file", "Remove the key.")

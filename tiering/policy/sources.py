@@ -10,7 +10,7 @@ from tiering.policy.kinds import rules_of
 from tiering.policy.reader import PolicyKey
 
 _TABLE = re.compile(r'("?)([^".]+)\1\.("?)([^".]+)\3')
-OWN_SCHEMAS = ("warm", "live", "tiering", "tiering_stage", "tier_trash")
+OWN_SCHEMAS = ("warm", "live", "tiering", "tiering_cold", "tiering_stage", "tier_trash")
 _NAME_BYTES_MAX = 63
 
 

@@ -1,4 +1,4 @@
--- The functions that the live views call (lifecycle/live_view.py), in both databases. Each runs with its caller's
+-- The functions that the live views call (lifecycle/schema/live_view.py), in both databases. Each runs with its caller's
 -- privileges and names nothing outside pg_catalog, so SELECT on a view is all that a reader needs.
 
 CREATE OR REPLACE FUNCTION live.deny(message text, hint text) RETURNS boolean
@@ -52,4 +52,38 @@ BEGIN
     RETURN digest;
 END $$;
 
-GRANT EXECUTE ON FUNCTION live.deny, live.warn, live.refuse_omission, live.check_policies TO PUBLIC;
+-- Fail if a dataset's tables have changed since the transaction's snapshot: the planner uses the present partitions,
+-- so the query would miss or repeat rows. Catalog tables are read in the snapshot, and catalog functions are not.
+CREATE OR REPLACE FUNCTION live.check_snapshot(hot regclass, dataset text) RETURNS boolean
+LANGUAGE plpgsql STABLE PARALLEL SAFE SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+DECLARE
+    parents oid[] := hot::oid || ARRAY(
+        SELECT oid FROM pg_class WHERE (relnamespace, relname) IN (
+            (to_regnamespace('hot'), (dataset || '_sealed')::name), (to_regnamespace('warm'), dataset::name),
+            (to_regnamespace('warm'), (dataset || '_packed')::name), (to_regnamespace('tiering_cold'), dataset::name)));
+BEGIN
+    IF EXISTS (
+        -- Rewritten, dropped or detached. A chunk of a hypertable is no partition, but leaves its schema.
+        SELECT FROM pg_class c
+        WHERE oid = ANY (parents || ARRAY(SELECT inhrelid FROM pg_inherits WHERE inhparent = ANY (parents)))
+          AND CASE WHEN xmax = 0 THEN false ELSE
+              relfilenode <> pg_relation_filenode(oid)
+              OR (pg_identify_object(tableoid, oid, 0)).schema IS DISTINCT FROM relnamespace::regnamespace::text
+              OR relispartition AND NOT EXISTS (SELECT FROM pg_inherits, pg_partition_ancestors(c.oid)
+                                                WHERE inhrelid = c.oid AND inhparent = relid) END
+    ) OR EXISTS (
+        -- Attached, with rows that the snapshot sees.
+        SELECT FROM pg_depend
+        WHERE refclassid = 'pg_namespace'::regclass AND classid = 'pg_class'::regclass
+          AND refobjid IN (to_regnamespace('tier_trash'), to_regnamespace('tiering_stage'))
+          AND CASE WHEN xmax = 0 THEN false ELSE
+              pg_partition_root(objid) = ANY (parents)
+              OR (pg_identify_object(classid, objid, 0)).identity ~ ('^warm\.' || dataset || '_[0-9]') END
+    ) THEN
+        RAISE EXCEPTION 'could not serialize access: rows of % have moved since this transaction began', dataset
+            USING ERRCODE = 'serialization_failure', HINT = 'Retry the transaction.';
+    END IF;
+    RETURN true;
+END $$;
+
+GRANT EXECUTE ON FUNCTION live.check_snapshot, live.deny, live.warn, live.refuse_omission, live.check_policies TO PUBLIC;

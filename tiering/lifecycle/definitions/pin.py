@@ -9,13 +9,14 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.definitions.check import DefinitionCheck, count_dependent_units, require_harmless_edits
 from tiering.lifecycle.plan.columns import is_compatible_type, plan_columns
 from tiering.lifecycle.schema.hot_table import require_tierable
+from tiering.lifecycle.schema.live_view import release_tables
 from tiering.model import Dataset
 from tiering.stores.ledger.columns import known_columns, put_columns
 from tiering.stores.ledger.definitions import block_new_moves, put_definition
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import late_guard, partitions
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute_format, take_advisory_lock
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.views import drop_marker
 
@@ -62,7 +63,7 @@ def pin_definition(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
 
 
 def drop_companions(stores: Stores, ledger: Connection, dataset: Dataset, *, is_child: bool) -> None:
-    """Drop the views and the empty tables of a dataset that has no rows away. The next installation creates them."""
+    """Disable the views and drop the empty tables of a dataset that has no rows away, until the next installation."""
     late_tables = [f"hot.{dataset.name}_late"] if is_child else []
     with stores.hot.transaction("redefine", dataset.name, lock_timeout_ms=LOCK_TIMEOUT_MS) as connection:
         _drop_empty_companions(connection, dataset, partitions.sealed_parent(dataset.name), *late_tables)
@@ -83,7 +84,7 @@ def _release_table(stores: Stores, dataset: Dataset, table: str) -> None:
 
 def _drop_empty_companions(connection: Connection, dataset: Dataset, *companions: str) -> None:
     take_advisory_lock(connection, f"tiering.redefine.{dataset.name}")
-    execute_format(connection, "DROP VIEW IF EXISTS {}", f"live.{dataset.name}")
+    release_tables(connection, dataset)
     for table in partitions.existing_relations(connection, companions):
         partitions.lock_table(connection, table, "ACCESS EXCLUSIVE")
         if not partitions.has_rows(connection, table):

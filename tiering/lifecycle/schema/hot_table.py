@@ -12,12 +12,13 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.schema.table_layout import table_layout_of
-from tiering.model import Column, Dataset, Kind
+from tiering.model import ColdRows, Column, Dataset, Kind
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
 from tiering.schemas import is_shipped_table
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import fetch_value, identifier
+from tiering.stores.postgres.history_views import view_name
 
 _NUMBER_KINDS = (Kind.INT4, Kind.INT8, Kind.FLOAT8)
 
@@ -28,10 +29,23 @@ def require_tierable(stores: Stores, dataset: Dataset, columns: Sequence[Column]
         cause = "`append_only` needs the hot and warm tiers in one database: between two, only a key identifies a copy"
         hint = "Give the table a unique column, such as an identity column, and write it as `key` instead."
         raise errors.SchemaMismatch("install", dataset.name, cause, hint)
+    if dataset.cold_rows is ColdRows.READ:
+        _require_history_view_possible(stores, dataset)
     with stores.hot.transaction("inspect", dataset.name, read_only=True) as connection:
         table_layout_of(connection, dataset).reject_obstacles(connection)
         for cause, remedy in find_problems(connection, dataset, columns):
             raise errors.SchemaMismatch("install", dataset.name, cause, remedy)
+
+
+def _require_history_view_possible(stores: Stores, dataset: Dataset) -> None:
+    if not stores.is_one_database:
+        cause = "`cold_rows: read` needs the hot and warm tiers in one database: a view cannot read two in one snapshot"
+        hint = "Write `cold_rows: error`, and use `tiering query`."
+        raise errors.SchemaMismatch("install", dataset.name, cause, hint)
+    for other in stores.policies.datasets:
+        if other.cold_rows is ColdRows.READ and other.name != dataset.name and view_name(other) == view_name(dataset):
+            cause = f"{view_name(dataset)} would also be the view of {other.name}"
+            raise errors.SchemaMismatch("install", dataset.name, cause, "Give one of them another `history_schema`.")
 
 
 def missing_tables_remedy(connection: Connection, datasets: Sequence[Dataset]) -> str:

@@ -22,16 +22,16 @@ from tiering.stores.postgres.rows.children import hot_relation
 
 @dataclass(slots=True)
 class ViewFunctions:
-    """The functions that one view calls to read with its reader's privileges. Each is named after its definition."""
+    """The functions that one view calls to read with other privileges. Each is named after its definition."""
 
     connection: Connection
     dataset: Dataset
     definitions: dict[str, sql.Composable] = field(default_factory=dict)
 
-    def add(self, definition: sql.Composable) -> sql.Identifier:
+    def add(self, definition: sql.Composable, schema: str = "live") -> sql.Identifier:
         """Return the name for a function, given the part of CREATE FUNCTION that follows the name."""
         digest = hashlib.sha256(definition.as_string(self.connection).encode()).hexdigest()[:8]
-        name = f"live.{self.dataset.name}_rls_{digest}"
+        name = f"{schema}.{self.dataset.name}_rls_{digest}"
         self.definitions[name] = definition
         return identifier(name)
 
@@ -43,7 +43,8 @@ class ViewFunctions:
 
     def drop_outdated(self) -> None:
         """Drop the functions of the view's earlier definitions."""
-        listing = "SELECT 'live.' || proname FROM pg_proc WHERE pronamespace = 'live'::regnamespace AND proname ~ %s"
+        listing = """SELECT nspname || '.' || proname FROM pg_proc JOIN pg_namespace n ON n.oid = pronamespace
+                     WHERE nspname IN ('live', 'warm', 'tiering_cold') AND proname ~ %s"""
         for (name,) in fetch(self.connection, listing, (f"^{self.dataset.name}_rls_[0-9a-f]{{8}}$",)):
             if name not in self.definitions:
                 execute(self.connection, sql.SQL("DROP FUNCTION {}").format(identifier(name)))
@@ -54,26 +55,40 @@ def column_definitions(columns: Sequence[Column]) -> sql.Composed:
     return sql.SQL(", ").join(sql.SQL("{} {}").format(sql.Identifier(c.name), sql.SQL(c.pg_type)) for c in columns)
 
 
-def hot_rows_query(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
-    """Return the SELECT of the hot table. It may call a function, which the planner inlines.
+def hot_rows_query(helpers: ViewFunctions, columns: Sequence[Column], *, as_reader: bool) -> sql.Composable:
+    """Return the SELECT of the hot table. `as_reader`, it calls a function, which the planner inlines.
 
     The function runs as the reader, which is necessary if policies limit the view's owner. And it has no dependencies,
     whereas a view of the owner's table would make their DROP COLUMN and ALTER COLUMN … TYPE fail.
     """
     select_list = column_list([column.name for column in columns])
     select = sql.SQL("SELECT {} FROM {}").format(select_list, hot_relation(helpers.connection, helpers.dataset))
-    if not security.binds_owner and not helpers.dataset.table:
+    if not as_reader:
         return select
     body = sql.Literal(select.as_string(helpers.connection))
     definition = sql.SQL("() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE AS {}")
     return sql.SQL("SELECT * FROM {}()").format(helpers.add(definition.format(column_definitions(columns), body)))
 
 
+def hot_regclass(dataset: Dataset) -> sql.Composable:
+    """Return the hot table as an argument of a function in a view."""
+    # A regclass constant would be a dependency, and keep the owner from dropping a table that they have swapped.
+    cast = "{}::text::regclass" if dataset.table else "{}::regclass"
+    return sql.SQL(cast).format(sql.Literal(partitions.regclass(partitions.hot_parent(dataset))))
+
+
+def privilege_condition(dataset: Dataset) -> sql.Composable:
+    """Return the condition that raises unless the current role may read the hot table."""
+    return sql.SQL("CASE WHEN has_table_privilege({}, 'SELECT') THEN true ELSE live.deny({}, {}) END").format(
+        hot_regclass(dataset),
+        sql.Literal(f"permission denied for table {dataset.hot_table}"),
+        sql.Literal("Grant SELECT on that table."),
+    )
+
+
 def visibility_condition(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
     """Return the condition for the rows that the current role may see, in a relation named like the hot table."""
-    # A regclass constant would be a dependency, and keep the owner from dropping a table that they have swapped.
-    cast = "{}::text::regclass" if helpers.dataset.table else "{}::regclass"
-    table = sql.SQL(cast).format(sql.Literal(partitions.regclass(partitions.hot_parent(helpers.dataset))))
+    table = hot_regclass(helpers.dataset)
     is_current = sql.SQL("live.check_policies({}, {}) IS NOT NULL").format(table, sql.Literal(security.digest))
     if not security.is_enabled:
         return is_current

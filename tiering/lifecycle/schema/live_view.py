@@ -5,6 +5,9 @@ over an older one with its key. `_within(begin, end)` also skips the compressed 
 
 With `cold_rows: error`, both include a marker table, which has no rows and raises an error when it is scanned. It has
 a partition for each cold range, so partition pruning spares the other queries (decision 42).
+
+With `cold_rows: read`, the view has the cold table instead, and a history view has the same rows under the table's
+name. The function keeps the marker table, because it runs as its caller, who has no login to the lake service.
 """
 
 from __future__ import annotations
@@ -18,24 +21,37 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
+from tiering.lifecycle.schema import late_keys
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
 from tiering.lifecycle.schema.live_policies import (
     ViewFunctions,
     bypass_only_condition,
     column_definitions,
+    hot_regclass,
     hot_rows_query,
+    privilege_condition,
     visibility_condition,
 )
 from tiering.model import ColdRows, Column, Dataset
 from tiering.model.table_time import between_parameters
 from tiering.stores.opening import Stores
-from tiering.stores.postgres import partitions
+from tiering.stores.postgres import history_views, partitions, slices
 from tiering.stores.postgres.connection import execute, execute_format, fetch_value, identifier
 from tiering.stores.postgres.enum_columns import END_HINT
+from tiering.stores.postgres.lake_server import ensure_server
 from tiering.stores.postgres.row_security import RowSecurity, read_row_security
+from tiering.stores.postgres.rows.children import columns_equal
 from tiering.stores.postgres.times import bound_literal
-from tiering.stores.postgres.views import create_marker, drop_marker, marker_table, replace_view
+from tiering.stores.postgres.views import (
+    become_role,
+    create_marker,
+    disable_view,
+    drop_marker,
+    marker_table,
+    read_owner,
+    replace_view,
+)
 from tiering.stores.warm.native import select_all
 
 log = logging.getLogger(__name__)
@@ -43,10 +59,11 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class _ViewDefinition:
-    """A view's definition, and that of its function. The comment ends with a digest of both."""
+    """A view's definition, and those of its function and its history view. The comment ends with a digest."""
 
     rows: sql.Composable
     rows_within: sql.Composable
+    history_rows: sql.Composable | None
     helpers: ViewFunctions
     is_barrier: bool
     comment: str
@@ -61,46 +78,91 @@ def create_view(
         log.warning("view not updated dataset=%s problems=%s", dataset.name, "; ".join(layout.problems))
         return
     _create_functions(connection)
-    name, view = f"live.{dataset.name}", _define_view(stores, connection, dataset, layout.live, in_warm)
-    is_guarded = dataset.cold_rows is ColdRows.ERROR
+    view = _define_view(stores, connection, dataset, layout.live, in_warm)
+    if dataset.cold_rows is ColdRows.READ:
+        owner = read_owner(connection, f"live.{dataset.name}")
+        slices.require_extension(connection, dataset.name, owner)
+        become_role(connection, owner)  # a view logs in with its owner's user mapping
+        ensure_server(connection, stores.lake_endpoint)
     # Replacing the view waits for all its readers, so do it only if the definition has changed.
-    if partitions.read_comment(connection, name) != view.comment:
-        if is_guarded:
-            create_marker(connection, dataset, _time_type(dataset, layout.live), by_range=stores.is_one_database)
-        # Checking a body applies row-level security, which our sessions turn into an error.
-        execute(connection, "SET LOCAL check_function_bodies = off")
-        view.helpers.create()
-        replace_view(connection, name, view.rows, is_barrier=view.is_barrier)
-        _replace_function(connection, f"{name}_within", view.rows_within, layout.live)
-        execute_format(connection, "COMMENT ON VIEW {} IS {}", name, sql.Literal(view.comment))
-        view.helpers.drop_outdated()
-        if not (is_guarded and stores.is_one_database):
-            drop_marker(connection, dataset.name)
-    if is_guarded and stores.is_one_database:
+    if not _is_installed(connection, dataset, view):
+        _replace_views(stores, connection, dataset, layout.live, view)
+    if dataset.cold_rows is not ColdRows.OMIT and stores.is_one_database:
         execute(connection, "SELECT tiering.mark_cold_ranges(%s)", (dataset.name,))
+    if dataset.cold_rows is ColdRows.READ:
+        slices.update_slices(connection, dataset.name)
+        history_views.copy_grants(connection, dataset)
+
+
+def _is_installed(connection: Connection, dataset: Dataset, view: _ViewDefinition) -> bool:
+    if partitions.read_comment(connection, f"live.{dataset.name}") != view.comment:
+        return False
+    if dataset.cold_rows is ColdRows.READ:
+        return history_views.list_views(connection, dataset.name) == [history_views.view_name(dataset)]
+    return True
+
+
+def _replace_views(
+    stores: Stores, connection: Connection, dataset: Dataset, columns: Sequence[Column], view: _ViewDefinition
+) -> None:
+    name, has_marker = f"live.{dataset.name}", dataset.cold_rows is not ColdRows.OMIT
+    if dataset.cold_rows is ColdRows.READ:
+        release_tables(connection, dataset)
+        slices.create_cold_table(connection, dataset, columns)
+    if has_marker:
+        create_marker(connection, dataset, _time_type(dataset, columns), by_range=stores.is_one_database)
+    # Checking a body applies row-level security, which our sessions turn into an error.
+    execute(connection, "SET LOCAL check_function_bodies = off")
+    view.helpers.create()
+    replace_view(connection, name, view.rows, is_barrier=view.is_barrier)
+    _replace_function(connection, f"{name}_within", view.rows_within, columns)
+    execute_format(connection, "COMMENT ON VIEW {} IS {}", name, sql.Literal(view.comment))
+    if view.history_rows is not None:
+        history_views.create_view(connection, dataset, view.history_rows, is_barrier=view.is_barrier)
+        history_views.drop_views(connection, dataset.name, keep=history_views.view_name(dataset))
+    else:
+        history_views.drop_views(connection, dataset.name)
+        slices.drop_cold_table(connection, dataset.name)
+        slices.drop_unused_schema(connection)
+    view.helpers.drop_outdated()
+    if not (has_marker and stores.is_one_database):
+        drop_marker(connection, dataset.name)
+
+
+def release_tables(connection: Connection, dataset: Dataset) -> None:
+    """Until `create_view`, replace the views by ones that keep their grants, depend on no table, and raise."""
+    _disable_views(connection, dataset, "is out of date", "Run `tiering install`.", keeps_types=True)
 
 
 def suspend_view(connection: Connection, dataset: Dataset) -> None:
-    """Until `create_view`, replace the view by one that keeps its grants, depends on no table or type, and raises."""
-    name = f"live.{dataset.name}"
-    columns = [sql.Identifier(column) for _, column, _, _ in partitions.numbered_columns(connection, name)]
-    nulls = sql.SQL(", ").join(sql.SQL("NULL::text AS ") + column for column in columns)
-    texts = map(sql.Literal, (f"{name} cannot be read during a migration", END_HINT))
-    replace_view(connection, name, sql.SQL("SELECT {} WHERE live.deny({}, {})").format(nulls, *texts), is_barrier=False)
-    execute_format(connection, "COMMENT ON VIEW {} IS NULL; DROP FUNCTION IF EXISTS {}", name, f"{name}_within")
+    """Like `release_tables`, and nothing of the views depends on a type either."""
+    _disable_views(connection, dataset, "cannot be read during a migration", END_HINT, keeps_types=False)
+    execute_format(connection, "DROP FUNCTION IF EXISTS {}", f"live.{dataset.name}_within")
     ViewFunctions(connection, dataset).drop_outdated()
+
+
+def _disable_views(connection: Connection, dataset: Dataset, cause: str, hint: str, *, keeps_types: bool) -> None:
+    """A history view is not dropped, because `search_path` would then lead to the hot rows in silence."""
+    _create_functions(connection)
+    live_views = partitions.existing_relations(connection, [f"live.{dataset.name}"])
+    for name in (*live_views, *history_views.list_views(connection, dataset.name)):
+        disable_view(connection, name, f"{name} {cause}", hint, keeps_types=keeps_types)
+    for name in live_views:
+        execute_format(connection, "COMMENT ON VIEW {} IS NULL", name)
+    slices.drop_cold_table(connection, dataset.name)
 
 
 def is_view_current(
     stores: Stores, connection: Connection, dataset: Dataset, layout: ColumnLayout, *, in_warm: bool
 ) -> bool:
     """Return whether `create_view` would leave the view as it is. Read-only."""
-    comment = partitions.read_comment(connection, f"live.{dataset.name}")
-    return comment == _define_view(stores, connection, dataset, layout.live, in_warm).comment
+    return _is_installed(connection, dataset, _define_view(stores, connection, dataset, layout.live, in_warm))
 
 
 def describe_omitted_rows(dataset: Dataset, *, is_one_database: bool) -> str:
     """Say which rows a dataset's view leaves out."""
+    if dataset.cold_rows is ColdRows.READ:
+        return "also reads the cold rows, through the lake service"
     rows = "cold rows that are not rehydrated" if is_one_database else "the rows of the other database and cold rows"
     if dataset.cold_rows is ColdRows.OMIT:
         return f"leaves out {rows}, without an error"
@@ -115,36 +177,43 @@ def _define_view(
     condition = (
         visibility_condition(helpers, security, columns) if has_hot else bypass_only_condition(dataset.name, security)
     )
-    select_list = sql.SQL(", ").join(_select_with_warning(dataset, column) for column in columns)
+    is_snapshot_current = sql.SQL(
+        "(current_setting('transaction_isolation') = 'read committed' OR live.check_snapshot({}, {}))"
+    ).format(hot_regclass(dataset) if has_hot else sql.NULL, sql.Literal(dataset.name))
 
-    def build_select(within: bool) -> sql.Composed:
-        parts: list[sql.Composable] = []
-        newer_tables: list[sql.Composable] = []
+    def build_union(*, within: bool = False, as_reader: bool = False) -> sql.Composed:
+        parts = stores.warm_tables.all_rows_selects(dataset, columns, within=within) if in_warm else []
         if has_hot:
-            late, sealed = partitions.late_partition(connection, dataset), partitions.sealed_parent(dataset.name)
-            parts.append(hot_rows_query(helpers, security, columns))
-            newer_tables.append(sql.SQL("({})").format(parts[0]) if dataset.table else identifier(late))
-            for table in (late, sealed) if dataset.parent else (sealed,):
-                parts.append(_exclude_shadowed_rows(select_all(table, columns), newer_tables, dataset))
-                newer_tables.append(identifier(table))
-        if in_warm:
-            parts += [
-                _exclude_shadowed_rows(p, newer_tables, dataset)
-                for p in stores.warm_tables.all_rows_selects(dataset, columns, within=within)
-            ]
-        if dataset.cold_rows is ColdRows.ERROR:
-            # Last, so that readers lock it last, as moves do. With two databases no row may come before the error.
+            as_reader = as_reader or security.binds_owner or bool(dataset.table)
+            hot_rows = hot_rows_query(helpers, columns, as_reader=as_reader)
+            parts = _add_hot_rows(helpers, security, columns, hot_rows, parts, has_ledger=in_warm)
+        # Last, so that readers lock it last, as moves do. With two databases no row may come before the error.
+        if dataset.cold_rows is ColdRows.READ and not within:
+            is_newest = late_keys.cold_row_condition(helpers, security, columns)
+            parts.append(slices.cold_rows_query(connection, dataset, columns, is_newest))
+        elif dataset.cold_rows is not ColdRows.OMIT:
             position = len(parts) if stores.is_one_database else 0
             parts.insert(position, _marker_rows(dataset, columns, stores.is_one_database, within))
-        union = sql.SQL(" UNION ALL ").join(parts)
+        return sql.SQL(" UNION ALL ").join(parts)
+
+    def build_select(union: sql.Composable, selected: Sequence[Column], *tests: sql.Composable) -> sql.Composed:
         return sql.SQL("SELECT {} FROM ({}) {} WHERE {}").format(
-            select_list, union, sql.Identifier(dataset.hot_table.partition(".")[2]), condition
+            sql.SQL(", ").join(_select_with_warning(dataset, column) for column in selected),
+            union,
+            sql.Identifier(dataset.hot_table.partition(".")[2]),
+            sql.SQL(" AND ").join([*tests, is_snapshot_current, condition]),
         )
 
-    all_rows, within = build_select(False), build_select(True)
+    all_rows, within = build_select(build_union(), columns), build_select(build_union(within=True), columns)
+    history_rows = None
+    text = (all_rows + within).as_string(connection)
     # A view stays bound to a retired column, although the same text now means its successor.
-    later_ids = "".join(f" {column.field_id}" for column in columns if column.field_id > len(columns))
-    digest = hashlib.sha256(((all_rows + within).as_string(connection) + later_ids).encode()).hexdigest()[:16]
+    text += "".join(f" {column.field_id}" for column in columns if column.field_id > len(columns))
+    if dataset.cold_rows is ColdRows.READ:
+        table_columns = [column for column in columns if column.name not in dataset.inherited]
+        history_rows = build_select(build_union(as_reader=True), table_columns, privilege_condition(dataset))
+        text += history_rows.as_string(connection) + tiering.sql.read("cold_rows")
+    digest = hashlib.sha256(text.encode()).hexdigest()[:16]
     if stores.is_one_database:
         tiers = "hot and warm"
     elif in_warm:
@@ -155,7 +224,7 @@ def _define_view(
     comment = (
         f"The {tiers} rows of {dataset.name}. It {omissions}. `tiering query` reads every tier. Definition {digest}."
     )
-    return _ViewDefinition(all_rows, within, helpers, security.is_enabled, comment)
+    return _ViewDefinition(all_rows, within, history_rows, helpers, security.is_enabled, comment)
 
 
 def _row_security(stores: Stores, hot: Connection | None, dataset: Dataset) -> RowSecurity:
@@ -165,14 +234,37 @@ def _row_security(stores: Stores, hot: Connection | None, dataset: Dataset) -> R
         return read_row_security(connection, dataset)
 
 
-def _exclude_shadowed_rows(
-    select: sql.Composable, newer_tables: Sequence[sql.Composable], dataset: Dataset
-) -> sql.Composable:
-    if not newer_tables or dataset.append_only:
-        return select
-    same_key = sql.SQL(" AND ").join(sql.SQL("o.{0} = w.{0}").format(sql.Identifier(name)) for name in dataset.key)
-    tests = [sql.SQL("NOT EXISTS (SELECT 1 FROM {} o WHERE {})").format(table, same_key) for table in newer_tables]
-    return sql.SQL("SELECT * FROM ({}) w WHERE {}").format(select, sql.SQL(" AND ").join(tests))
+def _add_hot_rows(
+    helpers: ViewFunctions,
+    security: RowSecurity,
+    columns: Sequence[Column],
+    hot_rows: sql.Composable,
+    warm_selects: Sequence[sql.Composable],
+    *,
+    has_ledger: bool,
+) -> list[sql.Composable]:
+    """Return the SELECTs of the hot, waiting and warm rows, each without the rows that an earlier one replaces."""
+    dataset, parts = helpers.dataset, [hot_rows]
+    same_key = columns_equal("o", dataset.key, "w")
+
+    def is_absent_from(relation: sql.Composable) -> sql.Composable:
+        return sql.SQL("NOT EXISTS (SELECT 1 FROM {} o WHERE {})").format(relation, same_key)
+
+    def exclude_replaced(select: sql.Composable) -> sql.Composable:
+        if dataset.append_only:
+            return select
+        return sql.SQL("SELECT * FROM ({}) w WHERE {}").format(select, sql.SQL(" AND ").join(tests))
+
+    if dataset.table:
+        tests = [is_absent_from(sql.SQL("({})").format(hot_rows))]
+    else:
+        tests = [is_absent_from(identifier(partitions.late_partition(helpers.connection, dataset)))]
+    if late_keys.may_hide_late_rows(helpers, security):
+        tests.append(late_keys.warm_row_condition(helpers, security, columns, has_ledger=has_ledger))
+    for table in late_keys.waiting_tables(helpers):
+        parts.append(exclude_replaced(select_all(table, columns)))
+        tests.append(is_absent_from(identifier(table)))
+    return [*parts, *map(exclude_replaced, warm_selects)]
 
 
 def _select_with_warning(dataset: Dataset, column: Column) -> sql.Composable:
@@ -192,7 +284,7 @@ def _marker_rows(dataset: Dataset, columns: Sequence[Column], is_one_database: b
     """Select from the marker table. A scan evaluates its TABLESAMPLE argument before any row or filter."""
     name = dataset.name
     if is_one_database:
-        message = f"this query of live.{name} reaches cold rows, which are in the lake"
+        message = f"this query of live.{name}{'_within' * within} reaches cold rows, which are in the lake"
         hint = (
             f"Limit {dataset.time_column} to a range without cold rows, run `tiering rehydrate {name}` for the range,"
         )

@@ -19,7 +19,7 @@ from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
 from tiering.model import Dataset
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.postgres import owner_partitions, partitions
+from tiering.stores.postgres import history_views, owner_partitions, partitions, slices
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
 from tiering.stores.postgres.enum_columns import SIGNPOST
 from tiering.stores.postgres.footprint import restore_search_path
@@ -37,7 +37,7 @@ _RELATIONS = """SELECT nspname || '.' || relname, relkind = 'v'
                   AND (relkind = 'v') = (nspname = 'live')
                   AND nspname || '.' || relname ~ %s ORDER BY 2 DESC, 1"""
 _FUNCTIONS = """SELECT p.oid::regprocedure::text FROM pg_proc p JOIN pg_namespace n ON n.oid = pronamespace
-                WHERE nspname = 'live' AND 'live.' || proname ~ %s"""
+                WHERE nspname IN ('live', 'warm') AND nspname || '.' || proname ~ %s"""
 
 # Sequences of columns, partitions and members of extensions are left out: they go with what they belong to.
 _FOREIGN_OBJECTS = """
@@ -64,8 +64,8 @@ _DEPENDENTS = f"""
 def _own_names_pattern(datasets: Collection[str]) -> str:
     """Return a regular expression for the qualified names of our objects. Dataset names need no escaping."""
     name = f"({'|'.join(datasets)})"
-    live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|deny|warn|refuse_omission|check_policies)"
-    return rf"^(({'|'.join(OWN_SCHEMAS)})\..*|hot\.{name}_sealed|warm\.{name}(_packed)?|{live})$"
+    live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|deny|warn|refuse_omission|check_policies|check_snapshot)"
+    return rf"^(({'|'.join(OWN_SCHEMAS)})\..*|hot\.{name}_sealed|warm\.{name}(_packed|_rls_[0-9a-f]{{8}})?|{live})$"
 
 
 def known_datasets(connection: Connection) -> list[str]:
@@ -107,7 +107,9 @@ def list_foreign_objects(connection: Connection) -> list[str]:
 
 def list_dependents(connection: Connection, datasets: Collection[str]) -> list[str]:
     """Describe the owner's objects that depend on ours, such as a view over a live view."""
-    return [text for (text,) in fetch(connection, _DEPENDENTS, {"ours": _own_names_pattern(datasets)})]
+    views = [f"^{re.escape(name)}$" for name in history_views.list_views(connection)]
+    pattern = "|".join([_own_names_pattern(datasets), rf"^{slices.SCHEMA}\.", *views])
+    return [text for (text,) in fetch(connection, _DEPENDENTS, {"ours": pattern})]
 
 
 def drop_late_table(connection: Connection, dataset: str) -> None:
@@ -149,6 +151,8 @@ def drop_schemas(connection: Connection, datasets: Collection[str]) -> list[str]
     """Drop our functions and schemas, with the ledger. Return the schemas that stay, because they are not empty."""
     for (signature,) in fetch(connection, _FUNCTIONS, (_own_names_pattern(datasets),)):
         execute_format(connection, "DROP FUNCTION {}", sql.SQL(signature))
+    slices.drop_unused_schema(connection)
+    slices.drop_server(connection)
     restore_search_path(connection)
     for schema in OWN_SCHEMAS:
         execute_format(connection, "DROP SCHEMA IF EXISTS {} CASCADE", schema)

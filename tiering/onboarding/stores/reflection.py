@@ -30,7 +30,7 @@ _TABLES = r"""
     WITH RECURSIVE tree (root, id) AS (
         SELECT c.oid, c.oid FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
         WHERE relkind IN ('r', 'p') AND c.oid NOT IN (SELECT inhrelid FROM pg_inherits)
-          AND nspname !~ '^(pg_|_timescaledb|(information_schema|warm|live|tiering|tiering_stage|tier_trash)$)'
+          AND nspname !~ '^(pg_|_timescaledb|(information_schema|warm|live|tiering(_cold|_stage)?|tier_trash)$)'
           AND NOT (nspname = 'hot' AND relname ~ '_(sealed|late)$')
           AND c.oid NOT IN (SELECT objid FROM pg_depend WHERE classid = 'pg_class'::regclass AND deptype = 'e')
         UNION SELECT root, inhrelid FROM pg_inherits JOIN tree ON inhparent = id)

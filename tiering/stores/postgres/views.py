@@ -9,15 +9,15 @@ from psycopg2.extensions import connection as Connection
 from tiering.model import Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
-from tiering.stores.postgres.connection import execute, execute_format, fetch
-from tiering.stores.postgres.partitions import regclass, relation_exists
+from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
+from tiering.stores.postgres.partitions import read_comment, regclass, relation_exists
 
 _GRANTS = """SELECT CASE a.grantee WHEN 0 THEN '' ELSE pg_get_userbyid(a.grantee) END, a.privilege_type, a.is_grantable
              FROM pg_class c, aclexplode(c.relacl) a WHERE c.oid = to_regclass(%s) AND a.grantee <> c.relowner"""
 
 
 def replace_view(connection: Connection, name: str, rows: sql.Composable, *, is_barrier: bool) -> None:
-    """Create or replace a view, as a `security_barrier` view if requested. It keeps its grants.
+    """Create or replace a view, as a `security_barrier` view if requested. It keeps its grants and its comment.
 
     Only if a column was renamed, dropped or retyped is it dropped first, which fails if other views depend on it.
     """
@@ -28,12 +28,40 @@ def replace_view(connection: Connection, name: str, rows: sql.Composable, *, is_
     except driver_errors.InvalidTableDefinition:
         execute(connection, "ROLLBACK TO SAVEPOINT replace_view")
         grants = fetch(connection, _GRANTS, (regclass(name),))
+        comment = sql.Literal(read_comment(connection, name))
         execute_format(connection, "DROP VIEW {}", name)
         execute_format(connection, create, name, rows)
+        execute_format(connection, "COMMENT ON VIEW {} IS {}", name, comment)
         for grantee, privilege, may_grant in grants:
             role = sql.Identifier(grantee) if grantee else sql.SQL("PUBLIC")
             grant = "GRANT {} ON {} TO {} WITH GRANT OPTION" if may_grant else "GRANT {} ON {} TO {}"
             execute_format(connection, grant, sql.SQL(privilege), name, role)
+
+
+def disable_view(connection: Connection, name: str, cause: str, hint: str, *, keeps_types: bool) -> None:
+    """Replace a view by one that raises and depends on no table. With its types, it also keeps its dependents."""
+    listing = """SELECT attname, concat(format_type(atttypid, atttypmod),
+                                        ' COLLATE ' || nullif(attcollation, 0)::regcollation)
+                 FROM pg_attribute WHERE attrelid = to_regclass(%s) ORDER BY attnum"""
+    nulls = sql.SQL(", ").join(
+        sql.SQL("NULL::{} AS {}").format(sql.SQL(pg_type if keeps_types else "text"), sql.Identifier(column))
+        for column, pg_type in fetch(connection, listing, (regclass(name),))
+    )
+    rows = sql.SQL("SELECT {} WHERE live.deny({}, {})").format(nulls, sql.Literal(cause), sql.Literal(hint))
+    replace_view(connection, name, rows, is_barrier=False)
+
+
+def read_owner(connection: Connection, name: str) -> str:
+    """Return the role that owns a view, or that would if it were created now."""
+    owner = (
+        "SELECT coalesce((SELECT pg_get_userbyid(relowner) FROM pg_class WHERE oid = to_regclass(%s)), current_user)"
+    )
+    return str(fetch_value(connection, owner, (regclass(name),)))
+
+
+def become_role(connection: Connection, role: str) -> bool:
+    """Act as a role until the transaction ends. Return False if the session is not a member of it."""
+    return bool(fetch(connection, "SELECT set_config('role', %s, true) WHERE pg_has_role(%s, 'MEMBER')", (role, role)))
 
 
 def marker_table(dataset: str, *, by_range: bool) -> str:

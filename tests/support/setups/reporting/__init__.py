@@ -89,9 +89,10 @@ class ReportingInstallation(Installation):
 
     def set_dataset_keys(self, dataset_keys):
         """Write the policy with more keys in each dataset."""
-        lines = [
-            f"  {name}: {{table: public.{name}, {keys}, {dataset_keys}}}\n" for name, keys in self.datasets.items()
-        ]
+        lines = []
+        for name, keys in self.datasets.items():
+            more_keys = "" if "parent:" in keys else dataset_keys  # a child inherits them
+            lines.append(f"  {name}: {{table: public.{name}, {keys}, {more_keys}}}\n")
         (self.directory / "deployments" / "policies.yaml").write_text(f"{CLASSES}datasets:\n{''.join(lines)}")
 
     def move_all(self):

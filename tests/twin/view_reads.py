@@ -1,0 +1,91 @@
+"""With `cold_rows: read`, send the same SQL to the views and to the twin. Only an outdated snapshot may fail."""
+
+from __future__ import annotations
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import psycopg2
+
+from tests.history.model import Violation
+from tests.twin import operations as op
+from tests.twin.columns import TYPES, literal, quoted
+from tests.twin.compare import require_same
+from tests.twin.pair import Reader
+from tests.twin.table_reads import compare_live, compare_range
+from tests.twin.tables import TWIN
+
+MOVES = (op.Move, op.Compact, op.Rehydrate, op.Untier, op.UntierAll, op.Sweep)
+"""The operations that change no row."""
+
+PAUSE_SECONDS = 0.15
+"""Between the reads during a move, which needs a moment without readers for its locks."""
+
+_ALL_ROWS = "SELECT t::text FROM {} t ORDER BY ts, symbol, n"
+_STATEMENTS = (
+    "SELECT t::text FROM <table> t WHERE {where} ORDER BY ts, symbol, n",
+    "SELECT t::text FROM <table> t WHERE {where} ORDER BY ts DESC, symbol, n LIMIT 3",
+    "SELECT t::text FROM <table> t WHERE {where} AND symbol = (SELECT 'AA') ORDER BY ts, n",
+    "SELECT t::text FROM <table> t WHERE {where} AND {column} >= {value} ORDER BY {column}, ts, symbol, n",
+    "SELECT count(*), min(ts)::text, max(ts)::text FROM <table> WHERE {where}",
+    "SELECT symbol, count(DISTINCT {column}) FROM <table> WHERE {where} GROUP BY 1 ORDER BY 1",
+    "SELECT count(*) FROM (SELECT * FROM <table> WHERE {where}) t JOIN twin USING (symbol, ts, n)",
+    "SELECT (SELECT count(*) FROM <table> WHERE {where} AND symbol = s) FROM unnest(ARRAY['AA', 'BB', NULL]) s",
+)
+
+
+def compare_history(pair, reader, begin, end, random):
+    pair.install()
+    types = {column: TYPES[pair.columns[column]] for column in ("symbol", "n", *pair.others)}
+    column = random.choice([column for column, type_ in types.items() if type_.is_ordered])
+    statement = random.choice(_STATEMENTS).format(
+        where=pair.as_sql(begin, end, pair.choose_filter(random, is_for_sql=True)),
+        column=quoted(column),
+        value=f"{literal(random.choice(types[column].plain))}::{types[column].sql}",
+    )
+    view = f"history.{pair.hot.partition('.')[2]}"
+    ours, twins = (pair.world.fetch(statement.replace("<table>", table)) for table in (view, TWIN))
+    return require_same(f"{reader} differs", ours, twins, detail=statement)
+
+
+READERS = {
+    "live": Reader(compare_live, (10, 30)),
+    "history": Reader(compare_history, (20, 70)),
+    "read rows": Reader(compare_range, (2, 0.3)),
+}
+
+
+@contextmanager
+def compared_throughout(pair):
+    """Read all rows again and again during the block, and afterwards in a snapshot from before it."""
+    pair.install()
+    pair.confirm_values()
+    url, is_done = pair.world.site.setting("hot_pg_url"), threading.Event()
+
+    def compare(connection, reader):
+        with connection, connection.cursor() as cursor:
+            cursor.execute(_ALL_ROWS.format(f"live.{pair.name}"))
+            require_same(f"{reader} differs", cursor.fetchall(), expected)
+            pair.counts[f"compared: {reader}, all"] += 1
+
+    def compare_until_done():
+        with closing(psycopg2.connect(url, options="-c statement_timeout=120s")) as connection:
+            while not is_done.wait(PAUSE_SECONDS):
+                compare(connection, "live during a move")
+
+    with closing(psycopg2.connect(url)) as older, older.cursor() as cursor, ThreadPoolExecutor(1) as pool:
+        older.set_session(isolation_level="REPEATABLE READ")
+        cursor.execute(_ALL_ROWS.format(TWIN))
+        expected, reading = cursor.fetchall(), pool.submit(compare_until_done)
+        try:
+            yield
+        finally:
+            is_done.set()
+        if isinstance(error := reading.exception(), psycopg2.Error):
+            raise Violation("live fails during a move", error) from error
+        reading.result()
+        try:
+            compare(older, "live in an older snapshot")
+        except psycopg2.errors.SerializationFailure:
+            pair.counts["by design: view-old-snapshot"] += 1

@@ -1,0 +1,101 @@
+"""Conditions that hide a moved row `w` if a late row has its key, whether or not the reader may see the late row.
+
+A function lists the keys with its owner's privileges, and PostgreSQL hashes them once per query. It is in a schema on
+which the view's readers need no USAGE, so they cannot call it themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from psycopg2 import sql
+
+from tiering.lifecycle.schema.live_policies import ViewFunctions, column_definitions
+from tiering.model import Column, Dataset
+from tiering.model.document_time import MICROS_PER
+from tiering.model.table_time import is_epoch
+from tiering.stores.postgres import partitions, slices
+from tiering.stores.postgres.connection import column_list, identifier
+from tiering.stores.postgres.row_security import RowSecurity, read_row_security
+from tiering.stores.postgres.rows.children import hot_relation
+
+
+def may_hide_late_rows(helpers: ViewFunctions, security: RowSecurity) -> bool:
+    """Return whether policies limit what the view finds in an owner's table, or in the parents that give it a time."""
+    dataset, is_secured = helpers.dataset, security.is_enabled
+    if not dataset.table or dataset.append_only:
+        return False
+    while dataset.parent and not is_secured:
+        dataset = dataset.parent
+        is_secured = read_row_security(helpers.connection, dataset).is_enabled
+    return is_secured
+
+
+def waiting_tables(helpers: ViewFunctions) -> list[str]:
+    """List the tables with rows that have left the hot table but not its database, newest versions first."""
+    dataset, sealed = helpers.dataset, partitions.sealed_parent(helpers.dataset.name)
+    return [partitions.late_partition(helpers.connection, dataset), sealed] if dataset.parent else [sealed]
+
+
+def warm_row_condition(
+    helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column], *, has_ledger: bool
+) -> sql.Composable:
+    """Return the condition for a waiting or warm row that no row of the hot table replaces."""
+    dataset, time = helpers.dataset, sql.Identifier(helpers.dataset.time_column)
+    ends = [sql.SQL("(SELECT max({}) FROM {})").format(time, identifier(table)) for table in waiting_tables(helpers)]
+    if has_ledger:
+        newest = sql.SQL("(SELECT {} FROM tiering.unit WHERE dataset = {})")
+        ends.append(newest.format(_as_time(dataset, columns, "max(end_at)"), sql.Literal(dataset.name)))
+    keys = sql.SQL("SELECT {} FROM {} WHERE {} <= greatest({})").format(
+        column_list(dataset.key), _late_relation(helpers, security), time, sql.SQL(", ").join(ends)
+    )
+    return _exclude_keys(helpers, columns, keys, "warm")  # callers of `live.<dataset>_within` have USAGE on it
+
+
+def cold_row_condition(helpers: ViewFunctions, security: RowSecurity, columns: Sequence[Column]) -> sql.Composable:
+    """Return the condition for a cold row that no hot or waiting row replaces."""
+    dataset = helpers.dataset
+    if dataset.append_only:
+        return sql.SQL("true")
+    relations = [_late_relation(helpers, security), *map(identifier, waiting_tables(helpers))]
+    selects = (sql.SQL("SELECT {} FROM {}").format(column_list(dataset.key), relation) for relation in relations)
+    keys = sql.SQL(
+        """WITH cold AS (SELECT {0} AS begins, {1} AS ends FROM tiering.cold_ranges({2}))
+           SELECT * FROM ({3}) late WHERE {4} >= (SELECT min(begins) FROM cold) AND {4} < (SELECT max(ends) FROM cold)
+              AND EXISTS (SELECT FROM cold WHERE {4} >= begins AND {4} < ends)"""
+    ).format(
+        _as_time(dataset, columns, "begins"),
+        _as_time(dataset, columns, "ends"),
+        sql.Literal(dataset.name),
+        sql.SQL(" UNION ALL ").join(selects),
+        sql.Identifier("late", dataset.time_column),
+    )
+    return _exclude_keys(helpers, columns, keys, slices.SCHEMA)
+
+
+def _late_relation(helpers: ViewFunctions, security: RowSecurity) -> sql.Composable:
+    """Return where late rows arrive. Policies that bind the owner do not apply to the late partition itself."""
+    dataset = helpers.dataset
+    if dataset.parent or (dataset.table and not security.binds_owner):
+        return hot_relation(helpers.connection, dataset)
+    return identifier(partitions.late_partition(helpers.connection, dataset))
+
+
+def _as_time(dataset: Dataset, columns: Sequence[Column], bound: str) -> sql.Composable:
+    """Convert a unit's bound in the ledger to the type of the time column."""
+    scale = 10**6 // MICROS_PER[dataset.time_format] if is_epoch(dataset) else None
+    pg_type = next(column.pg_type for column in columns if column.name == dataset.time_column)
+    return sql.SQL("tiering.marker_bound({}, {})::{}").format(sql.SQL(bound), sql.Literal(scale), sql.SQL(pg_type))
+
+
+def _exclude_keys(
+    helpers: ViewFunctions, columns: Sequence[Column], keys: sql.Composable, schema: str
+) -> sql.Composable:
+    by_name, key = {column.name: column for column in columns}, helpers.dataset.key
+    definition = sql.SQL(
+        """() RETURNS TABLE ({}) LANGUAGE sql STABLE PARALLEL SAFE ROWS 10 SECURITY DEFINER
+           SET search_path = pg_catalog, pg_temp SET row_security = off SET timezone = 'UTC' SET jit = off AS {}"""
+    ).format(column_definitions([by_name[name] for name in key]), sql.Literal(keys.as_string(helpers.connection)))
+    return sql.SQL("(({}) IN (SELECT * FROM {}())) IS NOT TRUE").format(
+        column_list(key, "w"), helpers.add(definition, schema)
+    )

@@ -1,0 +1,64 @@
+"""The checks of `tiering doctor` on a dataset with `cold_rows: read` whose views are current. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import partial
+
+from tiering import errors
+from tiering.model import Dataset
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import history_views, slices
+from tiering.stores.postgres.connection import execute
+from tiering.stores.postgres.lake_server import read_server_options
+from tiering.stores.postgres.views import become_role, read_owner
+
+_SERVICE_REMEDY = (
+    "Start it with `tiering up` or `tiering lake-service`. If PostgreSQL reaches it at another address, set "
+    "TIERING_LAKE_SERVICE_ADDRESS and run `tiering install`. Until then, a database-wide ANALYZE fails too."
+)
+
+
+def check_cold_rows(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
+    """Check the path from PostgreSQL to the lake service, and name what the history view does not cover."""
+    yield _check_service(stores, dataset)
+    view = history_views.view_name(dataset)
+    limit = partial(DoctorRemark, view, "cold rows", DoctorVerdict.LIMIT)
+    with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
+        bypassing_views = history_views.list_bypassing_views(connection, dataset)
+    if bypassing_views:
+        text = f"these views read only the hot rows, whatever the search_path: {', '.join(bypassing_views)}"
+        yield limit(text, f"Define them on {view}.")
+    if dataset.parent:
+        text = f"a join with recent rows of {dataset.parent.name} reads all its cold rows"
+        yield limit(text, f"Read live.{dataset.name} with a condition on {dataset.time_column}.")
+    else:
+        text = (
+            f"SQL that names {dataset.hot_table} with its schema reads only the hot rows. The view has no primary key, "
+            "FOR UPDATE locks nothing, and a correlated subquery reads the cold rows for each outer row"
+        )
+        yield limit(text, f"Point reporting roles at the schema {dataset.history_schema}: docs/guides/bi-tools.md.")
+
+
+def _check_service(stores: Stores, dataset: Dataset) -> DoctorRemark:
+    view = f"live.{dataset.name}"
+    remark = partial(DoctorRemark, view, "cold rows")
+    with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
+        if not become_role(connection, owner := read_owner(connection, view)):
+            return remark(DoctorVerdict.LIMIT, "the lake service was not checked", f"Connect as the role {owner}.")
+        if not slices.are_slices_current(connection, dataset.name):
+            return remark(DoctorVerdict.PROBLEM, "its foreign tables differ from the ledger", "Run `tiering install`.")
+        options = read_server_options(connection) or {}
+    if not stores.lake_endpoint.options.items() <= options.items():
+        text = f"the foreign server, at {options.get('host')}:{options.get('port')}, differs from the settings"
+        return remark(DoctorVerdict.PROBLEM, text, "Check TIERING_LAKE_SERVICE_ADDRESS, and run `tiering install`.")
+    try:
+        with stores.warm.transaction("inspect", dataset.name, read_only=True) as connection:
+            become_role(connection, owner)
+            execute(connection, "SET LOCAL statement_timeout = '30s'")
+            is_reached = slices.probe_service(connection, dataset.name)
+    except errors.TieringError as exc:
+        return remark(DoctorVerdict.PROBLEM, f"PostgreSQL cannot use the lake service: {exc.cause}", _SERVICE_REMEDY)
+    text = "PostgreSQL reaches the lake service" if is_reached else "no row needs the lake service yet"
+    return remark(DoctorVerdict.OK, text)

@@ -1,0 +1,89 @@
+"""The history views, which are named like the owner's tables so that `search_path` redirects unchanged SQL.
+
+The owner may have objects with the same names, so a comment marks each of our schemas and views. Functions join the
+caller's transaction.
+"""
+
+from __future__ import annotations
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.model import Dataset
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import execute_format, fetch, fetch_one
+from tiering.stores.postgres.views import replace_view
+
+_SCHEMA_COMMENT = "Views of tiered tables with the rows of every tier. `tiering install` maintains them."
+_VIEW_COMMENT = "The rows of every tier. `tiering install` maintains this view for the dataset "
+
+_VIEWS = """SELECT nspname || '.' || relname FROM pg_description
+            JOIN pg_class c ON (classoid, objoid) = (c.tableoid, c.oid)
+            JOIN pg_namespace n ON n.oid = relnamespace
+            WHERE objoid >= 16384 AND relkind = 'v' AND starts_with(description, %s) ORDER BY 1"""
+_EMPTY_SCHEMAS = """SELECT nspname FROM pg_namespace n WHERE obj_description(oid, 'pg_namespace') = %s AND NOT EXISTS (
+                        SELECT FROM pg_depend WHERE (refclassid, refobjid, deptype) = (n.tableoid, n.oid, 'n'))"""
+_READERS = """SELECT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END
+              FROM pg_class, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+              WHERE oid = to_regclass(%s) AND privilege_type = 'SELECT'
+                AND grantee <> (SELECT relowner FROM pg_class WHERE oid = to_regclass(%s))"""
+
+
+def view_name(dataset: Dataset) -> str:
+    """Name a dataset's history view."""
+    return f"{dataset.history_schema}.{dataset.hot_table.partition('.')[2]}"
+
+
+def list_views(connection: Connection, dataset: str = "") -> list[str]:
+    """List the existing history views of one dataset, or of all."""
+    return [name for (name,) in fetch(connection, _VIEWS, (_VIEW_COMMENT + (dataset and f"{dataset}."),))]
+
+
+def create_view(connection: Connection, dataset: Dataset, rows: sql.Composable, *, is_barrier: bool) -> None:
+    """Create or replace a history view, and its schema. Raises SchemaMismatch if either name is not ours."""
+    schema, name = dataset.history_schema, view_name(dataset)
+    hint = f"Give the dataset {dataset.root.name} another `history_schema` in the policy file."
+    listing = "SELECT obj_description(oid, 'pg_namespace') FROM pg_namespace WHERE nspname = %s"
+    if (comment := fetch_one(connection, listing, (schema,))) is None:
+        # `search_path` skips a schema without USAGE in silence, and the role would read only the hot rows.
+        create = "CREATE SCHEMA {0}; COMMENT ON SCHEMA {0} IS {1}; GRANT USAGE ON SCHEMA {0} TO PUBLIC"
+        execute_format(connection, create, schema, sql.Literal(_SCHEMA_COMMENT))
+    elif comment != (_SCHEMA_COMMENT,):
+        raise errors.SchemaMismatch("install", dataset.name, f"the schema {schema} exists, and is not ours", hint)
+    if partitions.relation_exists(connection, name) and name not in list_views(connection):
+        raise errors.SchemaMismatch("install", dataset.name, f"{name} exists, and is not ours", hint)
+    replace_view(connection, name, rows, is_barrier=is_barrier)
+    execute_format(connection, "COMMENT ON VIEW {} IS {}", name, sql.Literal(f"{_VIEW_COMMENT}{dataset.name}."))
+
+
+def copy_grants(connection: Connection, dataset: Dataset) -> None:
+    """Let exactly those roles read a history view that are granted SELECT on its table."""
+    view = view_name(dataset)
+    wanted, present = (
+        {role for (role,) in fetch(connection, _READERS, (partitions.regclass(name), partitions.regclass(view)))}
+        for name in (dataset.hot_table, view)
+    )
+    for role in wanted - present:
+        execute_format(connection, "GRANT SELECT ON {} TO {}", view, sql.SQL(role))
+    for role in present - wanted:
+        execute_format(connection, "REVOKE SELECT ON {} FROM {} CASCADE", view, sql.SQL(role))
+
+
+def drop_views(connection: Connection, dataset: str = "", *, keep: str = "") -> None:
+    """Drop the views of `list_views`, and those of our schemas that are then empty."""
+    for name in list_views(connection, dataset):
+        if name != keep:
+            execute_format(connection, "DROP VIEW {}", name)
+    for (schema,) in fetch(connection, _EMPTY_SCHEMAS, (_SCHEMA_COMMENT,)):
+        execute_format(connection, "DROP SCHEMA {}", schema)
+
+
+def list_bypassing_views(connection: Connection, dataset: Dataset) -> list[str]:
+    """List the owner's views of a hot table. `search_path` does not redirect them."""
+    listing = """SELECT DISTINCT nspname || '.' || relname FROM pg_depend
+                 JOIN pg_rewrite w ON (classid, objid) = (w.tableoid, w.oid) JOIN pg_class c ON c.oid = ev_class
+                 JOIN pg_namespace n ON n.oid = relnamespace
+                 WHERE (refclassid, refobjid) = (c.tableoid, to_regclass(%s)) AND relkind IN ('v', 'm') ORDER BY 1"""
+    rows = fetch(connection, listing, (partitions.regclass(dataset.hot_table),))
+    return [name for (name,) in rows if name not in (f"live.{dataset.name}", view_name(dataset))]
