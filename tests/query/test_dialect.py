@@ -65,13 +65,15 @@ def test_every_difference_but_collation_and_null_order_has_a_warning(site):
         "group_by_key",
     }
     assert all("--engine postgres" in error for error in comparison.failed.values())
-    assert warned == {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast"}
+    assert warned == {"median_amount", "integer_histogram", "regex_filter", "escaped_like", "float_cast", "rollup"}
     with_explicit_order = {
         "top_amounts": queries["top_amounts"].replace("DESC", "DESC NULLS FIRST"),
         "by_city": queries["by_city"].replace("ORDER BY 1", 'ORDER BY city COLLATE "C"'),
     }
     assert set(comparison.different) - warned <= set(with_explicit_order)
     assert len(compare(site, with_explicit_order)[0].equal) == 2
+    unpadded = queries["rollup"].replace("country", "country::text")
+    assert run(site, queries["rollup"])[0] == site.twin(unpadded)
 
 
 def count(condition):
@@ -97,6 +99,7 @@ DIFFERENCES = (  # the warning, the expression, and the remedy
     (dialect.EMPTY_ARRAY, count("array_length(tags, 1) IS NULL"), count("nullif(len(tags), 0) IS NULL")),
     (dialect.ZONE_OFFSET, "max(created_at) AT TIME ZONE 'UTC+8'", "max(created_at) AT TIME ZONE 'Etc/GMT+8'"),
     (dialect.LENGTH_CAST, count("city::varchar(3) = 'Gie'"), count("left(city, 3) = 'Gie'")),
+    (dialect.PADDING, "max(country)", "rpad(max(country), 3, ' ')"),
     (dialect.LETTER_CASE, count("upper(city) = 'GIEẞEN'"), None),
     (dialect.SUBSTRING_PATTERN, "max(substring(path FROM '1'))", "max(regexp_extract(path, '1'))"),
     (dialect.ROW_COMPARISON, count("(qty, id) > (5, 9)"), count("qty > 5 OR qty = 5 AND id > 9")),
@@ -121,6 +124,7 @@ def test_division_by_zero_has_a_warning(site):
 
 
 SAME = (
+    "SELECT min(country), max(country)::text FROM events",
     "SELECT upper(path), lower(city), latency / id, round(amount / 3, 1) FROM events WHERE id = 5",
     "SELECT count(*), (SELECT count(*) FROM public.events) FROM events WHERE id = 5",
     "SELECT public.users.plan, max(e.kind) FROM public.users, public.events e WHERE users.id = user_id GROUP BY 1",

@@ -97,8 +97,7 @@ def query(
             scans.append(scan.without_rows() if is_dry or explain_mode is ExplainMode.PLAN else scan)
         prepared = prepare_statement(engine, stores, statement, select, scans, checks_dialect=is_ad_hoc)
         if explain_mode:
-            prefix = PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN "
-            prepared = replace(prepared, text=prefix + prepared.text)
+            prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
         fetch_scans(engine, stores, scans, progress, may_use_replica)
         duck.lock_down(engine)  # until here, only the statement's constants have been evaluated
         result = run_statement(engine, stores, prepared, list(zip(scans, needs, strict=True)), warn)

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -19,7 +19,13 @@ from tiering.query.engine import DatasetScan
 from tiering.query.export.values import NUMBER_AS_TEXT
 from tiering.query.kinds import TableScan
 from tiering.query.macros import Macros
-from tiering.query.plan.dialect import NUMERIC_CAST, DialectDifference, find_differences, has_misread_json_operator
+from tiering.query.plan.dialect import (
+    NUMERIC_CAST,
+    DialectDifference,
+    find_differences,
+    find_padded_outputs,
+    has_misread_json_operator,
+)
 from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_numeric
 from tiering.query.plan.operands import Macro, OperandRewriter
 from tiering.query.plan.rewrite import StatementRewriter
@@ -70,6 +76,11 @@ class PreparedStatement:
     has_only_tables: bool
     has_misread_json_operator: bool
 
+    def explained(self, prefix: str) -> PreparedStatement:
+        """Return the statement behind EXPLAIN, whose result has other columns."""
+        differences = [difference for difference in self.differences if not difference.padded_output]
+        return replace(self, text=prefix + self.text, outputs=(), differences=differences)
+
     def with_other_engine(self, advice: str) -> str:
         """Add the other engine to a warning or hint about the dialect, if it is an alternative."""
         return f"{advice} {_OTHER_ENGINE}" if self.has_only_tables else advice
@@ -94,7 +105,9 @@ def prepare_statement(
     if names := ", ".join(sorted(rewriter.unconverted)):
         warnings.append(f"SUMMARIZE and COLUMNS(…) compare {names} as text. Name a column to compare its values.")
     columns = [column for scan in scans for column in scan.visible_columns]
-    differences = find_differences(select, text, columns) if checks_dialect else []
+    differences = []
+    if checks_dialect:
+        differences = [*find_differences(select, text, columns), *find_padded_outputs(outputs, columns)]
     if any(is_plain_numeric(node, text) for node in walk_tree(new_select)):
         differences.append(DialectDifference(NUMERIC_CAST))
     is_unchanged = new_select == require_select(duck.parse_sql(engine, text))
@@ -143,6 +156,9 @@ def run_statement(
 def _affects_data(difference: DialectDifference, views: Sequence[DatasetView], result: pa.Table) -> bool:
     if difference.characters:
         return any(view.has_text(difference.characters, difference.columns) for view in views)
+    if difference.padded_output:
+        index, length = difference.padded_output
+        return any(len(str(text)) < length for text in result.column(index).drop_null().unique().to_pylist())
     if difference.needs_infinity:
         floats = (column for column in result.columns if pa.types.is_floating(column.type))
         return any(not np.isfinite(column.drop_null().to_numpy()).all() for column in floats)

@@ -8,10 +8,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import Any
 
 from tiering.model import Column
-from tiering.query.plan.nodes import is_null
+from tiering.query.plan.nodes import UNKNOWN, ResultField, is_null
 from tiering.query.plan.numbers import AVERAGES, EXACT_NUMBERS, INTEGERS, NumberType, StatementTypes
 from tiering.query.plan.syntax import Node, walk_tree
 
@@ -27,6 +28,7 @@ LIKE_ESCAPE = "A backslash in a LIKE pattern escapes nothing in DuckDB. Add `ESC
 NUMERIC_CAST = "A cast to NUMERIC rounds to 3 decimal places in DuckDB. To keep more, write `::numeric(38, 10)`."
 FLOAT_CAST = "A cast to FLOAT keeps about 7 digits in DuckDB. Write `::float8`."
 LENGTH_CAST = "A cast to `varchar(n)` or `char(n)` ignores the length in DuckDB. Write `left(text, n)`."
+PADDING = "A `char(n)` is returned without its trailing spaces in DuckDB. Write `rpad(column, n, ' ')`, or `::text`."
 PERCENTILE = "`percentile_cont` has only the digits of its argument in DuckDB. Cast the argument to `float8`."
 SECONDS = "Extracted seconds and milliseconds have no fraction in DuckDB. Extract `microseconds`."
 ROUNDED_HALVES = "`round` of a floating-point number rounds halves away from zero in DuckDB. Write `round_even(x, 0)`."
@@ -55,12 +57,14 @@ class DialectDifference:
     Attributes:
         characters: if set, a regular expression that some text in `columns` must match; in any column if it is empty.
         needs_infinity: the result must have an infinity or NaN.
+        padded_output: if set, the index of a result column, and a length that one of its texts must be below.
     """
 
     warning: str
     characters: str = ""
     columns: frozenset[str] = frozenset()
     needs_infinity: bool = False
+    padded_output: tuple[int, int] | None = None
 
 
 def find_differences(select: Node, text: str, columns: Iterable[Column]) -> list[DialectDifference]:
@@ -71,6 +75,15 @@ def find_differences(select: Node, text: str, columns: Iterable[Column]) -> list
         differences += map(DialectDifference, checker.check_expression(node, ancestors))
         differences += checker.check_data(node, ancestors)
     return list(dict.fromkeys(differences))
+
+
+def find_padded_outputs(outputs: Sequence[ResultField], columns: Sequence[Column]) -> Iterator[DialectDifference]:
+    """Yield a difference for each result column of the type `char(n)` whose position is known."""
+    for index, output in enumerate(takewhile(lambda output: output is not UNKNOWN, outputs)):
+        for column in columns:
+            length = re.fullmatch(r"character\((\d+)\)", column.pg_type)
+            if length and output.origin and column.name in output.origin.names:
+                yield DialectDifference(PADDING, padded_output=(index, int(length[1])))
 
 
 def has_misread_json_operator(select: Node) -> bool:
