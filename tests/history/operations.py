@@ -217,6 +217,7 @@ class History:
     Attributes:
         world: `one-database` or `two-databases` (shared_world.py), or `regions` (regional_world.py). After the
             first two, `/ordinary` or `/partitioned` makes the table an owner's, which moves by rows or by partitions.
+            A final `+views` gives it `cold_rows: read`, and its history view is checked with each query.
     """
 
     world: str

@@ -4,9 +4,9 @@ import itertools
 
 import pytest
 
+from tests.history import operations as op
 from tests.history.draw import draw_history
 from tests.history.kept import KEPT
-from tests.history.operations import Restore
 from tests.history.simulator import run_history
 from tests.support.seeds import choose_seed
 
@@ -20,12 +20,12 @@ def check(history, stack):
 
 def restores_after_a_cold_move(history):
     later = itertools.dropwhile(lambda one: getattr(one, "transition", "") != "warm-to-cold", history.operations)
-    return any(isinstance(one, Restore) and len(one.stores) == 1 for one in later)
+    return any(isinstance(one, op.Restore) and len(one.stores) == 1 for one in later)
 
 
 def test_a_short_random_history_with_a_restore(stack):
     histories = (draw_history(seed, 24) for seed in itertools.count(choose_seed()))
-    history = next(one for one in histories if one.world != "regions" and restores_after_a_cold_move(one))
+    history = next(one for one in histories if "regions" not in one.world and restores_after_a_cold_move(one))
     counts = check(history, stack)
     assert counts["restore"]
     assert counts["reconcile"]
@@ -36,3 +36,19 @@ def test_a_short_random_history_with_a_restore(stack):
 @pytest.mark.parametrize("name", KEPT)
 def test_a_kept_history(name, stack):
     assert not check(KEPT[name], stack)["skipped"]
+
+
+OTHER_ACTORS = (op.Stage(is_copy=True), op.Staged(("install", "untier"), op.TABLE, -7), op.NewCluster())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("world", "ending"), [("one-database/ordinary", OTHER_ACTORS), ("regions", ())], ids=["copies", "regions"]
+)
+def test_the_view_after_an_erasure_a_restore_and_a_failover(world, ending, stack):
+    steps = [op.EditPolicy(op.TABLE, "name"), op.Write(op.TABLE, -7, (0, 1, 2)), op.Move(op.TABLE, "hot-to-warm")]
+    steps += [op.Move(op.TABLE, "warm-to-cold"), op.Backup(1), op.Erase(1), op.Restore(1, (op.HOT_PG,)), op.Reconcile()]
+    steps += [op.Mirror(), op.Failover(), op.Reconcile(), *ending]
+    counts = check(op.History(f"{world}+views", tuple(steps)), stack)
+    assert counts["units: warm-to-cold"]
+    assert counts["views checked"] >= 7

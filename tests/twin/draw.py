@@ -17,6 +17,8 @@ FORMS = ("tables", "documents", *existing.LAYOUTS, "views")
 
 COLUMNS = 9
 READS_PER_CHANGE, READS_PER_MIGRATION = 11, 80
+VIEW_READS_FACTOR = 4
+"""A history of views has so many times the reads for the same changes, which cost far more."""
 
 
 def draw_history(form, seed, reads):
@@ -39,6 +41,8 @@ def draw_history(form, seed, reads):
         _insert_migrations(random, changes, reads // READS_PER_MIGRATION)
     if form in existing.LAYOUTS:
         changes.append([op.DeleteReferenced(random.choice(op.MARKETS)), op.Move("hot-to-warm", 1)])
+    if has_views:
+        reads *= VIEW_READS_FACTOR
     operations = _draw_first_rows(random)
     cold = set()
     for number, group in enumerate(changes):
