@@ -10,7 +10,7 @@ from tests.deletion.notes import COLD, DATASETS, HOT, TABLE, TODAY, WARM
 from tests.deletion.stopped_moves import stop_before_commit, stores_of
 from tests.history.kill import run_killed
 from tiering.deletion import api
-from tiering.deletion.condition import DeleteCondition
+from tiering.deletion.condition import build_condition
 from tiering.model import State, Transition
 from tiering.stores.ledger.takeover import cancel_move
 
@@ -23,7 +23,7 @@ def test_a_hot_row_that_is_corrected_after_the_query_stays(site, dataset):
     site.write(dataset, [HOT])
     with stores_of(site, dataset) as (stores, definition):
         selection = api.select_rows(
-            stores, definition, DeleteCondition(stores, definition, "note = 'first'", TODAY).find_keys
+            stores, definition, build_condition(stores, definition, "note = 'first'", TODAY).find_keys
         )
         site.write(dataset, [HOT], ["anna"], "corrected")
         assert api.delete(stores, selection, TODAY, "test").row_count == 1
@@ -39,7 +39,7 @@ def test_a_row_that_is_corrected_during_the_delete_goes_only_if_it_still_matches
     with stores_of(site, dataset) as (stores, definition):
 
         def find(span):
-            found = DeleteCondition(stores, definition, "note LIKE 'first%'", TODAY).find_keys(span)
+            found = build_condition(stores, definition, "note LIKE 'first%'", TODAY).find_keys(span)
             if next(queries) == after_query:
                 site.write(dataset, [HOT, WARM, COLD], ["anna"], "corrected")
                 site.write(dataset, [HOT, WARM], ["bert"], "first, and still wrong")

@@ -109,10 +109,6 @@ CASES = {
         "BadQuery: .*has a value that",
         lambda a: a.is_beyond and a.way == "query aggregates",
     ),
-    "delete-by-null": Case(
-        "BadQuery: .*takes values of .* for NULL",
-        lambda a: a.is_beyond and a.way == "delete",
-    ),
     "export-bytes": Case(
         "NotFound: .*does not support a column's type",
         lambda a: a.is_beyond and a.way == "export",

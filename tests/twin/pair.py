@@ -130,8 +130,7 @@ class Pair(ABC):
         where = self.choose_filter(random, is_for_sql=is_for_sql) or {"symbol": [random.choice(op.SYMBOLS)]}
         if is_for_sql:
             words = "delete", self.name, "--where", self.as_sql(begin, end, where)
-            has_null = any(None in values for values in where.values())
-            done = self.attempt(lambda: self.command(*words), "delete", begin, end, is_beyond=has_null)
+            done = self.attempt(lambda: self.command(*words), "delete", begin, end)
             if done is REFUSED:
                 return
         else:

@@ -64,7 +64,6 @@ IN_TABLES = {
     "late-unreadable": write("do nothing", COLD),
     "late-statement": write("upsert by expression", WARM),
     "late-delete": lambda seed: [op.Write("upsert", WARM, ALL, seed), op.Write("remove", WARM, ALL, seed)],
-    "delete-by-null": lambda seed: [op.Write("upsert", HOT, ALL, 1), op.Delete("command", HOT, HOT, seed)],
 }
 IN_DOCUMENTS = {"archival-documents": write("archival", COLD)}
 

@@ -24,9 +24,7 @@ UNITS_SHOWN_MAX = 40
 
 def delete(
     dataset: Annotated[str, typer.Argument(help="The table or collection to delete from.")],
-    where: Annotated[
-        str, typer.Option("--where", metavar="<condition>", help="Which rows, as after WHERE in `tiering query`.")
-    ],
+    where: Annotated[str, typer.Option("--where", metavar="<condition>", help="Which rows, as after WHERE in SQL.")],
     reason: Annotated[
         str, typer.Option("--reason", help="For the audit trail, where it stays; do not name a person.")
     ] = "",
@@ -40,6 +38,8 @@ def delete(
 ) -> None:
     """Delete the rows that satisfy a condition, in every tier.
 
+    PostgreSQL evaluates the condition on a table, and DuckDB the condition on documents.
+
     Only the units that have such rows are rewritten. `tiering undo --delete` brings the rows back within the undo
     window. On a terminal it shows the rows and asks first. If any is under a legal hold or an object lock, nothing is
     deleted. After a crash, run the command again. See docs/runbooks/delete.md.
@@ -49,7 +49,7 @@ def delete(
         tiering delete market_bars --where "symbol = 'APPL'" --reason "typo"
     """
     from tiering.deletion import api
-    from tiering.deletion.condition import DeleteCondition
+    from tiering.deletion.condition import build_condition
     from tiering.lifecycle.integrity import marks
     from tiering.lifecycle.planning.survey import require_dataset
 
@@ -57,7 +57,7 @@ def delete(
         raise typer.BadParameter("the condition is empty; to delete every row, write `true`", param_hint="--where")
     now = parse_time_option(at)
     with open_current_stores() as stores:
-        condition = DeleteCondition(stores, require_dataset(stores, dataset), where, now)
+        condition = build_condition(stores, require_dataset(stores, dataset), where, now)
         with output.progress(f"search {dataset}"):
             selection = api.select_rows(stores, condition.dataset, condition.find_keys)
         result = selection.summary()
@@ -99,7 +99,7 @@ def _units_table(verb: str, result: Deleted) -> output.Table:
 
 def _show_preview(condition: DeleteCondition, selection: SelectedRows, as_json: bool) -> None:
     result, first_keys = selection.summary(), sorted(selection.keys)[:EXAMPLES]
-    examples = condition.sample_rows(EXAMPLES, span_of(first_keys)).to_pylist() if first_keys else []
+    examples = condition.sample_rows(EXAMPLES, span_of(first_keys)) if first_keys else []
     tables = [output.Table("the first rows", list(examples[0]), [row.values() for row in examples])] if examples else []
     document = _result_document(result, dry_run=True) | {"examples": examples}
     output.emit(document, as_json, _units_table("would be deleted", result), *tables)

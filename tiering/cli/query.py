@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from dataclasses import replace
+from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -24,15 +25,26 @@ OUT_HELP = (
     "Write all rows to this file, in the format of its suffix: .csv, .tsv, .json or .jsonl (each also with .gz), "
     ".parquet or .xlsx. `-` writes CSV to stdout."
 )
+ENGINE_HELP = "What runs the statement. `postgres` gives PostgreSQL's own answer, but reads no documents."
+TEMP_HELP = "With `--engine postgres`, the limit on temporary tables in the hot database."
+
+
+class QueryEngine(StrEnum):
+    """The values of --engine."""
+
+    DUCKDB = "duckdb"
+    POSTGRES = "postgres"
 
 
 def query(
-    statement: Annotated[str, typer.Argument(metavar="SQL", help="One SELECT in DuckDB's SQL, or `-` to read stdin.")],
+    statement: Annotated[str, typer.Argument(metavar="SQL", help="One SELECT, or `-` to read stdin.")],
     limit: Annotated[int, typer.Option(min=0, help="Rows to print; --json and --out return all.")] = 50,
     memory: Annotated[str, typer.Option(metavar="<size>", help="Memory limit before spilling to disk.")] = "512MB",
     out_file: Annotated[Path | None, typer.Option("--out", dir_okay=False, help=OUT_HELP)] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Do not guard formulas in CSV and TSV.")] = False,
     bom: Annotated[bool, typer.Option("--bom", help="Start CSV and TSV with a byte order mark, for Excel.")] = False,
+    engine: Annotated[QueryEngine, typer.Option(help=ENGINE_HELP)] = QueryEngine.DUCKDB,
+    temp_mb_max: Annotated[int, typer.Option("--max-temp-mb", min=1, help=TEMP_HELP)] = 1024,
     as_json: Json = False,
 ) -> None:
     """Query all tiers with one SQL statement.
@@ -43,12 +55,16 @@ def query(
     Times are in UTC. Values that do not fit a typed column (NaN in a numeric, infinity, year 294276) are NULL and cause
     a warning; select the `_exact` column to get them as text.
 
+    With `--engine postgres`, the hot database runs the statement instead, in a read-only transaction with the
+    privileges of the configured role, and no value is replaced by NULL.
+
     In CSV and TSV, text that a spreadsheet would run as a formula gets a leading apostrophe. Use --raw for a file that
     a program or `tiering load` will read. See docs/guides/queries.md.
 
     Examples:
         tiering query "SELECT symbol, max(ts) FROM market_bars GROUP BY 1"
         tiering query "SELECT * FROM market_bars" --out bars.parquet
+        tiering query "SELECT to_char(max(ts), 'Mon YYYY') FROM market_bars" --engine postgres
     """
     from tiering.query import api
 
@@ -56,16 +72,27 @@ def query(
     text = sys.stdin.read() if statement == "-" else statement
     warnings: list[str] = []
     with open_current_stores() as stores, output.progress("reading") as advance:
-        result = api.query(
-            stores,
-            text,
-            now=parse_time_option(None),
-            memory_limit=memory,
-            progress=lambda place, count: advance(count, place),
-            may_use_replica=True,
-            is_ad_hoc=True,
-            warn=warnings.append,
-        )
+
+        def progress(place: str, count: int) -> None:
+            advance(count, place)
+
+        now = parse_time_option(None)
+        if engine is QueryEngine.POSTGRES:
+            from tiering.query.postgres import api as postgres
+            from tiering.query.postgres.loading import QueryOptions
+
+            result = postgres.query(stores, text, QueryOptions(now, warnings.append, progress, memory, temp_mb_max))
+        else:
+            result = api.query(
+                stores,
+                text,
+                now=now,
+                memory_limit=memory,
+                progress=progress,
+                may_use_replica=True,
+                warn=warnings.append,
+                is_ad_hoc=True,
+            )
     warnings = list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings
     extra = {"warnings": warnings} if warnings else {}
     if out_file and form:

@@ -1,34 +1,43 @@
-"""Find the keys of the rows that satisfy a SQL condition, with the engine and the language of `tiering query`."""
+"""Find the keys of the rows that satisfy a SQL condition: by PostgreSQL for a table, and by DuckDB for documents."""
 
 from __future__ import annotations
 
 import json
+import logging
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
 import pyarrow as pa
+from typing_extensions import override
 
 from tiering.deletion.plan import SelectedKeys, Span, table_time
-from tiering.deletion.unit import EFFECTS
-from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.model import EXACT_COLUMN, Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.query.api import query
 from tiering.query.engine import quote_identifier
 from tiering.query.plan.syntax import BadQuery
+from tiering.query.postgres.api import CHUNK_TABLE, list_tiered_tables, query_by_chunks
+from tiering.query.postgres.loading import QueryOptions
 from tiering.stores.bson.text import parse_id
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy.text import encode_rows
 
+log = logging.getLogger(__name__)
+
 _MICROSECOND = timedelta(microseconds=1)
 _DATED_MICROS = range((EARLIEST - EPOCH) // _MICROSECOND, (LATEST - EPOCH) // _MICROSECOND)
 
+TextRow = dict[str, str | None]
+
 
 @dataclass(frozen=True, slots=True)
-class DeleteCondition:
+class DeleteCondition(ABC):
     """The text of a WHERE clause on a dataset. A read of deep archive requests its restore at `now`."""
 
     stores: Stores
@@ -36,23 +45,104 @@ class DeleteCondition:
     text: str
     now: datetime
 
+    @abstractmethod
     def find_keys(self, span: Span | None) -> SelectedKeys:
         """Select the keys and times of the rows that satisfy the condition.
 
         Raises:
             BadQuery: the text is not one boolean expression, or would take a value for NULL.
         """
-        key = EFFECTS[self.dataset.form].key_columns(self.stores, self.dataset)
-        key_columns = [*map(_key_as_text, key), EXACT_COLUMN] if key else ["_id", EXACT_COLUMN]
+
+    @abstractmethod
+    def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
+        """Return the first rows in a time range that satisfy the condition."""
+
+    @property
+    def _time_column(self) -> str:
+        return quote_identifier(self.dataset.time_column)
+
+    def _from_clause(self, span: Span | None) -> str:
+        bounds = [
+            f" AND {self._time_column} {sign} {time_literal(self.dataset, at)}"
+            for sign, at in zip((">=", "<"), span or (), strict=False)
+        ]
+        return f"{quote_identifier(self.dataset.name)} WHERE (\n{self.text}\n){''.join(bounds)}"
+
+
+def build_condition(stores: Stores, dataset: Dataset, text: str, now: datetime) -> DeleteCondition:
+    """Return the condition for a dataset's kind."""
+    condition_class = TableCondition if dataset in list_tiered_tables(stores) else DocumentCondition
+    return condition_class(stores, dataset, text, now)
+
+
+class TableCondition(DeleteCondition):
+    """Selects the rows that PostgreSQL's DELETE would."""
+
+    @override
+    def find_keys(self, span: Span | None) -> SelectedKeys:
+        return _iter_table_keys(self._query([quote_identifier(name) for name in self.dataset.key], span))
+
+    @override
+    def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
+        names = [column.name for column in read_layout(self.stores, self.dataset).live]
+        chunks = self._query([f"{quote_identifier(name)}::text" for name in names], span, f"ORDER BY 1 LIMIT {count:d}")
+        rows = [row for chunk in chunks for row in zip(*(column.to_pylist() for column in chunk.columns), strict=True)]
+        rows.sort(key=lambda row: _time_of_micros(row[0]) or LATEST)
+        return [dict(zip(names, row[1:], strict=True)) for row in rows[:count]]
+
+    def _query(self, expressions: Sequence[str], span: Span | None, order: str = "") -> list[pa.Table]:
+        """Select each row's time in microseconds, and some expressions."""
+        if is_epoch(self.dataset):
+            number, factor = self._time_column, MICROS_PER[self.dataset.time_format]
+        else:
+            number, factor = f"extract(epoch FROM {self._time_column})", 10**6
+        limit = _DATED_MICROS.stop // factor
+        micros = f"CASE WHEN {number} BETWEEN -{limit} AND {limit} THEN floor({number} * {factor}::numeric)::bigint END"
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
-        expressions = [f"typeof(CASE WHEN true THEN\n{self.text}\nEND)", self._micros_expression, *key_columns]
+        checked_micros = f"CASE WHEN true THEN {micros} WHEN\n{self.text}\nTHEN NULL END"
+        rows = f"{CHUNK_TABLE} AS {self._from_clause(span)}"
+        statement = f"SELECT {checked_micros}, {', '.join(expressions)} FROM {rows} {order}"
+        try:
+            return query_by_chunks(self.stores, self.dataset, statement, QueryOptions(self.now, log.warning))
+        except BadQuery as exc:
+            hint = (
+                "PostgreSQL evaluates the condition. Write what follows WHERE in "
+                f'`tiering query --engine postgres "SELECT * FROM {self.dataset.name} WHERE …"`.'
+            )
+            cause = exc.cause.replace("argument of CASE/WHEN", "a condition")
+            raise BadQuery("delete from", self.dataset.name, cause, hint) from exc
+
+
+def _iter_table_keys(chunks: Sequence[pa.Table]) -> Iterator[tuple[bytes, datetime | None]]:
+    for batch in (batch for chunk in chunks for batch in chunk.to_batches()):
+        instants, *values = (column.to_pylist() for column in batch.columns)
+        lines = encode_rows(list(zip(*values, strict=True)), ["text"] * len(values)).split(b"\n")
+        yield from zip(lines, (table_time(_time_of_micros(at)) for at in instants), strict=False)
+
+
+def _time_of_micros(micros: int | str | None) -> datetime | None:
+    return EPOCH + int(micros) * _MICROSECOND if micros is not None and int(micros) in _DATED_MICROS else None
+
+
+class DocumentCondition(DeleteCondition):
+    """Selects the documents that `tiering query` shows."""
+
+    @override
+    def find_keys(self, span: Span | None) -> SelectedKeys:
+        # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
+        condition_type = f"typeof(CASE WHEN true THEN\n{self.text}\nEND)"
+        expressions = [condition_type, f"epoch_us({self._time_column})", "_id", EXACT_COLUMN]
         select_list = ", ".join(f'{expression} AS "delete {number}"' for number, expression in enumerate(expressions))
         table = self._query(f"SELECT {select_list} FROM {self._from_clause(span)}")
         if table.num_rows and (kind := table.column(0)[0].as_py()) != "BOOLEAN":
             hint = "Write a comparison, such as symbol = 'AAPL'."
             raise BadQuery("delete from", self.dataset.name, f"the condition is of type {kind}, not BOOLEAN", hint)
-        self._require_exact(table.column(table.num_columns - 1))
-        return _iter_selected_keys(table, key)
+        self._require_exact(table.column(3))
+        return (
+            (parse_id(id_text), _time_of_micros(at))
+            for batch in table.to_batches(10_000)
+            for at, id_text in zip(batch[1].to_pylist(), batch[2].to_pylist(), strict=True)
+        )
 
     def _require_exact(self, exact: pa.ChunkedArray) -> None:
         """Refuse to select a row by a value that a query shows as NULL, such as NaN. `exact` is the rows' `_exact`."""
@@ -64,27 +154,11 @@ class DeleteCondition:
                 hint = f"Add `AND {EXACT_COLUMN} IS NULL` to keep those rows, or name {EXACT_COLUMN} to select them."
                 raise BadQuery("delete from", self.dataset.name, cause, hint)
 
-    def sample_rows(self, count: int, span: Span | None) -> pa.Table:
-        """Return the first rows in a time range that satisfy the condition, with every value as text."""
+    @override
+    def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
         rows = f"SELECT * FROM {self._from_clause(span)} ORDER BY {self._time_column} LIMIT {count:d}"
-        return self._query(f"SELECT CAST(COLUMNS(*) AS VARCHAR) FROM ({rows}) ORDER BY {self._time_column}")
-
-    @property
-    def _time_column(self) -> str:
-        return quote_identifier(self.dataset.time_column)
-
-    @property
-    def _micros_expression(self) -> str:
-        if not is_epoch(self.dataset):
-            return f"epoch_us({self._time_column})"
-        return f"TRY_CAST(floor({self._time_column}::DOUBLE * {MICROS_PER[self.dataset.time_format]}) AS BIGINT)"
-
-    def _from_clause(self, span: Span | None) -> str:
-        bounds = [
-            f" AND {self._time_column} {sign} {time_literal(self.dataset, at)}"
-            for sign, at in zip((">=", "<"), span or (), strict=False)
-        ]
-        return f"{quote_identifier(self.dataset.name)} WHERE (\n{self.text}\n){''.join(bounds)}"
+        texts = self._query(f"SELECT CAST(COLUMNS(*) AS VARCHAR) FROM ({rows}) ORDER BY {self._time_column}")
+        return list(texts.to_pylist())
 
     def _query(self, statement: str) -> pa.Table:
         try:
@@ -93,32 +167,3 @@ class DeleteCondition:
             cause = exc.cause.partition("LINE ")[0].strip()  # it quotes our statement
             hint = f'Write what follows WHERE in `tiering query "SELECT * FROM {self.dataset.name} WHERE …"`.'
             raise BadQuery("delete from", self.dataset.name, cause, hint) from exc
-
-
-def _key_as_text(column: Column) -> str:
-    """Return the expression for a key column as text that PostgreSQL reads."""
-    name = quote_identifier(column.name)
-    if column.kind is Kind.BYTES:
-        return rf"'\x' || hex({name})"
-    if column.kind in (Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ):
-        return rf"regexp_replace(CAST({name} AS VARCHAR), ' \(BC\)(.*)', '\1 BC')"
-    return f"CAST({name} AS VARCHAR)"
-
-
-def _iter_selected_keys(table: pa.Table, key: Sequence[Column]) -> Iterator[tuple[bytes, datetime | None]]:
-    for batch in table.to_batches(10_000):
-        if not batch.num_rows:
-            continue
-        instants, *values = (column.to_pylist() for column in batch.columns[1:])
-        times = (EPOCH + at * _MICROSECOND if at is not None and at in _DATED_MICROS else None for at in instants)
-        if not key:
-            yield from zip(map(parse_id, values[0]), times, strict=True)
-            continue
-        rows = [_with_exact_values(key, row, exact) if exact else row for *row, exact in zip(*values, strict=True)]
-        yield from zip(encode_rows(rows, ["text"] * len(key)).split(b"\n"), map(table_time, times), strict=False)
-
-
-def _with_exact_values(key: Sequence[Column], row: Sequence[str | None], exact: str) -> list[str | None]:
-    """Fill in the values that only `_exact` can hold."""
-    texts = json.loads(exact)
-    return [texts.get(column.name, value) for column, value in zip(key, row, strict=True)]

@@ -24,7 +24,7 @@ from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, require_equal_fingerprints, require_no_hold
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.model import Column, Dataset, State, Tier, Unit
+from tiering.model import Dataset, State, Tier, Unit
 from tiering.model.document_time import TimeField
 from tiering.policy.spans import unit_bounds
 from tiering.query.engine import open_engine, quote_literal
@@ -55,10 +55,6 @@ class DocumentDeletion(DeletionEffects):
     def describe_direct_delete(self, dataset: Dataset) -> str:
         """Point to the driver."""
         return "its collection with the driver"
-
-    def key_columns(self, stores: Stores, dataset: Dataset) -> list[Column]:
-        """Return none."""
-        return []
 
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
         """Return none: a collection has no partitions."""

@@ -11,7 +11,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.schema.columns import ColumnLayout
-from tiering.model import Column, Dataset, Unit
+from tiering.model import Dataset, Unit
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.opening import Stores
 
@@ -21,9 +21,6 @@ class DeletionEffects(Protocol):
 
     def describe_direct_delete(self, dataset: Dataset) -> str:
         """Say where and how to delete from a dataset that does not move."""
-
-    def key_columns(self, stores: Stores, dataset: Dataset) -> list[Column]:
-        """Return the columns that identify a row; none if `_id` does."""
 
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
         """Return start → end of the units that the hot store has laid out."""

@@ -13,7 +13,7 @@ from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, verify_copy
-from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults, read_layout
+from tiering.lifecycle.schema.columns import ColumnLayout, initial_defaults
 from tiering.lifecycle.schema.late_writes import unguard_emptied_unit
 from tiering.lifecycle.schema.value_changes import require_converted, warn_of_unconverted_trash
 from tiering.lifecycle.tables import hot_to_warm, merge
@@ -36,11 +36,6 @@ class TableDeletion(DeletionEffects):
     def describe_direct_delete(self, dataset: Dataset) -> str:
         """Name the hot table."""
         return f"{dataset.hot_table} with SQL"
-
-    def key_columns(self, stores: Stores, dataset: Dataset) -> list[Column]:
-        """Return the key with the hot table's present types."""
-        by_name = {column.name: column for column in read_layout(stores, dataset).live}
-        return [by_name[name] for name in dataset.key]
 
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
         """Return the bounds of the hot and sealed partitions."""

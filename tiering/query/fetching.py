@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from tiering import errors
 from tiering.lifecycle.integrity import marks
@@ -26,6 +26,7 @@ UNITS_HEATED_MAX = 100
 ATTEMPTS = 6
 """How often the rows are read before giving up. A query fails only if a unit moves during every attempt."""
 
+T = TypeVar("T")
 UnitBegins = dict[str, list[datetime]]
 """The start of each unit that was read, by dataset."""
 
@@ -42,16 +43,20 @@ def fetch_scans(
         if may_use_replica:
             begins = _fetch_from_replica(engine, stores, table_scans, progress)
         if not begins:
-            begins = _retry_after_moves(table_scans, partial(_fetch_tables, engine, stores, table_scans, progress))
+            begins = retry_after_moves(
+                _list_names(table_scans), partial(_fetch_tables, engine, stores, table_scans, progress)
+            )
     for scan in scans:
         if not isinstance(scan, TableScan):
-            begins |= _retry_after_moves([scan], partial(_fetch_documents, engine, stores, scan, progress))
+            begins |= retry_after_moves(scan.dataset.name, partial(_fetch_documents, engine, stores, scan, progress))
     for scan in tiered_scans:
-        if scan.now:
-            units = begins[scan.dataset.name]
-            stores.heat.touch(
-                scan.dataset.name, scan.now, units if len(units) <= UNITS_HEATED_MAX else (), scan.symbols
-            )
+        count_access(stores, scan, begins[scan.dataset.name])
+
+
+def count_access(stores: Stores, scan: DatasetScan, begins: Sequence[datetime]) -> None:
+    """Record that a scan has read the units with these starts."""
+    if scan.now:
+        stores.heat.touch(scan.dataset.name, scan.now, begins if len(begins) <= UNITS_HEATED_MAX else (), scan.symbols)
 
 
 def _fetch_tables(engine: Any, stores: Stores, scans: Sequence[TableScan], progress: Progress) -> UnitBegins:
@@ -88,7 +93,8 @@ def _fetch_from_replica(engine: Any, stores: Stores, scans: Sequence[TableScan],
             return {}
 
 
-def _retry_after_moves(scans: Sequence[DatasetScan], fetch: Callable[[], UnitBegins]) -> UnitBegins:
+def retry_after_moves(subject: str, fetch: Callable[[], T]) -> T:
+    """Call `fetch` until its snapshot stays valid."""
     for attempt in range(1, ATTEMPTS + 1):
         try:
             return fetch()
@@ -96,8 +102,8 @@ def _retry_after_moves(scans: Sequence[DatasetScan], fetch: Callable[[], UnitBeg
             # A move has renamed a table that the snapshot listed, so fetch everything again.
             if attempt == ATTEMPTS:
                 cause = f"units moved during each of {ATTEMPTS} attempts: {exc.cause}"
-                raise errors.StoreUnavailable("query", _list_names(scans), cause, "Try again.") from exc
-            log.info("retrying dataset=%s cause=%s", _list_names(scans), exc.cause)
+                raise errors.StoreUnavailable("query", subject, cause, "Try again.") from exc
+            log.info("retrying dataset=%s cause=%s", subject, exc.cause)
     raise AssertionError("the last attempt returns or raises")
 
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from tiering.deletion import api as deletion
-from tiering.deletion.condition import DeleteCondition
+from tiering.deletion.condition import DocumentCondition
 from tiering.deletion.plan import Deleted, SelectedKeys, Span
 from tiering.errors import HeldError
 from tiering.ingest.cache_invalidation import invalidate_on_exit
@@ -68,7 +68,7 @@ def rederive(
                 )
                 continue
             if dataset.form is Form.DOCUMENTS and (ids := _excluded_ids(stores, dataset, reader, route, progress)):
-                find = partial(_find_documents, DeleteCondition(stores, dataset, "true", now), ids)
+                find = partial(_find_documents, DocumentCondition(stores, dataset, "true", now), ids)
             elif dataset.name in FORMER and (rows := _find_suspect_rows(reader, route, dataset.key, progress)):
                 find = partial(_find_rows, stores, dataset, rows)
             else:
@@ -123,7 +123,7 @@ def _excluded_ids(
     return ids
 
 
-def _find_documents(condition: DeleteCondition, ids: set[bytes], span: Span | None) -> SelectedKeys:
+def _find_documents(condition: DocumentCondition, ids: set[bytes], span: Span | None) -> SelectedKeys:
     return ((key, at) for key, at in condition.find_keys(span) if key in ids)
 
 

@@ -1,0 +1,1 @@
+"""Let PostgreSQL itself run a statement on the rows of all tiers. Start with `api.py`."""

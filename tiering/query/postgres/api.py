@@ -1,0 +1,86 @@
+"""Run one SELECT in the hot database, read-only and in one snapshot, with every row of the tiered tables.
+
+binding.py learns from PostgreSQL what the statement needs, and loading.py copies that into temporary tables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+
+import pyarrow as pa
+
+from tiering.model import Dataset
+from tiering.policy.kinds import row_datasets
+from tiering.query.fetching import retry_after_moves
+from tiering.query.kinds import TableScan, scan_class_of
+from tiering.query.postgres.binding import BoundStatement, bind_statement, define_tables
+from tiering.query.postgres.loading import QueryOptions, RowSource, load_tables, open_source
+from tiering.query.postgres.results import convert_result
+from tiering.query.postgres.stores.session import QuerySession, open_session
+from tiering.query.tables import open_snapshot
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import execute, fetch_value
+
+CHUNK_TABLE = "tiering_chunk"
+
+
+def query(stores: Stores, statement: str, options: QueryOptions) -> pa.Table:
+    """Run a SELECT in which the unqualified name of a tiered table, or of its dataset, means the rows of all tiers.
+
+    Raises:
+        BadQuery: PostgreSQL rejects the statement, or it reaches a tiered table in another way.
+        PermanentError: the temporary tables would exceed their limit.
+        TieringError: as for `query.api.query`.
+    """
+
+    def attempt() -> pa.Table:
+        with _open_statement(stores, statement, {}, options) as (session, bound, sources):
+            load_tables(list(sources.values()), options.temp_mb_max)
+            return convert_result(session.run(bound.columns), [column.type_oid for column in bound.columns])
+
+    return retry_after_moves("SQL", attempt)
+
+
+def query_by_chunks(stores: Stores, dataset: Dataset, statement: str, options: QueryOptions) -> list[pa.Table]:
+    """Run a SELECT on each chunk of a dataset's rows, which it calls CHUNK_TABLE, so that their size has no limit.
+
+    Other names mean what they do in `query`. The results have PostgreSQL's text of each value.
+    """
+
+    def attempt() -> list[pa.Table]:
+        with _open_statement(stores, statement, {CHUNK_TABLE: dataset}, options) as (session, bound, sources):
+            if (source := sources.pop(CHUNK_TABLE, None)) is None:
+                return []  # the planner has found that no row can match
+            load_tables(list(sources.values()), options.temp_mb_max)
+            results = []
+            for chunk in source.read_chunks():
+                with session.savepoint():
+                    source.insert(chunk)
+                    results.append(session.run(bound.columns))
+                source.need.table.truncate()
+            return results
+
+    return retry_after_moves(dataset.name, attempt)
+
+
+def list_tiered_tables(stores: Stores) -> list[Dataset]:
+    """List the datasets that this engine reads."""
+    return [dataset for dataset in row_datasets(stores.policies) if scan_class_of(dataset) is TableScan]
+
+
+@contextmanager
+def _open_statement(
+    stores: Stores, statement: str, aliases: Mapping[str, Dataset], options: QueryOptions
+) -> Iterator[tuple[QuerySession, BoundStatement, dict[str, RowSource]]]:
+    with ExitStack() as stack:
+        with open_snapshot(stores, "SQL") as snapshot:
+            # The server cannot see a deadlock in which a migration waits for one of our sessions, and blocks the other.
+            execute(snapshot.hot, "SET LOCAL lock_timeout = '1min'")
+            snapshot_id = fetch_value(snapshot.hot, "SELECT pg_export_snapshot()")
+            session = stack.enter_context(open_session(stores.hot, list_tiered_tables(stores), snapshot_id))
+            bound = bind_statement(session, statement, define_tables(session, statement, aliases, options.warn))
+            sources = {
+                need.name: stack.enter_context(open_source(stores, snapshot, need, options)) for need in bound.needs
+            }
+        yield session, bound, sources

@@ -1,0 +1,148 @@
+"""Bind a statement to empty temporary tables, and learn from PostgreSQL which columns and rows they need."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from typing import Any
+
+from tiering.model import Dataset
+from tiering.model.table_time import is_epoch
+from tiering.policy.spans import EPOCH
+from tiering.query.engine import BoundFilter
+from tiering.query.plan.syntax import BadQuery
+from tiering.query.postgres.plan import Bounds, Comparison, PlannedScan, enclose_bounds, find_scans, narrow_bounds
+from tiering.query.postgres.stores.session import NeedsPrimaryKey, QuerySession, ResultColumn
+from tiering.query.postgres.stores.temp_table import TempTable, describe_columns, resolve_table
+
+_MICROSECOND = timedelta(microseconds=1)
+
+
+@dataclass(frozen=True, slots=True)
+class TableNeed:
+    """What a statement needs of the table that it calls `name`. `table` has only the columns that it uses."""
+
+    name: str
+    table: TempTable
+    bounds: tuple[BoundFilter, ...]
+    is_scanned_repeatedly: bool
+
+
+@dataclass(frozen=True, slots=True)
+class BoundStatement:
+    """A statement that can run once its tables are loaded."""
+
+    columns: Sequence[ResultColumn]
+    needs: Sequence[TableNeed]
+
+
+def define_tables(
+    session: QuerySession, statement: str, aliases: Mapping[str, Dataset], warn: Callable[[str], None]
+) -> list[TempTable]:
+    """Define a table for each word of a statement that is an alias, or the name of a dataset or of its table."""
+    by_name = {}
+    for dataset in session.datasets:
+        name = dataset.hot_table.partition(".")[2]
+        if _has_word(statement, name) and resolve_table(session.connection, name) == dataset.hot_table:
+            by_name[name] = dataset
+    for dataset in (dataset for dataset in session.datasets if _has_word(statement, dataset.name)):
+        by_name[dataset.name] = dataset
+        if (other := resolve_table(session.connection, dataset.name)) not in (None, dataset.hot_table):
+            warn(f"{dataset.name} means the dataset with the table {dataset.hot_table}, not the table {other}.")
+    tables = []
+    for name, dataset in {**by_name, **aliases}.items():
+        columns = describe_columns(session.connection, dataset.hot_table)
+        for inherited, source in dataset.inherited.items():
+            if _has_word(statement, inherited):
+                root_columns = describe_columns(session.connection, dataset.root.hot_table)
+                columns += [replace(column, name=inherited) for column in root_columns if column.name == source]
+        if columns:
+            tables.append(TempTable(session.connection, dataset, name, columns))
+    return tables
+
+
+def _has_word(statement: str, word: str) -> bool:
+    return re.search(rf"(?<!\w){re.escape(word)}(?!\w)", statement, re.IGNORECASE) is not None
+
+
+def bind_statement(session: QuerySession, statement: str, tables: Sequence[TempTable]) -> BoundStatement:
+    """Create the tables, and bind a statement to them. Raises BadQuery."""
+    for table in tables:
+        table.create()
+    try:
+        columns = session.bind(statement)
+    except NeedsPrimaryKey:  # only then, because a key slows the load, and may have been used again
+        for table in tables:
+            table.copy_primary_key()
+        columns = session.bind(statement)
+    renamed = {table.name: table.rename(f"tiering rows {number}") for number, table in enumerate(tables)}
+    if session.passes_tables():
+        return BoundStatement(columns, [TableNeed(name, table, (), False) for name, table in renamed.items()])
+    narrowed = {name: _keep_used_columns(session, table) for name, table in renamed.items()}
+    with session.savepoint():
+        for table in narrowed.values():
+            if names := _list_filter_columns(table):
+                table.create_index(names)
+        plan = session.explain()
+    needs = []
+    for name, table in narrowed.items():
+        if scans := list(find_scans(plan, table.name)):
+            enclosing = enclose_bounds([_evaluate_bounds(session, table, scan) for scan in scans])
+            bounds = tuple(BoundFilter(column, operator, values) for (column, operator), values in enclosing.items())
+            needs.append(TableNeed(name, table, bounds, any(scan.is_repeated for scan in scans)))
+    return BoundStatement(columns, needs)
+
+
+def _keep_used_columns(session: QuerySession, table: TempTable) -> TempTable:
+    numbers = session.list_used_columns(table.relation)
+    if any(number < 0 for number in numbers):
+        cause = f"the moved rows of {table.dataset.name} have no system columns, such as ctid and xmin"
+        raise BadQuery("query", "SQL", cause, "Use the table's key.")
+    return table if session.uses_whole_rows() else table.keep_columns(numbers)
+
+
+def _list_filter_columns(table: TempTable) -> list[str]:
+    """List the columns that every store compares as PostgreSQL does, with the time first."""
+    time = table.dataset.time_column
+    names = [column.name for column in table.columns if column.name == time or column.is_bytewise]
+    return sorted(names, key=lambda name: name != time)
+
+
+def _evaluate_bounds(session: QuerySession, table: TempTable, scan: PlannedScan) -> Bounds:
+    bounds: Bounds = {}
+    for comparison in scan.comparisons:
+        if comparison.column == table.dataset.time_column:
+            for operator, limit in _evaluate_time_limits(session, table.dataset, comparison):
+                narrow_bounds(bounds, comparison.column, operator, (limit,))
+        elif comparison.column in _list_filter_columns(table):
+            values = tuple(session.evaluate(comparison.array, "to_json(element)"))
+            operator = ">=" if comparison.operator == ">" else comparison.operator
+            # The order of text depends on its collation.
+            if values and None not in values and (operator == "=" or isinstance(values[0], int)):
+                narrow_bounds(bounds, comparison.column, operator, values)
+    return bounds
+
+
+def _evaluate_time_limits(session: QuerySession, dataset: Dataset, comparison: Comparison) -> Iterator[tuple[str, Any]]:
+    """Yield operators and limits. `< end` stays exact, so that the unit that starts at `end` is not read."""
+    number = "element" if is_epoch(dataset) else "extract(epoch FROM element) * 1000000"
+    numbers = session.evaluate(comparison.array, number)
+    if not numbers or not all(number is not None and abs(float(number)) < 2**63 for number in numbers):
+        return
+    low: Any = math.floor(min(numbers))
+    high: Any = math.ceil(max(numbers))
+    upper_operator = "<" if comparison.operator == "<" else "<="
+    if not is_epoch(dataset):
+        if upper_operator == "<":
+            upper_operator, high = "<=", high - 1
+        try:
+            low, high = EPOCH + low * _MICROSECOND, EPOCH + high * _MICROSECOND
+        except OverflowError:
+            return
+    if comparison.operator in ("=", ">", ">="):
+        yield ">=", low
+    if comparison.operator in ("=", "<", "<="):
+        yield upper_operator, high

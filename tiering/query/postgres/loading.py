@@ -1,0 +1,124 @@
+"""Fill a statement's temporary tables. The default engine's scans supply each row once, with its exact values."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any
+
+import pyarrow as pa
+
+from tiering import errors
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.query import tables
+from tiering.query.api import MEMORY_LIMIT, open_stored_view
+from tiering.query.defaults import report_value_changes
+from tiering.query.engine import Progress, single_threaded
+from tiering.query.fetching import count_access
+from tiering.query.kinds import TableScan
+from tiering.query.postgres.binding import TableNeed
+from tiering.query.postgres.stores.chunks import read_chunks
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import identifier
+from tiering.stores.postgres.copy import write_rows
+
+TEMP_MB_MAX = 1024
+
+
+@dataclass(frozen=True, slots=True)
+class QueryOptions:
+    """The arguments that `query.api.query` has too, and the limit on the temporary tables' size on the server."""
+
+    now: datetime
+    warn: Callable[[str], None]
+    progress: Progress = lambda *_: None
+    memory_limit: str = MEMORY_LIMIT
+    temp_mb_max: int = TEMP_MB_MAX
+
+
+@dataclass(frozen=True, slots=True)
+class RowSource:
+    """The rows for one temporary table. DuckDB has the hot and warm ones, and reads the lake on demand."""
+
+    stores: Stores
+    need: TableNeed
+    scan: TableScan
+    engine: Any
+    units: tables.ScannedUnits
+    progress: Progress
+
+    def read_chunks(self) -> Iterator[list[pa.RecordBatch]]:
+        """Yield the rows of all tiers, and count the access."""
+        tables.add_cold_units(self.engine, self.stores, self.scan, self.units.cold, self.progress)
+        count_access(self.stores, self.scan, self.units.begins)
+        return read_chunks(self.engine, self.scan)
+
+    def insert(self, chunk: Sequence[pa.RecordBatch]) -> None:
+        """Add rows to the temporary table."""
+        table = self.need.table
+        names = {column.name for column in table.columns}
+        columns = [column for column in self.scan.columns if column.name in names]
+        row_count = write_rows(table.connection, identifier(table.relation), columns, chunk)
+        self.progress("temporary table", row_count)
+
+
+def plan_scan(stores: Stores, need: TableNeed, options: QueryOptions) -> TableScan:
+    """Return the scan that supplies a table's rows. Raises NotReconciled if it could be short."""
+    dataset, used_names = need.table.dataset, {column.name for column in need.table.columns}
+    columns = tuple(c for c in read_layout(stores, dataset).live if c.name in used_names or c.name in dataset.key)
+    if not used_names <= {column.name for column in columns}:
+        raise errors.NotFound("query", dataset.name, "its columns have just changed")
+    # The rows in which a column's value is unknown must be seen, to warn of them.
+    unknown_names = {column.name for column in columns if column.unknown_until}
+    scan = TableScan(
+        dataset,
+        columns,
+        tuple(bound for bound in need.bounds if bound.column in dataset.key),
+        wants_exact=True,
+        now=options.now,
+        warn=options.warn,
+        only_for_identity=frozenset(() if unknown_names else dataset.key) - used_names,
+        value_bounds=tuple(bound for bound in need.bounds if bound.column not in {*dataset.key, *unknown_names}),
+    )
+    marks.require_readable(stores, dataset, scan.begin)
+    return scan
+
+
+@contextmanager
+def open_source(
+    stores: Stores, snapshot: tables.StatementSnapshot, need: TableNeed, options: QueryOptions
+) -> Iterator[RowSource]:
+    """Fetch a table's hot and warm rows, after which the snapshot may end. Raises NotFound if it is outdated."""
+    scan = plan_scan(stores, need, options)
+    with (
+        open_stored_view(stores, scan, is_fetched=False, memory_limit=options.memory_limit) as engine,
+        report_value_changes(stores, scan),
+        single_threaded(engine),
+    ):
+        units = scan.load_rows(engine, stores, snapshot, options.progress)
+        yield RowSource(stores, need, scan, engine, units, options.progress)
+
+
+def load_tables(sources: Sequence[RowSource], temp_mb_max: int) -> None:
+    """Fill the temporary tables. Raises PermanentError as soon as they exceed the limit."""
+
+    def require_within_limit(source: RowSource) -> None:
+        if sum(other.need.table.read_size_bytes() for other in sources) > temp_mb_max << 20:
+            dataset = source.scan.dataset
+            cause = f"the rows to load need more than {temp_mb_max:,} MB of temporary tables"
+            hint = (
+                f"Limit {dataset.time_column} to a shorter range, or use fewer columns. "
+                "`tiering query` also has --max-temp-mb, and its default engine has no such limit."
+            )
+            raise errors.PermanentError("query", dataset.name, cause, hint)
+
+    for source in sources:
+        for chunk in source.read_chunks():
+            source.insert(chunk)
+            require_within_limit(source)
+        if source.need.is_scanned_repeatedly:
+            source.need.table.copy_indexes()
+        source.need.table.analyze()

@@ -1,0 +1,97 @@
+"""Read which rows of a table a statement can reach from PostgreSQL's plan, so that no SQL needs to be parsed.
+
+An index condition is a conjunction of `column operator value`, and no value is volatile. PostgreSQL still evaluates
+the whole statement, so a condition that is not understood safely means "load everything".
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+Bounds = dict[tuple[str, str], tuple[Any, ...]]
+"""(column, operator) → the accepted values of `=`, or the one limit of `>=`, `<=` or `<`."""
+
+_TOKEN = re.compile(r"""'[^']*'|"[^"]*"|[()]| AND """)
+_COMPARISON = re.compile(
+    r'\(\(?(?P<column>\w+|(?:"[^"]*")+)(?:\)::text)? (?P<operator>= ANY|[<>]=?|=) (?P<value>.+)\)', re.DOTALL
+)
+_NOT_CONSTANT = re.compile(r"\$\d|InitPlan|SubPlan|statement_timestamp|[a-z_\"]\d*\.[a-z_\"]")
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """`column operator ANY (array)`, where `array` is SQL that the server has written."""
+
+    column: str
+    operator: str
+    array: str
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedScan:
+    """One scan of a table. It `is_repeated` if a subquery may run it for each outer row."""
+
+    comparisons: tuple[Comparison, ...]
+    is_repeated: bool
+
+
+def find_scans(node: Mapping[str, Any], table: str, is_repeated: bool = False) -> Iterator[PlannedScan]:
+    """Yield a table's scans in the JSON of EXPLAIN."""
+    is_repeated = is_repeated or node.get("Parent Relationship") == "SubPlan"
+    if node.get("Relation Name") == table:
+        yield PlannedScan(tuple(_parse_comparisons(node.get("Index Cond", ""))), is_repeated)
+    for child in node.get("Plans", ()):
+        yield from find_scans(child, table, is_repeated)
+
+
+def _parse_comparisons(condition: str) -> Iterator[Comparison]:
+    for conjunct in _split_conjunction(condition):
+        match = _COMPARISON.fullmatch(conjunct)
+        if not match or _NOT_CONSTANT.search(re.sub("'[^']*'", "", match["value"])):
+            continue
+        column = match["column"].removeprefix('"').removesuffix('"').replace('""', '"')
+        if match["operator"] == "= ANY":
+            yield Comparison(column, "=", match["value"])
+        elif not match["value"].startswith("ANY "):
+            yield Comparison(column, match["operator"], f"ARRAY[{match['value']}]")
+
+
+def _split_conjunction(condition: str) -> list[str]:
+    """Split `((a) AND (b))`. The server puts every operation in parentheses."""
+    conjuncts, depth, begin = [], 0, 1
+    for token in _TOKEN.finditer(condition):
+        depth += {"(": 1, ")": -1}.get(token[0], 0)
+        if token[0] == " AND " and depth == 1:
+            conjuncts.append(condition[begin : token.start()])
+            begin = token.end()
+    return [*conjuncts, condition[begin:-1]] if conjuncts else [condition]
+
+
+def narrow_bounds(bounds: Bounds, column: str, operator: str, values: tuple[Any, ...]) -> None:
+    """Add one more condition of the same scan."""
+    earlier = bounds.get((column, operator), values)
+    if operator == "=":
+        bounds[column, operator] = min(earlier, values, key=len)
+    elif operator == ">=":
+        bounds[column, operator] = max(earlier, values)
+    else:
+        bounds[column, operator] = min(earlier, values)
+
+
+def enclose_bounds(scans: Sequence[Bounds]) -> Bounds:
+    """Return bounds that the rows of each of these scans satisfy."""
+    enclosing: Bounds = {}
+    for column, operator in scans[0]:
+        if not all((column, operator) in bounds for bounds in scans):
+            continue
+        values = sorted({value for bounds in scans for value in bounds[column, operator]})
+        if operator == "=":
+            enclosing[column, operator] = tuple(values)
+        elif operator == ">=":
+            enclosing[column, operator] = (values[0],)
+        else:
+            enclosing[column, operator] = (values[-1],)
+    return enclosing

@@ -1,0 +1,45 @@
+"""Stream a dataset's view out of DuckDB, in the form that `write_rows` takes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import duckdb
+import pyarrow as pa
+
+from tiering.model import EXACT_COLUMN, Kind
+from tiering.query.engine import DatasetScan, quote_identifier
+from tiering.query.stores import duck
+
+CHUNK_BYTES, ROWS_PER_BATCH = 16 << 20, 2048
+
+
+def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.RecordBatch]]:
+    """Yield at least the rows that pass a scan's filters, about CHUNK_BYTES at a time."""
+    values, tests = [], ["true"]
+    parameters: list[object] = []
+    for column in scan.visible_columns:
+        name = quote_identifier(column.name)
+        values.append(f"unhex(replace({name}::VARCHAR, '-', '')) AS {name}" if column.kind is Kind.UUID else name)
+    for bound in (*scan.bounds, *scan.value_bounds):
+        name, operator = quote_identifier(bound.column), "IN" if bound.operator == "=" else bound.operator
+        test = f"{name} {operator} ({', '.join('?' * len(bound.values))})"
+        # An infinite time is NULL here.
+        tests.append(f"({test} OR {name} IS NULL)" if bound.column == scan.dataset.time_column else test)
+        parameters.extend(bound.values)
+    rows = f"{quote_identifier(scan.dataset.name)} WHERE {' AND '.join(tests)}"
+    chunk, size_bytes = [], 0
+    with duck.map_errors("read", scan.dataset.name):
+        engine.execute(f"SELECT {', '.join(values)}, {EXACT_COLUMN} FROM {rows}", parameters)
+        try:
+            for batch in engine.to_arrow_reader(ROWS_PER_BATCH):
+                chunk.append(batch)
+                size_bytes += batch.nbytes
+                if size_bytes >= CHUNK_BYTES:
+                    yield chunk
+                    chunk, size_bytes = [], 0
+        except (OSError, pa.ArrowException) as exc:  # the stream keeps only the text of DuckDB's error
+            family = duckdb.IOException if "HTTP" in str(exc) else duckdb.Error
+            raise family(str(exc)) from exc
+    if chunk:
+        yield chunk

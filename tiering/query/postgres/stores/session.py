@@ -1,0 +1,211 @@
+"""The session that runs a user's statement: one transaction that never commits, with temporary tables for tiered ones.
+
+The statement is bound to them in a view, and then they are renamed, so that no function finds their pruned rows by
+name. Their rows come through another connection. A lock of this session on a tiered table therefore means that the
+statement has reached it by some other way, and has seen only its hot rows.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from typing import Any
+
+import psycopg2
+import pyarrow as pa
+from psycopg2 import errorcodes, sql
+from psycopg2.extensions import connection as Connection
+from psycopg2.extensions import new_type, register_type
+
+from tiering import errors
+from tiering.model import Dataset
+from tiering.query.plan.syntax import BadQuery
+from tiering.stores.postgres.connection import Postgres, execute, execute_format, fetch, fetch_value, map_errors
+from tiering.stores.postgres.partitions import regclass
+
+RESULT_VIEW = "pg_temp.tiering_result"
+ROWS_PER_FETCH = 10_000
+
+_ONE_SELECT = "Write one SELECT in PostgreSQL's SQL. It can read tables, but no documents, and cannot write."
+_FINAL_SEMICOLON = re.compile(r""";\s*(--[^\n'"$]*(\n\s*|\Z))*\Z""")
+_SERVER_ERRORS = ("08", "28", "40", "42501", "53", "55", "57", "58", "XX")
+"""The SQLSTATEs that are not the statement's fault."""
+
+
+class NeedsPrimaryKey(BadQuery):
+    """The statement selects a column that it does not group by, which only a primary key can allow."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResultColumn:
+    """A column of a statement's result, with the OID of its base type."""
+
+    name: str
+    type_oid: int
+
+
+@dataclass(frozen=True, slots=True)
+class QuerySession:
+    """An open transaction in the hot database. `datasets` are all tiered tables."""
+
+    connection: Connection
+    datasets: Sequence[Dataset]
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """Undo what the body does, and release its locks."""
+        execute(self.connection, "SAVEPOINT undone")
+        try:
+            yield
+        finally:
+            if not self.connection.closed:
+                execute(self.connection, "ROLLBACK TO undone; RELEASE undone")
+
+    @contextmanager
+    def read_only(self) -> Iterator[None]:
+        """Enclose everything that may evaluate a part of the statement, which planning does too."""
+        with self.savepoint(), _map_statement_errors():
+            execute(self.connection, "SET TRANSACTION READ ONLY; RESET lc_monetary")  # COPY has set it
+            yield
+
+    def bind(self, statement: str) -> list[ResultColumn]:
+        """Create RESULT_VIEW, with the tables that the statement's names have now. Raises BadQuery."""
+        with self.read_only(), self.connection.cursor() as cursor:
+            # The server refuses several statements here. One that passes cannot close the parenthesis below.
+            cursor.execute(
+                """SELECT set_config('tiering.statement', %s, true);
+                   DO $$ DECLARE described refcursor := 'described';
+                         BEGIN OPEN described FOR EXECUTE current_setting('tiering.statement'); END $$;
+                   FETCH 0 FROM described""",
+                (statement,),
+            )
+            columns = [ResultColumn(column.name, column.type_code) for column in cursor.description or ()]
+            self.require_complete()
+        # A view has no columns of pseudo-types, such as `record`, and none with conflicting collations.
+        listing = "SELECT oid FROM pg_type WHERE (typtype = 'p' OR typname = 'text') AND oid = ANY (%s::oid[])"
+        as_text = {oid for (oid,) in fetch(self.connection, listing, ([column.type_oid for column in columns],))}
+        names = [f"c{number}" for number in range(len(columns))]
+        values = [
+            f'{name}::text COLLATE "C"' if column.type_oid in as_text else name
+            for name, column in zip(names, columns, strict=True)
+        ]
+        rows = f"(\n{_FINAL_SEMICOLON.sub('', statement)}\n) result ({', '.join(names)})"
+        with _map_statement_errors():
+            execute(self.connection, f"CREATE VIEW {RESULT_VIEW} AS SELECT {', '.join(values)} FROM {rows}")
+        return columns
+
+    def explain(self) -> dict[str, Any]:
+        """Return the plan in which the indexes take as many conditions as they can."""
+        with self.read_only():
+            execute(self.connection, "SET enable_seqscan = off; SET enable_bitmapscan = off; SET enable_nestloop = off")
+            plan = fetch_value(self.connection, f"EXPLAIN (FORMAT JSON, COSTS off) TABLE {RESULT_VIEW}")
+            self.require_complete()
+        return dict(plan[0]["Plan"])
+
+    def evaluate(self, array: str, expression: str) -> list[Any]:
+        """Evaluate an expression of each `element` of an array. Return nothing if that needs the statement's rows."""
+        try:
+            with self.read_only():
+                rows = fetch(self.connection, f"SELECT {expression} FROM unnest({array}) element")
+                self.require_complete()
+        except BadQuery:
+            return []  # running the statement reports any real error
+        return [value for (value,) in rows]
+
+    def run(self, columns: Sequence[ResultColumn], *, reads_live_views: bool = False) -> pa.Table:
+        """Run the bound statement, and return its rows as PostgreSQL's text. Raises BadQuery."""
+        schema, batches = pa.schema([(column.name, pa.string()) for column in columns]), []
+        with self.read_only(), self.connection.cursor() as cursor, ThreadPoolExecutor(1) as thread:
+            register_type(new_type(tuple(column.type_oid for column in columns), "TEXT", lambda text, _: text), cursor)
+            cursor.execute(f"DECLARE result NO SCROLL CURSOR FOR TABLE {RESULT_VIEW}")
+            while True:
+                try:  # the driver defers signals while it waits
+                    thread.submit(cursor.execute, f"FETCH {ROWS_PER_FETCH} FROM result").result()
+                except KeyboardInterrupt:
+                    self.connection.cancel()
+                    raise
+                if not cursor.rowcount:
+                    break
+                batches.append(pa.record_batch(list(map(list, zip(*cursor.fetchall(), strict=True))), schema=schema))
+            if not reads_live_views:
+                self.require_complete()
+        return pa.Table.from_batches(batches, schema)
+
+    def require_complete(self) -> None:
+        """Require that the session has seen all rows of the tables that it has read.
+
+        Raises:
+            BadQuery: it has read a tiered table, or one of its partitions.
+            NotFound: a table was rewritten since the snapshot, to which it appears empty; retry.
+        """
+        locked = "SELECT relation FROM pg_locks WHERE pid = pg_backend_pid()"
+        by_table = {regclass(dataset.hot_table): dataset for dataset in self.datasets}
+        # A function that catches an exception releases its locks, but its scans stay counted.
+        listing = f"""SELECT name FROM unnest(%s::text[]) name, to_regclass(name) tiered
+                      WHERE tiered IN ({locked} UNION SELECT pg_partition_ancestors(relation) FROM ({locked}) l)
+                         OR EXISTS (SELECT FROM (SELECT tiered::oid UNION
+                                                 SELECT inhrelid FROM pg_inherits WHERE inhparent = tiered) t (part)
+                                    LEFT JOIN pg_index ON indrelid = part
+                                    WHERE pg_stat_get_xact_numscans(part) > 0
+                                       OR pg_stat_get_xact_numscans(indexrelid) > 0)"""
+        if table := fetch_value(self.connection, listing, (list(by_table),)):
+            dataset = by_table[table]
+            cause = f"it reaches {dataset.hot_table} by a qualified name, view or function, which misses moved rows"
+            hint = f"Name {dataset.name} in the statement itself, without a schema."
+            raise BadQuery("query", "SQL", cause, hint)
+        listing = f"""SELECT oid::regclass::text FROM pg_class WHERE oid IN ({locked}) AND relkind IN ('r', 'm')
+                      AND relfilenode NOT IN (0, pg_relation_filenode(oid))"""
+        if table := fetch_value(self.connection, listing):
+            raise errors.NotFound("read", table, "it was rewritten during the read", "Try again.")
+
+    def list_used_columns(self, table: str) -> Collection[int]:
+        """Return the numbers of a table's columns that the statement names, with 0 for the table itself."""
+        listing = """SELECT refobjsubid FROM pg_depend JOIN pg_rewrite r ON (r.tableoid, r.oid) = (classid, objid)
+                     WHERE ev_class = %s::regclass AND refclassid = 'pg_class'::regclass AND refobjid = %s::regclass"""
+        return {number for (number,) in fetch(self.connection, listing, (RESULT_VIEW, regclass(table)))}
+
+    def uses_whole_rows(self) -> bool:
+        """Return whether the statement has a value such as `to_json(t)`, whose columns are no dependencies."""
+        return ":varattno 0 " in self._read_tree()
+
+    def passes_tables(self) -> bool:
+        """Return whether the statement has a `regclass` constant, through which a function could read every row."""
+        return re.search(":consttype (2205|2210) ", self._read_tree()) is not None
+
+    def _read_tree(self) -> str:
+        listing = "SELECT ev_action::text FROM pg_rewrite WHERE ev_class = %s::regclass"
+        return str(fetch_value(self.connection, listing, (RESULT_VIEW,)))
+
+
+@contextmanager
+def open_session(database: Postgres, datasets: Sequence[Dataset], snapshot_id: str = "") -> Iterator[QuerySession]:
+    """Open a session, optionally in an exported snapshot. Its temporary tables end with it."""
+    with closing(database.connect("query")) as connection, map_errors("query", "SQL"):
+        connection.set_session(isolation_level="REPEATABLE READ")
+        if snapshot_id:
+            execute_format(connection, "SET TRANSACTION SNAPSHOT {}", sql.Literal(snapshot_id))
+        # The locks of a parallel worker would not be this session's.
+        execute(
+            connection,
+            """SET max_parallel_workers_per_gather = 0; SET cursor_tuple_fraction = 1;
+               SET standard_conforming_strings = on""",
+        )
+        if fetch_value(connection, "SELECT current_setting('transaction_read_only')::boolean"):
+            hint = "Connect to the primary. The default engine of `tiering query` needs no temporary tables."
+            raise errors.StoreUnavailable("query", "SQL", "a read-only session cannot create temporary tables", hint)
+        yield QuerySession(connection, datasets)
+
+
+@contextmanager
+def _map_statement_errors() -> Iterator[None]:
+    with map_errors("query", "SQL"):
+        try:
+            yield
+        except psycopg2.Error as exc:
+            if not exc.pgcode or exc.pgcode.startswith(_SERVER_ERRORS):
+                raise
+            family = NeedsPrimaryKey if exc.pgcode == errorcodes.GROUPING_ERROR else BadQuery
+            raise family("query", "SQL", str(exc.diag.message_primary), exc.diag.message_hint or _ONE_SELECT) from exc

@@ -1,0 +1,111 @@
+"""A temporary table that takes the place of a tiered one. It is defined from the catalog, which locks no table."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Dataset
+from tiering.stores.postgres.connection import column_list, execute_format, fetch, fetch_value
+from tiering.stores.postgres.partitions import regclass
+
+INDEX_COLUMNS_MAX = 32
+
+
+@dataclass(frozen=True, slots=True)
+class TempColumn:
+    """A column. `definition` is its type and collation; it `is_bytewise` if equal values have equal bytes."""
+
+    name: str
+    definition: str
+    is_bytewise: bool
+
+
+@dataclass(frozen=True, slots=True)
+class TempTable:
+    """A temporary table for the rows of a dataset."""
+
+    connection: Connection
+    dataset: Dataset
+    name: str
+    columns: Sequence[TempColumn]
+
+    @property
+    def relation(self) -> str:
+        """Its qualified name."""
+        return f"pg_temp.{self.name}"
+
+    def create(self) -> None:
+        """Create it without rows."""
+        columns = [sql.Identifier(column.name) + sql.SQL(f" {column.definition}") for column in self.columns]
+        execute_format(self.connection, "CREATE TABLE {} ({})", self.relation, sql.SQL(", ").join(columns))
+
+    def rename(self, name: str) -> TempTable:
+        """Give it another name."""
+        execute_format(self.connection, "ALTER TABLE {} RENAME TO {}", self.relation, sql.Identifier(name))
+        return replace(self, name=name)
+
+    def keep_columns(self, numbers: Collection[int]) -> TempTable:
+        """Remove the other columns. The server refuses if the statement names one."""
+        kept = [column for number, column in enumerate(self.columns, 1) if number in numbers] or self.columns[:1]
+        if drops := [sql.SQL("DROP ") + sql.Identifier(column.name) for column in self.columns if column not in kept]:
+            execute_format(self.connection, "ALTER TABLE {} {}", self.relation, sql.SQL(", ").join(drops))
+        return replace(self, columns=kept)
+
+    def copy_primary_key(self) -> None:
+        """Add the tiered table's primary key, if it has one."""
+        if key := self._list_indexed_columns("indisprimary AND attnum = ANY (indkey[0:indnkeyatts - 1])"):
+            execute_format(self.connection, "ALTER TABLE {} ADD PRIMARY KEY ({})", self.relation, column_list(key))
+
+    def copy_indexes(self) -> None:
+        """Index the first column of each of the tiered table's B-trees."""
+        is_btree = "(SELECT amname FROM pg_class c JOIN pg_am a ON a.oid = relam WHERE c.oid = indexrelid) = 'btree'"
+        indexed = self._list_indexed_columns(f"attnum = indkey[0] AND indpred IS NULL AND {is_btree}")
+        present = {column.name for column in self.columns}
+        for name in present.intersection(indexed):
+            self.create_index([name])
+
+    def _list_indexed_columns(self, condition: str) -> list[str]:
+        listing = f"""SELECT attname FROM pg_index JOIN pg_attribute ON attrelid = indrelid
+                      WHERE indrelid = to_regclass(%s) AND {condition} ORDER BY attnum"""
+        return [name for (name,) in fetch(self.connection, listing, (regclass(self.dataset.hot_table),))]
+
+    def create_index(self, names: Sequence[str]) -> None:
+        """Index some columns together."""
+        execute_format(
+            self.connection, "CREATE INDEX ON {} ({})", self.relation, column_list(names[:INDEX_COLUMNS_MAX])
+        )
+
+    def analyze(self) -> None:
+        """Collect statistics for the planner, from a small sample."""
+        execute_format(self.connection, "SET default_statistics_target = 20; ANALYZE {}", self.relation)
+
+    def truncate(self) -> None:
+        """Free its disk space."""
+        execute_format(self.connection, "TRUNCATE {}", self.relation)
+
+    def read_size_bytes(self) -> int:
+        """Return its size on disk."""
+        return int(fetch_value(self.connection, "SELECT pg_total_relation_size(%s)", (regclass(self.relation),)))
+
+
+def describe_columns(connection: Connection, table: str) -> list[TempColumn]:
+    """Return a table's columns in order; none if it does not exist."""
+    listing = """SELECT attname,
+                        format_type(atttypid, atttypmod) || coalesce(' COLLATE ' || c.oid::regcollation::text, ''),
+                        atttypid = ANY ('{int2,int4,int8,uuid,text,varchar}'::regtype[])
+                            AND collisdeterministic IS NOT FALSE
+                 FROM pg_attribute LEFT JOIN pg_collation c ON c.oid = attcollation
+                 WHERE attrelid = to_regclass(%s) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
+    return [TempColumn(*row) for row in fetch(connection, listing, (regclass(table),))]
+
+
+def resolve_table(connection: Connection, name: str) -> str | None:
+    """Return `schema.name` of the table that a name means on the search path."""
+    listing = """SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+                 WHERE c.oid = to_regclass(quote_ident(%s)) AND relkind IN ('r', 'p')"""
+    table: str | None = fetch_value(connection, listing, (name,))
+    return table
