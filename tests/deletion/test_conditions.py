@@ -58,3 +58,24 @@ def test_a_field_of_another_type_is_not_taken_for_null(site):
         database[DOCUMENTS].insert_one({"ts": time_of(HOT), "note": ["not", "text"]})
     ran = site.tiering("delete", DOCUMENTS, "--where", "note IS NULL", "--json")
     assert ran.json["error"]["type"] == "BadQuery"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("time_type", "keys", "value"),
+    [
+        ("float8", "time_format: epoch_seconds", "1704067199.75 + n * 43200"),
+        ("bigint", "time_format: epoch_millis", "1704067200000 + n * 43200000::bigint"),
+        ("date", "time_zone: Asia/Shanghai", "date '2024-01-01' + n / 2"),
+    ],
+)
+def test_a_range_on_any_type_of_time(site, time_type, keys, value):
+    dataset = f"  ticks: {{class: user_data, table: public.Ticks, time_column: At, key: [n], unit: 1d, {keys}}}\n"
+    site.policy_file.write_text(site.policy_file.read_text() + dataset)
+    site.sql(f"""CREATE TABLE "Ticks" (n int PRIMARY KEY, "At" {time_type} NOT NULL); CREATE INDEX ON "Ticks" ("At");
+                 INSERT INTO "Ticks" SELECT n, {value} FROM unnest(ARRAY[1, 2, 3, 4, 158]) n""")
+    ((begin,), (end,)) = site.sql('SELECT "At"::text FROM "Ticks" WHERE n IN (2, 4) ORDER BY n')
+    site.ok("install")
+    site.run("ticks", "hot-to-warm")
+    assert site.delete("ticks", f""" "At" >= '{begin}' AND "At" < '{end}' """)["row_count"] == 2
+    assert site.ok("query", 'SELECT sum(n) FROM "Ticks"', "--engine", "postgres", "--json").json["rows"] == [[163]]

@@ -1,10 +1,12 @@
 """`tiering query --engine postgres`, compared with a database that is never tiered."""
 
 from collections import Counter
+from contextlib import closing
 
 import pyarrow.parquet as pq
 import pytest
 
+from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.reporting import DASHBOARD, TPCH, ReportingInstallation
 from tiering.context import open_current_stores
@@ -83,7 +85,6 @@ def test_only_the_rows_that_a_statement_can_reach_are_loaded(events):
     }
     select = "SELECT id, md5(e::text) FROM events e WHERE {} ORDER BY id"
     assert {where: count_loads(events, select.format(where)) for where in expected_loads} == expected_loads
-    count_loads(events, "SELECT length(table_to_xml('events', true, true, '')::text) > 1e6 FROM events WHERE id = 5")
 
 
 INDIRECT_READERS = """
@@ -101,6 +102,7 @@ def assert_indirect_reads_fail(site):
     site.sql(INDIRECT_READERS)
     values = [f"(SELECT count(*) FROM {name})" for name in ("public.events", "sales", "live.events")]
     values += ["counted()", "folded()", "caught()", "query_to_xml('TABLE events', true, true, '')"]
+    values += ["table_to_xml('events', true, true, '')"]
     statements = [f"SELECT {value} FROM events WHERE id = 5" for value in values]
     for statement in (*statements, "SELECT id FROM events WHERE created_at <= first_time()"):
         ran = run(site, statement)
@@ -158,3 +160,20 @@ def test_results_keep_their_values_in_every_format(site, tmp_path):
     assert list(map(str, pq.read_schema(tmp_path / "out.parquet").types)) == [kind for kind, _ in values.values()]
     assert run(site, f"{statement} WHERE false").code == 0
     assert read(site, r"SELECT '\x00'::bytea, ''::bytea, '-infinity'::real") == [(b"\0", b"", float("-inf"))]
+
+
+@slow
+def test_the_live_views_are_used_while_the_lake_service_answers(fresh_settings, tmp_path):
+    service, count = SiteLakeService(), "SELECT count(*) FROM events"
+    settings = service.configure(fresh_settings)
+    with ReportingInstallation.open(settings, tmp_path, DASHBOARD, dataset_keys="cold_rows: read") as site:
+        assert count_loads(site, count) == (2, 4000)
+        with closing(service):
+            service.start(site)
+            site.sql(f"ALTER DATABASE {site.sql('SELECT current_database()')[0][0]} SET tiering.cold_rows = omit")
+            assert count_loads(site, count) == (0, 0)
+            comparison = site.compare(DASHBOARD.queries(), lambda statement: read(site, statement))
+            assert (len(comparison.equal), list(comparison.failed)) == (27, ["qualified_name"]), str(comparison)
+            assert_indirect_reads_fail(site)
+            site.both("ALTER TABLE events ADD stars integer DEFAULT 3")
+            assert count_loads(site, "SELECT sum(stars) FROM events") == (2, 4000)

@@ -1,6 +1,7 @@
 """Run one SELECT in the hot database, read-only and in one snapshot, with every row of the tiered tables.
 
 binding.py learns from PostgreSQL what the statement needs, and loading.py copies that into temporary tables.
+live_views.py spares the copy if the lake service can supply the cold rows.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from tiering.policy.kinds import row_datasets
 from tiering.query.fetching import retry_after_moves
 from tiering.query.kinds import TableScan, scan_class_of
 from tiering.query.postgres.binding import BoundStatement, bind_statement, define_tables
+from tiering.query.postgres.live_views import query_live_views
 from tiering.query.postgres.loading import QueryOptions, RowSource, load_tables, open_source
 from tiering.query.postgres.results import convert_result
 from tiering.query.postgres.stores.session import QuerySession, open_session
@@ -35,6 +37,8 @@ def query(stores: Stores, statement: str, options: QueryOptions) -> pa.Table:
     """
 
     def attempt() -> pa.Table:
+        if (result := query_live_views(stores, list_tiered_tables(stores), statement, options)) is not None:
+            return result
         with _open_statement(stores, statement, {}, options) as (session, bound, sources):
             load_tables(list(sources.values()), options.temp_mb_max)
             return convert_result(session.run(bound.columns), [column.type_oid for column in bound.columns])

@@ -79,8 +79,6 @@ def bind_statement(session: QuerySession, statement: str, tables: Sequence[TempT
             table.copy_primary_key()
         columns = session.bind(statement)
     renamed = {table.name: table.rename(f"tiering rows {number}") for number, table in enumerate(tables)}
-    if session.passes_tables():
-        return BoundStatement(columns, [TableNeed(name, table, (), False) for name, table in renamed.items()])
     narrowed = {name: _keep_used_columns(session, table) for name, table in renamed.items()}
     with session.savepoint():
         for table in narrowed.values():
@@ -101,6 +99,9 @@ def _keep_used_columns(session: QuerySession, table: TempTable) -> TempTable:
     if any(number < 0 for number in numbers):
         cause = f"the moved rows of {table.dataset.name} have no system columns, such as ctid and xmin"
         raise BadQuery("query", "SQL", cause, "Use the table's key.")
+    if session.has_regclass_of(table.name):
+        cause = f"as a regclass, {table.dataset.name} would be a temporary table"
+        raise BadQuery("query", "SQL", cause, f"Write '{table.dataset.hot_table}' for the table with the hot rows.")
     return table if session.uses_whole_rows() else table.keep_columns(numbers)
 
 

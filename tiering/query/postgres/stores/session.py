@@ -71,7 +71,7 @@ class QuerySession:
             execute(self.connection, "SET TRANSACTION READ ONLY; RESET lc_monetary")  # COPY has set it
             yield
 
-    def bind(self, statement: str) -> list[ResultColumn]:
+    def bind(self, statement: str, *, reads_live_views: bool = False) -> list[ResultColumn]:
         """Create RESULT_VIEW, with the tables that the statement's names have now. Raises BadQuery."""
         with self.read_only(), self.connection.cursor() as cursor:
             # The server refuses several statements here. One that passes cannot close the parenthesis below.
@@ -83,7 +83,8 @@ class QuerySession:
                 (statement,),
             )
             columns = [ResultColumn(column.name, column.type_code) for column in cursor.description or ()]
-            self.require_complete()
+            if not reads_live_views:
+                self.require_complete()
         # A view has no columns of pseudo-types, such as `record`, and none with conflicting collations.
         listing = "SELECT oid FROM pg_type WHERE (typtype = 'p' OR typname = 'text') AND oid = ANY (%s::oid[])"
         as_text = {oid for (oid,) in fetch(self.connection, listing, ([column.type_oid for column in columns],))}
@@ -169,15 +170,24 @@ class QuerySession:
 
     def uses_whole_rows(self) -> bool:
         """Return whether the statement has a value such as `to_json(t)`, whose columns are no dependencies."""
-        return ":varattno 0 " in self._read_tree()
+        listing = "SELECT ev_action::text ~ ':varattno 0 ' FROM pg_rewrite WHERE ev_class = %s::regclass"
+        return bool(fetch_value(self.connection, listing, (RESULT_VIEW,)))
 
-    def passes_tables(self) -> bool:
-        """Return whether the statement has a `regclass` constant, through which a function could read every row."""
-        return re.search(":consttype (2205|2210) ", self._read_tree()) is not None
+    def has_regclass_of(self, name: str) -> bool:
+        """Return whether the statement passes a table to a function, or looks it up in the catalog."""
+        return self._matches(rf"'[^']*{name}\D[^']*'::regclass")
 
-    def _read_tree(self) -> str:
-        listing = "SELECT ev_action::text FROM pg_rewrite WHERE ev_class = %s::regclass"
-        return str(fetch_value(self.connection, listing, (RESULT_VIEW,)))
+    def may_read_indirectly(self) -> bool:
+        """Return whether the statement has a view, or a function or operator that could run a query."""
+        listing = """SELECT FROM pg_depend JOIN pg_rewrite r ON (r.tableoid, r.oid) = (classid, objid)
+                     LEFT JOIN pg_class c ON (c.tableoid, c.oid) = (refclassid, refobjid)
+                     WHERE ev_class = %s::regclass AND refobjid <> ev_class
+                       AND (refclassid IN ('pg_proc'::regclass, 'pg_operator'::regclass) OR relkind = 'v')"""
+        calls_built_in = self._matches("_to_xml|ts_stat|ts_rewrite")  # these are no dependencies
+        return calls_built_in or bool(fetch(self.connection, listing, (RESULT_VIEW,)))
+
+    def _matches(self, pattern: str) -> bool:
+        return bool(fetch_value(self.connection, "SELECT pg_get_viewdef(%s::regclass) ~ %s", (RESULT_VIEW, pattern)))
 
 
 @contextmanager
@@ -199,6 +209,11 @@ def open_session(database: Postgres, datasets: Sequence[Dataset], snapshot_id: s
         yield QuerySession(connection, datasets)
 
 
+def is_cancellation(error: errors.TieringError) -> bool:
+    """Return whether a statement has timed out, or an administrator has stopped it."""
+    return getattr(error.__cause__, "pgcode", None) in (errorcodes.QUERY_CANCELED, errorcodes.ADMIN_SHUTDOWN)
+
+
 @contextmanager
 def _map_statement_errors() -> Iterator[None]:
     with map_errors("query", "SQL"):
@@ -207,5 +222,6 @@ def _map_statement_errors() -> Iterator[None]:
         except psycopg2.Error as exc:
             if not exc.pgcode or exc.pgcode.startswith(_SERVER_ERRORS):
                 raise
+            hint = "Correct the value or the expression." if isinstance(exc, psycopg2.DataError) else _ONE_SELECT
             family = NeedsPrimaryKey if exc.pgcode == errorcodes.GROUPING_ERROR else BadQuery
-            raise family("query", "SQL", str(exc.diag.message_primary), exc.diag.message_hint or _ONE_SELECT) from exc
+            raise family("query", "SQL", str(exc.diag.message_primary), exc.diag.message_hint or hint) from exc

@@ -17,10 +17,11 @@ INDEX_COLUMNS_MAX = 32
 
 @dataclass(frozen=True, slots=True)
 class TempColumn:
-    """A column. `definition` is its type and collation; it `is_bytewise` if equal values have equal bytes."""
+    """A column. `collate` is its COLLATE clause, if any; it `is_bytewise` if equal values have equal bytes."""
 
     name: str
-    definition: str
+    pg_type: str
+    collate: str
     is_bytewise: bool
 
 
@@ -40,8 +41,16 @@ class TempTable:
 
     def create(self) -> None:
         """Create it without rows."""
-        columns = [sql.Identifier(column.name) + sql.SQL(f" {column.definition}") for column in self.columns]
+        columns = [
+            sql.Identifier(column.name) + sql.SQL(f" {column.pg_type}{column.collate}") for column in self.columns
+        ]
         execute_format(self.connection, "CREATE TABLE {} ({})", self.relation, sql.SQL(", ").join(columns))
+
+    def create_as_live_view(self) -> None:
+        """Create a view with the same name, columns and collations instead. The role's default may omit cold rows."""
+        values = [sql.Identifier(column.name) + sql.SQL(column.collate) for column in self.columns]
+        create = "SET tiering.cold_rows = ''; CREATE VIEW {} AS SELECT {} FROM {}"
+        execute_format(self.connection, create, self.relation, sql.SQL(", ").join(values), f"live.{self.dataset.name}")
 
     def rename(self, name: str) -> TempTable:
         """Give it another name."""
@@ -94,8 +103,8 @@ class TempTable:
 
 def describe_columns(connection: Connection, table: str) -> list[TempColumn]:
     """Return a table's columns in order; none if it does not exist."""
-    listing = """SELECT attname,
-                        format_type(atttypid, atttypmod) || coalesce(' COLLATE ' || c.oid::regcollation::text, ''),
+    listing = """SELECT attname, format_type(atttypid, atttypmod),
+                        coalesce(' COLLATE ' || c.oid::regcollation::text, ''),
                         atttypid = ANY ('{int2,int4,int8,uuid,text,varchar}'::regtype[])
                             AND collisdeterministic IS NOT FALSE
                  FROM pg_attribute LEFT JOIN pg_collation c ON c.oid = attcollation

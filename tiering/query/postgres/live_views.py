@@ -1,0 +1,68 @@
+"""Run a statement on the live views of datasets with `cold_rows: read`, so that nothing has to be copied."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from tiering import errors
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.lifecycle.schema.live_view import is_view_current
+from tiering.model import ColdRows, Dataset
+from tiering.query.defaults import report_value_changes
+from tiering.query.postgres.binding import TableNeed, bind_statement, define_tables
+from tiering.query.postgres.loading import QueryOptions, plan_scan
+from tiering.query.postgres.results import convert_result
+from tiering.query.postgres.stores.session import is_cancellation, open_session
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import map_errors
+
+log = logging.getLogger(__name__)
+
+
+def query_live_views(
+    stores: Stores, datasets: Sequence[Dataset], statement: str, options: QueryOptions
+) -> pa.Table | None:
+    """Return the statement's result, or None if it needs temporary tables. Raises BadQuery."""
+    if not any(dataset.cold_rows is ColdRows.READ for dataset in datasets):
+        return None
+    with open_session(stores.hot, datasets) as session:
+        tables = define_tables(session, statement, {}, options.warn)
+        with session.savepoint():
+            needs = bind_statement(session, statement, tables).needs
+            # The views lock the tiered tables themselves, so a function that reads one would go unnoticed.
+            if not needs or session.may_read_indirectly():
+                return None
+        if not all(_is_view_suitable(stores, need, options) for need in needs):
+            return None
+        try:
+            with map_errors("query", "live views"):
+                for table in tables:
+                    if any(need.name == table.name for need in needs):
+                        table.create_as_live_view()
+                    else:
+                        table.create()
+                columns = session.bind(statement, reads_live_views=True)
+                texts = session.run(columns, reads_live_views=True)
+        except errors.TieringError as exc:  # the service is down, a unit has moved, or a primary key is needed
+            if is_cancellation(exc):
+                raise
+            log.info("falling back to temporary tables cause=%s", exc.cause)
+            return None
+    return convert_result(texts, [column.type_oid for column in columns])
+
+
+def _is_view_suitable(stores: Stores, need: TableNeed, options: QueryOptions) -> bool:
+    """Return whether a view is current, is read only once, and has no values of which a load would warn."""
+    dataset = need.table.dataset
+    if dataset.cold_rows is not ColdRows.READ or need.is_scanned_repeatedly:
+        return False
+    require_definition(stores, dataset)
+    scan, layout = plan_scan(stores, need, options), read_layout(stores, dataset)
+    if any(column.unknown_until for column in scan.columns):
+        return False
+    with report_value_changes(stores, scan), stores.hot.transaction("query", dataset.name) as connection:
+        return is_view_current(stores, connection, dataset, layout, in_warm=True)
