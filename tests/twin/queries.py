@@ -39,6 +39,15 @@ def _compare_columns(pair, reader, columns, condition):
     require_same(f"{reader} differs", as_numbers(result), _select(pair, columns, rest))
 
 
+def compare_postgres_engine(pair, reader, begin, end, random):
+    """Compare PostgreSQL's text of every value."""
+    rest = f"WHERE {pair.as_sql(begin, end, pair.choose_filter(random, is_for_sql=True))}"
+    select = f"SELECT ROW({listed(pair.columns)})::text AS text FROM"
+    rows = pair.command("query", f"{select} {pair.name} {rest}", "--engine", "postgres")["rows"]
+    expected = [[row["text"]] for row in pair.world.fetch(f"{select} twin {rest}")]
+    require_same(f"{reader} differs", sorted(rows), sorted(expected), detail=rest)
+
+
 def compare_order(pair, reader, begin, end, random):
     """Compare the keys of the rows that pass a comparison, in the order of a column."""
     tested, ordered = (_choose_column(pair, random) for _ in range(2))

@@ -97,6 +97,7 @@ READERS = {
     "read_row": Reader(compare_row, (26, 1.5)),
     "quote key": Reader(compare_quote, (3, 0.5)),
     "ohlcv key": Reader(compare_bars, (1.5, 0.5)),
+    "query postgres": Reader(queries.compare_postgres_engine, (0.4, 0.8)),
 } | queries.READERS
 
 

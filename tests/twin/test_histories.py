@@ -5,6 +5,7 @@ import pytest
 from tests.history.model import Violation
 from tests.support.seeds import choose_seed
 from tests.twin import operations as op
+from tests.twin.columns import TYPES
 from tests.twin.draw import FORMS, draw_history
 from tests.twin.kept import KEPT
 from tests.twin.run import open_pair, run_history
@@ -31,6 +32,16 @@ def test_a_table_returns_after_a_migration_a_repeated_import_and_a_cascade(serve
     steps += [op.Reimport(1, 2), op.DeleteReferenced("HK")]
     counts = check(op.History(setup, tuple(steps)), servers)
     assert counts["noticed: using"] == counts["compared: untiered rows, hot"] == 1
+
+
+@pytest.mark.slow
+def test_the_postgres_engine_reads_and_deletes_every_type(servers):
+    steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=day) for day in (0, 1, 3, op.YOUNG_DAY)]
+    steps += [op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0), op.Write("upsert", 0, tuple(op.SLOTS)[:2], seed=9)]
+    steps += [op.Read("query postgres", 0, 3, seed) for seed in range(6)]
+    steps += [op.Delete("command", 0, 3, seed) for seed in range(2)]
+    counts = check(op.History(op.Table(1, "text", tuple(TYPES), is_extreme=True), tuple(steps)), servers)
+    assert counts["compared: query postgres, cold"]
 
 
 @pytest.mark.slow
