@@ -17,7 +17,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import access, backup, drill, gateway, loading, mirror, monitor, regions, scaling, warming
+from benchmarks import access, backup, cold_rows, drill, gateway, loading, mirror, monitor, regions, scaling, warming
 from benchmarks.flow import commands, units, weekend, workers
 from benchmarks.flow import runs as flow
 from benchmarks.growth import documents as hourly
@@ -59,7 +59,7 @@ GROUPS = tuple(
     group
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
-        *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, loading),
+        *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading),
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
     )
     for group in module.GROUPS

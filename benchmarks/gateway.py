@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import multiprocessing
 import random
-import re
 import time
 from collections.abc import Iterator
 from datetime import timedelta
-from pathlib import Path
 from statistics import median
 
-from benchmarks.ground import BenchmarkContext
+from benchmarks.ground import BenchmarkContext, peak_mb
 from benchmarks.rows import Group, Row, alternate, at_most
 from tests.gateway.shapes import create_indexes, symbol_of
 from tests.support.move_units import cool
@@ -60,10 +58,10 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         note = f"the slowest of the first {RECALLS} shares, from the lake; the median is {median(took):.2f} s"
         yield at_most(RECALL, "s", max(took), 2.0, note, _seconds(lambda db: _history(db, 0), through), "once recalled")
         through[BARS].count_documents({"symbol": {"$in": [symbol_of(shares - 1 - n) for n in range(shares // 10)]}})
-        early, seconds = _peak_mb(gateway.pid), _seconds(lambda db: db[BARS].count_documents({}), through)
+        early, seconds = peak_mb(gateway.pid), _seconds(lambda db: db[BARS].count_documents({}), through)
         assert world.direct[BARS].count_documents({}) == total
         note = f"after one command recalled all other shares, in {seconds:.0f} s"
-        yield at_most(MEMORY, "MB", _peak_mb(gateway.pid), 512, note, early, "after a tenth of the shares")
+        yield at_most(MEMORY, "MB", peak_mb(gateway.pid), 512, note, early, "after a tenth of the shares")
 
 
 def _fill(database: Db, shares: int, chance: random.Random) -> int:
@@ -86,10 +84,6 @@ def _seconds(call: Call, database: Db) -> float:
     began = time.perf_counter()
     call(database)
     return time.perf_counter() - began
-
-
-def _peak_mb(pid: int | None) -> float:
-    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) * 1024 / 1e6
 
 
 GROUPS = (Group(NAMES, run),)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import subprocess
 import sys
 import time
@@ -166,6 +167,11 @@ class BenchmarkContext:
             raise RuntimeError(f"bench child {job} ended with {done.returncode}; its error is above")
         found: dict[str, Any] = json.loads(done.stdout.splitlines()[-1])
         return found | {"process_seconds": time.monotonic() - began}
+
+
+def peak_mb(pid: int | None) -> float:
+    """The peak resident memory of a process."""
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) * 1024 / 1e6
 
 
 def as_values(settings: Settings) -> dict[str, str]:

@@ -43,7 +43,7 @@ x-app: &app
     PREFECT_API_AUTH_STRING:
     PREFECT_API_KEY:
     PREFECT_UI_URL:
-    SERVICES: ${SERVICES:-monitor postgresql-log mongodb-log heartbeat log-gaps housekeeping}
+    SERVICES: ${SERVICES:-monitor postgresql-log mongodb-log heartbeat log-gaps housekeeping lake-service}
     TIERING_HOT_PG_URL:
     TIERING_WARM_PG_URL:
     TIERING_HOT_MONGO_URL:
@@ -88,6 +88,11 @@ x-app: &app
     TIERING_BACKUP_S3_OWNER:
     TIERING_GATEWAY_LISTEN:
     TIERING_GATEWAY_TLS_FILE:
+    TIERING_LAKE_SERVICE_LISTEN:
+    TIERING_LAKE_SERVICE_ADDRESS:
+    TIERING_LAKE_SERVICE_TLS_FILE:
+    TIERING_LAKE_SERVICE_READERS:
+    TIERING_LAKE_SERVICE_READER_BYTES:
     TIERING_MANUAL_PROMOTION:
     TIERING_MIRROR_INTERVAL_SECONDS:
 

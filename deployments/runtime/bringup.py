@@ -68,6 +68,7 @@ BACKGROUND_SERVICES = {
     "monitor": set(),
     "mirror": set(),  # idle until the policy file defines regions
     "gateway": set(),
+    "lake-service": set(),  # idle until a dataset has `cold_rows: read`
     "housekeeping": set(),
 }
 MANUAL_COMMANDS = {"postgresql-log": "stream postgresql", "mongodb-log": "stream mongodb", "heartbeat": "heartbeat"}

@@ -20,7 +20,10 @@ from tiering.model.backup import StoreName
 from tiering.model.text import lines
 from tiering.service import Reporter, Service
 
-NAMES = ("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror", "gateway", "housekeeping")
+NAMES = (
+    *("postgresql-log", "mongodb-log", "heartbeat", "log-gaps", "monitor", "mirror"),
+    *("gateway", "lake-service", "housekeeping"),
+)
 RESTART_DELAYS = (DELAY_SECONDS, 300.0)
 STOP_SECONDS_MAX = 12.0
 
@@ -54,6 +57,10 @@ def make_service(name: str, log: Reporter) -> Service:
             from tiering.gateway.service import Gateway
 
             return Gateway(log)
+        case "lake-service":
+            from tiering.lake_service.service import LakeService
+
+            return LakeService(log)
         case "housekeeping":
             from deployments.runtime.housekeeping import Housekeeping
 

@@ -39,7 +39,7 @@ COMMANDS = ("write", *COMMAND_LINES)
 
 _HINT = re.compile(r"`tiering ([^`]+)`")
 _PLACEHOLDER = re.compile(r"\b[A-Z]{3,}\b|[<…]")
-_STARTS_SERVERS = ("up", "stack", "stream", "monitor", "servers", "gateway", "guard")
+_STARTS_SERVERS = ("up", "stack", "stream", "monitor", "servers", "gateway", "lake serve", "guard")
 _foreign_values = itertools.count(1_000_000)
 
 
@@ -68,5 +68,5 @@ def run_on_staging(world, command, dataset, day, today):
 
 def _hints(text):
     for hint in _HINT.findall(text):
-        if not _PLACEHOLDER.search(hint) and hint.split()[0] not in _STARTS_SERVERS:
+        if not _PLACEHOLDER.search(hint) and {hint, hint.split()[0]}.isdisjoint(_STARTS_SERVERS):
             yield hint

@@ -21,7 +21,7 @@ from tests.infra.manifests import MANIFESTS, documents
 ROOT = INFRA.parent
 OPERATORS = {"Cluster", "Database", "MongoDBCommunity"}
 """The operators' custom resources, for which no linter has schemas."""
-COMPONENTS = ("prefect", "monitoring", "exports", "regions", "operators")
+COMPONENTS = ("prefect", "monitoring", "exports", "regions", "lake-service", "operators")
 FAULTS = {
     "kustomization.yaml": ("resources: [base]", "resources: [bass]"),
     "base/kustomization.yaml": ("worker.yaml", "workers.yaml"),
@@ -42,6 +42,8 @@ FAULTS = {
     "regions/kustomization.yaml": ("files.yaml", "file.yaml"),
     "regions/files.yaml": ("secretName", "secret"),
     "regions/guard.yaml": ("maxSkew: 1", "maxSkew: one"),
+    "lake-service/kustomization.yaml": ("0/command/-", "0/commands/-"),
+    "lake-service/service.yaml": ("policyTypes", "policyType"),
     "operators/kustomization.yaml": ("serviceAccountName", "serviceAccountsName"),
     "operators/account.yaml": ("automountService", "mountService"),
     "../prometheus/kustomization.yaml": ("alerts.yaml", "alarms.yaml"),
@@ -136,6 +138,16 @@ def test_the_guard_has_the_account_that_may_fence(built: list[dict[str, Any]]) -
     (guard,) = (one for one in built if (one["kind"], one["metadata"]["name"]) == ("Deployment", "guard"))
     (binding,) = (one for one in documents("stores") if one["kind"] == "RoleBinding")
     assert guard["spec"]["template"]["spec"].get("serviceAccountName") in {one["name"] for one in binding["subjects"]}
+
+
+def test_the_lake_service_listens_where_install_sends_postgresql(built: list[dict[str, Any]]) -> None:
+    specs = {(one["kind"], one["metadata"]["name"]): one.get("spec") for one in built}
+    (install,) = specs["Job", "install"]["template"]["spec"]["containers"]
+    (services,) = specs["Deployment", "services"]["template"]["spec"]["containers"]
+    port = specs["Service", "lake-service"]["ports"][0]["port"]
+    assert {"name": "TIERING_LAKE_SERVICE_ADDRESS", "value": f"lake-service.tiering.svc:{port}"} in install["env"]
+    assert {"name": "TIERING_LAKE_SERVICE_LISTEN", "value": f"0.0.0.0:{port}"} in services["env"]
+    assert "lake-service" in services["command"]
 
 
 def test_a_standby_cluster_runs_nothing_that_writes(tmp_path: Path) -> None:

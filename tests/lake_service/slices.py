@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import psycopg2
 import pytest
+from dotenv import set_key
 
 from tests.support.servers.lake_service import running_lake_service
 from tests.support.setups.installation import NOW, Installation
@@ -13,7 +14,7 @@ from tiering.stores.postgres.lake_server import SERVER, ensure_server, read_pass
 POLICY = """
 old: {warm_to_cold: 6mo, retention: 1000y}
 datasets:
-  t: {class: old, table: public.t, time_column: at, key: [id], unit: 1mo}
+  t: {class: old, table: public.t, time_column: at, key: [id], unit: 1mo, cold_rows: read}
 """
 FILES = """(SELECT coalesce(string_agg(concat_ws(' ', extract(epoch FROM begin_at)::bigint,
     extract(epoch FROM end_at)::bigint, location), E'\\n'), '') FROM tiering.unit WHERE tier = 'cold')"""
@@ -42,6 +43,7 @@ class SlicedTable(Installation):
     @contextmanager
     def served(self, settings=None, **options):
         with running_lake_service(settings or self.settings, **options) as service:
+            set_key(self.directory / ".env", "TIERING_LAKE_SERVICE_LISTEN", service.address)
             with self.session() as cursor:
                 ensure_server(cursor.connection, service.endpoint)
                 self.password = read_password(cursor.connection).get_secret_value()

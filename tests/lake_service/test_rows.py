@@ -4,9 +4,11 @@ from datetime import timedelta
 
 import psycopg2
 import pytest
+from pydantic import SecretStr
 
-from tests.lake_service.slices import BEGIN, FILES, SlicedTable
+from tests.lake_service.slices import BEGIN, FILES, POLICY, SlicedTable
 from tests.support import damage
+from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.setups.installation import NOW
 from tiering.context import open_current_stores
 from tiering.lifecycle.plan.marks import NEW_LEDGER
@@ -140,3 +142,18 @@ def test_wide_rows_need_less_memory_than_one_fetch_has(fresh_settings, tmp_path)
         assert site.sql("SELECT sum(octet_length(body)) FROM slice.cold") == [(600 * 102_400,)]
         assert site.refusal(f"SELECT f3, hf3 FROM slice.t WHERE files <> {FILES}").startswith("53200")
         assert site.sql("SELECT count(id) FROM slice.cold") == [(600,)]
+
+
+@pytest.mark.slow
+def test_rows_in_deep_archive_are_an_error_that_requests_their_restore(fresh_settings, tmp_path):
+    with Moto() as moto:
+        moto.restore_in_steps(50)
+        changes = {"s3_url": moto.url, "s3_access_key": SecretStr(ACCESS_KEY), "s3_secret_key": SecretStr(SECRET_KEY)}
+        site = SlicedTable.create(fresh_settings.model_copy(update=changes), tmp_path, rows=20)
+        site.settings.policies.write_text(POLICY.replace("unit: 1mo", "unit: 1mo, storage: {DEEP_ARCHIVE: 1y}"))
+        site.move("t", "archive")
+        s3, [key] = site.s3(), [key for key in site.lake_keys() if key.endswith(".parquet")]
+        for _ in range(50):
+            assert s3.head_object(Bucket=site.settings.lake_bucket, Key=key)["StorageClass"] == "DEEP_ARCHIVE"
+        with site.served():
+            assert "restore requested, ready about" in site.refusal()

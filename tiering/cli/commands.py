@@ -49,7 +49,6 @@ SECTIONS = {
         "adopt": "ingest.adopt:app",
         "query": "query:query",
         "lake": "lifecycle.lake:lake_app",
-        "lake-service": "lake_service:serve",
     },
     "Move data between tiers": {
         "plan": "lifecycle.plan:plan",

@@ -1,4 +1,4 @@
-"""`tiering lake-service`: let PostgreSQL read cold rows."""
+"""`tiering lake serve`: let PostgreSQL read cold rows."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def serve(as_json: Json = False) -> None:
     TIERING_LAKE_SERVICE_LISTEN. See docs/reference/lake-service.md.
 
     Examples:
-        tiering lake-service
+        tiering lake serve
     """
     from tiering.lake_service.service import LakeService
 

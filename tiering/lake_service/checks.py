@@ -11,7 +11,7 @@ from tiering.lake_service.plan.wire import Refusal, SqlState
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.schema import value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
-from tiering.model import Column, Dataset, Tier, Unit
+from tiering.model import ColdRows, Column, Dataset, Tier, Unit
 from tiering.model.migration import MigrationState
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records
@@ -51,7 +51,7 @@ class ServedTable:
 def describe_table(stores: Stores, name: str) -> ServedTable:
     """Describe a dataset that may be served. Raises Refusal for any other."""
     dataset = stores.policies.dataset(name)
-    if dataset is None or dataset.hot != "postgresql":
+    if dataset is None or dataset.cold_rows is not ColdRows.READ:
         hint = "Give the service the policy file that `tiering install` used."
         raise Refusal(SqlState.UNDEFINED_TABLE, f"the policy has no dataset {name} with `cold_rows: read`", hint)
     require_definition(stores, dataset)

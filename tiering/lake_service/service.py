@@ -10,14 +10,16 @@ from typing_extensions import override
 
 from tiering.context import load_policies
 from tiering.lake_service.limits import ServiceLimits, ServiceUsage
-from tiering.lake_service.listener import LakeListener
+from tiering.model import ColdRows
 from tiering.service import Reporter, Service
 from tiering.settings import Settings, load_settings
 from tiering.stores.opening import Stores, open_stores
 
+POLICY_POLL_SECONDS = 2.0
+
 
 class LakeService(Service):
-    """Serves cold rows to postgres_fdw. It follows edits of the policy file, and needs no store until a login."""
+    """Serves cold rows to postgres_fdw. It follows edits of the policy file, and is idle until a dataset needs it."""
 
     def __init__(self, report: Reporter, settings: Settings | None = None) -> None:
         self._report, self._settings = report, settings or load_settings()
@@ -26,6 +28,19 @@ class LakeService(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
+        if not self._is_needed():
+            self._report("idle until a dataset has `cold_rows: read`")
+        while not self._is_needed():
+            if stop.wait(POLICY_POLL_SECONDS):
+                return
+        self._serve(stop)
+
+    def _is_needed(self) -> bool:
+        return any(dataset.cold_rows is ColdRows.READ for dataset in load_policies(self._settings.policies).datasets)
+
+    def _serve(self, stop: threading.Event) -> None:
+        from tiering.lake_service.listener import LakeListener  # imports DuckDB, which an idle service does not need
+
         settings = self._settings
         with open_stores(settings, load_policies(settings.policies), migrates=False) as stores:
 

@@ -15,7 +15,7 @@ from tiering.stores.postgres.lake_server import read_server_options
 from tiering.stores.postgres.views import become_role, read_owner
 
 _SERVICE_REMEDY = (
-    "Start it with `tiering up` or `tiering lake-service`. If PostgreSQL reaches it at another address, set "
+    "Start it with `tiering up` or `tiering lake serve`. If PostgreSQL reaches it at another address, set "
     "TIERING_LAKE_SERVICE_ADDRESS and run `tiering install`. Until then, a database-wide ANALYZE fails too."
 )
 

@@ -9,7 +9,7 @@ import typer
 
 from tiering import errors
 from tiering.cli import output
-from tiering.cli.common import At, Json, OneDataset, actor, parse_time_option
+from tiering.cli.common import At, Json, OneDataset, actor, parse_time_option, run_in_foreground
 from tiering.context import open_current_stores, select_datasets
 from tiering.model.text import format_bytes, plural
 
@@ -41,6 +41,22 @@ def list_tables(as_json: Json = False) -> None:
         locations = {name: stores.lake.metadata_location(name) for name in stores.lake.datasets()}
     rows = [{"table": name, "metadata": location} for name, location in locations.items()]
     output.emit({"tables": rows}, as_json, output.Table("", ["table", "metadata"], locations.items()))
+
+
+@lake_app.command("serve")
+def serve(as_json: Json = False) -> None:
+    """Serve cold rows to PostgreSQL's postgres_fdw.
+
+    The views of datasets with `cold_rows: read` need it, and `tiering up` starts one for them. It listens on
+    TIERING_LAKE_SERVICE_LISTEN. See docs/reference/lake-service.md.
+
+    Examples:
+        tiering lake serve
+    """
+    from tiering.lake_service.service import LakeService
+
+    document = run_in_foreground(LakeService(output.note))
+    output.emit(document, as_json, output.record_table("", document))
 
 
 @lake_app.command("register")

@@ -109,7 +109,7 @@ _FIXED_STATEMENTS: dict[str, Statement] = {
     r"SELECT pg_catalog\.pg_relation_size\([^;]+": FixedAnswer((b"0",)),
     r"SELECT reltuples, relkind FROM pg_catalog\.pg_class [^;]+": FixedAnswer((b"0", b"f")),
 }
-_LITERAL_OR_PARAMETER = re.compile(r"(E?)'([^']*(?:''[^']*)*)'|\$([0-9]{1,5})")
+_LITERAL_OR_PARAMETER = re.compile(r"(E?)'([^']*(?:''[^']*)*)'|\$([0-9]{1,5})|['$]")
 _CONSTANT = re.compile(
     r"(?:\$([0-9]+)\$|([0-9]+)|\((-[0-9]+)\))(?:::(?:smallint|integer|bigint|uuid|text|character varying))?"
 )
@@ -183,13 +183,13 @@ def _extract_values(where: str, parameters: Sequence[str | None]) -> tuple[str, 
     values: list[str | None] = []
 
     def extract(match: re.Match[str]) -> str:
-        if match[3] is None:
+        if match[2] is not None:
             text = match[2].replace("''", "'")
             values.append(text.replace("\\\\", "\\") if match[1] else text)
-        elif 1 <= int(match[3]) <= len(parameters):
+        elif match[3] and 1 <= int(match[3]) <= len(parameters):
             values.append(parameters[int(match[3]) - 1])
         else:
-            raise _unsupported("a parameter is missing")
+            raise _unsupported("a literal is incomplete, or a parameter is missing")
         return f"${len(values) - 1}$"
 
     return _LITERAL_OR_PARAMETER.sub(extract, where), values
