@@ -152,7 +152,7 @@ def test_a_snapshot_from_before_a_move_is_refused(fresh_settings, tmp_path):
         ("undo", f"market_bars/{COLD:%Y-%m-%d}", "--at", NOW),
     ):
         with session(site, *snapshot) as older:
-            print(site.ok(*command).out)
+            site.ok(*command)
             with pytest.raises(psycopg2.errors.SerializationFailure):
                 older(COUNT)
     with session(site, *snapshot) as newer:

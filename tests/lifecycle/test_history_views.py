@@ -157,6 +157,18 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
 
 
 @pytest.mark.slow
+def test_a_new_database_has_no_answer_until_it_knows_the_lake(site):
+    site.sql("DROP SCHEMA history, hot, warm, live, tiering, tiering_cold, tier_trash, tiering_stage CASCADE")
+    site.sql("DROP EXTENSION postgres_fdw CASCADE")
+    site.ok("take-over", "--confirm", site.ok("take-over", "--json").json["phrase"])
+    site.ok("install", "--class", "market_data")
+    with pytest.raises(psycopg2.errors.ObjectNotInPrerequisiteState, match="tiering reconcile"):
+        site.sql(COUNT)
+    site.tiering("reconcile", "--accept-loss")
+    assert site.sql(COUNT) == [(2,)]
+
+
+@pytest.mark.slow
 def test_two_databases_are_refused(fresh_two_database_settings, tmp_path):
     site = Installation.configured(fresh_two_database_settings, tmp_path)
     site.set_policy(READ)

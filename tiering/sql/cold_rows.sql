@@ -17,7 +17,22 @@ LANGUAGE sql STABLE PARALLEL SAFE SECURITY DEFINER SET search_path = pg_catalog,
                                          location), E'\n'), '')
     FROM tiering_cold.lake_units(of_dataset)
 $$;
-GRANT EXECUTE ON FUNCTION tiering_cold.list_files TO PUBLIC;
+
+-- Fail while a new ledger has yet to take back the lake's units (NEW_LEDGER in lifecycle/plan/marks.py). It has no
+-- slices, so the lake service could not refuse the query.
+CREATE OR REPLACE FUNCTION tiering_cold.require_lake_known() RETURNS boolean
+LANGUAGE plpgsql STABLE PARALLEL SAFE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF current_setting('tiering.cold_rows', true) IS DISTINCT FROM 'omit' AND EXISTS (
+        SELECT FROM tiering.divergence
+        WHERE token = 'new' AND since = (SELECT coalesce(max(number), 0) FROM tiering.mark WHERE is_settlement)
+    ) THEN
+        RAISE EXCEPTION 'the ledger is new, and knows none of the cold rows'
+            USING ERRCODE = 'object_not_in_prerequisite_state', HINT = 'Run `tiering reconcile`.';
+    END IF;
+    RETURN true;
+END $$;
+GRANT EXECUTE ON FUNCTION tiering_cold.list_files, tiering_cold.require_lake_known TO PUBLIC;
 
 -- The slices to create, and without bounds those to drop. A slice has the units of one cold range that begin in one
 -- month, because each slice that a query reads holds memory until the query ends.

@@ -211,9 +211,16 @@ def _define_view(
     text += "".join(f" {column.field_id}" for column in columns if column.field_id > len(columns))
     if dataset.cold_rows is ColdRows.READ:
         table_columns = [column for column in columns if column.name not in dataset.inherited]
-        history_rows = build_select(build_union(as_reader=True), table_columns, privilege_condition(dataset))
+        is_lake_known, is_permitted = sql.SQL("tiering_cold.require_lake_known()"), privilege_condition(dataset)
+        all_rows = build_select(build_union(), columns, is_lake_known)
+        history_rows = build_select(build_union(as_reader=True), table_columns, is_permitted, is_lake_known)
         text += history_rows.as_string(connection) + tiering.sql.read("cold_rows")
     digest = hashlib.sha256(text.encode()).hexdigest()[:16]
+    comment = f"{_describe_view(stores, dataset, in_warm)} `tiering query` reads every tier. Definition {digest}."
+    return _ViewDefinition(all_rows, within, history_rows, helpers, security.is_enabled, comment)
+
+
+def _describe_view(stores: Stores, dataset: Dataset, in_warm: bool) -> str:
     if stores.is_one_database:
         tiers = "hot and warm"
     elif in_warm:
@@ -221,10 +228,7 @@ def _define_view(
     else:
         tiers = "hot"
     omissions = describe_omitted_rows(dataset, is_one_database=stores.is_one_database)
-    comment = (
-        f"The {tiers} rows of {dataset.name}. It {omissions}. `tiering query` reads every tier. Definition {digest}."
-    )
-    return _ViewDefinition(all_rows, within, history_rows, helpers, security.is_enabled, comment)
+    return f"The {tiers} rows of {dataset.name}. It {omissions}."
 
 
 def _row_security(stores: Stores, hot: Connection | None, dataset: Dataset) -> RowSecurity:
