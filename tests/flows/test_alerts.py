@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 import yaml
 from prefect import flow, tags
+from prefect.events.worker import EventsWorker
 from prefect.states import Failed
 
 from deployments.changes import CREATED, ServerChange
@@ -87,7 +88,10 @@ def prefect_environment(stack: Stack) -> Iterator[dict[str, str]]:
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute(f"CREATE DATABASE {DATABASE}")
     with serve(stack, DATABASE) as server:
+        # A process sends its events, and so its task runs, to the first server that it has used.
+        EventsWorker.drain_all()
         yield server.client
+        EventsWorker.drain_all()
 
 
 @pytest.fixture
