@@ -79,7 +79,7 @@ def cold_rows_query(
     """Return the SELECT of the cold rows that meet a condition.
 
     It is ordered so that a query of the newest rows can stop after one slice. The weight function returns one row, but
-    claims as many as correct the planner's estimate.
+    claims as many as correct the planner's estimate. It comes before the sort, which would otherwise look cheap.
     """
     table, time = cold_table(dataset.name), _time_column(dataset, columns)
     # A cast to a type with a precision would prevent pruning.
@@ -100,7 +100,7 @@ def cold_rows_query(
         tests.append(sql.SQL("{} = {}").format(values[hint.name], _field(hint, "hf")))
     select_list = (sql.SQL("{} AS {}").format(value, sql.Identifier(name)) for name, value in values.items())
     return sql.SQL(
-        "(SELECT w.* FROM (SELECT {0} FROM {1} WHERE {2} ORDER BY {3} DESC) w LEFT JOIN {4}() ON true"
+        "(SELECT w.* FROM (SELECT {0} FROM {1} LEFT JOIN {4}() ON true WHERE {2} ORDER BY {3} DESC) w"
         " WHERE {5} ORDER BY {3} DESC)"
     ).format(
         sql.SQL(", ").join(select_list),
