@@ -64,7 +64,7 @@ def query(
     Examples:
         tiering query "SELECT symbol, max(ts) FROM market_bars GROUP BY 1"
         tiering query "SELECT * FROM market_bars" --out bars.parquet
-        tiering query "SELECT to_char(max(ts), 'Mon YYYY') FROM market_bars" --engine postgres
+        tiering query "SELECT age(max(ts)) FROM market_bars" --engine postgres
     """
     from tiering.query import api
 
