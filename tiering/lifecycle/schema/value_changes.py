@@ -81,7 +81,11 @@ def inspect_table(
         uses_time = all(column.name != dataset.time_column for column in layout.retyped)
         sampler = table_facts.RowSampler(connection, dataset, columns, uses_time)
         has_moved_rows = bool(tiers or list_waiting_tables(connection, dataset))
-        new_sample = sampler.draw(horizon) if horizon or has_moved_rows else []
+        new_sample = []
+        if not sampler.is_allowed():
+            sample = []
+        elif horizon or has_moved_rows:
+            new_sample = sampler.draw(horizon)
         if not has_moved_rows:
             discarded = frozenset(column.field_id for column in layout.retired)
             state = replace(state, facts=facts, horizon=horizon, changes=(), discarded=discarded)

@@ -91,6 +91,11 @@ class RowSampler:
     columns: Sequence[Column]
     uses_time: bool
 
+    def is_allowed(self) -> bool:
+        """Return False if row-level security applies to our role, as FORCE makes it for an owner."""
+        table = partitions.regclass(self.dataset.hot_table)
+        return not fetch_value(self.connection, "SELECT row_security_active(%s)", (table,))
+
     def draw(self, since: datetime | None) -> list[SampledRow]:
         """Draw rows from all over the table, oldest first. None from a hypertable, whose chunks may be compressed."""
         statement = """SELECT sum(greatest(relpages, 1)), bool_or(relkind = 'f') OR
