@@ -137,6 +137,8 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
     shop.ok("migration", "begin")
     with pytest.raises(DENIED, match="during a migration"):
         compare(owner)
+    with pytest.raises(DENIED, match="during a migration"):
+        shop.sql("""SELECT count(*) FROM "Reports".orders WHERE number = 'N1'""")
     shop.both("""ALTER TYPE state RENAME TO old_state; CREATE TYPE state AS ENUM ('new', 'paid');
                  ALTER TABLE orders ALTER state DROP DEFAULT, ALTER state TYPE state USING state::text::state;
                  DROP TYPE old_state; ALTER TABLE notes ALTER id TYPE bigint""")
@@ -154,6 +156,30 @@ def test_a_family_of_an_ordinary_role_from_install_to_uninstall(fresh_settings, 
     assert shop.sql("TABLE history.orders") == [("theirs",)]
     assert shop.sql("""SELECT count(*), to_regnamespace('"Reports"') FROM pg_foreign_server""") == [(0, None)]
     assert shop.sql("SELECT FROM pg_namespace WHERE nspname IN ('live', 'warm')") == []
+
+
+@pytest.mark.slow
+def test_queries_and_policies_use_the_collations_that_a_migration_gives(fresh_settings, tmp_path, admin, service):
+    shop = OrdersInstallation.open(service.configure(fresh_settings), tmp_path)
+    shop.add_key("events", "cold_rows: read")
+    shop.move("events", "hot-to-warm", "warm-to-cold")
+    service.start(shop)
+    shop.sql(f'GRANT USAGE ON SCHEMA "Shop", twin TO {admin.reader}')
+    shop.both(f"""ALTER TABLE events ADD kind text COLLATE "und-x-icu" DEFAULT 'a', ENABLE ROW LEVEL SECURITY;
+                  CREATE POLICY late ON events USING (kind > 'B'); GRANT SELECT ON events TO {admin.reader}""")
+
+    def assert_counts(count):
+        shop.ok("install")
+        for table in ("twin.events", "history.events"):
+            assert shop.sql(f"SELECT count(*) FROM {table} WHERE kind > 'B'") == [(count,)]
+            assert shop.sql(f"SET ROLE {admin.reader}; SELECT count(*) FROM {table}") == [(count,)]
+
+    assert_counts(0)
+    shop.both("""DROP POLICY late ON events; ALTER TABLE events ALTER kind TYPE text COLLATE "C";
+                 CREATE POLICY late ON events USING (kind > 'B')""")
+    assert_counts(2001)
+    service.close()
+    assert shop.sql("SELECT id FROM history.events WHERE at > '2026-01-01Z'") == [(0,)]
 
 
 @pytest.mark.slow

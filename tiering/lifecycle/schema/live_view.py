@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from psycopg2 import sql
@@ -49,6 +49,7 @@ from tiering.stores.postgres.views import (
     disable_view,
     drop_marker,
     marker_table,
+    read_collations,
     read_owner,
     replace_view,
 )
@@ -180,6 +181,9 @@ def _define_view(
     is_snapshot_current = sql.SQL(
         "(current_setting('transaction_isolation') = 'read committed' OR live.check_snapshot({}, {}))"
     ).format(hot_regclass(dataset) if has_hot else sql.NULL, sql.Literal(dataset.name))
+    # Not for every view: one whose collation changes must be dropped, which the owner's views over it would prevent.
+    follows_collations = has_hot and (security.is_enabled or dataset.cold_rows is ColdRows.READ)
+    collations = read_collations(connection, dataset) if follows_collations else {}
 
     def build_union(*, within: bool = False, as_reader: bool = False) -> sql.Composed:
         parts = stores.warm_tables.all_rows_selects(dataset, columns, within=within) if in_warm else []
@@ -194,7 +198,7 @@ def _define_view(
         elif dataset.cold_rows is not ColdRows.OMIT:
             position = len(parts) if stores.is_one_database else 0
             parts.insert(position, _marker_rows(dataset, columns, stores.is_one_database, within))
-        return sql.SQL(" UNION ALL ").join(parts)
+        return _apply_collations(sql.SQL(" UNION ALL ").join(parts), columns, collations)
 
     def build_select(union: sql.Composable, selected: Sequence[Column], *tests: sql.Composable) -> sql.Composed:
         return sql.SQL("SELECT {} FROM ({}) {} WHERE {}").format(
@@ -218,6 +222,21 @@ def _define_view(
     digest = hashlib.sha256(text.encode()).hexdigest()[:16]
     comment = f"{_describe_view(stores, dataset, in_warm)} `tiering query` reads every tier. Definition {digest}."
     return _ViewDefinition(all_rows, within, history_rows, helpers, security.is_enabled, comment)
+
+
+def _apply_collations(
+    rows: sql.Composed, columns: Sequence[Column], collations: Mapping[str, sql.Identifier]
+) -> sql.Composed:
+    """State the collations, because the tables of moved rows keep those with which they were created."""
+    if not collations:
+        return rows
+    values = (
+        sql.SQL("{0} COLLATE {1} AS {0}").format(sql.Identifier(column.name), collations[column.name])
+        if column.name in collations
+        else sql.Identifier(column.name)
+        for column in columns
+    )
+    return sql.SQL("SELECT {} FROM ({}) tiers").format(sql.SQL(", ").join(values), rows)
 
 
 def _describe_view(stores: Stores, dataset: Dataset, in_warm: bool) -> str:

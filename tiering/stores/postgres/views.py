@@ -10,7 +10,7 @@ from tiering.model import Dataset
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch
 from tiering.stores.postgres.connection import execute, execute_format, fetch, fetch_value
-from tiering.stores.postgres.partitions import read_comment, regclass, relation_exists
+from tiering.stores.postgres.partitions import read_comment, regclass, relation_exists, sealed_parent, warm_parent
 
 _GRANTS = """SELECT CASE a.grantee WHEN 0 THEN '' ELSE pg_get_userbyid(a.grantee) END, a.privilege_type, a.is_grantable
              FROM pg_class c, aclexplode(c.relacl) a WHERE c.oid = to_regclass(%s) AND a.grantee <> c.relowner"""
@@ -47,8 +47,21 @@ def disable_view(connection: Connection, name: str, cause: str, hint: str, *, ke
         sql.SQL("NULL::{} AS {}").format(sql.SQL(pg_type if keeps_types else "text"), sql.Identifier(column))
         for column, pg_type in fetch(connection, listing, (regclass(name),))
     )
-    rows = sql.SQL("SELECT {} WHERE live.deny({}, {})").format(nulls, sql.Literal(cause), sql.Literal(hint))
+    # Without OFFSET, the planner would apply a reader's condition to the NULLs, and return no rows and no error.
+    rows = sql.SQL("SELECT {} WHERE live.deny({}, {}) OFFSET 0").format(nulls, sql.Literal(cause), sql.Literal(hint))
     replace_view(connection, name, rows, is_barrier=False)
+
+
+def read_collations(connection: Connection, dataset: Dataset) -> dict[str, sql.Identifier]:
+    """Return the hot table's collation of each column that has one of its own, there or in the tables of moved rows."""
+    listing = """SELECT attname, nspname, collname FROM pg_attribute
+                 JOIN pg_collation c ON c.oid = attcollation JOIN pg_namespace n ON n.oid = collnamespace
+                 WHERE attrelid = to_regclass(%s) AND attname IN (
+                     SELECT attname FROM unnest(%s::text[]) name JOIN pg_attribute ON attrelid = to_regclass(name)
+                     JOIN pg_type t ON t.oid = atttypid WHERE attcollation <> typcollation)"""
+    tables = [regclass(table) for table in (dataset.hot_table, sealed_parent(dataset.name), warm_parent(dataset.name))]
+    rows = fetch(connection, listing, (regclass(dataset.hot_table), tables))
+    return {column: sql.Identifier(schema, collation) for column, schema, collation in rows}
 
 
 def read_owner(connection: Connection, name: str) -> str:
