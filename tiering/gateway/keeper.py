@@ -7,14 +7,14 @@ import secrets
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any
 
 from pydantic import SecretStr
 
 from tiering import errors
 from tiering.gateway.plan.commands import STATE_DATABASE, StubCatalog
-from tiering.gateway.plan.filters import Reach, stub_query
+from tiering.gateway.plan.filters import stub_query
 from tiering.gateway.plan.stubs import StubSummary, trim_obstacle
 from tiering.gateway.stores.server import KEEPER, NAME, UpstreamServer
 from tiering.gateway.stores.state import (
@@ -35,8 +35,6 @@ from tiering.originals.plan import VersionReference, batch_by_size, pack_refs, u
 from tiering.originals.store import Originals
 
 STUBS_AT_ONCE = 500
-USE_RESOLUTION = timedelta(minutes=10)
-"""How often the use of recalled documents is recorded."""
 _SEE_GUIDE = "See docs/guides/gateway.md#when-a-recall-fails."
 _REQUESTED = {"todo": {"$exists": True}}
 
@@ -130,39 +128,24 @@ class StubKeeper:
                 now = datetime.now(UTC)
                 self._originals.find("", [VersionReference("", now, "", "", 0)], now)
 
-    def recall(self, namespace: str, reach: Reach) -> None:
-        """Put back all trimmed documents within a reach, and record the use of those that are back already."""
-        now = datetime.now(UTC)
-        while self.recall_batch(namespace, reach, now, STUBS_AT_ONCE):
-            pass
-
-    def recall_batch(self, namespace: str, reach: Reach, now: datetime, limit: int, direction: int = 0) -> bool:
-        """Like `recall` for a limited number of stubs. Return whether there were any."""
-        query = stub_query(namespace, reach) | {"used_at": {"$lt": now - USE_RESOLUTION}}
-        stubs = list(self.state.find(query, "state", "size", limit=limit, direction=direction))
-        if recalled_stubs := [stub for stub in stubs if stub["state"] == RECALLED]:
-            self.state.update_stubs(id_filter(recalled_stubs), used_at=now)
-        for part in _batch_stubs(stub for stub in stubs if stub["state"] != RECALLED):
-            self._recall(namespace, part, now)
-        return bool(stubs)
-
     def serve_requests(self) -> bool:
         """Do one step of what other processes have asked for, and return whether there was any."""
         for request in list(self.state.find(_REQUESTED, "ns", "todo", limit=1)):
             namespace, todo = request["ns"], request["todo"]
-            part = next(_batch_stubs(self.state.find({"ns": namespace, "todo": todo}, "size", limit=STUBS_AT_ONCE)), [])
+            part = next(batch_stubs(self.state.find({"ns": namespace, "todo": todo}, "size", limit=STUBS_AT_ONCE)), [])
             if todo == TRIM:
                 with self._moving, self._guard_write():
                     self._trim(namespace, part)
                 return True
             try:
-                self._recall(namespace, part, datetime.now(UTC), may_lose=todo == SALVAGE)
+                self.put_back(namespace, part, datetime.now(UTC), may_lose=todo == SALVAGE)
             except errors.TieringError as exc:
                 self.state.update_stubs({"ns": namespace, "todo": todo}, todo=None, problem=str(exc))
             return True
         return False
 
-    def _recall(self, namespace: str, part: Sequence[Stub], now: datetime, *, may_lose: bool = False) -> None:
+    def put_back(self, namespace: str, part: Sequence[Stub], now: datetime, *, may_lose: bool = False) -> None:
+        """Insert the documents of one of `batch_stubs`, and record `now` as the time of their use."""
         with self._moving:
             if self._is_lost:
                 raise _keeper_lost_error()
@@ -277,7 +260,8 @@ def _merge_summaries(base: Mapping[str, StubSummary], stubs: Iterable[Mapping[st
     return summaries
 
 
-def _batch_stubs(stubs: Iterable[Stub]) -> Iterator[list[Stub]]:
+def batch_stubs(stubs: Iterable[Stub]) -> Iterator[list[Stub]]:
+    """Group stubs so that each group's documents fit into memory."""
     return batch_by_size(stubs, lambda stub: stub["size"])
 
 

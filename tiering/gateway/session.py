@@ -15,6 +15,7 @@ from tiering.gateway.plan.commands import CHANGES_CATALOG, HELLO, READS_NO_DOCUM
 from tiering.gateway.plan.filters import Reach, intersect_reaches
 from tiering.gateway.plan.pages import LimitedFind, parse_limited_find
 from tiering.gateway.plan.stubs import Document
+from tiering.gateway.recall import recall, recall_batch
 from tiering.gateway.stores import codec
 from tiering.service import Reporter
 
@@ -179,7 +180,7 @@ class ClientSession:
             cause = "a read at a past cluster time cannot see recalled documents"
             raise errors.Unsupported("read", min(reach), cause, "Use a transaction, or stay within the hot window.")
         for namespace, part in reach.items():
-            self._keeper.recall(namespace, part)
+            recall(self._keeper, namespace, part)
         if "autocommit" in command:
             self._transactions.admit(command, reach, self._keeper.recalls)
         return None
@@ -202,13 +203,13 @@ class ClientSession:
             needed = reach if contenders is None else intersect_reaches(reach, contenders)
             if not needed:
                 return reply
-            if not keeper.recall_batch(page.namespace, needed, datetime.now(UTC), limit, page.direction):
+            if not recall_batch(keeper, page.namespace, needed, datetime.now(UTC), limit, page.direction):
                 if contenders is None:
                     return None  # nothing is trimmed, but the single batch may have been cut short
                 if keeper.recalls.get(page.namespace) == recall_count:
                     return reply
         if reach:
-            keeper.recall(page.namespace, reach)
+            recall(keeper, page.namespace, reach)
         return None
 
     def _is_allowed(self, namespace: str, command: Document) -> bool:
