@@ -21,6 +21,7 @@ from psycopg2.extensions import cursor as Cursor
 
 from tiering.stores.ledger.units import Ledger
 from tiering.stores.opening import Stores
+from tiering.stores.postgres.pool import _IS_WRITABLE
 
 PURE = {"location", "key", "bucket", "metadata_prefix", "close", "with_timeout"}
 """Attributes of stores that reach no server."""
@@ -149,13 +150,18 @@ class WiredPostgres(Wired):
             with self._wire.call(f"{self._name}.commit {operation}"):
                 manager.__exit__(None, None, None)
 
+    @contextmanager
+    def snapshot(self, operation: str, subject: str) -> Iterator[Connection]:
+        with self._inner.snapshot(operation, subject) as connection:
+            yield self._listening(connection)
+
     def _listening(self, connection: Connection) -> Connection:
         if self._wire.statements:
             wire, name = self._wire, self._name
 
             class Listening(Cursor):
                 def execute(self, query: Any, vars: Any = None) -> None:
-                    is_ping = query == "SELECT true"  # the pool sends it or not, depending on the clock
+                    is_ping = query in ("SELECT true", _IS_WRITABLE)  # the pool sends them depending on the clock
                     with nullcontext() if is_ping else wire.call(f"{name}.execute"):
                         super().execute(query, vars)
 
