@@ -196,11 +196,23 @@ $(ENGINES)/promtool:
 	"$${apt[@]}" download promtool 2>/dev/null || "$${apt[@]}" download prometheus
 	dpkg --extract prom*.deb debian && ln -sf debian/usr/bin/promtool .
 
+# Likewise, with the libraries that it needs.
+$(ENGINES)/pgbouncer:
+	@mkdir -p $(ENGINES)/lists/partial && cd $(ENGINES)
+	if command -v pgbouncer >/dev/null; then ln -sf "$$(command -v pgbouncer)" .; exit; fi
+	apt=(-qq -o "Dir::State::Lists=$$PWD/lists" -o "Dir::Cache=$$PWD")
+	apt-get "$${apt[@]}" update
+	apt-get "$${apt[@]}" download pgbouncer $$(apt-cache "$${apt[@]}" depends pgbouncer | grep -oE 'lib(c-?ares|event)\S*')
+	for package in pgbouncer*.deb lib*.deb; do dpkg --extract "$$package" debian; done
+	printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' "$$PWD"/debian/usr/{lib/*-linux-gnu,sbin/pgbouncer} > pgbouncer
+	chmod +x pgbouncer
+
+engines: $(ENGINES)/pgbouncer
 engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## run the tests that need Valkey, Patroni, Kubernetes or Prometheus; downloads them to build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
-	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/monitor/plan/test_rules.py \
+	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 installed: $(TEST_STAMP) ## build and install the wheel, and run the steps in docs/getting-started/installed.md

@@ -6,7 +6,6 @@ import importlib.util
 import os
 import re
 import signal
-import socket
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
@@ -15,7 +14,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote, urlsplit
 
 import psycopg2
 from pydantic import SecretStr
@@ -26,14 +24,14 @@ from tests.matrix import cells
 from tests.matrix.cells import ServersUnderTest
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.servers.older_postgres import older_postgres
+from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.wait import wait_until
 from tiering.backup.stores.postgres.programs import find_programs, major_version
 from tiering.backup.vault.opening import open_bucket
 from tiering.embedded import Stack
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server, find_weed, read_version
 from tiering.embedded.ports import choose_port
-from tiering.embedded.processes import ServerCommand, bare_environment, chown_to_nobody, spawn, stop_process
-from tiering.embedded.state import write_private
+from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 from tiering.settings import Settings
 from tiering.stores.mongo.server.connection import MongoServer
 
@@ -192,29 +190,9 @@ def _moto(running: ExitStack, programs: Path, directory: Path, stack: Stack) -> 
     return Started(settings={"s3_url": moto.url, **keys}, locks_for=30)
 
 
-def _pgbouncer(ignored: str, running: ExitStack, programs: Path, directory: Path, stack: Stack) -> Started:
-    """In front of our server, as its package configures it, or with parameters that it is to ignore."""
-    home, port = directory / "pgbouncer", choose_port(set())
-    home.mkdir()
-    server = urlsplit(stack.postgres.url("postgres"))
-    known = f"host=127.0.0.1 port={server.port} user={server.username} password={unquote(server.password or '')}"
-    lines = ["[databases]", f"* = {known}", "[pgbouncer]", "listen_addr = 127.0.0.1", f"listen_port = {port}"]
-    lines += ["auth_type = any", "unix_socket_dir =", f"ignore_startup_parameters = {ignored}"]
-    write_private(home / "pgbouncer.ini", "\n".join([*lines, ""]))
-    chown_to_nobody([home, home / "pgbouncer.ini"])
-    (home / "log").touch(mode=0o600)
-    command = ServerCommand(
-        "pgbouncer", [programs, home / "pgbouncer.ini"], home / "log", bare_environment(home), home, True
-    )
-    running.callback(stop_process, spawn(command), signal.SIGINT, STOP_SECONDS)
-
-    def answers() -> bool:
-        with suppress(OSError), socket.create_connection(("127.0.0.1", port)):
-            return True
-        return False
-
-    wait_until(answers, "PgBouncer listens")
-    return Started(pooled_url=lambda name: f"postgresql://{server.username}@127.0.0.1:{port}/{name}")
+def _pgbouncer(mode: str, running: ExitStack, programs: Path, directory: Path, stack: Stack) -> Started:
+    """In front of our server."""
+    return Started(pooled_url=running.enter_context(run_pgbouncer(programs, stack, pool_mode=mode)))
 
 
 # --- where their programs are -----------------------------------------------------------------------------------
@@ -257,13 +235,15 @@ SERVERS = (
     Server("PostgreSQL 15", "postgresql-15", partial(_postgres_programs, 15), _older(15), OF_POSTGRES),
     Server("PostgreSQL 17", "postgresql-17", partial(_postgres_programs, 17), _older(17), OF_POSTGRES),
     Server("PostgreSQL 18", INSTALLED, find_postgres_bin, _ours, OF_POSTGRES),
-    Server("PgBouncer", "pgbouncer", partial(_program, "pgbouncer"), partial(_pgbouncer, ""), OF_POSTGRES),
-    Server(
-        "PgBouncer that ignores our settings",
-        "pgbouncer",
-        partial(_program, "pgbouncer"),
-        partial(_pgbouncer, "extra_float_digits, options"),
-        OF_POSTGRES,
+    *(
+        Server(
+            f"PgBouncer, {mode} mode",
+            "pgbouncer",
+            partial(_program, "pgbouncer"),
+            partial(_pgbouncer, mode),
+            OF_POSTGRES,
+        )
+        for mode in ("session", "transaction")
     ),
     Server("Redis 7", "redis-server", partial(_program, "redis-server", 7), _redis, OF_REDIS),
     Server("Redis 8", INSTALLED, find_redis_server, _redis, OF_REDIS),

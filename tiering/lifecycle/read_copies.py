@@ -57,7 +57,7 @@ class TableReadCopies:
             open_stored_unit(stores, dataset, record, record_layout(stores, dataset, actor).stored) as cold_copy,
             stores.warm.transaction("rehydrate", str(unit), lock_timeout_ms=LOCK_TIMEOUT_MS) as connection,
         ):
-            table = partitions.stage_table(unit, f"copy{connection.info.backend_pid}")
+            table = partitions.stage_table(unit, f"copy{connection.get_backend_pid()}")
             partitions.create_like(connection, table, partitions.warm_parent(dataset.name), unit, dataset)
             cold_copy.load(connection, table, partial(require_equal_fingerprints, f"{unit} (read copy)"))
             lock_copy(connection, dataset.name, unit.begin)

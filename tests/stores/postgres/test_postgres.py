@@ -5,17 +5,17 @@ from __future__ import annotations
 import asyncio
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 
 import asyncpg
-import psycopg2
 import pytest
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
+from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.stores.postgres_login import connection_arguments
 from tiering.settings import Settings
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 from tiering.stores.postgres.pool import IDLE_MAX, OPEN_MAX, ConnectionPool
@@ -51,19 +51,6 @@ def test_row_level_security_raises_instead_of_hiding_rows(settings: Settings) ->
         execute(connection, "GRANT SELECT ON public.hidden TO hidden_reader")
         execute(connection, "SET LOCAL ROLE hidden_reader")
         fetch(connection, "SELECT * FROM public.hidden")
-
-
-def test_pooler_that_ignores_session_settings_is_rejected(settings: Settings) -> None:
-    """A pooler does not preserve locks either. `make matrix` tests PgBouncer itself."""
-    database = Postgres(settings.hot_pg_url, "hot PostgreSQL")
-    with closing(database.connect()) as connection:
-        database._reject_pooler(connection)
-        execute(connection, "RESET ALL")  # start-up parameters are the session's defaults
-        database._reject_pooler(connection)
-    ignoring = psycopg2.connect(settings.hot_pg_url.get_secret_value())
-    with pytest.raises(errors.SettingsError, match="PgBouncer"):
-        database._reject_pooler(ignoring)
-    assert ignoring.closed
 
 
 def test_connection_is_reused_unless_it_may_be_broken(settings: Settings) -> None:

@@ -12,7 +12,8 @@ from pydantic import SecretStr
 from tests.support.setups.access_client import run
 from tests.support.setups.table_dataset import open_world
 from tiering.access.stores.cache.trust import CacheTrust
-from tiering.access.stores.postgres import AsyncPostgres, connection_arguments
+from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.stores.postgres_login import connection_arguments
 from tiering.stores.postgres.connection import Postgres, execute, fetch
 
 

@@ -14,29 +14,20 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import lru_cache
 from typing import Any, TypeVar
-from urllib.parse import urlencode, urlsplit
 
 import asyncpg
-from psycopg2 import ProgrammingError
-from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tiering import errors
 from tiering.access.stores.breaker import CircuitBreaker
 from tiering.access.stores.fair_timeout import FairTimeout
+from tiering.access.stores.postgres_login import connection_arguments, open_session
 from tiering.lifecycle.cache import CLIENT_NAME
 from tiering.stores.login import log_in_async
-from tiering.stores.postgres.connection import (
-    HAS_SESSION_SETTINGS,
-    POOLER_HINT,
-    READ_ONLY,
-    SESSION_SETTINGS,
-    classify_sqlstate,
-)
+from tiering.stores.postgres.connection import READ_ONLY, classify_sqlstate
 
 log = logging.getLogger(__name__)
 
-CONNECT_SECONDS = 2.0
 POOL_MAX = 16
 _HINT = "Check the server with `tiering stack status`."
 _CONNECTION_ERRORS = (
@@ -77,7 +68,6 @@ class AsyncPostgres:
         self._url, self._size, self._statement_seconds = url, size, statement_seconds
         self._pool: asyncpg.Pool[Any] | None = None
         self._releasing: set[asyncio.Future[None]] = set()
-        self._is_server = False
 
     def __repr__(self) -> str:
         return f"AsyncPostgres({self.name})"
@@ -200,16 +190,11 @@ class AsyncPostgres:
         return self._pool
 
     async def _connect(self, *arguments: Any, **options: Any) -> Any:
-        connection = await log_in_async(
+        return await log_in_async(
             self._url,
-            lambda: asyncpg.connect(*arguments, **options),
+            lambda: open_session(self._url, self.name, *arguments, **options),
             lambda exc: isinstance(exc, asyncpg.InvalidPasswordError),
         )
-        if not self._is_server and not await connection.fetchval(HAS_SESSION_SETTINGS):
-            connection.terminate()
-            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER_HINT)
-        self._is_server = True
-        return connection
 
     @contextlib.asynccontextmanager
     async def open_listener(self, *channels: str, on_notify: Callable[[str], None]) -> AsyncIterator[Any]:
@@ -221,7 +206,7 @@ class AsyncPostgres:
         arguments = connection_arguments(self._url, self.name)
         arguments["server_settings"]["application_name"] = CLIENT_NAME  # whatever the URL says
         try:
-            async with asyncio.timeout(CONNECT_SECONDS):
+            async with asyncio.timeout(arguments["timeout"]):
                 connection = await self._connect(**arguments)
         except (TimeoutError, asyncpg.PostgresError, *_CONNECTION_ERRORS) as exc:
             raise errors.StoreUnavailable("listen to", self.name, str(exc) or type(exc).__name__, _HINT) from exc
@@ -258,33 +243,3 @@ def _to_json(value: Any) -> str:
 
 async def _nothing_to_reset(_connection: Any) -> None:
     pass
-
-
-_KNOWN_TO_BOTH = ("sslmode", "sslrootcert", "sslcert", "sslkey", "sslcrl", "target_session_attrs")
-
-
-def connection_arguments(url: SecretStr, name: str) -> dict[str, Any]:
-    """Convert a URL into asyncpg's arguments, with the session settings that all drivers use.
-
-    Raises:
-        SettingsError: the URL is malformed. The message does not include it.
-    """
-    try:
-        parts = parse_dsn(url.get_secret_value())
-        urlsplit(url.get_secret_value())
-    except (ProgrammingError, ValueError):
-        hint = "Write postgresql://user:password@host:port/database."
-        raise errors.SettingsError("read settings", name, "its URL is malformed", hint) from None
-    session = {key: value for key, value in SESSION_SETTINGS.items() if key != "client_encoding"}
-    session["tiering.cold_rows"] = "omit"  # the client finds cold units in the ledger, and reads them from the lake
-    # asyncpg accepts multiple hosts and certificates only in a URL, and would send libpq-only options as settings.
-    url_params = {key: parts[key] for key in ("host", "port", "dbname", *_KNOWN_TO_BOTH) if key in parts}
-    arguments: dict[str, Any] = {
-        "dsn": f"postgresql://?{urlencode(url_params)}",
-        "user": parts.get("user"),
-        # Evaluated for each connection, because the password may have been rotated.
-        "password": (lambda: parse_dsn(url.get_secret_value()).get("password")) if "password" in parts else None,
-        "timeout": CONNECT_SECONDS,
-        "server_settings": {**session, "application_name": parts.get("application_name", CLIENT_NAME)},
-    }
-    return {key: value for key, value in arguments.items() if value is not None}

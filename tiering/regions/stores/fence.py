@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from typing import Any, Protocol
 
-import psycopg2
 from pydantic import SecretStr
 from typing_extensions import override
 
@@ -18,6 +17,8 @@ from tiering.errors import HeldError, StoreUnavailable, TieringError, Unsupporte
 from tiering.regions.stores.redis import RegionRedis
 from tiering.stores.operators.port import PostgresOperator
 from tiering.stores.postgres.connection import execute, fetch, map_errors
+from tiering.stores.postgres.startup import open_session
+from tiering.stores.postgres.urls import parse_url
 from tiering.stores.redis.errors import connect_redis, map_redis_errors
 
 TIMEOUT_SECONDS, POLL_SECONDS = 5, 0.02
@@ -173,12 +174,8 @@ def _missing_privileges(connection: Any, privileges: dict[str, str]) -> str:
 @contextmanager
 def _open_connection(name: str, url: SecretStr, application_name: str = "tiering fence") -> Iterator[Any]:
     with map_errors("fence", name):
-        connection = psycopg2.connect(
-            url.get_secret_value(),
-            application_name=application_name,
-            connect_timeout=TIMEOUT_SECONDS,
-            options=f"-c statement_timeout={TIMEOUT_SECONDS}s",
-        )
+        parameters = parse_url(url, name) | {"application_name": application_name, "connect_timeout": TIMEOUT_SECONDS}
+        connection = open_session(parameters, {"statement_timeout": f"{TIMEOUT_SECONDS}s"})
         with closing(connection):
             connection.autocommit = True
             yield connection

@@ -11,10 +11,10 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime
+from functools import partial
 from typing import Any, Self
 
 from cachetools import LRUCache
-from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 from pyiceberg.catalog import Catalog
 from pyiceberg.catalog.sql import IcebergTables, SqlCatalog
@@ -29,8 +29,7 @@ from pyiceberg.table.update import TableRequirement, TableUpdate
 from pyiceberg.table.update.snapshot import _MergeAppendFiles, _OverwriteFiles
 from pyiceberg.typedef import EMPTY_DICT, Identifier, Properties
 from pyiceberg.utils.datetime import datetime_to_millis
-from sqlalchemy import select
-from sqlalchemy.engine import URL, make_url
+from sqlalchemy import Engine, create_engine, select
 from sqlalchemy.event import listen
 from sqlalchemy.orm import Session
 
@@ -38,6 +37,8 @@ from tiering.errors import AlreadyExists, NotFound, NotReconciled
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.ports import BeforeWrite
 from tiering.stores.postgres.sessions import track_session
+from tiering.stores.postgres.startup import open_session
+from tiering.stores.postgres.urls import parse_url
 
 CATALOG = "tiering"
 """The catalog name that external readers pass to `SqlCatalog(name, …)`."""
@@ -54,16 +55,13 @@ _SNAPSHOT_FIELDS = ("snapshots", "snapshot_log")
 
 def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
     """Connect to the catalog, creating its two tables if they do not exist."""
-    url = _parse_database_url(database_url.get_secret_value()).set(drivername="postgresql+psycopg2")
-    url_options = url.query.get("options", "")
-    given_options = url_options if isinstance(url_options, str) else " ".join(url_options)
-    options = f"{given_options} -csearch_path={CATALOG_SCHEMA}".strip()
-    url = url.update_query_dict({"options": options, "application_name": "tiering", "connect_timeout": "5"})
+    parameters = {"application_name": "tiering", "connect_timeout": 5} | parse_url(database_url, "lake catalog")
+    track = partial(track_session, url=database_url)
+    connect = partial(open_session, parameters, {"search_path": CATALOG_SCHEMA}, track)
     catalog = StagingCatalog(
         CATALOG,
+        create_engine("postgresql+psycopg2://", creator=connect, pool_pre_ping=True),
         **{
-            "uri": url.render_as_string(hide_password=False),
-            "pool_pre_ping": "true",
             "warehouse": f"s3://{objects.bucket}/iceberg",
             "py-io-impl": f"{ObjectFiles.__module__}.{ObjectFiles.__name__}",
             "s3.endpoint": objects.endpoint_url,
@@ -73,20 +71,8 @@ def open_catalog(database_url: SecretStr, objects: S3Objects) -> StagingCatalog:
         },
     )
     catalog.guard = objects.guard
-    listen(catalog.engine, "checkout", lambda connection, *_: track_session(connection, database_url))
+    listen(catalog.engine, "checkout", lambda connection, *_: track(connection))
     return catalog
-
-
-def _parse_database_url(text: str) -> URL:
-    """Parse a URL, converting a multi-host URL to SQLAlchemy's notation."""
-    parts = parse_dsn(text)
-    hosts, ports = parts.pop("host", "").split(","), parts.pop("port", "5432").split(",")
-    if len(hosts) == 1:
-        return make_url(text)
-    ports = ports * len(hosts) if len(ports) == 1 else ports
-    addresses = tuple(f"{host}:{port}" for host, port in zip(hosts, ports, strict=True))
-    user, password, database = (parts.pop(name, None) for name in ("user", "password", "dbname"))
-    return URL.create("postgresql", user, password, database=database, query={"host": addresses, **parts})
 
 
 class StagingCatalog(SqlCatalog):
@@ -96,14 +82,19 @@ class StagingCatalog(SqlCatalog):
     manifests are immutable, so both are cached by location.
     """
 
-    def __init__(self, name: str, **properties: str) -> None:
-        super().__init__(name, **properties)
+    def __init__(self, name: str, engine: Engine, **properties: str) -> None:
+        self._own_engine = engine
+        super().__init__(name, uri=str(engine.url), **properties)
         self._metadata: LRUCache[str, TableMetadata] = LRUCache(16)
         self._data_files: LRUCache[str, tuple[DataFile, ...]] = LRUCache(
             _CACHED_ENTRIES_MAX, lambda files: 1 + len(files)
         )
         self._lock = threading.Lock()
         self.guard: BeforeWrite | None = None
+
+    def _init_catalog(self) -> None:
+        self.engine = self._own_engine  # the inherited one knows only a URI, which cannot pass settings to a pooler
+        super()._init_catalog()
 
     def _load_file_io(self, properties: Properties = EMPTY_DICT, location: str | None = None) -> FileIO:  # noqa: ARG002
         files = ObjectFiles({**self.properties, **properties})

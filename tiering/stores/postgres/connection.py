@@ -18,6 +18,8 @@ from tiering.stores.activity import current_activity, record_store_call
 from tiering.stores.login import log_in
 from tiering.stores.postgres import sessions
 from tiering.stores.postgres.pool import ConnectionPool
+from tiering.stores.postgres.startup import REJECTED_OPTIONS, open_session
+from tiering.stores.postgres.urls import parse_url
 
 # Every session uses the same settings, so that text forms and hashes of values do not depend on the client.
 SESSION_SETTINGS = {
@@ -48,10 +50,6 @@ LOCK_TIMEOUT_MS = 2000
 
 READ_ONLY = "25006"
 """The SQLSTATE of a write to a former primary, whose connections survive a failover."""
-
-POOLER_HINT = "Connect to the server directly: poolers such as PgBouncer do not preserve session locks and settings."
-HAS_SESSION_SETTINGS = "SELECT current_setting('row_security') = 'off' AND current_setting('extra_float_digits') = '3'"
-"""Checks that a session has our settings, which a pooler may be configured to ignore. Neither is a server default."""
 
 _BY_CODE: tuple[tuple[str, type[errors.TieringError], str], ...] = (  # {} is the server
     ("28", errors.AccessDenied, "Check the user and password in the TIERING_*_PG_URL."),
@@ -117,8 +115,8 @@ def translate_error(exc: psycopg2.Error, operation: str, subject: str) -> errors
             return errors.AccessDenied(operation, subject, detail, _BY_CODE[0][2])
         if 'database "' in detail and "does not exist" in detail:
             return errors.NotFound(operation, subject, detail, _BY_CODE[1][2])
-        if "unsupported startup parameter" in detail:
-            return errors.SettingsError(operation, subject, detail, POOLER_HINT)
+        if REJECTED_OPTIONS in detail:
+            return errors.SettingsError(operation, subject, detail, "This needs the server itself, not a pooler.")
         hint = "Check that the server is running: `tiering stack status`."
         if detail.startswith(("connection to server", "could not translate host name")):
             return errors.store_down("PostgreSQL", operation, subject, detail.split(" Is the server running")[0], hint)
@@ -148,7 +146,6 @@ class Postgres:
         self.name = name
         self.url = url
         self._pool = ConnectionPool(self._connect)
-        self._is_server = False
         self._activity = current_activity.get()  # the run that uses it, which the threads of its steps do not know
 
     def __repr__(self) -> str:
@@ -159,42 +156,13 @@ class Postgres:
         return log_in(self.url, self._connect_once, lambda exc: "authentication failed" in str(exc))
 
     def _connect_once(self) -> Connection:
-        options = " ".join(f"-c {key}={value.replace(' ', chr(92) + ' ')}" for key, value in SESSION_SETTINGS.items())
-        options += f" -c tiering.ledger_version={LEDGER_VERSION}"  # see refuse_older_program in ledger_2.sql
-        try:
-            dsn = parse_dsn(self.url.get_secret_value())
-        except psycopg2.Error:  # its message quotes the URL, including the password
-            raise errors.SettingsError(
-                "read settings",
-                self.name,
-                "its URL is malformed",
-                "Write postgresql://user:password@host:port/database; in a password write % / @ : as %25 %2F %40 %3A.",
-            ) from None
-        connection: Connection = psycopg2.connect(
-            **{
-                "connect_timeout": 5,
-                "application_name": "tiering",
-                **KEEPALIVES,
-                **dsn,
-                "options": f"{dsn.get('options', '')} {options}".strip(),
-            }
-        )
-        self._track_session(connection)
-        if not self._is_server:
-            self._reject_pooler(connection)
-        return connection
+        defaults = {"connect_timeout": 5, "application_name": "tiering", **KEEPALIVES}
+        version = {"tiering.ledger_version": str(LEDGER_VERSION)}  # see refuse_older_program in ledger_2.sql
+        return open_session(defaults | parse_url(self.url, self.name), SESSION_SETTINGS | version, self._track_session)
 
     def _track_session(self, connection: Connection) -> None:
         self._activity = current_activity.get() or self._activity
         sessions.track_session(connection, self.url, self._activity)
-
-    def _reject_pooler(self, connection: Connection) -> None:
-        """Reject a connection pooler: moves depend on session locks and on fixed text forms of values."""
-        if fetch(connection, HAS_SESSION_SETTINGS) != [(True,)]:
-            connection.close()
-            raise errors.SettingsError("connect", self.name, "the session settings were not applied", POOLER_HINT)
-        connection.rollback()
-        self._is_server = True
 
     def connect(self, operation: str = "connect") -> Connection:
         """Open a connection outside the pool, for COPY and leases. The caller closes it."""

@@ -14,6 +14,7 @@ from psycopg2.extras import register_default_json, register_default_jsonb
 
 from tiering import errors
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, translate_error
+from tiering.stores.postgres.startup import SessionConnection, open_session
 
 
 @contextlib.contextmanager
@@ -25,9 +26,10 @@ def open_connector(like: Connection, operation: str) -> Iterator[Callable[[], Co
     Raises:
         TransientError: a connection or a statement failed for a transient reason, even if the library caught the error.
     """
-    dsn = like.get_dsn_parameters()
+    parameters = {**like.get_dsn_parameters(), "password": like.info.password}
+    settings = dict(like.settings) if isinstance(like, SessionConnection) else {}
     # With the time-out, a session that queues behind `like` for an exclusive lock cannot block both for ever.
-    options = f"{dsn.get('options', '')} -c default_transaction_read_only=on -c lock_timeout={LOCK_TIMEOUT_MS}"
+    settings |= {"default_transaction_read_only": "on", "lock_timeout": str(LOCK_TIMEOUT_MS)}
     connections: list[Connection] = []
     transient_errors: list[errors.TieringError] = []
 
@@ -48,9 +50,9 @@ def open_connector(like: Connection, operation: str) -> Iterator[Callable[[], Co
                 super().execute(query, vars)
 
     def connect() -> Connection:
-        login: dict[str, Any] = {**dsn, "password": like.info.password, "options": options}
         with record_errors():
-            connections.append(psycopg2.connect(cursor_factory=NotingCursor, **login))
+            connections.append(open_session(parameters, settings))
+        connections[-1].cursor_factory = NotingCursor
         return connections[-1]
 
     try:

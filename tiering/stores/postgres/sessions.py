@@ -19,11 +19,12 @@ from typing import Any, TypeVar
 
 import psycopg2
 from psycopg2.extensions import connection as Connection
-from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
-from tiering.errors import StoreUnavailable
+from tiering.errors import SettingsError, StoreUnavailable
 from tiering.stores.activity import RunActivity, current_activity
+from tiering.stores.postgres.startup import open_session
+from tiering.stores.postgres.urls import parse_url
 
 ANSWER_SECONDS = 10
 STATEMENT_HOURS_MAX = 2
@@ -91,7 +92,10 @@ class BackendStatus:
 def track_session(connection: AnyConnection, url: SecretStr, owner: RunActivity | None = None) -> AnyConnection:
     """Record a connection as a session of the current run, or else of `owner`, and return it."""
     activity = current_activity.get() or owner
-    if activity is not None and connection not in activity.sessions:
+    if activity is None:
+        return connection
+    session = activity.sessions.get(connection)
+    if session is None or session.pid != connection.get_backend_pid():
         server, descriptor = ReachedServer(url, connection.info.host, connection.info.port), connection.fileno()
         pid, inode = connection.get_backend_pid(), os.fstat(descriptor).st_ino
         with _lock:
@@ -139,11 +143,11 @@ def _query_servers(sessions: Sequence[OpenSession], statement: str) -> dict[Reac
     def query_server(server: ReachedServer) -> None:
         own_sessions = [session for session in sessions if session.server == server]
         options = {"host": server.host, "port": server.port, "connect_timeout": ANSWER_SECONDS}
-        with suppress(psycopg2.Error):
-            dsn = parse_dsn(server.url.get_secret_value()) | options | {"application_name": "tiering watchdog"}
+        with suppress(psycopg2.Error, SettingsError):
+            dsn = parse_url(server.url, str(server)) | options | {"application_name": "tiering watchdog"}
             if "," in dsn.get("hostaddr", ""):  # one address for each of the URL's hosts
                 del dsn["hostaddr"]
-            with closing(psycopg2.connect(**dsn)) as connection, connection.cursor() as cursor:
+            with closing(open_session(dsn, {})) as connection, connection.cursor() as cursor:
                 ages = [time.monotonic() - session.known_since for session in own_sessions]
                 cursor.execute(statement, ([session.pid for session in own_sessions], ages))
                 results[server] = cursor.fetchall()

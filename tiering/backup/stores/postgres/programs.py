@@ -16,11 +16,12 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import IO
 
-from psycopg2.extensions import make_dsn, parse_dsn
+from psycopg2.extensions import make_dsn
 from pydantic import SecretStr
 
 from tiering.errors import CorruptCopy, PermanentError, SettingsError, TieringError
 from tiering.model.backup import lsn_number, lsn_text
+from tiering.stores.postgres.urls import parse_url
 
 _RECORD = re.compile(
     r"rmgr: (?P<rmgr>\S+)\s+len \(rec/tot\):\s*\d+/\s*(?P<size>\d+), tx:\s*(?P<xid>\d+), "
@@ -129,7 +130,7 @@ class PgTools:
         Raises:
             PermanentError: the server refused or aborted the copy.
         """
-        params = parse_dsn(url.get_secret_value())
+        params = parse_url(url, "PostgreSQL")
         password = {"PGPASSWORD": params.pop("password", "")}
         dsn = make_dsn(**{key: value for key, value in params.items() if key != "dbname"})
         self.run("pg_basebackup", "-d", dsn, "-w", "-X", "stream", "-c", "fast", "-D", into, secrets=password)

@@ -18,7 +18,6 @@ from typing import Any, cast
 
 import psycopg2
 from psycopg2 import sql
-from psycopg2.extensions import parse_dsn
 from psycopg2.extras import REPLICATION_PHYSICAL, PhysicalReplicationConnection
 from pydantic import SecretStr
 
@@ -27,6 +26,8 @@ from tiering.model.backup import lsn_number, lsn_text
 from tiering.stores.postgres.connection import KEEPALIVES, execute, fetch, fetch_one, map_errors, translate_error
 from tiering.stores.postgres.restore_settings import SIDE_COPY, SIDE_COPY_SETTINGS
 from tiering.stores.postgres.sessions import track_session
+from tiering.stores.postgres.startup import open_session
+from tiering.stores.postgres.urls import parse_url
 
 SEGMENT_NAME = re.compile(r"[0-9A-F]{24}")
 HISTORY_NAME = re.compile(r"([0-9A-F]{8})\.history")
@@ -35,7 +36,7 @@ _LONG_HEADER = struct.Struct("<HHIQI4xQII")  # magic, info, timeline, address, r
 _LONG = 0x0002
 DEFAULT_PORT = "5432"
 _RELOAD_SECONDS = 10.0
-_OPTIONS = "-c statement_timeout=0 -c TimeZone=UTC"
+_SETTINGS = {"statement_timeout": "0", "TimeZone": "UTC"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,10 +155,10 @@ class WalServer:
     @contextmanager
     def open_connection(self, operation: str) -> Iterator[Any]:
         """Open a connection in autocommit."""
-        options = {"application_name": "tiering log", "connect_timeout": 10, "options": _OPTIONS}
-        with map_errors(operation, "server"), closing(psycopg2.connect(**(_dsn(self._url) | options))) as connection:
+        options = {"application_name": "tiering log", "connect_timeout": 10}
+        with map_errors(operation, "server"), closing(self._connect(_dsn(self._url) | options)) as connection:
             connection.autocommit = True
-            yield track_session(connection, self._url)
+            yield connection
 
     def _query(self, operation: str, statement: str) -> Any:
         """Return the single value of a query."""
@@ -276,12 +277,13 @@ class WalServer:
                 facts["extensions"][name] = self._extensions(name)
         return facts
 
+    def _connect(self, parameters: dict[str, Any]) -> Any:
+        return open_session(parameters, _SETTINGS, lambda connection: track_session(connection, self._url))
+
     def _extensions(self, database: str) -> dict[str, str]:
-        dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10, "options": _OPTIONS}
-        with map_errors("list extensions of", database), closing(psycopg2.connect(**dsn)) as connection:
-            rows = fetch(
-                track_session(connection, self._url), "SELECT extname, extversion FROM pg_extension ORDER BY 1"
-            )
+        dsn = _dsn(self._url) | {"dbname": database, "connect_timeout": 10}
+        with map_errors("list extensions of", database), closing(self._connect(dsn)) as connection:
+            rows = fetch(connection, "SELECT extname, extversion FROM pg_extension ORDER BY 1")
         return {str(name): str(version) for name, version in rows}
 
 
@@ -292,8 +294,8 @@ def connect_replication(url: SecretStr, application_name: str) -> Any:
         AccessDenied: the user may not replicate.
         StoreUnavailable: the server cannot be reached.
     """
-    options = {"application_name": application_name, "connect_timeout": 10, "options": ""}
-    dsn: dict[str, Any] = KEEPALIVES | _dsn(url) | options
+    options = {"application_name": application_name, "connect_timeout": 10}
+    dsn: dict[str, Any] = KEEPALIVES | {"options": ""} | _dsn(url) | options
     try:
         with map_errors("connect for replication", application_name):
             return track_session(psycopg2.connect(**dsn, connection_factory=PhysicalReplicationConnection), url)
@@ -387,11 +389,7 @@ def _quote_setting(name: str, setting: str) -> sql.Composable:
 
 
 def _dsn(url: SecretStr) -> dict[str, Any]:
-    try:
-        return dict(parse_dsn(url.get_secret_value()))
-    except psycopg2.Error:  # its message quotes the URL, including the password
-        hint = "Use the form postgresql://user:password@host:port/database."
-        raise PermanentError("read settings", "PostgreSQL URL", "it is malformed", hint) from None
+    return parse_url(url, "PostgreSQL")
 
 
 def _start_error(exc: psycopg2.Error, slot: str | None, position: int) -> Exception:

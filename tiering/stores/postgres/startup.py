@@ -1,0 +1,116 @@
+"""Open a session with given settings, directly or through a session pooler.
+
+Settings travel as startup options. If a pooler rejects or ignores those, they are set after the login, but only once
+the pooler has shown that it keeps one backend for each client: otherwise our session locks would protect nothing, and
+our settings would reach the application's transactions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import closing
+from typing import Any
+
+import psycopg2
+from psycopg2.extensions import connection as Connection
+
+from tiering.errors import SettingsError
+from tiering.stores.postgres.urls import format_options, parse_options
+
+_POOLER_HINT = "Connect to the server directly, or to a pooler in session mode (PgBouncer: pool_mode = session)."
+REJECTED_OPTIONS = "unsupported startup parameter"
+
+STARTUP_MARK = {"tiering.startup_options": "on"}
+HAS_STARTUP_MARK = "current_setting('tiering.startup_options', true) IS NOT DISTINCT FROM 'on'"
+"""Whether the startup options have reached the server."""
+
+_PROBE_ROUNDS = 4
+_ADDRESS_PARAMETERS = ("host", "hostaddr", "port", "dbname", "user")
+_session_poolers: set[tuple[Any, ...]] = set()
+
+
+class SessionConnection(Connection):
+    """A connection that knows its settings, and its backend's PID, for which a pooler reports a number of its own."""
+
+    settings: Mapping[str, str]
+    server_pid = 0
+
+    def get_backend_pid(self) -> int:
+        """Return the PID that `pg_stat_activity` has."""
+        return self.server_pid or super().get_backend_pid()
+
+
+def open_session(
+    parameters: Mapping[str, Any], settings: Mapping[str, str], track: Callable[[Connection], object] = lambda _: None
+) -> SessionConnection:
+    """Connect, with the settings of the parameter `options`, then `settings`, and without a `transaction_timeout`.
+
+    `track` is called before the first statement, and again when the backend is known.
+
+    Raises:
+        SettingsError: the address is that of a pooler in transaction mode.
+        psycopg2.Error: the connection failed.
+    """
+    options = f"{parameters.get('options', '')} {format_options({**settings, **STARTUP_MARK})}".strip()
+    connection = _connect({**parameters, "options": options})
+    try:
+        track(connection)
+        connection.autocommit = True
+        connection.server_pid, has_options = _select(connection, f"pg_backend_pid(), {HAS_STARTUP_MARK}")
+        track(connection)
+        connection.settings = settings
+        missing_settings = settings_after_login(connection.server_version // 10_000)
+        if not has_options:
+            require_session_pooler(parameters)
+            connection.settings = parse_options(options)
+            missing_settings = {**connection.settings, **missing_settings}
+        if missing_settings:
+            set_all = "set_config(name, value, false) FROM unnest(%s, %s) AS setting (name, value)"
+            _select(connection, set_all, list(missing_settings), list(missing_settings.values()))
+        connection.autocommit = False
+    except BaseException:
+        connection.close()
+        raise
+    return connection
+
+
+def settings_after_login(major_version: int) -> dict[str, str]:
+    """Return the settings that cannot be startup options, because an older server would refuse the login."""
+    return {"transaction_timeout": "0"} if major_version >= 17 else {}
+
+
+def require_session_pooler(parameters: Mapping[str, Any]) -> None:
+    """Check that two clients of a pooler each keep a backend of their own between transactions. Changes nothing.
+
+    Raises:
+        SettingsError: they do not.
+        psycopg2.Error: a connection failed.
+    """
+    address = tuple(parameters.get(name) for name in _ADDRESS_PARAMETERS)
+    if address in _session_poolers:
+        return
+    with closing(_connect(parameters)) as first, closing(_connect(parameters)) as second:
+        first.autocommit = second.autocommit = True
+        pids: dict[Connection, set[int]] = {first: set(), second: set()}
+        # Twice each: taking turns would match the turns of a round-robin pool of two.
+        for connection in (first, first, second, second) * _PROBE_ROUNDS:
+            pids[connection].update(_select(connection, "pg_backend_pid()"))
+        if len(pids[first]) > 1 or len(pids[second]) > 1 or pids[first] == pids[second]:
+            cause = "it is a pooler in transaction mode, which does not preserve session locks and settings"
+            raise SettingsError("connect to", f"{first.info.host}:{first.info.port}", cause, _POOLER_HINT)
+    _session_poolers.add(address)
+
+
+def _connect(parameters: Mapping[str, Any]) -> SessionConnection:
+    try:
+        return psycopg2.connect(connection_factory=SessionConnection, **parameters)
+    except psycopg2.OperationalError as exc:
+        if REJECTED_OPTIONS not in str(exc):
+            raise
+    return psycopg2.connect(connection_factory=SessionConnection, **{**parameters, "options": ""})
+
+
+def _select(connection: Connection, expressions: str, *arguments: object) -> tuple[Any, ...]:
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT {expressions}", arguments)
+        return cursor.fetchall()[0]

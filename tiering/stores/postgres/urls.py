@@ -1,0 +1,75 @@
+"""PostgreSQL URLs as providers give them: their parameters, and the settings in the parameter `options`.
+
+Source: https://www.postgresql.org/docs/18/libpq-connect.html#LIBPQ-PARAMKEYWORDS
+"""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections.abc import Mapping
+from typing import Any
+
+import certifi
+import psycopg2
+from psycopg2.extensions import parse_dsn
+from pydantic import SecretStr
+
+from tiering.errors import SettingsError
+
+_URL_HINT = (
+    "Write postgresql://user:password@host:port/database, with libpq's parameters only; "
+    "in a password write % / @ : as %25 %2F %40 %3A."
+)
+
+
+def parse_url(url: SecretStr, name: str) -> dict[str, Any]:
+    """Return the parameters with which to connect to a URL. `name` is for messages.
+
+    Raises:
+        SettingsError: the URL is malformed. The message does not include it.
+    """
+    try:
+        parameters = dict(parse_dsn(url.get_secret_value()))
+    except psycopg2.Error as exc:  # its message may quote the password
+        is_unknown = "invalid URI query parameter" in str(exc)
+        cause = "its URL is malformed" + (": it has a parameter that libpq does not know" if is_unknown else "")
+        raise SettingsError("read settings", name, cause, _URL_HINT) from None
+    if parameters.get("sslrootcert") == "system":
+        if parameters.setdefault("sslmode", "verify-full") != "verify-full":
+            cause = "with sslrootcert=system, its sslmode would accept anybody's public certificate"
+            raise SettingsError("read settings", name, cause, "Set sslmode=verify-full in the URL.")
+        # asyncpg does not know this value, and the OpenSSL in psycopg2's wheel searches its build directory.
+        parameters["sslrootcert"] = system_ca_file()
+    return parameters
+
+
+def system_ca_file() -> str:
+    """Return the path of this machine's trusted certificates, which SSL_CERT_FILE overrides."""
+    return ssl.get_default_verify_paths().cafile or certifi.where()
+
+
+def format_options(settings: Mapping[str, str]) -> str:
+    """Write settings as the value of `options`."""
+    return " ".join("-c " + re.sub(r"([\s\\])", r"\\\1", f"{name}={value}") for name, value in settings.items())
+
+
+def parse_options(options: str) -> dict[str, str]:
+    """Return the settings in a value of `options`. A word without a dash is for a proxy, and is skipped.
+
+    Raises:
+        SettingsError: it has a switch other than `-c name=value` and `--name=value`.
+    """
+    escaped_words = re.findall(r"(?:\\.|[^\s\\])+", options, flags=re.DOTALL | re.ASCII)
+    words = (re.sub(r"\\(.)", r"\1", word, flags=re.DOTALL) for word in escaped_words)
+    settings = {}
+    for word in words:
+        if not word.startswith("-"):
+            continue
+        assignment = next(words, "") if word == "-c" else word[2:]
+        name, has_value, value = assignment.partition("=")
+        if not word.startswith(("-c", "--")) or not has_value:
+            cause = f"{word[:2]} cannot be applied through a connection pooler"
+            raise SettingsError("read settings", "the URL's options", cause, "Write each as -c name=value.")
+        settings[name.replace("-", "_").lower()] = value
+    return settings
