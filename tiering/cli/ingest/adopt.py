@@ -319,6 +319,7 @@ def invalid_documents_table(counts: list[ConversionCounts]) -> output.Table:
     rows = [(count.collection, text, number, "repaired") for count in counts for text, number in count.mended.items()]
     rows += [(count.collection, "duplicate", count.twice, "kept once") for count in counts if count.twice]
     rows += [(count.collection, "of an erased person", count.erased, "not copied") for count in counts if count.erased]
+    rows += [(count.collection, "expired here", count.expired, "not copied") for count in counts if count.expired]
     rows += [
         (count.collection, text, number, "set aside") for count in counts for text, number in count.set_aside.items()
     ]

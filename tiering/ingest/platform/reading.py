@@ -63,6 +63,7 @@ class ConversionCounts:
         set_aside: unusable documents, by reason.
         twice: duplicates of another document.
         erased: documents of people who were erased here. They are neither copied nor compared.
+        expired: documents of units that have expired here. They are neither copied nor compared.
         omitted: fields for which the dataset has no column, with the number of documents that have them.
     """
 
@@ -74,6 +75,7 @@ class ConversionCounts:
     set_aside: Counter[str] = field(default_factory=Counter)
     twice: int = 0
     erased: int = 0
+    expired: int = 0
     omitted: Counter[str] = field(default_factory=Counter)
 
 
@@ -87,6 +89,7 @@ class PlatformReader:
         names: user name → user id, because old versions refer to users by name.
         is_partial: the source may hold only part of a user's data.
         is_erased: says, given a dataset and a document or its conversion, whether it is an erased person's.
+        is_expired: says, given a dataset and a conversion, whether its unit has expired.
     """
 
     platform: DocumentSource
@@ -95,6 +98,7 @@ class PlatformReader:
     names: Mapping[str, str] = field(default_factory=dict)
     is_partial: bool = False
     is_erased: Callable[[str, Mapping[str, Any]], bool] = lambda dataset, values: False
+    is_expired: Callable[[str, Mapping[str, Any]], bool] = lambda dataset, values: False
 
     def is_unfiltered(self, routes: Iterable[CollectionRoute]) -> bool:
         """Return whether all these collections are read without a filter."""
@@ -126,6 +130,9 @@ class PlatformReader:
                 continue
             if self.is_erased(route.dataset, converted.values):
                 count.erased += 1
+                continue
+            if self.is_expired(route.dataset, converted.values):
+                count.expired += 1
                 continue
             count.mended.update(converted.mended)
             count.omitted.update(converted.omitted)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
@@ -19,7 +20,8 @@ from tiering.ingest.platform.tables import load_differences, open_comparison
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.plan.compliance import ErasureRegistry, subject_path
 from tiering.lifecycle.planning.survey import require_dataset
-from tiering.model import Dataset, Form
+from tiering.model import Dataset, Form, Tier
+from tiering.policy.spans import subtract_span
 from tiering.stores.opening import Stores
 
 READ_ONLY = frozenset[DocumentMatch]()
@@ -58,6 +60,10 @@ def sync(
     for route in ROUTES:
         if route.collection in collections:
             routes[route.dataset].append(route)
+    if not reader.is_partial:  # files are loaded on request, whatever their age
+        now = datetime.now(UTC)
+        expired = {name: _ExpiredUnits(stores, require_dataset(stores, name), now) for name in routes}
+        reader = replace(reader, is_expired=lambda name, row: name in expired and expired[name].covers(row))
     aside = documents.SetAside(stores) if wanted else None
     results, counts = [], []
     for name, own_routes in routes.items():
@@ -92,6 +98,25 @@ def _is_erased(registry: ErasureRegistry, datasets: Mapping[str, Dataset], name:
     if isinstance(at, datetime) and dataset.form is Form.DOCUMENTS:
         at = at.replace(microsecond=at.microsecond // 1000 * 1000)  # as MongoDB stores it
     return subject is not None and registry.covers(str(subject), at if isinstance(at, datetime) else None)
+
+
+class _ExpiredUnits:
+    """A dataset's expired units, except those that a longer retention would now keep: a copy fills them again."""
+
+    def __init__(self, stores: Stores, dataset: Dataset, now: datetime) -> None:
+        self._time_column = dataset.time_column
+        self._ranges: list[tuple[datetime, datetime]] = []
+        if dataset.policy.retention:
+            cutoff = subtract_span(now, dataset.policy.retention)
+            records = stores.ledger.units(dataset.name, fingerprints=False)
+            units = (record.unit for record in records if record.tier is Tier.EXPIRED)
+            self._ranges = sorted((unit.begin, unit.end) for unit in units if unit.end <= cutoff)
+
+    def covers(self, row: Mapping[str, Any]) -> bool:
+        """Return whether a row belongs to one of them."""
+        at = row[self._time_column]
+        position = bisect_right(self._ranges, at, key=lambda bounds: bounds[0])
+        return position > 0 and at < self._ranges[position - 1][1]
 
 
 @dataclass(frozen=True, slots=True)
