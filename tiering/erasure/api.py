@@ -12,9 +12,6 @@ from dataclasses import asdict, replace
 from datetime import datetime
 from typing import Any
 
-from tenacity import Retrying, retry_if_exception_type, stop_after_delay
-
-from tiering import errors
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
 from tiering.erasure.plan import DataSubject, OutstandingPlace, refusal_error
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
@@ -165,10 +162,8 @@ def _lock_erasures(stores: Stores) -> AbstractContextManager[object]:
 
 def _wait_for_migration(stores: Stores, wait_seconds: float) -> None:
     """Wait for a round of `tiering adopt` that began before the erasure was recorded, and may still copy the person."""
-    is_held = retry_if_exception_type(errors.LeaseHeld)
-    for attempt in Retrying(retry=is_held, stop=stop_after_delay(wait_seconds), reraise=True):
-        with attempt, lock_migration(stores):
-            pass
+    with lock_migration(stores, wait_seconds):
+        pass
 
 
 def _reapply_erasure(

@@ -27,6 +27,8 @@ from tiering.stores.opening import Stores
 
 APPLICATION = "tiering trim"
 WAIT_SECONDS = 0.1
+LOCK_WAIT_SECONDS = 600
+"""How long a trim waits for a round of `tiering adopt follow`, or for a backup."""
 Progress = Callable[[int, str], None]
 """Receives a number of further documents, and their collection."""
 
@@ -79,7 +81,7 @@ def trim(
     Raises:
         BadArgument: the policy has no window for one of them.
         StoreUnavailable: no gateway is running.
-        LeaseHeld: `tiering adopt` or another trim is running.
+        LeaseHeld: `tiering adopt` or another trim is still running after `LOCK_WAIT_SECONDS`.
     """
     windows, originals = windows_of(settings), Originals(stores)
     if not windows:
@@ -90,7 +92,7 @@ def trim(
         _require_gateway(server)
         if starts:
             originals.install()
-        with lock_originals(stores):
+        with lock_originals(stores, LOCK_WAIT_SECONDS):
             state = GatewayState(server)
             _await_trims(server)  # those of a run that was killed
             enabled = {*state.record().get("scheduled", ()), *(names if starts else ())}

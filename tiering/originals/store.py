@@ -7,9 +7,11 @@ happens to the document later, also if the server that holds the reference is re
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import ExitStack, contextmanager
 from datetime import datetime
 from functools import cache
+
+from tenacity import Retrying, retry_if_exception_type, stop_after_delay
 
 from tiering import errors
 from tiering.lifecycle import install
@@ -45,10 +47,16 @@ def has_originals(policies: Policies) -> bool:
     return any(is_originals(dataset.name, dataset.key) for dataset in policies.datasets)
 
 
-def lock_originals(stores: Stores) -> AbstractContextManager[object]:
-    """Hold the lock that admits one of follow, trim and restore at a time. Raises LeaseHeld if it is taken."""
+@contextmanager
+def lock_originals(stores: Stores, wait_seconds: float = 0) -> Iterator[None]:
+    """Hold the lock that admits one of follow, trim and restore at a time. Raises LeaseHeld if it stays taken."""
     hint = "Try again when the running `tiering adopt` or trim has finished."
-    return stores.warm.lock_operation("adopt", "the platform's database", hint)
+    is_held = retry_if_exception_type(errors.LeaseHeld)
+    with ExitStack() as locks:
+        for attempt in Retrying(retry=is_held, stop=stop_after_delay(wait_seconds), reraise=True):
+            with attempt:
+                locks.enter_context(stores.warm.lock_operation("adopt", "the platform's database", hint))
+        yield
 
 
 class Originals:

@@ -19,7 +19,7 @@ from tiering.ingest.platform.plan.routes import DATASET_OF, DATASETS, ROUTES, is
 from tiering.ingest.platform.reading import ConversionCounts, Progress
 from tiering.ingest.platform.stores import ledger
 from tiering.ingest.platform.stores.ledger import SUBJECT, CutoverRecord
-from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
+from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, NOTHING, Filters, PlatformServer, Watermark
 from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, Result, sync
 from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import require_dataset
@@ -99,7 +99,11 @@ def copy(stores: Stores, platform: PlatformServer, progress: Progress, *, is_rep
         PermanentError: the switchover is done, or the source is another database and not `is_replaced`.
     """
     with ledger.lock_for_writing(stores):
-        return _run_full_pass(stores, platform, progress, PassScope(is_replaced=is_replaced))
+        marks = {route.collection: platform.poll(route, {})[0] for route in ROUTES}
+        result = _run_full_pass(stores, platform, progress, PassScope(is_replaced=is_replaced))
+        rounds = ledger.read_progress(stores, platform.address).rounds
+        ledger.put_progress(stores, platform.address, ledger.FollowProgress(rounds, marks))
+        return result
 
 
 def verify(stores: Stores, platform: PlatformServer, progress: Progress) -> Result:
@@ -150,19 +154,18 @@ def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) ->
         began, previous = server_time(stores.warm), ledger.read_progress(stores, platform.address)
         if followed_until(stores) is None:
             put_followed_until(stores, began)  # so that the lag also grows if no round ever succeeds
-        marks = {route.collection: platform.marks(route.collection, route.changed_in, route.window) for route in ROUTES}
+        marks, changes = {}, {}
+        for route in ROUTES:
+            name = route.collection
+            marks[name], changes[name] = platform.poll(route, previous.marks.get(name, {}))
         # After the new marks, or a deletion between the two counts would be in neither round.
         growth = {name: platform.growth(name, by_db) for name, by_db in previous.marks.items()}
         cycle, phase = divmod(previous.rounds, ROUNDS_PER_COMPARISON)
         full_dataset = DATASETS[cycle % len(DATASETS)] if cycle and not phase else None
-        old_marks = {
-            route.collection: previous.marks[route.collection]
+        filters = {
+            route.collection: changes[route.collection]
             for route in ROUTES
             if route.collection in previous.marks and route.dataset != full_dataset and not growth[route.collection]
-        }
-        filters = {
-            name: {database: mark.recent_filter for database, mark in by_db.items()}
-            for name, by_db in old_marks.items()
         }
         with open_mirror_pass(stores, platform, progress, PassScope(filters, is_quick=bool(phase))) as (reader, mirror):
             datasets, counts = sync(stores, reader, progress)
@@ -173,11 +176,16 @@ def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) ->
             discard_unused(Originals(stores), timedelta(days=days), began)
     deletions = mirror.deleted if mirror else {name: -count for name, count in growth.items()}
     deleted = {name: deletions[name] for name in marks if deletions.get(name, 0) > 0}
-    behind = sum(
-        platform.count(name, {database: mark.later_filter for database, mark in by_db.items()})
-        for name, by_db in marks.items()
-    )
+    behind = sum(_count_behind(platform, name, marks[name], changes[name]) for name in marks)
     return FollowRound(previous.rounds + 1, datasets, counts, deleted, behind, mirror)
+
+
+def _count_behind(platform: PlatformServer, collection: str, marks: Mapping[str, Watermark], changes: Filters) -> int:
+    """Count the documents written since the marks. A collection that was idle is not scanned again for updates."""
+    later = {
+        name: mark.inserted_filter if changes[name] == NOTHING else mark.later_filter for name, mark in marks.items()
+    }
+    return platform.count(collection, later)
 
 
 def switch(

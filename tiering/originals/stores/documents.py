@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from datetime import UTC
 from typing import Any
@@ -18,6 +19,8 @@ CODEC: CodecOptions[dict[str, Any]] = CodecOptions(
     tz_aware=True, tzinfo=UTC, datetime_conversion=DatetimeConversion.DATETIME_AUTO,
     unicode_decode_error_handler="replace",
 )  # fmt: skip
+OBJECT_ID_PATTERN = "[0-9a-f]{24}"
+_OBJECT_ID = re.compile(OBJECT_ID_PATTERN)
 _OBJECT_ID_FIRST = b"\x07_id\0"
 
 
@@ -26,6 +29,11 @@ def identity_of(document: bytes) -> str:
     if document.startswith(_OBJECT_ID_FIRST, 4):
         return document[9:21].hex()
     return storable_key(format_id(edit.split_fields(document)[b"_id"]))
+
+
+def is_object_id(identity: str) -> bool:
+    """Return whether a result of `identity_of` stands for an ObjectId."""
+    return _OBJECT_ID.fullmatch(identity) is not None
 
 
 def try_decode(document: bytes) -> dict[str, Any] | None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote_plus, urlsplit
@@ -22,7 +23,10 @@ from pymongo.collection import Collection
 from pymongo.errors import PyMongoError
 
 from tiering.errors import BadArgument, SettingsError
+from tiering.ingest.platform.plan.routes import CollectionRoute
+from tiering.originals.plan import digest_of
 from tiering.originals.stores.documents import CODEC as CODEC
+from tiering.originals.stores.documents import identity_of, is_object_id, split_documents
 from tiering.originals.stores.server import SourceServer
 from tiering.stores.bson import edit
 from tiering.stores.bson.encode import encode_document
@@ -36,6 +40,10 @@ MAIN_DATABASE = "tradingagents"
 BATCH, BATCH_BYTES = 1000, 2 << 20
 WINDOW = timedelta(hours=9)
 """The largest difference between simultaneous timestamps: Shanghai time stored as UTC is eight hours ahead."""
+
+IDS_LISTED_MAX = 50_000
+NOTHING: Mapping[str, Any] = {"_id": {"$in": []}}
+"""The filter for a collection that has not changed."""
 
 _FIRST = datetime(1970, 1, 1, tzinfo=UTC)
 _DATE = {"$type": "date"}
@@ -65,6 +73,7 @@ class Watermark:
         window: how far back the next read starts, to allow for slow writers and clock skew.
         settled: the number of documents at least `window` older than `newest`.
         total: the number of all documents up to `newest`, trimmed ones too; None in the marks of earlier releases.
+        recent_hash: the sum of the hashes of the documents that `recent_filter` matched; empty if it is unknown.
     """
 
     newest: ObjectId | None
@@ -72,13 +81,21 @@ class Watermark:
     window: timedelta
     settled: int = 0
     total: int | None = None
+    recent_hash: str = ""
 
     @classmethod
     def from_plain(cls, data: Mapping[str, Any]) -> Watermark:
         """Deserialise the result of `as_plain`."""
         changed = {name: datetime.fromisoformat(at) if at else None for name, at in data["changed"].items()}
         newest = ObjectId(data["newest"]) if data["newest"] else None
-        return cls(newest, changed, timedelta(seconds=data["window_seconds"]), data["settled"], data.get("total"))
+        return cls(
+            newest,
+            changed,
+            timedelta(seconds=data["window_seconds"]),
+            data["settled"],
+            data.get("total"),
+            data.get("recent_hash", ""),
+        )
 
     def as_plain(self) -> dict[str, Any]:
         """Serialise to JSON types."""
@@ -90,6 +107,7 @@ class Watermark:
             "window_seconds": seconds,
             "settled": self.settled,
             "total": self.total,
+            "recent_hash": self.recent_hash,
         }
 
     @property
@@ -114,7 +132,12 @@ class Watermark:
     def later_filter(self) -> dict[str, Any]:
         """A filter for documents written after the watermark."""
         dates = [{name: {"$gt": at} if at else _DATE} for name, at in self.changed.items()]
-        return {"$or": [{"_id": {"$gt": self.newest or _id_at(_FIRST)}}, *dates]}
+        return {"$or": [self.inserted_filter, *dates]}
+
+    @property
+    def inserted_filter(self) -> dict[str, Any]:
+        """A filter for documents inserted after the watermark. It needs no scan."""
+        return {"_id": {"$gt": self.newest or _id_at(_FIRST)}}
 
 
 class DocumentSource(Protocol):
@@ -170,16 +193,17 @@ class PlatformServer:
                 # The server would sort a filtered result in memory, which is limited.
                 yield from map(with_object_id, cursor if where else cursor.sort("_id", ASCENDING))
 
-    def marks(self, collection: str, changed_in: Sequence[str], window: timedelta) -> dict[str, Watermark]:
-        """Take a collection's current watermark in each database. `changed_in` lists its update timestamp fields."""
-        with map_errors("inspect", collection):
+    def poll(self, route: CollectionRoute, previous: Mapping[str, Watermark]) -> tuple[dict[str, Watermark], Filters]:
+        """Take a collection's watermark in each database, with a filter for what may have changed since `previous`."""
+        marks, filters = {}, {}
+        with map_errors("inspect", route.collection):
             # A future timestamp from a faulty clock would hide all writes until that time.
             latest = self._kept.get().admin.command("hello")["localTime"].replace(tzinfo=UTC) + WINDOW
-            marks = {
-                name: _take_watermark(coll, changed_in, window, latest)
-                for name, coll in self._by_database(collection).items()
-            }
-        return {name: replace(mark, total=self._count_total(name, collection, mark)) for name, mark in marks.items()}
+            for name, collection in self._by_database(route.collection).items():
+                start = previous.get(name) or Watermark(None, {}, route.window)
+                mark, filters[name] = _advance_watermark(collection, route, start, latest)
+                marks[name] = replace(mark, total=self._count_total(name, route.collection, mark))
+        return marks, filters
 
     def growth(self, collection: str, marks: Mapping[str, Watermark]) -> int:
         """Return how many old documents a collection has gained since these marks; negative if it has lost any.
@@ -243,16 +267,40 @@ def _batch_size(collection: Collection[dict[str, Any]]) -> int:
     return min(BATCH, 1 + BATCH_BYTES // (mean_document_bytes(collection) or 1))
 
 
-def _take_watermark(
-    collection: Collection[dict[str, Any]], changed_in: Sequence[str], window: timedelta, latest: datetime
-) -> Watermark:
-    changed: dict[str, datetime | None] = {}
-    for name in changed_in:
-        document = collection.find_one({name: _DATE | {"$lte": latest}}, {name: 1}, sort=[(name, DESCENDING)])
-        changed[name] = document[name] if document and isinstance(document[name], datetime) else None
+def _advance_watermark(
+    collection: Collection[dict[str, Any]], route: CollectionRoute, previous: Watermark, latest: datetime
+) -> tuple[Watermark, Mapping[str, Any]]:
+    """Return the next watermark, and a filter for the documents to read.
+
+    The platform has no index on its timestamps. So one scan finds the recent documents, and later queries name them.
+    """
     newest = collection.find_one({"_id": {"$lte": _id_at(latest)}}, {"_id": 1}, sort=[("_id", DESCENDING)])
-    mark = Watermark(newest["_id"] if newest else None, changed, window)
-    return replace(mark, settled=collection.count_documents(mark.settled_filter))
+    changed = {name: previous.changed.get(name) for name in route.changed_in}
+    recent_hash, recent = _scan_documents(collection, previous.recent_filter) if previous.recent_filter else (None, {})
+    is_idle = recent_hash == previous.recent_hash
+    for name in () if is_idle else route.changed_in:
+        document = collection.find_one({**recent, name: _DATE | {"$lte": latest}}, [name], sort=[(name, DESCENDING)])
+        if document and isinstance(document[name], datetime):
+            changed[name] = document[name]
+    mark = Watermark(newest["_id"] if newest else previous.newest, changed, route.window)
+    mark = replace(mark, settled=collection.count_documents(mark.settled_filter))
+    if is_idle:
+        return replace(mark, recent_hash=previous.recent_hash), NOTHING
+    recent_hash, _ = _scan_documents(collection, {**recent, "$and": [mark.recent_filter]})
+    return replace(mark, recent_hash=recent_hash), recent
+
+
+def _scan_documents(collection: Collection[dict[str, Any]], query: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
+    """Hash the matching documents, in any order. Also return a filter for them, by `_id` if they are few."""
+    total, ids, are_listed = 0, list[ObjectId](), True
+    with closing(collection.find_raw_batches(query, batch_size=_batch_size(collection) + 1)) as cursor:
+        for document in chain.from_iterable(map(split_documents, iter_raw_batches(cursor))):
+            total += int(digest_of(document), 16)
+            if are_listed and len(ids) < IDS_LISTED_MAX and is_object_id(identity := identity_of(document)):
+                ids.append(ObjectId(identity))
+            else:
+                are_listed = False
+    return f"{total:x}", {"_id": {"$in": ids}} if are_listed else query
 
 
 def _id_at(instant: datetime) -> ObjectId:
