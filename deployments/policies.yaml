@@ -203,13 +203,14 @@ datasets:
     overrides: {warm_to_cold: 10y}
 
   # The documents of TradingAgents-CN byte for byte, which `tiering adopt` keeps (docs/guides/adopting.md).
+  # They only pass through the warm tier, because the lake compresses them to a tenth.
   originals:
     class: market_data
     time_column: ts
     key: [namespace, series, ts, id, version]
-    unit: 1y
+    unit: 3mo
     subject: subject
-    overrides: {warm_to_cold: 1y, compression: –, retention: –}
+    overrides: {hot_to_warm: 7d, warm_to_cold: 7d, compression: –, retention: –}
 
   news:
     class: news_data

@@ -72,10 +72,12 @@ def _close(client: MongoClient[Any]) -> None:
 class GatewayWithTwin(ExitStack):
     """`through` is the database by way of the gateway, `direct` the same without it, and `twin` is never trimmed."""
 
-    def __init__(self, settings: Settings, url: SecretStr, directory: Path) -> None:
+    def __init__(self, settings: Settings, url: SecretStr, directory: Path, *, has_shipped_units: bool = False) -> None:
         super().__init__()
         policy = yaml.safe_load(POLICIES.read_text())
         del policy["regions"]
+        if not has_shipped_units:
+            policy["datasets"]["originals"]["unit"] = "1y"  # fewer moves
         reports = {"time": "created_at", "window": "1y", "series": "stock_symbol", "keep": 0}
         policy["hot_windows"][f"{APP}.{REPORTS}"] = reports | {"lookups": ["analysis_id", "task_id"]}
         (file := directory / "policies.yaml").write_text(yaml.safe_dump(policy, sort_keys=False))

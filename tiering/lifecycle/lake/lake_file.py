@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
+from functools import partial
 from typing import IO, Any
 
 import pyarrow as pa
@@ -31,6 +32,7 @@ from tiering.lifecycle.move_context import (
     verify_copy,
 )
 from tiering.model import Column, Dataset, Fingerprint, Span, State, StorageClass, Tier, Unit
+from tiering.model.originals import is_originals
 from tiering.model.table_time import is_epoch
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.lake.commit import change_files
@@ -89,7 +91,10 @@ def write_lake_file(
     """Write batches in the dataset's order to an unlinked file, which the kernel frees even after a kill."""
     with tempfile.TemporaryFile(dir=stores.scratch_dir) as file:
         order = dataset.sort or dataset.key
-        receipt = parquet.write_parquet(batches, columns, order, file, scratch=stores.scratch_dir, footer=footer)
+        write = partial(parquet.write_parquet, scratch=stores.scratch_dir, footer=footer)
+        if is_originals(dataset.name, dataset.key):
+            write = partial(write, unique_texts=("id", "version"), blob_column="document")
+        receipt = write(batches, columns, order, file)
         yield LocalLakeFile(stores, file, receipt)
 
 

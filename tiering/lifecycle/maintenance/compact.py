@@ -33,6 +33,7 @@ from tiering.lifecycle.plan.compact import (
 from tiering.lifecycle.schema.columns import read_layout, record_layout
 from tiering.lifecycle.schema.defaults import default_row, with_defaults
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
+from tiering.model.originals import is_originals
 from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
@@ -117,6 +118,8 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
         part for file in compacted_files if file.location in outdated_files for part in file.parts
     } | outdated_files
     compacted_parts = [file.parts for file in compacted_files]
+    if is_originals(dataset.name, dataset.key):
+        small_bytes = 0  # they are read by key, and a compacted file would store them twice
     return plan_groups(
         parts, partition, compacted_parts, stale_locations, target_bytes=target_bytes, small_bytes=small_bytes
     )

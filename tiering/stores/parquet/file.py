@@ -29,6 +29,10 @@ ROW_GROUP_ROWS_MAX = 131_072
 _ROW_GROUP_BYTES = 16 << 20
 _WIDE_ROW_BYTES, _WIDE_GROUP_BYTES = 512, 2 << 20
 """Row groups of wide rows (whole documents) are smaller: a group is in memory several times while it is written."""
+_LEVEL = 2
+"""Of zstd. On a million bars it is smaller and faster than level 3; level 1 is 10% larger."""
+_BLOB_LEVEL = 9
+"""The BSON of bars is 15% smaller than with `_LEVEL`. Level 16 saves another 8%, and takes ten times as long."""
 _SINK_BYTES = 1 << 20
 """Write buffer size. Without it, each of a file's thousands of pages would be a call into Python."""
 _READ_ROWS = 16_384
@@ -60,6 +64,8 @@ def write_parquet(
     *,
     scratch: Path | None = None,
     footer: Mapping[str, str] | None = None,
+    unique_texts: Sequence[str] = (),
+    blob_column: str = "",
 ) -> ParquetReceipt:
     """Write the batches, globally sorted, as one Parquet file.
 
@@ -70,6 +76,8 @@ def write_parquet(
         sink: a path (a partial file is removed on failure), or a file open for writing and reading ("w+b").
         scratch: directory for spill files; defaults to the system's temporary directory.
         footer: key-value metadata to store in the file.
+        unique_texts: text columns whose values do not repeat, so that a dictionary would only add bytes.
+        blob_column: a column that has most of the bytes, and is read by key. It is compressed harder, in small groups.
 
     Raises:
         SchemaMismatch: `sort` is empty or names an unknown column.
@@ -82,11 +90,13 @@ def write_parquet(
             "write parquet", ", ".join(unknown_names) or "sort", "the sort columns are not in the table"
         )
     path = sink if isinstance(sink, Path) else None
+    options = _writer_options(columns, sort, unique_texts, blob_column)
+    rows = SortedRows(batch_schema(columns), sort, scratch)
     try:
         if path is not None:
             with path.open("w+b") as file:
-                return _write_sorted_file(batches, columns, sort, file, scratch, footer)
-        return _write_sorted_file(batches, columns, sort, sink, scratch, footer)  # type: ignore[arg-type]
+                return _write_sorted_file(batches, rows, file, options, footer, bool(blob_column))
+        return _write_sorted_file(batches, rows, sink, options, footer, bool(blob_column))  # type: ignore[arg-type]
     except BaseException as exc:
         if path is not None:
             path.unlink(missing_ok=True)
@@ -97,21 +107,20 @@ def write_parquet(
 
 def _write_sorted_file(
     batches: Iterable[pa.RecordBatch],
-    columns: Sequence[Column],
-    sort: Sequence[str],
+    rows: SortedRows,
     file: BinaryIO,
-    scratch: Path | None,
+    options: Mapping[str, Any],
     footer: Mapping[str, str] | None,
+    is_wide: bool,
 ) -> ParquetReceipt:
-    rows = SortedRows(batch_schema(columns), sort, scratch)
     for batch in batches:
         rows.add(batch)
-    per_group = _rows_per_group(rows.row_bytes)
+    per_group = _rows_per_group(max(rows.row_bytes, _WIDE_ROW_BYTES) if is_wide else rows.row_bytes)
     schema = pa.schema([field.with_type(rows.decoded_type(field)) for field in rows.schema])
     output = _HashingWriter(file)
     with (
         pa.BufferedOutputStream(pa.PythonFile(output, "w"), _SINK_BYTES) as sink,
-        pq.ParquetWriter(sink, schema, **_writer_options(columns, sort)) as writer,
+        pq.ParquetWriter(sink, schema, **options) as writer,
     ):
         for group in read_ahead(_row_groups(rows, schema, per_group)):
             writer.write_table(group, row_group_size=per_group)
@@ -176,14 +185,17 @@ def _row_groups(rows: SortedRows, schema: pa.Schema, per_group: int) -> Iterator
         yield rows.decode(pa.concat_tables(pending_parts, promote_options="default")).cast(schema).combine_chunks()
 
 
-def _writer_options(columns: Sequence[Column], sort: Sequence[str]) -> dict[str, Any]:
+def _writer_options(
+    columns: Sequence[Column], sort: Sequence[str], unique_texts: Sequence[str], blob_column: str
+) -> dict[str, Any]:
     names = [c.name for c in columns]
     encodings = {c.name: encoding for c in columns if (encoding := _column_encoding(c))}
     return {
         "compression": "zstd",
-        "compression_level": 2,  # on a million bars, smaller and faster than level 3; level 1 is 10% larger
+        "compression_level": {name: _BLOB_LEVEL if name == blob_column else _LEVEL for name in (*names, EXACT_COLUMN)},
         "write_batch_size": _ENCODED_ROWS,
-        "use_dictionary": [c.name for c in columns if c.kind in _DICTIONARY] + [EXACT_COLUMN],
+        "use_dictionary": [c.name for c in columns if c.kind in _DICTIONARY and c.name not in unique_texts]
+        + [EXACT_COLUMN],
         "column_encoding": encodings,
         "write_statistics": [c.name for c in columns if c.kind not in _FLOATS] + [EXACT_COLUMN],
         "write_page_index": True,
