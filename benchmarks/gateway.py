@@ -14,7 +14,7 @@ from benchmarks.rows import Group, Row, alternate, at_most
 from tests.gateway.shapes import create_indexes, symbol_of
 from tests.support.move_units import cool
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, serve
+from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, read_count, serve
 from tests.support.wait import wait_until
 from tiering.embedded.ports import is_port_open
 
@@ -57,8 +57,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         took = [_seconds(lambda db, share=share: _history(db, share), through) for share in range(RECALLS)]
         note = f"the slowest of the first {RECALLS} shares, from the lake; the median is {median(took):.2f} s"
         yield at_most(RECALL, "s", max(took), 2.0, note, _seconds(lambda db: _history(db, 0), through), "once recalled")
-        through[BARS].count_documents({"symbol": {"$in": [symbol_of(shares - 1 - n) for n in range(shares // 10)]}})
-        early, seconds = peak_mb(gateway.pid), _seconds(lambda db: db[BARS].count_documents({}), through)
+        read_count(through[BARS], {"symbol": {"$in": [symbol_of(shares - 1 - n) for n in range(shares // 10)]}})
+        early, seconds = peak_mb(gateway.pid), _seconds(lambda db: read_count(db[BARS], {}), through)
         assert world.direct[BARS].count_documents({}) == total
         note = f"after one command recalled all other shares, in {seconds:.0f} s"
         yield at_most(MEMORY, "MB", peak_mb(gateway.pid), 512, note, early, "after a tenth of the shares")

@@ -154,9 +154,9 @@ backup_strategy:
 # before the first `tiering gateway trim`. Reports, tasks and logs are not listed: their pages count all documents.
 hot_windows:
   tradingagents.stock_daily_quotes:
-    {time: trade_date, window: 2y, series: [symbol, data_source, period], lookups: [code]}
+    {time: trade_date, window: 2y, series: [symbol, data_source, period], lookups: [code, market]}
   tradingagents.stock_news:
-    {time: publish_time, window: 6mo, series: [symbol], lookups: [symbols], keep: 10}
+    {time: publish_time, window: 6mo, series: [symbol], lookups: [symbols], keep: 50}  # a share's page
   tradingagents.social_media_messages:
     {time: publish_time, window: 3mo, series: [symbol], lookups: [message_id], subject: [user_id, author.user_id]}
 

@@ -93,6 +93,8 @@ class Settings(BackupLocation, WatchdogSettings):
     )
     gateway_listen: str | None = Field(default=None, description="the gateway's host:port; `tiering up` then runs it")
     gateway_tls_file: Path | None = Field(default=None, description="PEM certificate and key; the gateway requires TLS")
+    gateway_recall_documents: int = Field(default=250_000, ge=0, description="what one command may recall; 0: no limit")
+    gateway_recall_seconds: float = Field(default=25, ge=0, le=86_400, description="how long it waits; 0: no limit")
     lake_service_listen: str = Field(default="127.0.0.1:5445", description="the lake service's host:port")
     lake_service_address: str | None = Field(default=None, description="same, as PostgreSQL reaches it, if different")
     lake_service_tls_file: Path | None = Field(default=None, description="PEM certificate and key; default: generated")

@@ -101,6 +101,15 @@ groups:
       summary: The gateway refuses commands, because it cannot recall their documents.
       description: Its log has the cause; see docs/guides/gateway.md.
       runbook: docs/runbooks/alerts.md#gatewayrecallsfail
+  - alert: GatewayRecalledShareHigh
+    expr: tiering_gateway_recalled_share > 0.5
+    for: 300s
+    labels:
+      severity: warning
+    annotations:
+      summary: Most of a collection's trimmed documents are back in MongoDB.
+      description: The gateway's log names the commands that recalled them.
+      runbook: docs/runbooks/alerts.md#gatewayrecalledsharehigh
   - alert: RunFailed
     expr: tiering_run_failed > 0
     for: 60s

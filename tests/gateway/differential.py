@@ -23,7 +23,7 @@ from tests.support.logins import make_logins_cheap
 from tests.support.move_units import cool
 from tests.support.seeds import choose_seed
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import APP, BARS, GatewayWithTwin, contents, outcome
+from tests.support.setups.gateway import APP, BARS, GatewayWithTwin, contents, outcome, read_count
 from tiering import errors
 from tiering.embedded import Stack
 
@@ -69,7 +69,7 @@ def compare(world: GatewayWithTwin, commands: int, seed: int, *, has_faults: boo
 
 def _kill(world: GatewayWithTwin, name: str, chance: random.Random) -> bool:
     """Kill the gateway as a trim or a recall changes the collection. Return whether it left that work unfinished."""
-    works: list[Callable[[], object]] = [lambda: world.trim(name), lambda: world.through[name].count_documents({})]
+    works: list[Callable[[], object]] = [lambda: world.trim(name), lambda: read_count(world.through[name], {})]
     count, delay = world.direct[name].estimated_document_count, chance.choice([0, 0, 0.003, 0.02])
     before = count()
     with ThreadPoolExecutor(1) as pool, suppress(ConnectionFailure, errors.StoreUnavailable):

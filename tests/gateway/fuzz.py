@@ -14,15 +14,22 @@ from bson import Code, DBRef, Decimal128, Int64, MinKey, ObjectId, Regex
 from tiering.gateway.plan import wire
 from tiering.gateway.plan.commands import StubCatalog, reach_of
 from tiering.gateway.plan.filters import stub_query
-from tiering.gateway.plan.pages import parse_limited_find
+from tiering.gateway.plan.pages import parse_page
+from tiering.gateway.plan.shapes import shape_of
 from tiering.gateway.plan.stubs import StubSummary
+from tiering.gateway.plan.totals import parse_total
 from tiering.gateway.stores import codec
 
 SUMMARY = StubSummary("t", ["k"], {"text": ["2020", "2022"]}, {"integer": [0, 9]})
 INDEXES = [{"name": "_id_", "key": {"_id": 1}}, {"name": "u", "key": {"k": 1, "t": 1}, "unique": True}]
 CATALOG = StubCatalog({"d.c": SUMMARY}, {"d.c": INDEXES}, {"d.v": {"viewOn": "c"}})
 QUERY = {"$or": [{"k": {"$in": ["a", 1]}}, {"_id": 3}], "t": {"$gte": "2021"}}
+STUB = {"count": 2, "first": "2021", "last": "2022", "census": {"count": 2, "shared": {"k": "a"}}}
+GROUP = {"_id": {"k": "$k"}, "n": {"$sum": 1}, "last": {"$max": "$t"}}
 COMMANDS: list[dict[str, Any]] = [
+    {"aggregate": "c", "pipeline": [{"$match": QUERY}, {"$group": GROUP}], "cursor": {}},
+    {"aggregate": "c", "pipeline": [{"$sort": {"t": 1}}, {"$limit": 1}, {"$project": {"t": 1}}], "cursor": {}},
+    {"distinct": "c", "key": "k", "query": QUERY},
     {"find": "c", "filter": QUERY, "sort": {"t": -1}, "limit": 1, "projection": {"_id": 0}, "singleBatch": True},
     {"aggregate": "v", "pipeline": [{"$match": QUERY}, {"$lookup": {"from": "c", "pipeline": [{"$unionWith": "c"}]}}]},
     {"update": "c", "updates": [{"q": QUERY, "u": {"$set": {"k": "b"}}, "upsert": True}]},
@@ -74,7 +81,10 @@ def fuzz(count: int, seed: int) -> dict[str, int]:
         except wire.Malformed:
             counts["refused"] += 1
             continue
-        parse_limited_find(command, CATALOG)
+        parse_page(command, CATALOG)
+        shape_of(command)
+        if (total := parse_total(command, CATALOG)) and (subtotals := total.subtotals(STUB)):
+            total.pipeline_with(total.merge(subtotals * 2))
         for namespace, reach in reach_of(command, CATALOG).items():
             bson.encode(stub_query(namespace, reach))
         counts["analysed"] += 1

@@ -15,7 +15,7 @@ from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
 from tests.gateway.differential import compare
 from tests.gateway.shapes import UNIQUE, create_indexes, document_of, fill
 from tests.support.seeds import choose_seed
-from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, contents
+from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, contents, read_count
 from tests.support.wait import wait_until
 from tiering.gateway import api
 
@@ -65,10 +65,11 @@ def test_a_page_recalls_only_the_nearest_stubs(empty: GatewayWithTwin) -> None:
 @pytest.mark.slow
 def test_recalled_documents_stay_while_they_are_used(world: GatewayWithTwin) -> None:
     world.trim(BARS)
-    assert world.same(lambda db: db[BARS].count_documents({})) == ALL
+    for share in ("600000", "600001", "600002"):
+        assert world.same(lambda db, share=share: read_count(db[BARS], {"symbol": share})) == ONE
     assert world.trim(BARS, is_aging=False)[0].trimmed == 0
     world.stubs.update_many({}, {"$set": {"used_at": NOW.replace(year=2020)}})
-    world.same(lambda db: db[BARS].count_documents(SHARE))
+    world.same(lambda db: read_count(db[BARS], SHARE))
     assert world.trim(BARS, is_aging=False)[0].trimmed == ALL - ONE
 
 
@@ -99,7 +100,7 @@ CASES: dict[str, Call] = {
     "views": _through_views,
     "collated view": _through_a_collated_view,
     "collation": lambda db: db[BARS].count_documents({"data_source": "TUSHARE"}, collation=CASELESS),
-    "count from metadata": lambda db: db[BARS].estimated_document_count(),
+    "count with a limit": lambda db: db.command("count", BARS, limit=80)["n"],
     "count from $collStats": lambda db: next(db[BARS].aggregate([{"$collStats": {"count": {}}}]))["count"],
     "explain": lambda db: db[BARS].find(SHARE).explain()["executionStats"]["nReturned"],
     "exhaust cursor": lambda db: list(db[BARS].find(SHARE, sort=NEWEST, cursor_type=CursorType.EXHAUST, batch_size=4)),

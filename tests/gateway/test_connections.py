@@ -17,7 +17,7 @@ from pymongo.server_api import ServerApi
 from tests.gateway.bars import ALL
 from tests.gateway.shapes import fill
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import APP, BARS, STATE, GatewayWithTwin
+from tests.support.setups.gateway import APP, BARS, STATE, GatewayWithTwin, read_count
 from tests.support.wait import run_program, wait_until
 from tiering.gateway.plan import wire
 from tiering.gateway.status import read_status
@@ -46,7 +46,7 @@ def test_only_a_client_with_access_causes_a_recall(world: GatewayWithTwin) -> No
         assert backup[APP][BARS].count_documents({}) == 90 - ALL
     assert world.trimmed() == ALL
     with world.client(username="reader", compressors="zlib", server_api=ServerApi("1", strict=True)) as client:
-        assert client[APP][BARS].count_documents({}) == 90
+        assert read_count(client[APP][BARS], {}) == 90
 
 
 def test_an_unreadable_message_closes_only_its_connection(world: GatewayWithTwin) -> None:
@@ -85,7 +85,7 @@ def test_tls_on_both_sides(fresh_settings: Settings, tmp_path: Path) -> None:
             fill(world.direct, 3, (BARS,))
             world.start(gateway_tls_file=pem)
             assert world.trim(BARS)[0].trimmed == ALL
-            assert client[APP][BARS].count_documents({}) == 90
+            assert read_count(client[APP][BARS], {}) == 90
 
 
 def test_the_status_names_direct_clients(world: GatewayWithTwin) -> None:

@@ -16,7 +16,7 @@ from tests.support.move_units import NOW as LATER
 from tests.support.move_units import cool
 from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
-from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, GatewayWithTwin, contents
+from tests.support.setups.gateway import APP, BARS, NOW, POSTS, STATE, GatewayWithTwin, contents, read_count
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.erasure.api import erase_person
@@ -101,7 +101,7 @@ def test_clients_that_recall_the_same_range_delete_it_once(world: GatewayWithTwi
     world.trim(BARS)
     with ThreadPoolExecutor(6) as pool:
         assert sum(pool.map(lambda _: world.through[BARS].delete_many(SHARE).deleted_count, range(6))) == 30
-    assert world.through[BARS].count_documents(SHARE) == 0
+    assert read_count(world.through[BARS], SHARE) == 0
 
 
 def test_a_key_that_was_written_past_the_gateway_is_an_error_until_it_is_resolved(world: GatewayWithTwin) -> None:
@@ -109,7 +109,7 @@ def test_a_key_that_was_written_past_the_gateway_is_an_error_until_it_is_resolve
     assert world.direct[BARS].count_documents(SHARE) == 30 - ONE
     world.direct[BARS].insert_many([OLD | {"_id": 1}, document_of(BARS, 2, 2) | {"_id": 2}])
     with pytest.raises(OperationFailure, match=f"unique index refuses 1 trimmed document, such as _id {OLD['_id']}"):
-        world.through[BARS].count_documents(SHARE)
+        read_count(world.through[BARS], SHARE)
     world.direct[BARS].delete_one({"_id": 1})
     world.same(lambda db: list(db[BARS].find(SHARE, sort=NEWEST)))
     with pytest.raises(errors.PermanentError, match="unique index"):
@@ -135,9 +135,9 @@ def test_originals_that_a_restore_has_lost_are_an_error_not_a_short_answer(world
     with world.stores.hot.transaction("lose", "an original") as connection:
         execute(connection, "DELETE FROM hot.originals WHERE id = %s", (str(OLD["_id"]),))
     with pytest.raises(OperationFailure, match="no tier has 1 original"):
-        world.through[BARS].count_documents(SHARE)
+        read_count(world.through[BARS], SHARE)
     assert sum(one.given_up for one in world.recall_all(may_lose=True)) == 1
-    assert world.through[BARS].count_documents({}) == 89
+    assert read_count(world.through[BARS], {}) == 89
 
 
 def test_a_server_that_is_restored_gets_the_versions_of_that_time(world: GatewayWithTwin) -> None:
@@ -152,7 +152,7 @@ def test_a_server_that_is_restored_gets_the_versions_of_that_time(world: Gateway
         for one in documents:
             collection.replace_one({"_id": one["_id"]}, one, upsert=True)
     wait_until(lambda: any("listening" in line for line in world.log) and _responds(world.through.client))
-    assert world.same(lambda db: db[BARS].count_documents({"trade_date": "2021-01-01"})) > 0
+    assert world.same(lambda db: read_count(db[BARS], {"trade_date": "2021-01-01"})) > 0
     world.same(contents)
 
 
@@ -162,13 +162,13 @@ def test_a_collection_that_is_restored_without_its_stubs_is_refused(world: Gatew
     world.direct[BARS].drop()
     world.direct[BARS].insert_many(documents)
     with pytest.raises(OperationFailure, match="without the database tiering_gateway"):
-        world.through[BARS].count_documents({})
+        read_count(world.through[BARS], {})
     stubs = list(world.stubs.find())
     world.stop()
     world.stubs.drop()
     world.start()
     world.stubs.insert_many(stubs)  # a gateway that runs during the restore notices them too
-    wait_until(lambda: world.through[BARS].count_documents({}) == 90)
+    wait_until(lambda: read_count(world.through[BARS], {}) == 90)
     world.same(contents)
 
 
@@ -192,7 +192,7 @@ def test_originals_in_deep_archive_are_an_error_until_they_are_restored(fresh_se
 
             def count() -> int:
                 try:
-                    return world.through[BARS].count_documents({})
+                    return read_count(world.through[BARS], {})
                 except OperationFailure as exc:
                     refusals.append(str(exc))
                     return 0
@@ -206,8 +206,8 @@ def test_an_erased_person_does_not_come_back(empty: GatewayWithTwin) -> None:
     empty.start()
     trimmed = empty.trim(POSTS)[0].trimmed
     assert erase_person(empty.stores, DataSubject("user-0001"), "request 1", "test", NOW)["complete"]
-    assert empty.through[POSTS].count_documents({"author.user_id": "user-0001"}) == 30 - trimmed // 2 < 30
-    assert empty.through[POSTS].count_documents({"author.user_id": "user-0000"}) == 30
+    assert read_count(empty.through[POSTS], {"author.user_id": "user-0001"}) == 30 - trimmed // 2 < 30
+    assert read_count(empty.through[POSTS], {"author.user_id": "user-0000"}) == 30
 
 
 def test_nothing_is_trimmed_without_a_gateway(world: GatewayWithTwin) -> None:

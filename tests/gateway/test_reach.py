@@ -15,6 +15,7 @@ from pymongo.errors import OperationFailure
 
 from tests.gateway.fuzz import ODD
 from tests.support.seeds import choose_seed
+from tiering.gateway.plan.census import take_census, tally_matches
 from tiering.gateway.plan.filters import reach_of_filter, stub_query
 from tiering.gateway.plan.stubs import StubSummary
 from tiering.gateway.trim_proposals import stub_of
@@ -62,3 +63,28 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings, count: int)
             assert matched <= recalled, (query, collation)
             ruled_out += 0 < len(matched) <= len(recalled) < len(ids)
     assert ruled_out > count / 10
+
+
+@pytest.mark.parametrize("count", [200, pytest.param(3000, marks=pytest.mark.slow)])
+def test_a_census_counts_what_mongodb_matches(fresh_settings: Settings, count: int) -> None:
+    chance, stubs, outcomes = random.Random(choose_seed()), [], set()
+    with MongoClient[dict[str, Any]](fresh_settings.hot_mongo_url.get_secret_value()) as client:
+        collection = client.get_default_database().documents
+        for number, value in enumerate([*ODD, *USUAL["k"] * 4]):
+            times = chance.choices(chance.choice([TIMES[:4], TIMES[4:]]), k=4)
+            values = [value if chance.random() < 0.9 else chance.choice(ODD) for _ in times]
+            collection.insert_many({"stub": number, "t": at, "k": k} for at, k in zip(times, values, strict=True))
+            documents = list(collection.find({"stub": number}).sort("t"))
+            census = take_census(documents, "t", ["k", "k.b"])
+            stubs.append({"count": 4, "first": documents[0]["t"], "last": documents[-1]["t"], "census": census})
+        for _ in range(count):
+            query = bson.decode(bson.encode(draw_filter(chance)))
+            try:
+                matched = [document["stub"] for document in collection.find(query, ["stub"])]
+            except OperationFailure:
+                continue
+            for number, stub in enumerate(stubs):
+                if (tallies := tally_matches(query, stub, "t")) is not None:
+                    assert sum(tally.documents for tally in tallies) == matched.count(number), (query, stub)
+                    outcomes.add(matched.count(number))
+    assert outcomes > {0, 4}

@@ -101,6 +101,8 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
         compose.up("tiering-gateway")
         wait_until(lambda: is_port_open(port), "the gateway")
         site.ok(*status)
+        for name in {"stock_news", "social_media_messages"}.difference(direct.tradingagents.list_collection_names()):
+            direct.tradingagents.create_collection(name)
         site.ok(*trim)
         site.ok(*backup, "--no-prove")
         site.move("originals", "hot-to-warm", "warm-to-cold", at=now.isoformat())

@@ -4,4 +4,5 @@ A *trim* replaces old documents with a *stub* that describes them. Before the ga
 the documents of every stub that the command could touch.
 
 Start with session.py (one client), then plan/commands.py (what a command can touch) and keeper.py (trim and recall).
+recall.py has the budget of a command, and totals.py the counts that need no recall.
 """

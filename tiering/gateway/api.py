@@ -18,6 +18,7 @@ from tiering.gateway.stores.server import NAME, UpstreamServer
 from tiering.gateway.stores.state import NEVER, RECALL, RECALLED, SALVAGE, TRIM, TRIMMED, GatewayState, id_filter
 from tiering.gateway.traffic import RunningCommands
 from tiering.gateway.trim_proposals import propose_stubs
+from tiering.gateway.window_check import window_problem
 from tiering.originals.store import Originals, lock_originals
 from tiering.policy.gateway import HotWindow, parse_gateway
 from tiering.policy.reader import suggest_name
@@ -96,9 +97,15 @@ def trim(
             state = GatewayState(server)
             _await_trims(server)  # those of a run that was killed
             enabled = {*state.record().get("scheduled", ()), *(names if starts else ())}
-            state.put_record(scheduled=sorted(enabled))
+            problems = {name: window_problem(server, windows[name]) for name in names if name in enabled}
+            # A window that can match nothing is not scheduled. One that has stubs stays, so that the flow reports it.
+            idle = {name for name, problem in problems.items() if problem and not state.has_stub({"ns": name})}
+            state.put_record(scheduled=sorted(enabled - idle))
             return [
-                _trim_collection(server, originals, windows[name], now, progress) for name in names if name in enabled
+                TrimResult(name, problem=problem)
+                if problem
+                else _trim_collection(server, originals, windows[name], now, progress)
+                for name, problem in problems.items()
             ]
 
 
@@ -143,8 +150,7 @@ def _trim_collection(
     server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime, progress: Progress
 ) -> TrimResult:
     namespace, state = window.namespace, GatewayState(server)
-    if (options := server.options([namespace]).get(namespace)) is None:
-        return TrimResult(namespace)
+    options = server.options([namespace]).get(namespace, {})
     if problem := trim_obstacle(options, []) or trim_obstacle({}, server.indexes(namespace)):
         return TrimResult(namespace, problem=problem)
     state.delete_stubs(
@@ -178,7 +184,10 @@ def _drain_requests(
     """Wait until all requests are carried out. If no gateway is running, do that here."""
     while GatewayState(server).has_stub({"todo": {"$exists": True}}):
         if not server.gateways():
-            with suppress(errors.LeaseHeld), open_keeper(settings.platform_url, originals, RunningCommands()) as keeper:
+            with (
+                suppress(errors.LeaseHeld),
+                open_keeper(settings.platform_url, lambda: originals, RunningCommands()) as keeper,
+            ):
                 while keeper.serve_requests():
                     advance()
         time.sleep(3 * WAIT_SECONDS)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import secrets
 import threading
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime
 from typing import Any
@@ -45,7 +45,9 @@ def digest_of(documents: Iterable[bytes]) -> bytes:
 
 
 @contextmanager
-def open_keeper(url: SecretStr | None, originals: Originals, traffic: RunningCommands) -> Iterator[StubKeeper]:
+def open_keeper(
+    url: SecretStr | None, originals: Callable[[], Originals], traffic: RunningCommands
+) -> Iterator[StubKeeper]:
     """Become a server's only keeper, and finish what an earlier one left.
 
     The server lists a killed keeper's connections until it has run their last command. So once none is listed, no
@@ -68,7 +70,7 @@ class StubKeeper:
         recalls: namespace → a number that changes once recalled documents are back. Replaced, never changed.
     """
 
-    def __init__(self, server: UpstreamServer, originals: Originals, traffic: RunningCommands) -> None:
+    def __init__(self, server: UpstreamServer, originals: Callable[[], Originals], traffic: RunningCommands) -> None:
         self.server, self.state, self.traffic, self._originals = server, GatewayState(server), traffic, originals
         self.address = server.address()
         self.recalls: Mapping[str, int] = {}
@@ -126,7 +128,7 @@ class StubKeeper:
         with self._moving, suppress(errors.TieringError):
             if not self._is_lost:
                 now = datetime.now(UTC)
-                self._originals.find("", [VersionReference("", now, "", "", 0)], now)
+                self._originals().find("", [VersionReference("", now, "", "", 0)], now)
 
     def serve_requests(self) -> bool:
         """Do one step of what other processes have asked for, and return whether there was any."""
@@ -144,8 +146,16 @@ class StubKeeper:
             return True
         return False
 
-    def put_back(self, namespace: str, part: Sequence[Stub], now: datetime, *, may_lose: bool = False) -> None:
-        """Insert the documents of one of `batch_stubs`, and record `now` as the time of their use."""
+    def put_back(
+        self,
+        namespace: str,
+        part: Sequence[Stub],
+        now: datetime,
+        *,
+        used_at: datetime | None = None,
+        may_lose: bool = False,
+    ) -> None:
+        """Insert the documents of one of `batch_stubs`, and record `used_at` or `now` as the time of their use."""
         with self._moving:
             if self._is_lost:
                 raise _keeper_lost_error()
@@ -157,9 +167,10 @@ class StubKeeper:
             if not refs:
                 return  # another client was faster
             if not may_lose:
-                self._require_same_origin(namespace, stubs)
+                self.require_same_origin(namespace, stubs)
             documents = list(self._fetch(namespace, refs, now, may_lose))
             with self._guard_write(errors.TransientError):
+                self.state.update_stubs(id_filter(stubs), census=None)  # or a count could see documents twice
                 refused = self.server.reinsert(namespace, documents) if documents else []
                 if refused and not may_lose:
                     cause = (
@@ -172,14 +183,14 @@ class StubKeeper:
                     self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
                 # Other clients go ahead when they see the second change, so the wait for the replicas comes first.
                 self.state.update_stubs(id_filter(stubs), is_durable=True, recalled_at=datetime.now(UTC))
-                self.state.update_stubs(id_filter(stubs), state=RECALLED, used_at=now, refs=None, todo=None)
+                self.state.update_stubs(id_filter(stubs), state=RECALLED, used_at=used_at or now, refs=None, todo=None)
             self.traffic.counts["recalled_documents"] += len(documents) - len(refused)
 
     def _fetch(
         self, namespace: str, refs: Sequence[VersionReference], now: datetime, may_lose: bool
     ) -> Iterator[bytes]:
         try:
-            yield from (original.document for original in self._originals.fetch(namespace, refs, now))
+            yield from (original.document for original in self._originals().fetch(namespace, refs, now))
         except errors.VerificationError as exc:
             if not may_lose or isinstance(exc, errors.CorruptCopy):  # a damaged file also hides intact originals
                 raise
@@ -190,7 +201,7 @@ class StubKeeper:
             "stubs": self.server.collection_uuid(f"{STATE_DATABASE}.stubs"),
         }
 
-    def _require_same_origin(self, namespace: str, stubs: Sequence[Stub]) -> None:
+    def require_same_origin(self, namespace: str, stubs: Sequence[Stub]) -> None:
         """Refuse to recall into a collection that was replaced while its stubs were not."""
         origin = self._origin(namespace)
         if any(stub["origin"] != origin and stub["origin"]["stubs"] == origin["stubs"] for stub in stubs):

@@ -11,6 +11,7 @@ from pathlib import Path
 from tiering import errors
 from tiering.gateway.keeper import StubKeeper
 from tiering.gateway.plan.wire import Malformed
+from tiering.gateway.recall import RecallBudget
 from tiering.gateway.session import ClientSession, MessageSocket, OpenTransactions
 from tiering.service import Reporter
 
@@ -33,7 +34,12 @@ class GatewayListener:
     """Serves clients until it is closed. Raises SettingsError if the address is in use."""
 
     def __init__(
-        self, address: tuple[str, int], tls: ssl.SSLContext | None, keeper: StubKeeper, report: Reporter
+        self,
+        address: tuple[str, int],
+        tls: ssl.SSLContext | None,
+        keeper: StubKeeper,
+        budget: RecallBudget,
+        report: Reporter,
     ) -> None:
         family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         try:
@@ -42,6 +48,7 @@ class GatewayListener:
             hint = "Choose another with --listen or TIERING_GATEWAY_LISTEN."
             raise errors.SettingsError("listen", f"{address[0]}:{address[1]}", str(exc), hint) from exc
         self._tls, self._keeper, self._report, self._transactions = tls, keeper, report, OpenTransactions()
+        self._budget = budget
         self._closed, self._slots = threading.Event(), threading.Semaphore(CONNECTIONS_MAX)
         self._open: dict[threading.Thread, tuple[socket.socket, ...]] = {}
         self._accepting = threading.Thread(target=self._accept, name="gateway", daemon=True)
@@ -81,9 +88,8 @@ class GatewayListener:
                 self._open[thread] = client, server
                 keeper.check()  # a server that was restored from its files has cut all earlier connections
                 if not self._closed.is_set():
-                    ClientSession(
-                        MessageSocket(client), MessageSocket(server), keeper, self._transactions, self._report
-                    ).run()
+                    sockets = MessageSocket(client), MessageSocket(server)
+                    ClientSession(*sockets, keeper, self._transactions, self._budget, self._report).run()
         except ConnectionError:
             pass  # the ordinary end
         except (OSError, Malformed, errors.TieringError) as exc:

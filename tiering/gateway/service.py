@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import threading
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 from typing_extensions import override
 
@@ -13,6 +13,7 @@ from tiering import errors
 from tiering.context import load_policies
 from tiering.gateway.keeper import StubKeeper, open_keeper
 from tiering.gateway.listener import GatewayListener, load_certificate
+from tiering.gateway.recall import RecallBudget
 from tiering.gateway.traffic import RunningCommands
 from tiering.originals.store import Originals
 from tiering.service import Reporter, Service, parse_address
@@ -23,10 +24,28 @@ LISTEN = "127.0.0.1:27018"
 POLL_SECONDS, REPORT_SECONDS, RETRY_SECONDS = 0.2, 5.0, 0.5
 
 
+class LazyOriginals(ExitStack):
+    """Opens the originals when it is first called, and again after that has failed. Thread-safe."""
+
+    def __init__(self, settings: Settings) -> None:
+        super().__init__()
+        self._settings, self._lock = settings, threading.Lock()
+        self._originals: Originals | None = None
+
+    def __call__(self) -> Originals:
+        """Raises PolicyError if the policy file is invalid, and BadArgument if it lacks their dataset."""
+        with self._lock, ExitStack() as opened:
+            if self._originals is None:
+                policies = load_policies(self._settings.policies)
+                self._originals = Originals(opened.enter_context(open_stores(self._settings, policies)))
+                self.enter_context(opened.pop_all())
+            return self._originals
+
+
 class Gateway(Service):
     """Serves clients, and carries out the trims and recalls that other processes ask for.
 
-    It waits while the server is away or has another gateway. Only recalls need PostgreSQL and the lake.
+    It waits while the server is away or has another gateway. Only recalls need the policy, PostgreSQL and the lake.
     """
 
     def __init__(self, report: Reporter, listen: str = "", settings: Settings | None = None) -> None:
@@ -38,13 +57,18 @@ class Gateway(Service):
 
     @override
     def run(self, stop: threading.Event) -> None:
-        with open_stores(self._settings, load_policies(self._settings.policies)) as stores:
-            originals, problem = Originals(stores), ""
+        budget = RecallBudget(self._settings.gateway_recall_documents, self._settings.gateway_recall_seconds)
+        with LazyOriginals(self._settings) as originals:
+            try:
+                originals()
+            except errors.TieringError as exc:
+                self._report(f"recalls fail until this is corrected: {exc}")
+            problem = ""
             while not stop.is_set():
                 try:
                     with (
                         open_keeper(self._settings.platform_url, originals, self._traffic) as keeper,
-                        closing(GatewayListener(self._address, self._tls, keeper, self._report)),
+                        closing(GatewayListener(self._address, self._tls, keeper, budget, self._report)),
                     ):
                         problem = ""
                         self._report(f"listening on {self._listen} for {keeper.address[0]}:{keeper.address[1]}")

@@ -5,22 +5,27 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Mapping
-from datetime import UTC, datetime
+from dataclasses import replace
 from typing import Any
 
 from tiering import errors
 from tiering.gateway.keeper import StubKeeper
 from tiering.gateway.plan import wire
-from tiering.gateway.plan.commands import CHANGES_CATALOG, HELLO, READS_NO_DOCUMENTS, reach_of
+from tiering.gateway.plan.commands import CHANGES_CATALOG, HELLO, LOGIN, READS_NO_DOCUMENTS, reach_of
 from tiering.gateway.plan.filters import Reach, intersect_reaches
-from tiering.gateway.plan.pages import LimitedFind, parse_limited_find
+from tiering.gateway.plan.pages import Page, parse_page
+from tiering.gateway.plan.shapes import shape_of
 from tiering.gateway.plan.stubs import Document
-from tiering.gateway.recall import recall, recall_batch
+from tiering.gateway.plan.totals import parse_total
+from tiering.gateway.recall import CommandRecall, RecallBudget
 from tiering.gateway.stores import codec
+from tiering.gateway.totals import TotalFromStubs
 from tiering.service import Reporter
 
 KNOWS_STUBS = ("tiering adopt", "tiering backup", "tiering trim")
 """Applications that read the stubs themselves, and for which nothing is recalled."""
+DUMP_TOOLS = ("mongodump", "mongoexport")
+"""Applications that need every document and have no timeout, and so get no budget."""
 
 _TOPOLOGY = ("hosts", "passives", "arbiters", "primary", "me", "setName", "setVersion", "electionId", "secondary")
 """Without these fields of `hello`, a driver sees a standalone server and does not look for its real address."""
@@ -95,10 +100,11 @@ class ClientSession:
         server: MessageSocket,
         keeper: StubKeeper,
         transactions: OpenTransactions,
+        budget: RecallBudget,
         report: Reporter,
     ) -> None:
         self._client, self._server, self._keeper, self._transactions = client, server, keeper, transactions
-        self._report, self._traffic = report, keeper.traffic
+        self._report, self._traffic, self._budget = report, keeper.traffic, budget
         self._may_use: set[str] = set()
         self._knows_stubs = False
 
@@ -121,15 +127,21 @@ class ClientSession:
         if name in HELLO and message.opcode != wire.OP_REPLY and not wire.has_more_to_come(request):
             self._relay_hello(message, command)
             return
+        if message.opcode == wire.OP_QUERY and name in LOGIN:  # as the Node.js driver 3 sends it
+            self._client.send(self._exchange(request))
+            return
         if message.opcode != wire.OP_MSG:
-            raise wire.Malformed("legacy opcodes are supported only for the handshake; use a driver for MongoDB 3.6+")
+            raise wire.Malformed("legacy opcodes are supported only for the handshake and the login; update the driver")
         if name in ("logout", ""):
             self._may_use.clear()
         self._traffic.begin(self, command)
+        recall = CommandRecall(self._keeper, self._budget, command)
         try:
-            reply = self._recall_for_command(name, message, command)
+            reply = self._recall_for_command(name, message, command, recall)
         except errors.TieringError as exc:
             reply = self._refuse(message, command, exc)
+        if recall.counts:
+            self._report(recall.describe())
         if message.flags & wire.MORE_TO_COME:
             self._server.send(request)
             self._run_as_client(
@@ -151,6 +163,8 @@ class ClientSession:
         match command:
             case {"client": {"application": {"name": name}}}:
                 self._knows_stubs = name in KNOWS_STUBS
+                if name in DUMP_TOOLS:
+                    self._budget = replace(self._budget, documents=0, seconds=0)
         self._server.send(codec.edit_message(message, without=["compression"]))
         while True:
             reply = self._server.receive()
@@ -161,32 +175,46 @@ class ClientSession:
             if not wire.has_more_to_come(reply):
                 return
 
-    def _recall_for_command(self, name: str, message: wire.WireMessage, command: Document) -> bytes | None:
+    def _recall_for_command(
+        self, name: str, message: wire.WireMessage, command: Document, recall: CommandRecall
+    ) -> bytes | None:
         """Recall what a command needs. Return the server's reply if that took running it."""
         if self._knows_stubs or (name in READS_NO_DOCUMENTS and "startTransaction" not in command):
             return None
         catalog = self._keeper.catalog()
-        page = (
-            parse_limited_find(command, catalog) if name == "find" and not message.flags & wire.MORE_TO_COME else None
-        )
-        if page and page.is_single and self._is_allowed(page.namespace, command):
-            return self._try_page(wire.build(message), page, lambda: reach_of(command, catalog))
+        is_repeatable = not (message.flags & wire.MORE_TO_COME or message.sequences)
+        page = parse_page(command, catalog) if is_repeatable else None
+        if page and not page.batch_options and self._is_allowed(page.namespace, command):
+            return self._try_page(wire.build(message), command, page, lambda: reach_of(command, catalog), recall)
         reach = {ns: part for ns, part in reach_of(command, catalog).items() if self._is_allowed(ns, command)}
-        if page and reach:  # a try must leave no cursor open
-            return self._try_page(
-                codec.edit_message(message, batchSize=page.limit, singleBatch=True), page, lambda: reach
+        if page and reach:
+            request = codec.edit_message(message, **page.batch_options)
+            return self._try_page(request, command, page, lambda: reach, recall)
+        total = parse_total(command, catalog) if reach and is_repeatable else None
+        if total and total.namespace in reach:
+            counting = TotalFromStubs(
+                self._keeper, total, self._exchange, lambda answer: self._discard(command, answer)
             )
+            if reply := counting.answer(message, reach[total.namespace], recall):
+                return reply
         if reach and isinstance(concern := command.get("readConcern"), dict) and "atClusterTime" in concern:
             cause = "a read at a past cluster time cannot see recalled documents"
             raise errors.Unsupported("read", min(reach), cause, "Use a transaction, or stay within the hot window.")
         for namespace, part in reach.items():
-            recall(self._keeper, namespace, part)
+            recall.recall(namespace, part)
         if "autocommit" in command:
             self._transactions.admit(command, reach, self._keeper.recalls)
         return None
 
-    def _try_page(self, request: bytes, page: LimitedFind, analyse: Callable[[], Mapping[str, Reach]]) -> bytes | None:
-        """Run a find, and recall the nearest stubs until no trimmed document could change its result."""
+    def _try_page(
+        self,
+        request: bytes,
+        command: Document,
+        page: Page,
+        analyse: Callable[[], Mapping[str, Reach]],
+        recall: CommandRecall,
+    ) -> bytes | None:
+        """Run a read, and recall the nearest stubs until no trimmed document could change its result."""
         keeper, reach = self._keeper, None
         for limit in _STUBS_PER_TRY:
             recall_count = keeper.recalls.get(page.namespace)
@@ -194,8 +222,11 @@ class ClientSession:
             if reach is None:  # while the server works
                 reach = analyse().get(page.namespace, [])
             reply = self._server.receive()
-            answer = codec.decode_exactly(wire.parse(reply).body)
-            if answer is None:
+            if not reach:
+                return reply
+            answer = codec.decode_exactly(body := wire.parse(reply).body)
+            if answer is None or (answer["ok"] and answer["cursor"]["id"]):
+                self._discard(command, codec.decode(body))
                 break
             if not answer["ok"]:
                 return reply
@@ -203,14 +234,20 @@ class ClientSession:
             needed = reach if contenders is None else intersect_reaches(reach, contenders)
             if not needed:
                 return reply
-            if not recall_batch(keeper, page.namespace, needed, datetime.now(UTC), limit, page.direction):
+            if not recall.recall_nearest(page.namespace, needed, limit, page.direction):
                 if contenders is None:
                     return None  # nothing is trimmed, but the single batch may have been cut short
                 if keeper.recalls.get(page.namespace) == recall_count:
                     return reply
         if reach:
-            recall(keeper, page.namespace, reach)
+            recall.recall(page.namespace, reach)
         return None
+
+    def _discard(self, command: Document, answer: Document) -> None:
+        """Close the cursor of an answer that the client will not get."""
+        if (cursor := answer.get("cursor")) and cursor["id"]:
+            database, _, collection = cursor["ns"].partition(".")
+            self._run_as_client(command, database, killCursors=collection, cursors=[cursor["id"]])
 
     def _is_allowed(self, namespace: str, command: Document) -> bool:
         """Ask the server whether this client has any privilege in a database. If not, it refuses the command too."""
@@ -237,7 +274,7 @@ class ClientSession:
             )
         if not is_retried:
             self._traffic.note_failure()
-            self._report(f"a command was refused: {error}")
+            self._report(f"refused {shape_of(command)}: {error}")
         if message.flags & wire.MORE_TO_COME:
             raise ConnectionAbortedError("an unacknowledged write has no other way to fail")
         body = {"ok": 0.0, "errmsg": f"tiering gateway: {error}", **(_RETRY_TRANSACTION if is_retried else _FAILED)}

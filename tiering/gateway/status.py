@@ -58,6 +58,8 @@ def collect_gateway(server: UpstreamServer) -> Sample:
     if not (status.running or status.collections):
         return Sample({})
     values = {Series("gateway_trimmed_documents", item.collection): float(item.trimmed) for item in status.collections}
+    for item in status.collections:
+        values[Series("gateway_recalled_share", item.collection)] = item.recalled / max(1, item.recalled + item.trimmed)
     values[Series("gateway_unreachable_documents")] = status.unreachable
     values[Series("gateway_connections")] = status.connections
     values[Series("gateway_direct_clients")] = len(status.direct_clients)

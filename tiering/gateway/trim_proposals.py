@@ -11,6 +11,7 @@ from typing import Any
 
 from tiering.gateway.keeper import digest_of
 from tiering.gateway.plan import stubs
+from tiering.gateway.plan.census import take_census
 from tiering.gateway.stores import codec
 from tiering.gateway.stores.server import UpstreamServer
 from tiering.gateway.stores.state import PROPOSED, TRIM, GatewayState, Stub
@@ -60,6 +61,7 @@ def _batch_ids(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
 def stub_of(window: HotWindow, fields: Sequence[str], originals: Sequence[Original]) -> Stub | None:
     """Describe documents, given in the order of `_id`, leaving out those that a stub cannot stand for."""
     members, ids, times, values = list[Original](), list[Any](), list[Any](), set[tuple[str, Any]]()
+    documents = []
     for original in originals:
         document = (
             codec.decode_exactly(original.document) if len(original.document) <= stubs.DOCUMENT_BYTES_MAX else None
@@ -68,11 +70,14 @@ def stub_of(window: HotWindow, fields: Sequence[str], originals: Sequence[Origin
             continue
         if not times or type(document[window.time]) is type(times[0]):  # it may have changed since the scan
             members.append(original)
+            documents.append(document)
             ids.append(document["_id"])
             times.append(document[window.time])
             values.update(pairs)
     if not members:
         return None
+    is_personal = any(original.ref.subject for original in members)  # an erasure does not reach stubs
+    shared = [name for name in (*window.series, *(() if is_personal else window.lookups)) if name not in window.subject]
     return {
         "ns": window.namespace,
         "state": PROPOSED,
@@ -82,6 +87,7 @@ def stub_of(window: HotWindow, fields: Sequence[str], originals: Sequence[Origin
         "first": min(times),
         "last": max(times),
         "summary": asdict(stubs.summarise(ids, times, window.time, fields)),
+        "census": take_census(documents, window.time, shared),
         "digest": digest_of(original.document for original in members),
         "tokens": [stubs.hash_token(window.namespace, field, value) for field, value in values],
         "ids": ids,

@@ -134,7 +134,7 @@ def test_changes_of_cold_and_trimmed_documents_are_restored(site):
     assert site.trim_all() > 400
     done = site.follow()
     assert (done.deleted, done.written) == ({}, 1)
-    assert site.through[BARS].count_documents({"symbol": "000001"}) > 150
+    assert len(list(site.through[BARS].find({"symbol": "000001"}))) > 150
     assert site.trimmed() > 200
     assert site.follow().deleted == site.differences() == {}
     cool(site.stores)

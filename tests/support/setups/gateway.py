@@ -16,6 +16,7 @@ from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
 from pydantic import SecretStr
 from pymongo import MongoClient
+from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import BulkWriteError, OperationFailure
 
@@ -59,6 +60,11 @@ def outcome(call: Call, database: Db) -> Any:
         return "refused", exc.code
 
 
+def read_count(collection: Collection[Any], query: dict[str, Any]) -> int:
+    """Count in a way that needs the documents themselves: no stub shows which fields they lack."""
+    return collection.count_documents(query | {"no_such_field": {"$exists": False}})
+
+
 def contents(database: Db) -> dict[str, list[bytes]]:
     raw = database.with_options(codec_options=CodecOptions(document_class=RawBSONDocument))
     return {name: sorted(bytes(one.raw) for one in raw[name].find()) for name in (BARS, NEWS, POSTS, REPORTS)}
@@ -78,11 +84,13 @@ class GatewayWithTwin(ExitStack):
         del policy["regions"]
         if not has_shipped_units:
             policy["datasets"]["originals"]["unit"] = "1y"  # fewer moves
+        policy["hot_windows"][f"{APP}.{NEWS}"]["keep"] = 10
         reports = {"time": "created_at", "window": "1y", "series": "stock_symbol", "keep": 0}
         policy["hot_windows"][f"{APP}.{REPORTS}"] = reports | {"lookups": ["analysis_id", "task_id"]}
         (file := directory / "policies.yaml").write_text(yaml.safe_dump(policy, sort_keys=False))
         self.port = choose_port(set())
         changed = {"platform_url": url, "policies": file, "gateway_listen": f"127.0.0.1:{self.port}"}
+        changed |= {"gateway_recall_documents": 0, "gateway_recall_seconds": 0}
         self.settings = settings.model_copy(update=changed)
         self.stores = self.enter_context(open_stores(self.settings, load_policies(file)))
         self.server = self.enter_context(MongoClient[dict[str, Any]](url.get_secret_value(), appname="tiering test"))

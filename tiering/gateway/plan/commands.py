@@ -18,12 +18,18 @@ from tiering.gateway.plan.stubs import Document, StubSummary
 
 STATE_DATABASE = "tiering_gateway"
 HELLO = frozenset({"hello", "isMaster", "ismaster"})
+LOGIN = frozenset({"saslStart", "saslContinue", "authenticate", "getnonce"})
+NEUTRAL_OPTIONS = frozenset({
+    "comment", "maxTimeMS", "allowDiskUse", "readConcern", "lsid", "apiVersion", "apiStrict", "apiDeprecationErrors",
+    "$db", "$clusterTime", "$readPreference",
+})  # fmt: skip
+"""Options that change neither what a read matches nor its order, and with which it can be sent twice."""
 CHANGES_CATALOG = frozenset({
     "create", "collMod", "createIndexes", "dropIndexes", "drop", "dropDatabase", "renameCollection", "applyOps",
 })  # fmt: skip
-READS_NO_DOCUMENTS = HELLO | {
+READS_NO_DOCUMENTS = HELLO | LOGIN | {
     # Connections, sessions and cursors. An open cursor keeps its documents from being trimmed.
-    "ping", "saslStart", "saslContinue", "authenticate", "getnonce", "logout", "connectionStatus", "whatsmyuri",
+    "ping", "logout", "connectionStatus", "whatsmyuri",
     "startSession", "refreshSessions", "endSessions", "killSessions", "killAllSessions", "commitTransaction",
     "abortTransaction", "getMore", "killCursors", "getLastError", "getlasterror",
     # The catalog, and statistics of what the server physically stores.
@@ -42,7 +48,7 @@ _OWN_SOURCES = frozenset({
     "$planCacheStats", "$listSearchIndexes",
 })  # fmt: skip
 """First stages that do not read the collection's documents."""
-_LOCAL_STAGES = _OWN_SOURCES | {
+LOCAL_STAGES = _OWN_SOURCES | {
     "$addFields", "$bucket", "$bucketAuto", "$count", "$densify", "$fill", "$geoNear", "$group", "$limit", "$match",
     "$project", "$redact", "$replaceRoot", "$replaceWith", "$sample", "$set", "$setWindowFields", "$skip", "$sort",
     "$sortByCount", "$unset", "$unwind",
@@ -60,6 +66,11 @@ class StubCatalog:
     summaries: Mapping[str, StubSummary]
     indexes: Mapping[str, Sequence[Document]]
     options: Mapping[str, Document]
+
+    def plain_summary(self, namespace: str) -> StubSummary | None:
+        """Return a collection's summary, if it has one time field and has not become a view or got a collation."""
+        summary, options = self.summaries.get(namespace), self.options.get(namespace, ())
+        return summary if summary and summary.time and "viewOn" not in options and "collation" not in options else None
 
 
 def reach_of(command: Document, catalog: StubCatalog) -> dict[str, Reach]:
@@ -90,7 +101,8 @@ class _CommandAnalysis:
         elif name == "aggregate":
             self._add_pipeline(_namespace(database, "" if target == 1 else target), command["pipeline"], is_collated)
         elif name == "explain":
-            self.add_command(database, target)
+            if command.get("verbosity") != "queryPlanner":  # the others run the command
+                self.add_command(database, target)
         elif name in ("drop", "dropDatabase") and database == STATE_DATABASE:
             self._add_collections(self._catalog.summaries)
         elif name == "dropDatabase":
@@ -162,7 +174,7 @@ class _CommandAnalysis:
                 self._add_collections(
                     [_namespace(database, body.get("into", body) if isinstance(body, dict) else body)]
                 )
-            elif name not in _LOCAL_STAGES:
+            elif name not in LOCAL_STAGES:
                 raise LookupError(name)
 
     def _add_collections(self, namespaces: Iterable[str]) -> None:

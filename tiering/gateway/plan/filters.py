@@ -32,7 +32,7 @@ def reach_of_filter(query: Any, summary: StubSummary, is_collated: bool = False)
             for clause in test:
                 reach = intersect_reaches(reach, reach_of_filter(clause, summary, is_collated))
         elif field and (field in ("_id", summary.time) or field in summary.fields):
-            for operator, operand in _operators(test).items():
+            for operator, operand in operators_of(test).items():
                 reach = intersect_reaches(reach, _reach_of_operator(field, operator, operand, summary, is_collated))
     return reach
 
@@ -77,7 +77,7 @@ def stub_query(namespace: str, reach: Reach) -> dict[str, Any]:
     return {"ns": namespace, "$or": alternatives}
 
 
-def _operators(test: Any) -> Document:
+def operators_of(test: Any) -> Document:
     """Return a test as operators. A document that begins with another name, or like a DBRef, is a value."""
     first_key = next(iter(test), "") if isinstance(test, dict) else ""
     return test if first_key.startswith("$") and first_key not in ("$ref", "$id", "$db") else {"$eq": test}

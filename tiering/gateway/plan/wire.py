@@ -71,7 +71,7 @@ def parse(data: bytes) -> WireMessage:
     if opcode == OP_QUERY:
         namespace, offset = _read_cstring(data, HEADER_BYTES, len(data))
         if namespace.partition(".")[2] != "$cmd":
-            raise Malformed("OP_QUERY is supported only for the handshake")
+            raise Malformed("OP_QUERY is supported only for the handshake and the login")
         offset += 8  # the numbers to skip and to return
     elif opcode == OP_REPLY:
         offset = HEADER_BYTES + len(_ONE_DOCUMENT)

@@ -32,6 +32,7 @@ OWN_SCAN = "tiering: documents to trim"
 CONNECT_SECONDS = 5
 _COMPARED_AT_ONCE, _IDS_AT_ONCE = 25, 1000
 _NOT_SUPPORTED_ON_VIEW = 166
+_ISO_DAY = r"^\d{4}-\d\d-\d\d"
 
 
 class UpstreamServer:
@@ -146,9 +147,28 @@ class UpstreamServer:
         with map_errors("count", namespace):
             return self._collection(namespace).estimated_document_count()
 
+    def databases(self) -> list[str]:
+        """List the applications' databases whose collections the gateway's user may list."""
+        names = []
+        with map_errors("list the databases of", NAME):
+            for name in set(self.client.list_database_names()) - {"admin", "config", "local"}:
+                if self.client[name].command("listCollections", filter={"name": "-"}, check=False)["ok"]:
+                    names.append(name)
+        return names
+
+    def unusable_time_type(self, window: HotWindow) -> str | None:
+        """Return the BSON type of the first document's time, if no document has one that a trim can compare."""
+        collection = self._collection(window.namespace)
+        is_usable = {"$or": [{window.time: {"$type": "date"}}, {window.time: {"$regex": _ISO_DAY}}]}
+        stages: list[Document] = [{"$limit": 1}, {"$project": {"type": {"$type": f"${window.time}"}}}]
+        with map_errors("read", window.namespace):
+            if collection.find_one(is_usable, ["_id"]) is not None:
+                return None
+            return next((document["type"] for document in collection.aggregate(stages)), None)
+
     def find_older(self, window: HotWindow, before: datetime) -> Iterator[dict[str, Any]]:
         """Yield `_id`, `series` and `size` of the documents before a day, series by series, newest first."""
-        text = {"$lt": before.date().isoformat(), "$regex": r"^\d{4}-\d\d-\d\d"}
+        text = {"$lt": before.date().isoformat(), "$regex": _ISO_DAY}
         series = {"values": [f"${field}" for field in window.series], "type": {"$type": f"${window.time}"}}
         stages: list[Document] = [
             {"$match": {"$or": [{window.time: {"$lt": before}}, {window.time: text}]}},

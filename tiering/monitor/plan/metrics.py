@@ -103,6 +103,7 @@ METRICS = (
         "gateway_failed_recalls", "count", "", "Commands that the gateway refused in the last five minutes."
     ),
     MetricDefinition("gateway_trimmed_documents", "count", "collection", "Documents that are trimmed from MongoDB."),
+    MetricDefinition("gateway_recalled_share", "share", "collection", "Share of the trimmed documents that are back."),
     MetricDefinition("gateway_unreachable_documents", "count", "", "Trimmed documents while no gateway is running."),
     MetricDefinition("silence", "seconds", "store", "For how long a server has not responded."),
 )
