@@ -195,7 +195,8 @@ def test_a_flipped_byte_of_any_stored_object_is_found_before_a_server_starts(his
         file.write_bytes(whole[:place] + bytes([whole[place] ^ 1 << choice.randrange(8)]) + whole[place + 1 :])
         # A flip in the key id looks like a missing key. One in a record leaves the older backup, which works.
         if "UPLOADED" in name:
-            assert [entry.state for entry in Catalogue(catalogue.vault).entries()][-1] is BackupState.FAILED
+            states = {entry.backup.backup_id: entry.state for entry in Catalogue(catalogue.vault).entries()}
+            assert states[history.increment.backup_id] is BackupState.FAILED
         else:
             with pytest.raises((errors.CorruptCopy, errors.KeyMissing)):
                 restore_directory(

@@ -163,7 +163,8 @@ def test_a_postgresql_role_needs_only_what_doctor_names():
         site.sql("SELECT pg_reload_conf()")
         log_in(stack, site, "Ops:x", "hot_pg_url", "warm_pg_url")
         env = site.directory / ".env"
-        env.write_text(env.read_text().replace("/trading'", "/trading_warm'"))
+        own_buckets = "".join(f"TIERING_{use.upper()}_BUCKET=ops-{use}\n" for use in ("lake", "backup", "files"))
+        env.write_text(env.read_text().replace("/trading'", "/trading_warm'") + own_buckets)
         site.ok("install", "--class", "audit_logs")
         assert site.tiering("backup", "postgresql").code == 1
         for remedy in remedies(site, "postgresql"):

@@ -144,6 +144,7 @@ def test_an_archived_unit_expires_without_being_read(glacier: InstalledTable) ->
     receipts = glacier.run(Transition.EXPIRE, at=at)
     assert [r.state for r in receipts if r.unit.begin == OLD] == [State.COMMITTED]
     assert unit(glacier).tier is Tier.EXPIRED
-    sweep(glacier.stores, at + timedelta(days=3), "test")
     sweep(glacier.stores, at + timedelta(days=6), "test")
+    assert list(glacier.stores.objects.versions(glacier.stores.key(location))), "within the restore window"
+    sweep(glacier.stores, at + timedelta(days=9), "test")
     assert list(glacier.stores.objects.versions(glacier.stores.key(location))) == []

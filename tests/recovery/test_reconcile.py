@@ -131,6 +131,7 @@ def test_a_swept_object_is_replaced_by_its_successor_with_the_columns_that_it_ha
     with undone.in_postgres(site):
         site.sql("ALTER TABLE hot.market_bars ADD COLUMN venue text")
         site.sql("UPDATE hot.market_bars SET venue = 'XNYS'")
+        site.ok("convert", "market_bars", "--keep", "venue")
         site.add_bars(days_ago(900), 1, first=100)
         site.sql("UPDATE hot.market_bars_late SET venue = 'XNAS'")
         site.move("market_bars", "merge")

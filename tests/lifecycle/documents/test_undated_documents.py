@@ -79,7 +79,7 @@ def test_a_collection_of_epoch_or_iso_times_is_counted_and_leads_to_the_key(site
 @pytest.mark.slow
 def test_undated_documents_have_a_null_time_and_hide_their_older_versions(site):
     old = {"warm": days_ago(40), "warm_kept": days_ago(40), "cold": days_ago(400), "cold_kept": days_ago(400)}
-    add(site, new_stubs=NOW, **old)
+    add(site, new=NOW, **old)
     site.move("news", "hot-to-warm", "warm-to-cold")
     odd = {"warm": [NOW], "cold": None, "number": 5, "far": bson.DatetimeMS(2**60), "late": bson.DatetimeMS(2**48)}
     add(site, **odd)
@@ -125,7 +125,7 @@ def test_declared_times_move_return_and_expire_with_their_bytes_unchanged(site, 
 @pytest.mark.slow
 def test_a_format_can_be_declared_late_but_not_withdrawn_from_moved_documents(site):
     cold, warm = days_ago(400), days_ago(40)
-    add(site, new_stubs=NOW, cold=cold, warm=warm, cold_text=cold.isoformat(), local=f"{warm:%F %R}")
+    add(site, new=NOW, cold=cold, warm=warm, cold_text=cold.isoformat(), local=f"{warm:%F %R}")
     declare(site, ["time_format: epoch_millis"])  # dates none of them, so it can still be changed
     site.move("news", "hot-to-warm", "warm-to-cold")
     declare(site, ["time_format: iso"])
@@ -156,7 +156,7 @@ def test_a_format_can_be_declared_late_but_not_withdrawn_from_moved_documents(si
 @pytest.mark.slow
 def test_a_format_is_needed_until_its_documents_are_swept(site):
     declare(site, ["time_format: epoch_seconds"])
-    add(site, new_stubs=NOW, date=days_ago(4000), number=days_ago(4000).timestamp())
+    add(site, new=NOW, date=days_ago(4000), number=days_ago(4000).timestamp())
     site.move("news", "hot-to-warm", "expire")
     declare(site, [])
     assert "time_format: epoch_seconds" in site.tiering("sweep", "--dry-run").err
