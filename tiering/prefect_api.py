@@ -42,6 +42,7 @@ BLOCK = re.compile(r"\{\{\s*prefect\.blocks\.secret\.([a-z0-9-]+)(?:\.value)?\s*
 
 CONNECT_SECONDS, CHECK_SECONDS, REQUEST_SECONDS = 5.0, 10.0, 60.0
 BUSY, BUSY_DELAYS = (429, 502, 503), (0.5, 2.0)
+RETRY_SECONDS_MAX = 60.0
 BLOCK_SECONDS = 60.0
 """How long a process reuses the value of a Secret block."""
 
@@ -84,18 +85,22 @@ class PrefectServer:
             response = self._send(method, path, body, seconds)
         for delay in BUSY_DELAYS:
             if response.status_code in BUSY:
-                time.sleep(delay)
+                time.sleep(_retry_seconds(response, delay))
                 response = self._send(method, path, body, seconds)
         code, context = response.status_code, ("use Prefect at", self.address)
         if code in (401, 403):
             hint = f"Set {AUTH_STRING} (user:password) or, for Prefect Cloud, {API_KEY}."
-            raise errors.AccessDenied(*context, f"the server refuses the login (HTTP {code})", hint)
+            refused = "the login"
+            if code == 403:
+                refused = f"{method} {path}"
+                hint = f"Check the role of {API_KEY} or {AUTH_STRING}, and the limits of a Prefect Cloud plan."
+            cause = f"the server refuses {refused} (HTTP {code}): {_refusal_reason(response)}"
+            raise errors.AccessDenied(*context, cause, hint)
         if code == 404:
             raise errors.NotFound(*context, f"there is no {path}")
         if code >= 500 or code in BUSY:
-            raise errors.StoreUnavailable(
-                *context, f"{method} {path} failed with HTTP {code}", "Read the server's log."
-            )
+            cause = f"{method} {path} failed with HTTP {code}: {_refusal_reason(response)}"
+            raise errors.StoreUnavailable(*context, cause, "Try again." if code == 429 else "Read the server's log.")
         if code >= 400:
             raise errors.Unsupported(
                 *context, f"{method} {path} was refused with HTTP {code}: {_refusal_reason(response)}"
@@ -296,6 +301,12 @@ def parse_version(text: str) -> tuple[int, ...]:
     """Return the leading numbers of a version; empty if the text is not one."""
     match = re.match(r"\d+(\.\d+)+", text)
     return tuple(map(int, match[0].split("."))) if match else ()
+
+
+def _retry_seconds(response: httpx.Response, default: float) -> float:
+    """Return the pause that `Retry-After` asks for, up to a limit. Prefect Cloud gives seconds with a fraction."""
+    header = response.headers.get("Retry-After", "")
+    return min(float(header), RETRY_SECONDS_MAX) if re.fullmatch(r"[0-9]+(\.[0-9]+)?", header) else default
 
 
 def _refusal_reason(response: httpx.Response) -> str:
