@@ -9,6 +9,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from pyiceberg.schema import Schema
+from pymongo.common import MIN_SUPPORTED_WIRE_VERSION
 from pymongo.errors import OperationFailure
 
 from tests.support.setups.lake_table import BARS, DAY
@@ -45,3 +46,7 @@ def test_unsupported_dependency_versions_are_excluded(name, version):
 
 def test_applications_on_a_newer_python_can_install_the_library():
     assert list(SpecifierSet(PROJECT["requires-python"]).filter(["3.13", "3.14"])) == ["3.13", "3.14"]
+
+
+def test_driver_supports_the_mongodb_of_the_platform():
+    assert MIN_SUPPORTED_WIRE_VERSION <= 9, "MongoDB 4.4"
