@@ -10,7 +10,7 @@ from tiering.lifecycle.maintenance.compact import files_without_defaults
 from tiering.lifecycle.schema import live_view, value_changes
 from tiering.lifecycle.schema.columns import ColumnLayout, read_layout
 from tiering.lifecycle.schema.defaults import UNKNOWN_REMEDY, describe_unknown_default
-from tiering.model import ColdRows, Dataset, Tier
+from tiering.model import ColdRows, Dataset, Kind, Tier
 from tiering.model.text import plural
 from tiering.monitor.cold_rows import check_cold_rows
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict, summarize_faults
@@ -66,11 +66,19 @@ def check_readers(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
                 describe_unknown_default(name, column),
                 UNKNOWN_REMEDY,
             )
-    if files := files_without_defaults(stores, dataset):
-        text = f"external readers see NULL instead of an added column's default in {plural(len(files), 'file')}"
-        yield DoctorRemark(
-            f"lake.{name}", "columns", DoctorVerdict.LIMIT, text, f"Run `tiering compact --dataset {name}`."
-        )
+    if any(record.tier is Tier.COLD for record in units):
+        yield from _check_lake_files(stores, dataset, layout)
+
+
+def _check_lake_files(stores: Stores, dataset: Dataset, layout: ColumnLayout) -> Iterator[DoctorRemark]:
+    name = dataset.name
+    faults = {"external readers see NULL instead of an added column's default": files_without_defaults(stores, dataset)}
+    if any(column.kind is Kind.UUID for column in layout.live) and stores.lake.exists(name):
+        faults["Spark misses rows when it filters by UUID"] = stores.lake.files_with_uuid_bounds(name)
+    for fault, files in faults.items():
+        if files:
+            text, remedy = f"{fault} in {plural(len(files), 'file')}", f"Run `tiering compact --dataset {name}`."
+            yield DoctorRemark(f"lake.{name}", "columns", DoctorVerdict.LIMIT, text, remedy)
 
 
 def _check_databases(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:

@@ -30,6 +30,15 @@ CREATE TABLE IF NOT EXISTS tiering.object_check (
 );
 CREATE INDEX IF NOT EXISTS object_check_damaged ON tiering.object_check (location) WHERE problem <> '';
 
+-- External catalogs ------------------------------------------------------------------------------------------
+
+-- Where `tiering lake register` has put the lake's tables. Each sweep refreshes them.
+CREATE TABLE IF NOT EXISTS tiering.lake_registration (
+    catalog   text,                                       -- a name in PyIceberg's configuration
+    namespace text,
+    PRIMARY KEY (catalog, namespace)
+);
+
 -- The application's migrations -------------------------------------------------------------------------------
 
 -- Each hot table as it was last seen, and the changes that its moved rows have not followed (model/migration.py).

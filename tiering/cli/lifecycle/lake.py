@@ -14,6 +14,7 @@ from tiering.context import open_current_stores, select_datasets
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
+    from tiering.lifecycle.lake.registrations import CatalogChanges
     from tiering.lifecycle.maintenance.compact import CompactionResult
     from tiering.stores.ledger.objects import ObjectRecord
 
@@ -23,6 +24,8 @@ lake_app = typer.Typer(
 )
 objects_app = typer.Typer(no_args_is_help=True, help="List S3 objects and restore them from deep archive.")
 
+_Catalog = Annotated[str, typer.Argument(help="The catalog's name in the PyIceberg configuration.")]
+_Namespace = Annotated[str, typer.Option(help="The tables' namespace in that catalog.")]
 _Prefix = Annotated[str, typer.Option("--prefix", help="Only objects whose keys start with this.")]
 _Begin = Annotated[str | None, typer.Option("--from", metavar="<time>", help="Only units that end after this.")]
 _End = Annotated[str | None, typer.Option("--to", metavar="<time>", help="Only units that start before this.")]
@@ -60,27 +63,42 @@ def serve(as_json: Json = False) -> None:
 
 
 @lake_app.command("register")
-def register(
-    catalog: Annotated[str, typer.Argument(help="The catalog's name in the PyIceberg configuration.")],
-    namespace: Annotated[str, typer.Option(help="The namespace to register the tables in.")] = "lake",
-    as_json: Json = False,
-) -> None:
+def register(catalog: _Catalog, namespace: _Namespace = "lake", as_json: Json = False) -> None:
     """Register or refresh the tables in another Iceberg catalog.
 
-    Run it after the daily flows.
+    From then on, the daily sweep refreshes them, if its worker has the catalog's configuration.
 
     Examples:
         PYICEBERG_CATALOG__ATHENA__TYPE=glue tiering lake register athena
     """
-    from tiering.stores.lake.registered import register_tables
+    from tiering.lifecycle.lake.registrations import register_lake
 
     with open_current_stores() as stores:
-        for name in stores.lake.datasets():
-            stores.lake.forbid_purge(name)
-        locations = {name: stores.lake.metadata_location(name) for name in stores.lake.datasets()}
-        results = register_tables(catalog, namespace, locations)
-    rows = [{"table": name, "result": result} for name, result in results.items()]
-    output.emit({"catalog": catalog, "tables": rows}, as_json, output.Table("", ["table", "result"], results.items()))
+        changes = register_lake(stores, catalog, namespace)
+    _show_catalog_changes(catalog, changes, as_json)
+
+
+@lake_app.command("unregister")
+def unregister(catalog: _Catalog, namespace: _Namespace = "lake", as_json: Json = False) -> None:
+    """Remove the tables from another Iceberg catalog.
+
+    No file is deleted, unlike with DROP TABLE in some engines.
+
+    Examples:
+        PYICEBERG_CATALOG__ATHENA__TYPE=glue tiering lake unregister athena
+    """
+    from tiering.lifecycle.lake.registrations import unregister_lake
+
+    with open_current_stores() as stores:
+        changes = unregister_lake(stores, catalog, namespace)
+    _show_catalog_changes(catalog, changes, as_json)
+
+
+def _show_catalog_changes(catalog: str, changes: CatalogChanges, as_json: bool) -> None:
+    rows = [{"table": name, "result": result} for name, result in changes.outcomes.items()]
+    document = {"catalog": catalog, "tables": rows, "failed": [str(problem) for problem in changes.problems]}
+    output.emit(document, as_json, output.Table("", ["table", "result"], changes.outcomes.items()))
+    output.exit_on_problems(changes.problems)
 
 
 def compact(

@@ -4,7 +4,8 @@ A compacted file replaces its parts in the Iceberg table. The parts stay in the 
 copies (docs/decisions/0013-compaction.md). The file is read back and its fingerprint compared with the sum of the
 parts' before one transaction publishes it. A crash before that leaves an orphan object for the sweep.
 
-A file that is older than a column with a default is compacted even alone, which writes the default into it.
+A file that is older than a column with a default is compacted even alone, which writes the default into it. So is
+a file of an earlier release with statistics of a UUID column.
 """
 
 from __future__ import annotations
@@ -113,7 +114,7 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
     cold = [r for r in records if r.tier is Tier.COLD and r.location in in_lake]
     parts = [CompactionPart(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
     partition = stores.lake.partition_transform(dataset.name)
-    outdated_files = files_without_defaults(stores, dataset)
+    outdated_files = files_without_defaults(stores, dataset) | stores.lake.files_with_uuid_bounds(dataset.name)
     stale_locations = {
         part for file in compacted_files if file.location in outdated_files for part in file.parts
     } | outdated_files

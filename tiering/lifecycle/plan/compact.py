@@ -67,7 +67,7 @@ def plan_groups(
         parts: the dataset's cold units that are visible to Iceberg readers.
         partition: the table's partitioning: "day", "month", "year", or "" for none.
         compacted_parts: the parts of each existing compacted file. A group that equals one of these is skipped.
-        stale_locations: the parts that readers see without a column's default. They are rewritten whatever their size.
+        stale_locations: the parts that external readers would misread. They are rewritten whatever their size.
         target_bytes: the maximum size of a group.
         small_bytes: files of this size or larger are left alone.
     """

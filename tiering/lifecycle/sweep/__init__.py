@@ -21,6 +21,7 @@ from tiering.lifecycle.compliance.audit import anchor_head
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.validation_results import RESULTS_MAX
+from tiering.lifecycle.lake.registrations import refresh_catalogs
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.sweep import leftovers, successors, trash
@@ -63,7 +64,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     with stores.warm.transaction("read the clock of", stores.warm.name) as connection:
         run = SweepRun(stores, now, min(now, server_time(connection)), actor, dry_run)
     results: list[SweepResult] = []
-    problems: list[TieringError] = []
+    problems = [] if dry_run else refresh_catalogs(stores)  # before the files that they name are deleted
 
     def try_job(job: Job) -> None:
         try:

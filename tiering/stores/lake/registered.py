@@ -1,50 +1,88 @@
-"""Register the lake's tables in an external Iceberg catalog, such as Glue (for Athena), Hive or REST.
+"""Entries for the lake's tables in an external Iceberg catalog, such as Glue (for Athena), Hive or REST.
 
-Only the current metadata location is registered. After a commit, that catalog is stale until this runs again.
+An entry is only a metadata location, so it is stale after each commit. Nothing here deletes a file.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
-from pyiceberg.catalog import Catalog, load_catalog
-from pyiceberg.exceptions import NoSuchTableError
+from pyiceberg.catalog import load_catalog
+from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError, NotInstalledError, TableAlreadyExistsError
 
 from tiering import errors
+from tiering.stores.lake.tables import IcebergLake
 
 _HINT = "Configure the catalog for pyiceberg, with PYICEBERG_CATALOG__NAME__TYPE=glue or in ~/.pyiceberg.yaml."
 
 
-def register_tables(name: str, namespace: str, locations: Mapping[str, str]) -> dict[str, str]:
-    """Point an external catalog at the tables' current metadata, creating the namespace if needed.
-
-    `locations` maps each table to its metadata location.
-
-    Returns:
-        Table → "registered", "refreshed" or "unchanged". A refreshed table is briefly absent from the catalog.
+class ExternalCatalog:
+    """One namespace of a catalog in PyIceberg's configuration.
 
     Raises:
         SettingsError: the catalog is not configured.
-        StoreUnavailable: the catalog is unreachable or rejects the request.
+        StoreUnavailable: from any method: the catalog is unreachable or rejects the request.
+        AlreadyExists: from any method: the name belongs to another table, which was left alone.
     """
+
+    def __init__(self, name: str, namespace: str, lake: IcebergLake) -> None:
+        self._name, self._namespace, self._lake = name, namespace, lake
+        with _map_errors("open catalog", name):
+            try:
+                self._catalog = load_catalog(name)
+            except (ValueError, ImportError, NotInstalledError) as exc:
+                raise errors.SettingsError("open catalog", name, " ".join(str(exc).split()), _HINT) from exc
+
+    def register(self, table: str) -> str:
+        """Point a table's entry at its current metadata. Return "registered", "refreshed" or "unchanged"."""
+        identifier, location = (self._namespace, table), self._lake.metadata_location(table)
+        with _map_errors("register", self._full_name(table)):
+            old_location = self._read_entry(table)
+            if old_location == location:
+                return "unchanged"
+            if old_location is None:
+                self._catalog.create_namespace_if_not_exists(self._namespace)
+                self._catalog.register_table(identifier, location)
+                return "registered"
+            with suppress(NotImplementedError, TableAlreadyExistsError):  # only newer REST catalogs replace in place
+                self._catalog.register_table(identifier, location, overwrite=True)
+                return "refreshed"
+            self._catalog.drop_table(identifier)
+            self._catalog.register_table(identifier, location)
+            return "refreshed"
+
+    def unregister(self, table: str) -> str:
+        """Remove a table's entry. Return "unregistered" or "absent"."""
+        with _map_errors("unregister", self._full_name(table)):
+            if self._read_entry(table) is None:
+                return "absent"
+            self._catalog.drop_table((self._namespace, table))
+            return "unregistered"
+
+    def _read_entry(self, table: str) -> str | None:
+        """Return an entry's metadata location: None without an entry, and empty if that file has been deleted."""
+        try:
+            entry = self._catalog.load_table((self._namespace, table))
+        except (NoSuchTableError, NoSuchNamespaceError):
+            return None
+        except FileNotFoundError:
+            return ""
+        if not self._lake.is_same_table(table, entry.metadata):
+            cause = f"the name belongs to another table, at {entry.metadata.location}"
+            raise errors.AlreadyExists("change", self._full_name(table), cause, "Use another --namespace.")
+        return entry.metadata_location
+
+    def _full_name(self, table: str) -> str:
+        return f"{self._name}.{self._namespace}.{table}"
+
+
+@contextmanager
+def _map_errors(operation: str, subject: str) -> Iterator[None]:
     try:
-        catalog = load_catalog(name)
-    except (ValueError, ImportError) as exc:
-        raise errors.SettingsError("open catalog", name, " ".join(str(exc).split()), _HINT) from exc
-    try:
-        catalog.create_namespace_if_not_exists(namespace)
-        return {table: _register_table(catalog, (namespace, table), location) for table, location in locations.items()}
+        yield
+    except errors.TieringError:
+        raise
     except Exception as exc:  # each catalog type raises its own driver's exceptions
-        raise errors.StoreUnavailable("register tables in", name, f"{type(exc).__name__}: {exc}", _HINT) from exc
-
-
-def _register_table(catalog: Catalog, table: tuple[str, str], location: str) -> str:
-    try:
-        if catalog.load_table(table).metadata_location == location:
-            return "unchanged"
-        catalog.drop_table(table)  # drops only the catalog entry, not files or metadata
-        outcome = "refreshed"
-    except NoSuchTableError:
-        outcome = "registered"
-    catalog.register_table(table, location)
-    return outcome
+        hint = "Check that the catalog is reachable, and that its configuration may read the lake's bucket."
+        raise errors.StoreUnavailable(operation, subject, f"{type(exc).__name__}: {exc}", hint) from exc

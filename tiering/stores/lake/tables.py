@@ -37,7 +37,7 @@ from pyiceberg.table.update import (
     SetPropertiesUpdate,
     TableUpdate,
 )
-from pyiceberg.types import DateType, DecimalType, TimestampType, TimestamptzType
+from pyiceberg.types import DateType, DecimalType, TimestampType, TimestamptzType, UUIDType
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, NotFound, SchemaMismatch, SettingsError
@@ -252,6 +252,18 @@ class IcebergLake:
         """Return the locations of the current snapshot's data files that lack any of these columns."""
         files = self._live_data_files(self._load_table(dataset))
         return {file.file_path for file in files if not field_ids <= set(file.column_sizes or ())}
+
+    def files_with_uuid_bounds(self, dataset: str) -> set[str]:
+        """Return the locations of the current snapshot's data files in which Spark misses rows by UUID."""
+        table = self._load_table(dataset)
+        uuid_ids = {field.field_id for field in table.schema().fields if isinstance(field.field_type, UUIDType)}
+        files = self._live_data_files(table) if uuid_ids else ()
+        return {file.file_path for file in files if uuid_ids & set(file.lower_bounds or ())}
+
+    def is_same_table(self, dataset: str, other: TableMetadata) -> bool:
+        """Return whether metadata is of this table. A failover changes its location, and a rebuild its UUID."""
+        metadata = self._load_table(dataset).metadata
+        return other.table_uuid == metadata.table_uuid or other.location == metadata.location
 
     def metadata_location(self, dataset: str) -> str:
         """Return the location of the table's current metadata, as passed to DuckDB's `iceberg_scan`."""

@@ -1,7 +1,7 @@
 """Write sorted Parquet files for the lake in bounded memory, and read them back for verification.
 
 With a unique `sort` and the same pyarrow version, the same rows produce the same bytes (and SHA-256) in any input
-order. Float columns have no statistics, because NaN makes min and max unreliable.
+order.
 """
 
 from __future__ import annotations
@@ -43,6 +43,9 @@ _ENCODED_ROWS = 16_384
 _DELTA = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ)
 # The format also allows BYTE_STREAM_SPLIT for fixed-size binary, but DuckDB 1.5 reads it only for floats.
 _FLOATS = (Kind.FLOAT4, Kind.FLOAT8)
+# NaN makes min and max unreliable. Iceberg's Java library compares UUIDs as signed numbers, and would skip rows.
+# Source: https://github.com/apache/iceberg/issues/14216
+_WITHOUT_STATISTICS = (*_FLOATS, Kind.UUID)
 _DICTIONARY = (Kind.TEXT, Kind.EXACT_TEXT)
 _WIDENINGS = ((pa.int32(), pa.int64()), (pa.float32(), pa.float64()))
 
@@ -197,7 +200,7 @@ def _writer_options(
         "use_dictionary": [c.name for c in columns if c.kind in _DICTIONARY and c.name not in unique_texts]
         + [EXACT_COLUMN],
         "column_encoding": encodings,
-        "write_statistics": [c.name for c in columns if c.kind not in _FLOATS] + [EXACT_COLUMN],
+        "write_statistics": [c.name for c in columns if c.kind not in _WITHOUT_STATISTICS] + [EXACT_COLUMN],
         "write_page_index": True,
         "write_page_checksum": True,
         "store_schema": False,
