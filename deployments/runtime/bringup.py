@@ -28,6 +28,7 @@ from deployments.external import SERVER as SERVER
 from deployments.external import WORKER as WORKER
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
 from deployments.runtime import backup_queue
+from deployments.runtime.detached_gateway import detach_gateway, replacing_detached_gateway, stop_detached_gateway
 from deployments.runtime.pause import resume_pool
 from deployments.runtime.prefect_settings import CLIENT_TUNING, QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering import launch
@@ -115,7 +116,9 @@ def up(stack_dir: Path, project: Path, report: Report = ignore_report, *, guarde
         StackError: a process did not start; the message includes the end of its log.
     """
     require_restored(stack_dir)
-    with Stack(stack_dir).state.hold_lock(PLATFORM_LOCK):  # two at once would each start a worker
+    state = Stack(stack_dir).state
+    # Two at once would each start a worker.
+    with state.hold_lock(PLATFORM_LOCK), replacing_detached_gateway(state, FORK_SERVER, report):
         return _start_platform(stack_dir, project, report, guarded)
 
 
@@ -178,6 +181,17 @@ def down(stack_dir: Path, report: Report = ignore_report) -> None:
         _stop_processes(stack, STOP_ORDER, report)
         stack.down()
     remove_abandoned(configured_scratch_dir())
+
+
+def prepare_down(stack_dir: Path, report: Report, *, stops_gateway: bool) -> bool:
+    """Arrange for a gateway to outlive `down`, or for none to; return whether one will."""
+    state = Stack(stack_dir).state
+    with state.hold_lock("gateway.lock"):
+        if stops_gateway:
+            stop_detached_gateway(state, report)
+        else:
+            detach_gateway(state, FORK_SERVER)
+    return state.detached_gateway() is not None
 
 
 def undo_startup(stack_dir: Path, report: Report) -> None:

@@ -103,7 +103,7 @@ def up(
     whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`. If
     PREFECT_API_URL names a Prefect server of your own, the flows are deployed there and no other one is started.
 
-    With --foreground, SIGTERM, Ctrl-C and `tiering down` stop everything. `tiering systemd` starts it at boot.
+    With --foreground, SIGTERM and Ctrl-C stop everything, also a gateway. `tiering systemd` starts it at boot.
 
     Examples:
         tiering up
@@ -159,17 +159,27 @@ def systemd_unit(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False
         )
 
 
-def down(directory: Directory = DEFAULT_DIRECTORY, as_json: Json = False) -> None:
-    """Stop everything that `up` started and keep the data.
+def down(
+    directory: Directory = DEFAULT_DIRECTORY,
+    gateway: Annotated[bool, typer.Option("--gateway", help="Stop the gateway too.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Stop what `up` started and keep the data.
+
+    A gateway stays up, because its application has no database without it.
 
     Examples:
         tiering down
+        tiering down --gateway
     """
     with show_progress() as report:
         from deployments.runtime import bringup
 
+        has_gateway = bringup.prepare_down(directory, report, stops_gateway=gateway)
         bringup.down(directory, report)
-    output.emit({"stopped": directory.resolve()}, as_json)
+    output.emit({"stopped": directory.resolve(), "gateway_running": has_gateway}, as_json)
+    if has_gateway:
+        output.note("The gateway still serves the application's hot documents. `tiering down --gateway` stops it.")
 
 
 def status(

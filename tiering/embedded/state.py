@@ -222,6 +222,16 @@ class StackState:
         entry = self._read("supervisor")
         return ProcessIdentity(**entry) if entry and is_running(ProcessIdentity(**entry)) else None
 
+    def detached_gateway(self) -> ProcessIdentity | None:
+        """Return the gateway that `tiering down` has left, if it is running."""
+        entry = self._read("detached_gateway")
+        return ProcessIdentity(**entry) if entry and is_running(ProcessIdentity(**entry)) else None
+
+    def record_detached_gateway(self, process: ProcessIdentity) -> None:
+        """Record that gateway, apart from the processes that end with the stack."""
+        with self._edit_section("detached_gateway") as entry:
+            entry.update(asdict(process))
+
     def record_supervisor(self, process: ProcessIdentity) -> None:
         """Record the process of `tiering up --foreground`."""
         with self._edit_section("supervisor") as entry:

@@ -1,0 +1,78 @@
+"""The gateway between `tiering down` and the next `up`: without one, the application has no database.
+
+Ordinarily the gateway is one of the fork server's services. `down` starts a second one, which takes over when the first
+ends. It is not a child of the supervisor, so it also outlives a systemd unit.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from tiering.embedded.errors import StackError
+from tiering.embedded.processes import ServerCommand, is_running, spawn, stop_process, wait_ready
+from tiering.embedded.stack import Report
+from tiering.embedded.state import StackState
+from tiering.launch import command_of
+
+NAME = "gateway"
+STOP_SECONDS_MAX = 15.0
+
+
+def detach_gateway(state: StackState, fork_server: str) -> None:
+    """If the fork server runs a gateway, start its successor with the same settings.
+
+    Raises:
+        StackError: the successor did not start.
+    """
+    process = state.process(fork_server)
+    if state.detached_gateway() or process is None or not is_running(process):
+        return
+    try:
+        host = psutil.Process(process.pid)
+        if NAME not in host.cmdline():
+            return
+        command = ServerCommand(NAME, command_of("tiering.cli", NAME), _log(state), host.environ(), Path(host.cwd()))
+    except psutil.NoSuchProcess:
+        return
+    offset = len(_read_log(state))
+    successor = spawn(command, state.record_detached_gateway)
+    try:
+        signs = (b"waiting for ", b"listening on ")
+        wait_ready(NAME, successor, command.log, lambda: any(sign in _read_log(state)[offset:] for sign in signs))
+    except StackError as exc:
+        stop_process(successor, signal.SIGTERM, STOP_SECONDS_MAX)
+        hint = "Nothing was stopped. `tiering down --gateway` stops everything, and disconnects the application."
+        raise StackError("keep running", "the gateway", exc.cause, hint) from exc
+
+
+def stop_detached_gateway(state: StackState, report: Report) -> None:
+    """Stop it, if there is one."""
+    if process := state.detached_gateway():
+        stop_process(process, signal.SIGTERM, STOP_SECONDS_MAX)
+        report("detached gateway", "stopped")
+
+
+@contextmanager
+def replacing_detached_gateway(state: StackState, fork_server: str, report: Report) -> Iterator[None]:
+    """Stop it after a block that starts the fork server, once a gateway there is ready to take over."""
+    earlier, offset = state.process(fork_server), len(_read_log(state))
+    yield
+    process = state.process(fork_server)
+    if state.detached_gateway() and process and process != earlier:
+        with suppress(psutil.NoSuchProcess):
+            if NAME in psutil.Process(process.pid).cmdline():
+                wait_ready(NAME, process, _log(state), lambda: len(_read_log(state)) != offset)
+    stop_detached_gateway(state, report)
+
+
+def _log(state: StackState) -> Path:
+    return state.directory / "logs" / f"{NAME}.log"
+
+
+def _read_log(state: StackState) -> bytes:
+    return _log(state).read_bytes() if _log(state).exists() else b""
