@@ -32,4 +32,6 @@ def trim(collection: str, now: datetime) -> str:
         results = api.trim(stores, load_settings(), [collection], now, lambda count, name: None, starts=False)
     result = results[0] if results else api.TrimResult(collection)
     text = f"{collection}: {plural(result.trimmed, 'document')} trimmed, {result.postponed:,} postponed"
+    if result.unprotected:
+        text += f"; {result.unprotected:,} stay because {result.waits_for}"
     return failed_if(result.problem, text)

@@ -20,9 +20,9 @@ ORDER = (
     *("model", "errors", "launch", "manual", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
     *("schemas", "stores"),
     "suite_files",
-    *("context", "embedded", "lifecycle", "query", "lake_service", "deletion", "backup"),
-    *("onboarding", "recovery", "access"),
-    *("originals", "gateway", "ingest", "erasure", "scaling", "regions", "monitor", "kernels", "cli"),
+    *("context", "embedded", "lifecycle", "query", "lake_service", "stubs", "deletion", "backup"),
+    *("onboarding", "originals", "gateway", "recovery", "access"),
+    *("ingest", "erasure", "scaling", "regions", "monitor", "kernels", "cli"),
 )
 LIBRARY = tuple(f"tiering.{package}" for package in ORDER)
 # Path (the longest match counts) → what it may import from this project.

@@ -5,7 +5,7 @@ CREATE TABLE IF NOT EXISTS hot.originals (
     ts        timestamptz NOT NULL,                    -- the document's own time; 1970-01-01 for current state
     id        text        NOT NULL,                    -- its _id
     version   text        NOT NULL,                    -- a hash or 'deleted'; empty if only the last version is kept
-    digest    text,                                    -- in that case, the hash or 'deleted'
+    digest    text,                                    -- the same in that case, or if it came again and has a suffix
     saved_at  timestamptz NOT NULL,
     deleted   boolean     NOT NULL,
     subject   text,                                    -- the person that it is about

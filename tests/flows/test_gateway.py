@@ -10,6 +10,7 @@ from flows.gateway import trim
 from tests.gateway.shapes import fill
 from tests.support.setups.flow_runs import environment
 from tests.support.setups.gateway import APP, BARS, NOW, GatewayWithTwin
+from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.cli.commands import run
 from tiering.model.watched import Series
@@ -40,7 +41,15 @@ def test_the_flow_trims_from_the_first_trim_until_untier(prefect, fresh_settings
         world.start()
         assert "has not been run" in trim(NOW, return_state=True).message
         command("gateway", "trim", f"{APP}.users", code=2)
-        assert command("gateway", "trim", NAME, "--at", "2024-01-01T00:00Z")["collections"][0]["trimmed"] == 6
+        assert (
+            command("gateway", "trim", NAME, "--unprotected", "--at", "2024-01-01T00:00Z")["collections"][0]["trimmed"]
+            == 6
+        )
+        assert "7 stay because no verified backup" in trim(NOW, return_state=True).message
+        site = Installation.configured(world.settings, tmp_path)
+        site.sql(
+            "UPDATE hot.originals SET saved_at = 'epoch' WHERE saved_at > (SELECT min(saved_at) FROM hot.originals)"
+        )
         assert trim(NOW, return_state=True).message == f"{NAME}: 7 documents trimmed, 0 postponed"
         assert command("gateway", "status")["collections"][0]["in_mongodb"] == 17
         assert (metric("gateway_trimmed_documents", NAME), metric("gateway_unreachable_documents")) == (13, 0)

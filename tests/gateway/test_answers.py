@@ -23,7 +23,7 @@ CASELESS = {"locale": "en", "strength": 2}
 
 
 def test_random_commands_give_the_answers_of_an_untrimmed_twin(empty: GatewayWithTwin) -> None:
-    counts = compare(empty, 40, choose_seed(), has_faults=False)
+    counts = compare(empty, 40, choose_seed())
     assert counts["recalling"] > 5
     assert counts["wrong_without_gateway"] > 0
 

@@ -38,7 +38,7 @@ DELETE = "hangDuringBatchRemove"
 def test_writes_between_verification_and_trim_are_kept(world: GatewayWithTwin) -> None:
     (originals := Originals(world.stores)).install()
     with closing(UpstreamServer(world.settings.platform_url, "tiering trim")) as server:
-        (stubs,) = propose_stubs(server, originals, windows_of(world.settings)[f"{APP}.{BARS}"], NOW)
+        ((stubs, _),) = propose_stubs(server, originals, windows_of(world.settings)[f"{APP}.{BARS}"], NOW)
     world.same(lambda db: db[BARS].update_one({"_id": OLD["_id"]}, {"$set": {"score": 2.0}}).modified_count)  # was 2
     world.same(lambda db: db[BARS].delete_one({"_id": document_of(BARS, 2, 2)["_id"]}).deleted_count)
     world.stubs.insert_many(stubs)
@@ -142,7 +142,10 @@ def test_originals_that_a_restore_has_lost_are_an_error_not_a_short_answer(world
 
 def test_a_server_that_is_restored_gets_the_versions_of_that_time(world: GatewayWithTwin) -> None:
     world.trim(BARS)
-    dump = {one: list(one.find()) for one in (world.direct[BARS], world.stubs, world.server[STATE].gateway)}
+    dump = {
+        one: list(one.find())
+        for one in (world.direct[BARS], world.direct.tiering_trimmed, world.stubs, world.server[STATE].gateway)
+    }
     world.through[BARS].update_many({}, {"$inc": {"score": 1}})
     world.through[BARS].delete_many({"trade_date": {"$lt": "2022"}})
     world.trim(BARS)

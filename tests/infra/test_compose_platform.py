@@ -80,7 +80,7 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
     port = compose.port("gateway")
     compose.services["tiering-gateway"]["environment"]["TIERING_GATEWAY_LISTEN"] = f"127.0.0.1:{port}"
     commands = map(shlex.split, re.findall(r"compose exec worker tiering (.*)", PAGE))
-    backup, follow, verify, query, status, trim, recall, restore, copy = commands
+    backup, follow, verify, query, status, trim, recall, rebuild, restore, copy = commands
     site = ComposeInstallation(compose)
     compose.up("mongodb")
     site.start_stores()
@@ -103,7 +103,7 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
         site.ok(*status)
         for name in {"stock_news", "social_media_messages"}.difference(direct.tradingagents.list_collection_names()):
             direct.tradingagents.create_collection(name)
-        site.ok(*trim)
+        site.ok(*trim, "--unprotected")
         site.ok(*backup, "--no-prove")
         site.move("originals", "hot-to-warm", "warm-to-cold", at=now.isoformat())
 
@@ -116,6 +116,8 @@ def test_the_pages_commands_back_up_trim_and_restore(compose):
         wait_until(lambda: is_port_open(port), "the gateway")
         with MongoClient("127.0.0.1", port, username="admin", password=PASSWORD) as through:
             assert bars(through) == expected
+        direct.tiering_gateway.stubs.drop()
+        site.ok(*rebuild)
         site.ok(*recall)
         assert bars(direct) == expected
 

@@ -14,9 +14,10 @@ from tiering import errors
 from tiering.erasure.api import erase_person
 from tiering.erasure.plan import DataSubject
 from tiering.model import Tier
-from tiering.originals.plan import CollectionLayout, pack_refs, unpack_refs
+from tiering.originals.plan import CollectionLayout
 from tiering.originals.store import Originals
 from tiering.policy.parser import parse_policies
+from tiering.stubs.plan.manifest import pack_refs, unpack_refs
 
 LAYOUT = CollectionLayout(("symbol", "code"), "day", ("author.id",))
 

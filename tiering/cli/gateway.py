@@ -38,10 +38,18 @@ def serve(
 
 
 @app.command()
-def trim(collections: Collections = None, at: At = None, as_json: Json = False) -> None:
+def trim(
+    collections: Collections = None,
+    at: At = None,
+    unprotected: Annotated[
+        bool, typer.Option("--unprotected", help="For a trial: also trim what a restore of PostgreSQL could lose.")
+    ] = False,
+    as_json: Json = False,
+) -> None:
     """Trim documents older than the hot window, now and daily.
 
     Connect the application to the gateway first: a client of the server itself does not see trimmed documents.
+    A document stays until its original is in a verified backup, and older than the PITR window.
 
     Examples:
         tiering gateway trim
@@ -52,10 +60,17 @@ def trim(collections: Collections = None, at: At = None, as_json: Json = False) 
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
+    if unprotected:
+        output.note(
+            "What this trim removes may be in no backup. It is lost if PostgreSQL is lost before its next backup, "
+            "or is restored to a time before the originals were saved. `tiering gateway recall` ends the trial."
+        )
     with open_current_stores() as stores, output.progress("trimming") as advance:
-        results = api.trim(stores, load_settings(), collections or (), now, advance)
+        results = api.trim(stores, load_settings(), collections or (), now, advance, is_unprotected=unprotected)
     table = output.Table("", ["collection", "trimmed", "postponed"], [astuple(row)[:3] for row in results])
     output.emit({"collections": results}, as_json, table)
+    for row in (row for row in results if row.unprotected):
+        output.note(f"{row.collection} keeps {plural(row.unprotected, 'document')} for now: {row.waits_for}.")
     output.exit_on_problems([f"{row.collection} cannot be trimmed: {row.problem}." for row in results if row.problem])
 
 
@@ -85,20 +100,58 @@ def recall(
 
 
 @app.command()
+def rebuild(
+    collections: Collections = None,
+    dumped_at: Annotated[
+        str | None, typer.Option(metavar="<time>", help="For a dump without markers: when it began.")
+    ] = None,
+    complete: Annotated[bool, typer.Option("--complete", help="For a dump without markers: it lacks nothing.")] = False,
+    accept_loss: Annotated[bool, typer.Option("--accept-loss", help="Give up documents that are in no tier.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Rebuild the stubs after a restore of a dump, or their loss.
+
+    Changes only the collections that `status` shows as refused. Works with or without a running gateway.
+
+    Examples:
+        tiering gateway rebuild
+    """
+    from tiering.context import open_current_stores
+    from tiering.gateway import api
+    from tiering.gateway.rebuild import RebuildOptions
+    from tiering.settings import load_settings
+
+    if complete and dumped_at is not None:
+        raise typer.BadParameter("give only one of them", param_hint="--dumped-at and --complete")
+    at = None if dumped_at is None else parse_time_option(dumped_at, "--dumped-at")
+    options, now = RebuildOptions(at, complete, accept_loss), parse_time_option(None)
+    with open_current_stores() as stores, output.progress("rebuilding") as advance:
+        results = api.rebuild(stores, load_settings(), collections or (), options, now, advance)
+    headers = ["collection", "trimmed", "in MongoDB", "erased", "given up"]
+    output.emit({"collections": results}, as_json, output.Table("rebuilt", headers, [astuple(row) for row in results]))
+
+
+@app.command()
 def status(as_json: Json = False) -> None:
     """Show the gateway and its trimmed collections.
 
-    Exits with 3 if documents are trimmed and no gateway is running.
+    Exits with 3 if documents are trimmed and no gateway is running, or if a collection and its stubs differ.
 
     Examples:
         tiering gateway status
     """
-    from tiering.gateway.status import read_status
+    from tiering.gateway.status import compare_status
     from tiering.gateway.stores.server import UpstreamServer
     from tiering.settings import load_settings
+    from tiering.stores.postgres.connection import Postgres
+    from tiering.stubs.plan.comparison import REBUILD_HINT
 
-    with closing(UpstreamServer(load_settings().platform_url, "tiering status")) as server:
-        state = read_status(server)
+    settings = load_settings()
+    with (
+        closing(UpstreamServer(settings.platform_url, "tiering status")) as server,
+        closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as ledger,
+    ):
+        state = compare_status(server, ledger)
     gateway = output.record_table(
         "gateway", {"running": state.running, "connections": state.connections, **state.counts}
     )
@@ -114,4 +167,7 @@ def status(as_json: Json = False) -> None:
         output.note(
             f"No gateway is running to recall {plural(state.unreachable, 'document')}. Start `tiering gateway`."
         )
+    for name, cause in state.refused.items():
+        output.note(f"{name} is refused: {cause}. {REBUILD_HINT}")
+    if state.unreachable or state.refused:
         raise typer.Exit(output.DIFFERENCES)

@@ -58,7 +58,7 @@ def uninstall(
 
 
 def _has_trimmed(stores: Stores) -> bool:
-    from tiering.gateway.status import read_status
+    from tiering.gateway.status import compare_status
     from tiering.gateway.stores.server import UpstreamServer
     from tiering.originals.stores.ledger import has_trimmed
     from tiering.settings import load_settings
@@ -66,4 +66,5 @@ def _has_trimmed(stores: Stores) -> bool:
     if (url := load_settings().platform_url) is None:
         return has_trimmed(stores)
     with closing(UpstreamServer(url, "tiering")) as server:
-        return any(collection.trimmed or collection.scheduled for collection in read_status(server).collections)
+        status = compare_status(server, stores.warm)
+    return bool(status.refused) or any(collection.trimmed or collection.scheduled for collection in status.collections)

@@ -26,6 +26,7 @@ from tiering.lifecycle.lake import readable
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import Dataset, Tier, Unit
+from tiering.model.originals import is_originals
 from tiering.model.text import plural
 from tiering.policy.spans import add_span
 from tiering.stores.ledger import takeover
@@ -101,7 +102,7 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) 
     """Refuse a delete of which any part is forbidden. Read-only.
 
     Raises:
-        HeldError: a selected row is under a legal hold.
+        HeldError: a selected row is under a legal hold, or is the only copy of a trimmed document.
         ObjectLocked: a selected row's unit is under object lock.
     """
     name = selection.dataset.name
@@ -110,6 +111,10 @@ def require_unprotected(stores: Stores, selection: SelectedRows, now: datetime) 
         cause = f"{_describe_units(held_units)} under legal hold: {holds.get(held_units[0].begin) or holds[None]}"
         hint = "Nothing was deleted. Leave those rows out of the condition, or lift the hold: `tiering hold lift`."
         raise errors.HeldError("delete from", name, cause, hint)
+    if selection.keys and is_originals(name, selection.dataset.key):
+        from tiering.deletion.originals import require_untrimmed  # deferred: other tables need no MongoDB driver
+
+        require_untrimmed(stores, selection.dataset, selection.keys, now)
     cold = _cold_records(selection.keys, selection.homes)
     if cold and (selection.dataset.lock or stores.objects.is_lockable()):
         locks = {record.unit: stores.objects.locked_until(stores.key(record.location)) for record in cold}

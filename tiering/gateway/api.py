@@ -9,11 +9,13 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime
 
 from tiering import errors
 from tiering.gateway.keeper import open_keeper
 from tiering.gateway.plan.stubs import trim_obstacle
+from tiering.gateway.protection import Protection, read_protection
+from tiering.gateway.rebuild import RebuildOptions, RebuildResult, StubRebuild
 from tiering.gateway.stores.server import NAME, UpstreamServer
 from tiering.gateway.stores.state import NEVER, RECALL, RECALLED, SALVAGE, TRIM, TRIMMED, GatewayState, id_filter
 from tiering.gateway.traffic import RunningCommands
@@ -22,9 +24,13 @@ from tiering.gateway.window_check import window_problem
 from tiering.originals.store import Originals, lock_originals
 from tiering.policy.gateway import HotWindow, parse_gateway
 from tiering.policy.reader import suggest_name
-from tiering.policy.spans import subtract_span
+from tiering.policy.spans import LATEST, subtract_span
 from tiering.settings import Settings, read_policies
 from tiering.stores.opening import Stores
+from tiering.stubs.compare import compare_collection, find_mismatches, require_matching
+from tiering.stubs.plan.manifest import manifest_of
+from tiering.stubs.stores.record import StubRecord
+from tiering.stubs.stores.server import ServerStubs
 
 APPLICATION = "tiering trim"
 WAIT_SECONDS = 0.1
@@ -41,12 +47,15 @@ class TrimResult:
     Attributes:
         postponed: documents that were in use, or have changed since they were verified. The next run tries again.
         problem: why the collection cannot be trimmed.
+        unprotected: documents that stay until a restore of PostgreSQL could not lose them, for the reason `waits_for`.
     """
 
     collection: str
     trimmed: int = 0
     postponed: int = 0
     problem: str = ""
+    unprotected: int = 0
+    waits_for: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,9 +84,18 @@ def scheduled_collections(settings: Settings) -> list[str]:
 
 
 def trim(
-    stores: Stores, settings: Settings, names: Sequence[str], now: datetime, progress: Progress, *, starts: bool = True
+    stores: Stores,
+    settings: Settings,
+    names: Sequence[str],
+    now: datetime,
+    progress: Progress,
+    *,
+    starts: bool = True,
+    is_unprotected: bool = False,
 ) -> list[TrimResult]:
     """Trim these collections, or all in the policy. With `starts`, schedule them; without, skip unscheduled ones.
+
+    Unless it `is_unprotected`, it takes only documents whose originals are backed up and older than the PITR window.
 
     Raises:
         BadArgument: the policy has no window for one of them.
@@ -96,6 +114,8 @@ def trim(
         with lock_originals(stores, LOCK_WAIT_SECONDS):
             state = GatewayState(server)
             _await_trims(server)  # those of a run that was killed
+            protection = Protection(LATEST, "") if is_unprotected else read_protection(stores, settings)
+            StubRecord(stores.warm).forget_ended()
             enabled = {*state.record().get("scheduled", ()), *(names if starts else ())}
             problems = {name: window_problem(server, windows[name]) for name in names if name in enabled}
             # A window that can match nothing is not scheduled. One that has stubs stays, so that the flow reports it.
@@ -104,7 +124,7 @@ def trim(
             return [
                 TrimResult(name, problem=problem)
                 if problem
-                else _trim_collection(server, originals, windows[name], now, progress)
+                else _trim_collection(server, originals, windows[name], protection, now, progress)
                 for name, problem in problems.items()
             ]
 
@@ -124,7 +144,10 @@ def recall_all(
         state, results = GatewayState(server), []
         _drain_requests(server, originals, settings, lambda: None)
         record = state.record()
-        names = _select_collections("recall", names, sorted({*windows_of(settings), *state.namespaces()}))
+        stubs, stub_record = ServerStubs(server), StubRecord(stores.warm)
+        trimmed_names = {*stubs.namespaces(), *stub_record.identities()}
+        names = _select_collections("recall", names, sorted({*windows_of(settings), *trimmed_names}))
+        require_matching(stubs, stub_record, "bring back", trimmed_names.intersection(names))
         if record:
             state.put_record(scheduled=[name for name in record.get("scheduled", ()) if name not in names])
         for name in names:
@@ -141,29 +164,77 @@ def recall_all(
             for stub in list(state.find(absent_filter, "problem", limit=1)):
                 raise errors.PermanentError("bring back", name, stub.get("problem", "the request was lost"))
             state.delete_stubs({"ns": name})
+            if name in trimmed_names:
+                stub_record.end(name, stub_record.names(name))
+                stub_record.put_identity(name, None)
+                stubs.unbind(name)
             given_up = state.record().get("given_up", 0) - given_up
             results.append(RecallResult(name, total - given_up, given_up))
         return results
 
 
+def recall_stubs(stores: Stores, settings: Settings, stub_ids: Sequence[object]) -> int:
+    """Bring back the documents of some stubs, and count them. Raises PermanentError if that fails for any."""
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
+        state, chosen = GatewayState(server), {"_id": {"$in": stub_ids}, "state": TRIMMED}
+        _drain_requests(server, Originals(stores), settings, lambda: None)
+        count = state.count_documents(chosen)
+        state.update_stubs(chosen, todo=RECALL, problem=None)
+        _drain_requests(server, Originals(stores), settings, lambda: None)
+        for stub in list(state.find(chosen, "ns", "problem", limit=1)):
+            raise errors.PermanentError("bring back", stub["ns"], stub.get("problem", "the request was lost"))
+        return count
+
+
+def rebuild(
+    stores: Stores, settings: Settings, names: Sequence[str], options: RebuildOptions, now: datetime, progress: Progress
+) -> list[RebuildResult]:
+    """Rebuild the stubs of those of these collections, or of all, that are refused. Raises like `StubRebuild.run`."""
+    windows, originals = windows_of(settings), Originals(stores)
+    with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server, lock_originals(stores):
+        mismatches = find_mismatches(ServerStubs(server), StubRecord(stores.warm).identities())
+        names = _select_collections("rebuild the stubs of", names, sorted({*windows, *mismatches}))
+        state, results = GatewayState(server), []
+        for name in (name for name in names if name in mismatches):
+            results.append(StubRebuild(server, originals, name, windows.get(name), options, now).run(progress))
+            if results[-1].trimmed:
+                state.put_record(scheduled=sorted({*state.record().get("scheduled", ()), name}))
+        return results
+
+
 def _trim_collection(
-    server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime, progress: Progress
+    server: UpstreamServer,
+    originals: Originals,
+    window: HotWindow,
+    protection: Protection,
+    now: datetime,
+    progress: Progress,
 ) -> TrimResult:
     namespace, state = window.namespace, GatewayState(server)
     options = server.options([namespace]).get(namespace, {})
     if problem := trim_obstacle(options, []) or trim_obstacle({}, server.indexes(namespace)):
         return TrimResult(namespace, problem=problem)
+    server_stubs, record = ServerStubs(server), StubRecord(originals.stores.warm)
+    evidence, cause = compare_collection(server_stubs, namespace, record.identities().get(namespace))
+    if cause:
+        return TrimResult(namespace, problem=f"{cause}; run `tiering gateway rebuild`")
     state.delete_stubs(
         {"ns": namespace, "state": RECALLED, "used_at": {"$gt": NEVER, "$lte": subtract_span(now, window.unused)}}
     )
-    proposed = trimmed = 0
-    for stubs in filter(None, propose_stubs(server, originals, window, now)):
+    proposed = trimmed = unprotected = 0
+    for stubs, waiting_count in propose_stubs(server, originals, window, now, protection.until):
+        unprotected += waiting_count
+        if not stubs:
+            continue
+        record.put_identity(namespace, evidence.uuids.stubs)
+        record.add(namespace, [(manifest_of(stub), datetime.now(UTC)) for stub in stubs])
         state.add(stubs)
         _await_trims(server)
         proposed += sum(stub["count"] for stub in stubs)
         trimmed += (count := state.count_documents(id_filter(stubs)))
         progress(count, namespace)
-    return TrimResult(namespace, trimmed, proposed - trimmed)
+    require_matching(server_stubs, record, "trim", [namespace])
+    return TrimResult(namespace, trimmed, proposed - trimmed, "", unprotected, protection.reason if unprotected else "")
 
 
 def _await_trims(server: UpstreamServer) -> None:

@@ -13,9 +13,10 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.gateway.plan.commands import STATE_DATABASE, StubCatalog
+from tiering.gateway.guard import StubGuard
+from tiering.gateway.plan.commands import StubCatalog
 from tiering.gateway.plan.filters import stub_query
-from tiering.gateway.plan.stubs import StubSummary, trim_obstacle
+from tiering.gateway.plan.stubs import StubSummary, narrow_times, trim_obstacle
 from tiering.gateway.stores.server import KEEPER, NAME, UpstreamServer
 from tiering.gateway.stores.state import (
     NEVER,
@@ -28,11 +29,16 @@ from tiering.gateway.stores.state import (
     GatewayState,
     Stub,
     id_filter,
+    ids_of,
+    trimmed_fields,
 )
 from tiering.gateway.traffic import RunningCommands
 from tiering.model.text import plural
-from tiering.originals.plan import VersionReference, batch_by_size, pack_refs, unpack_refs
+from tiering.originals.plan import VersionReference, batch_by_size
 from tiering.originals.store import Originals
+from tiering.stubs.plan.manifest import Manifest, StubMember, manifest_of, pack_manifest, unpack_refs
+from tiering.stubs.resolve import ResolvedStub, StubResolver
+from tiering.stubs.stores.record import StubRecord
 
 STUBS_AT_ONCE = 500
 _SEE_GUIDE = "See docs/guides/gateway.md#when-a-recall-fails."
@@ -60,6 +66,7 @@ def open_keeper(
         if other_hosts := server.gateways():
             raise errors.LeaseHeld("serve", NAME, f"another gateway is connected from {other_hosts[0]}")
         with closing(StubKeeper(server, originals, traffic)) as keeper:
+            keeper.guard.start(lambda: StubRecord(originals().stores.warm))
             yield keeper
 
 
@@ -74,19 +81,21 @@ class StubKeeper:
         self.server, self.state, self.traffic, self._originals = server, GatewayState(server), traffic, originals
         self.address = server.address()
         self.recalls: Mapping[str, int] = {}
-        self._moving, self._publishing = threading.Lock(), threading.Lock()
+        self._moving, self._publishing = threading.Lock(), threading.RLock()
         self._is_lost = False
         self._catalog: StubCatalog | None = None
+        self._summaries: Mapping[str, StubSummary] = {}
         self.state.install()
+        self.guard = StubGuard(server, self._reload_summaries)
         self.state.delete_stubs({"todo": TRIM, "state": PROPOSED})
-        for stub in self.state.find({"todo": TRIM, "state": TRIMMING}, "ns", "ids", "refs"):
+        for stub in self.state.find({"todo": TRIM, "state": TRIMMING}, "ns", "ids", "refs", "manifest"):
             self._settle_interrupted_trim(stub)
         self._counted = self._summarised = self.state.count()
-        self._publish_summaries(_merge_summaries({}, self.state.summaries()))
 
     def close(self) -> None:
         """Refuse further work, and wait for the current step."""
         self._is_lost = True
+        self.guard.close()
         with self._moving:
             pass
 
@@ -99,6 +108,7 @@ class StubKeeper:
             ):
                 self._is_lost = True
                 raise _keeper_lost_error()
+        self.guard.check()
 
     def catalog(self) -> StubCatalog:
         """Return what the analysis of a command needs."""
@@ -121,7 +131,9 @@ class StubKeeper:
         last_count, self._counted = self._counted, self.state.count()
         if last_count == self._counted != self._summarised:  # once their number has stopped changing
             self._summarised = self._counted
-            self._publish_summaries(_merge_summaries(self._summaries, self.state.summaries()))
+            self._reload_summaries()
+        self.guard.discover()
+        self.guard.remove_dump_markers(lambda: self.traffic.is_dumping(self.server))
 
     def warm_up(self) -> None:
         """Load the query engine by looking for nothing, so that the first recall does not wait for that."""
@@ -142,7 +154,9 @@ class StubKeeper:
             try:
                 self.put_back(namespace, part, datetime.now(UTC), may_lose=todo == SALVAGE)
             except errors.TieringError as exc:
-                self.state.update_stubs({"ns": namespace, "todo": todo}, todo=None, problem=str(exc))
+                is_partial = isinstance(exc, errors.VerificationError)
+                failed = id_filter(part) if is_partial else {"ns": namespace, "todo": todo}
+                self.state.update_stubs(failed, todo=None, problem=str(exc))
             return True
         return False
 
@@ -155,97 +169,134 @@ class StubKeeper:
         used_at: datetime | None = None,
         may_lose: bool = False,
     ) -> None:
-        """Insert the documents of one of `batch_stubs`, and record `used_at` or `now` as the time of their use."""
+        """Insert the documents of one of `batch_stubs`, and record `used_at` or `now` as the time of their use.
+
+        A stub of which some originals are in no tier stays for those alone, so the caller must look for stubs again.
+
+        Raises:
+            VerificationError: no original of these stubs is in any tier.
+        """
         with self._moving:
             if self._is_lost:
                 raise _keeper_lost_error()
-            stubs = list(self.state.find(id_filter(part), "state", "refs", "origin"))
+            self.guard.prepare_change(namespace)
+            stubs = list(self.state.find(id_filter(part), "state", "ids", "refs", "manifest", "first", "is_dated"))
             if any(stub["state"] in (PROPOSED, TRIMMING) for stub in stubs):  # not ours: a trim ends under this lock
                 self._is_lost = True
                 raise _keeper_lost_error()
-            refs = [ref for stub in stubs if stub["state"] == TRIMMED for ref in unpack_refs(stub["refs"])]
-            if not refs:
+            if not (stubs := [stub for stub in stubs if stub["state"] == TRIMMED]):
                 return  # another client was faster
-            if not may_lose:
-                self.require_same_origin(namespace, stubs)
-            documents = list(self._fetch(namespace, refs, now, may_lose))
+            stores = self._originals().stores
+            resolver = StubResolver(stores, namespace, now, has_documents=True)
+            whole, partial = list[Stub](), list[Stub]()
+            for stub, resolved in zip(stubs, resolver.resolve(map(manifest_of, stubs)), strict=True):
+                stub |= {"resolved": resolved, "lost_ids": self._lost_ids(namespace, stub, resolved)}
+                if may_lose or not stub["lost_ids"]:
+                    whole.append(stub)
+                elif resolved.found:
+                    partial.append(stub)
+            if not (whole or partial):
+                lost_ids = [key for stub in stubs for key in stub["lost_ids"]]
+                cause = f"no tier has {plural(len(lost_ids), 'original')}, such as that of _id {lost_ids[0]}"
+                raise errors.VerificationError("recall into", namespace, cause, _SEE_GUIDE)
             with self._guard_write(errors.TransientError):
-                self.state.update_stubs(id_filter(stubs), census=None)  # or a count could see documents twice
-                refused = self.server.reinsert(namespace, documents) if documents else []
-                if refused and not may_lose:
-                    cause = (
-                        f"a unique index refuses {plural(len(refused), 'trimmed document')}, such as _id {refused[0]}"
-                    )
-                    hint = f"The same key was written past the gateway. {_SEE_GUIDE}"
-                    raise errors.AlreadyExists("recall into", namespace, cause, hint)
-                self.recalls = {**self.recalls, namespace: self.recalls.get(namespace, 0) + 1}
-                if lost_count := may_lose and len(refs) - len(documents) + len(refused):
-                    self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
-                # Other clients go ahead when they see the second change, so the wait for the replicas comes first.
-                self.state.update_stubs(id_filter(stubs), is_durable=True, recalled_at=datetime.now(UTC))
-                self.state.update_stubs(id_filter(stubs), state=RECALLED, used_at=used_at or now, refs=None, todo=None)
-            self.traffic.counts["recalled_documents"] += len(documents) - len(refused)
+                self._insert(namespace, stubs, may_lose)
+                # Other clients go ahead when they see the last change, so the wait for the replicas comes first.
+                self.state.update_stubs(id_filter(whole), is_durable=True, recalled_at=datetime.now(UTC))
+                self.guard.unmark(namespace, whole, is_dumping=self.traffic.is_dumping(self.server))
+                self.state.update_stubs(
+                    id_filter(whole), state=RECALLED, used_at=used_at or now, refs=None, manifest=None, todo=None
+                )
+                remainders = [self._keep_lost(namespace, stub) for stub in partial]
+            with suppress(errors.TieringError):  # the next comparison makes up for it
+                record = StubRecord(stores.warm)
+                record.add(namespace, [(manifest, now) for manifest in remainders])
+                record.end(namespace, [stub["resolved"].manifest.name for stub in (*whole, *partial)])
 
-    def _fetch(
-        self, namespace: str, refs: Sequence[VersionReference], now: datetime, may_lose: bool
-    ) -> Iterator[bytes]:
-        try:
-            yield from (original.document for original in self._originals().fetch(namespace, refs, now))
-        except errors.VerificationError as exc:
-            if not may_lose or isinstance(exc, errors.CorruptCopy):  # a damaged file also hides intact originals
-                raise
+    def _lost_ids(self, namespace: str, stub: Stub, resolved: ResolvedStub) -> list[Any]:
+        """List the documents that are neither in a tier nor on the server."""
+        ids = _select_ids(stub, resolved.manifest, resolved.missing) if resolved.missing else []
+        present_ids = self.server.existing_ids(namespace, ids)
+        return [key for key in ids if key not in present_ids]
 
-    def _origin(self, namespace: str) -> dict[str, bytes | None]:
-        return {
-            "documents": self.server.collection_uuid(namespace),
-            "stubs": self.server.collection_uuid(f"{STATE_DATABASE}.stubs"),
-        }
+    def _insert(self, namespace: str, stubs: Sequence[Stub], may_lose: bool) -> None:
+        rows = sorted((row for stub in stubs for row in stub["resolved"].found), key=lambda row: row.ref.id)
+        self.state.update_stubs(id_filter(stubs), census=None)  # or a count could see documents twice
+        refused = self.server.reinsert(namespace, [row.document for row in rows]) if rows else []
+        if refused and not may_lose:
+            cause = f"a unique index refuses {plural(len(refused), 'trimmed document')}, such as _id {refused[0]}"
+            hint = f"The same key was written past the gateway. {_SEE_GUIDE}"
+            raise errors.AlreadyExists("recall into", namespace, cause, hint)
+        self.recalls = {**self.recalls, namespace: self.recalls.get(namespace, 0) + 1}
+        self.traffic.counts["recalled_documents"] += len(rows) - len(refused)
+        if lost_count := may_lose and len(refused) + sum(stub["count"] for stub in stubs) - len(rows):
+            self.state.put_record(given_up=self.state.record().get("given_up", 0) + lost_count)
 
-    def require_same_origin(self, namespace: str, stubs: Sequence[Stub]) -> None:
-        """Refuse to recall into a collection that was replaced while its stubs were not."""
-        origin = self._origin(namespace)
-        if any(stub["origin"] != origin and stub["origin"]["stubs"] == origin["stubs"] for stub in stubs):
-            cause = f"it was dropped or restored past the gateway, without the database {STATE_DATABASE}"
-            raise errors.PermanentError("recall into", namespace, cause, _SEE_GUIDE)
+    def _keep_lost(self, namespace: str, stub: Stub) -> Manifest:
+        """Reduce a stub to the documents that were not found, so that fewer commands reach it."""
+        resolved: ResolvedStub = stub["resolved"]
+        remainder = resolved.manifest.without([row.ref for row in resolved.found])
+        changes = trimmed_fields(_select_ids(stub, resolved.manifest, remainder.members))
+        del changes["todo"]  # a request fails at its next step, with the cause
+        changes |= narrow_times(stub, [member.at for member in resolved.missing])
+        self.state.update_stubs(id_filter([stub]), is_durable=True, manifest=pack_manifest(remainder), **changes)
+        self.guard.mark(namespace, stub, remainder)
+        return remainder
 
     def _trim(self, namespace: str, part: Sequence[Stub]) -> None:
         """Carry out proposals, except those whose documents are in use or have changed since they were verified."""
-        stub_filter, summaries = id_filter(part), dict(self._summaries)
-        if not self.state.has_stub({"ns": namespace, "used_at": {"$gte": NEVER}}):
-            summaries.pop(namespace, None)  # from here on, the policy's current fields count
-        self._publish_summaries(_merge_summaries(summaries, self.state.find(stub_filter, "ns", "summary")))
+        stub_filter = id_filter(part)
+        try:
+            self.guard.prepare_change(namespace)
+        except errors.PermanentError:  # the run that has proposed them reports it
+            self.state.delete_stubs(stub_filter)
+            return
+        with self._publishing:
+            summaries = dict(self._summaries)
+            if not self.state.has_stub({"ns": namespace, "used_at": {"$gte": NEVER}}):
+                summaries.pop(namespace, None)  # from here on, the policy's current fields count
+            self._publish_summaries(_merge_summaries(summaries, self.state.find(stub_filter, "ns", "summary")))
         # From here on, a command that reaches them waits for our lock.
-        self.state.update_stubs(stub_filter, used_at=NEVER, origin=self._origin(namespace))
+        self.state.update_stubs(stub_filter, used_at=NEVER, origin=self.state.origin(namespace))
         if busy_reach := self.traffic.reach_in_use(self.server, self.catalog(), namespace):
             self.state.delete_stubs(stub_filter | stub_query(namespace, busy_reach))
         catalog = self.catalog()
         if trim_obstacle(catalog.options.get(namespace, {}), catalog.indexes[namespace]):
             self.state.delete_stubs(stub_filter)
-        for stub in self.state.find(stub_filter, "ns", "ids", "refs", "digest"):
+        for stub in self.state.find(stub_filter, "ns", "ids", "refs", "manifest", "digest"):
             documents = self.server.read(namespace, stub["ids"])
             if digest_of(documents) != stub["digest"]:
                 self.state.delete_stubs(id_filter([stub]))
-            elif not self.state.update_stubs(id_filter([stub]), state=TRIMMING):
-                continue  # the run that proposed it was killed, and the next holder of its lock has withdrawn it
-            elif self.server.remove_unchanged(namespace, stub["ids"], documents) == len(documents):
-                self.state.update_stubs(id_filter([stub]), state=TRIMMED, todo=None)
-            else:
-                self._settle_interrupted_trim(stub)
+            elif self.state.update_stubs(id_filter([stub]), state=TRIMMING):  # or its run's successor has withdrawn it
+                self._remove_documents(stub, documents)
 
-    def _settle_interrupted_trim(self, stub: Stub) -> None:
+    def _remove_documents(self, stub: Stub, documents: Sequence[bytes]) -> None:
+        """Write the marker first, so that a dump that begins later has it. For one that is running, delete nothing."""
+        namespace, manifest = stub["ns"], manifest_of(stub)
+        self.guard.mark(namespace, stub, manifest)
+        is_dumping = self.traffic.is_dumping(self.server)
+        if not is_dumping and self.server.remove_unchanged(namespace, stub["ids"], documents) == len(documents):
+            self.state.update_stubs(id_filter([stub]), manifest=pack_manifest(manifest), **trimmed_fields(stub["ids"]))
+        elif remainder := self._settle_interrupted_trim(stub):
+            self.guard.mark(namespace, stub, remainder)
+
+    def _settle_interrupted_trim(self, stub: Stub) -> Manifest | None:
         """End a trim that was interrupted, or met a direct client's write: the stub keeps what is absent."""
         present_ids = self.server.existing_ids(stub["ns"], stub["ids"])
-        absent = {
-            key: ref for key, ref in zip(stub["ids"], unpack_refs(stub["refs"]), strict=True) if key not in present_ids
-        }
-        if absent:
-            refs = pack_refs(absent.values())
-            self.state.update_stubs(
-                id_filter([stub]), state=TRIMMED, todo=None, ids=list(absent), refs=refs, count=len(absent)
-            )
-        else:
-            self.state.update_stubs(id_filter([stub]), state=PROPOSED)
-            self.state.delete_stubs(id_filter([stub]))
+        refs = dict(zip(stub["ids"], unpack_refs(stub["refs"]), strict=True))
+        if absent_ids := [key for key in refs if key not in present_ids]:
+            remainder = manifest_of(stub).without([ref for key, ref in refs.items() if key in present_ids])
+            changes = trimmed_fields(absent_ids) | ({"census": None} if present_ids else {})
+            self.state.update_stubs(id_filter([stub]), manifest=pack_manifest(remainder), **changes)
+            return remainder
+        self.guard.unmark(stub["ns"], [stub])
+        self.state.update_stubs(id_filter([stub]), state=PROPOSED)
+        self.state.delete_stubs(id_filter([stub]))
+        return None
+
+    def _reload_summaries(self) -> None:
+        with self._publishing:
+            self._publish_summaries(_merge_summaries(self._summaries, self.state.summaries()))
 
     def _publish_summaries(self, summaries: Mapping[str, StubSummary]) -> None:
         with self._publishing:
@@ -269,6 +320,11 @@ def _merge_summaries(base: Mapping[str, StubSummary], stubs: Iterable[Mapping[st
         summary = StubSummary(**stub["summary"])
         summaries[stub["ns"]] = summaries.get(stub["ns"], summary) | summary
     return summaries
+
+
+def _select_ids(stub: Stub, manifest: Manifest, members: Iterable[StubMember]) -> list[Any]:
+    ids = dict(zip(manifest.members, ids_of(stub), strict=True))
+    return [ids[member] for member in members]
 
 
 def batch_stubs(stubs: Iterable[Stub]) -> Iterator[list[Stub]]:

@@ -88,6 +88,7 @@ class Gateway(Service):
                 keeper.refresh()
                 keeper.state.put_record(
                     counts={**self._traffic.counts, "recent_failures": self._traffic.recent_failures()},
+                    refused=list(keeper.guard.mismatches.items()),
                     connections=len(self._traffic.connections),
                     direct_clients=self._traffic.direct_clients(keeper.server.operations()),
                 )

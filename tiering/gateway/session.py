@@ -21,6 +21,7 @@ from tiering.gateway.recall import CommandRecall, RecallBudget
 from tiering.gateway.stores import codec
 from tiering.gateway.totals import TotalFromStubs
 from tiering.service import Reporter
+from tiering.stubs.plan.comparison import MARKERS
 
 KNOWS_STUBS = ("tiering adopt", "tiering backup", "tiering trim")
 """Applications that read the stubs themselves, and for which nothing is recalled."""
@@ -106,7 +107,7 @@ class ClientSession:
         self._client, self._server, self._keeper, self._transactions = client, server, keeper, transactions
         self._report, self._traffic, self._budget = report, keeper.traffic, budget
         self._may_use: set[str] = set()
-        self._knows_stubs = False
+        self._knows_stubs = self._is_restoring = False
 
     def run(self) -> None:
         """Serve until a connection closes (OSError) or the client sends something unreadable (Malformed)."""
@@ -132,6 +133,9 @@ class ClientSession:
             return
         if message.opcode != wire.OP_MSG:
             raise wire.Malformed("legacy opcodes are supported only for the handshake and the login; update the driver")
+        if name == "listCollections" and not (self._knows_stubs or self._is_restoring):
+            unmarked = {"$and": [command.get("filter") or {}, {"name": {"$ne": MARKERS}}]}
+            request = codec.edit_message(message, filter=unmarked)  # so that the application's exports lack them
         if name in ("logout", ""):
             self._may_use.clear()
         self._traffic.begin(self, command)
@@ -162,7 +166,7 @@ class ClientSession:
         """Relay `hello`, so that neither compression is negotiated nor another address is learned."""
         match command:
             case {"client": {"application": {"name": name}}}:
-                self._knows_stubs = name in KNOWS_STUBS
+                self._knows_stubs, self._is_restoring = name in KNOWS_STUBS, name == "mongorestore"
                 if name in DUMP_TOOLS:
                     self._budget = replace(self._budget, documents=0, seconds=0)
         self._server.send(codec.edit_message(message, without=["compression"]))
@@ -181,6 +185,8 @@ class ClientSession:
         """Recall what a command needs. Return the server's reply if that took running it."""
         if self._knows_stubs or (name in READS_NO_DOCUMENTS and "startTransaction" not in command):
             return None
+        if self._keeper.guard.mismatches and not self._is_restoring:
+            self._keeper.guard.admit(command, self._keeper.catalog(), lambda ns: self._is_allowed(ns, command))
         catalog = self._keeper.catalog()
         is_repeatable = not (message.flags & wire.MORE_TO_COME or message.sequences)
         page = parse_page(command, catalog) if is_repeatable else None

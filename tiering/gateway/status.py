@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
+from tiering import errors
 from tiering.gateway.stores.server import UpstreamServer
 from tiering.gateway.stores.state import NEVER, GatewayState
 from tiering.model.watched import Sample, Series
+from tiering.stores.postgres.connection import Postgres
+from tiering.stubs.compare import find_mismatches
+from tiering.stubs.stores.record import StubRecord
+from tiering.stubs.stores.server import ServerStubs
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,6 +38,8 @@ class GatewayStatus:
     direct_clients: list[str]
     counts: Mapping[str, int]
     collections: list[CollectionCounts]
+    refused: Mapping[str, str] = field(default_factory=dict)
+    """The collections that do not belong with their stubs, each with the cause."""
 
     @property
     def unreachable(self) -> int:
@@ -48,8 +58,23 @@ def read_status(server: UpstreamServer) -> GatewayStatus:
     is_running = bool(record and server.gateways())
     live = record if is_running else {}
     return GatewayStatus(
-        is_running, live.get("connections", 0), live.get("direct_clients", []), live.get("counts", {}), collections
+        is_running,
+        live.get("connections", 0),
+        live.get("direct_clients", []),
+        live.get("counts", {}),
+        collections,
+        dict(live.get("refused", ())),
     )
+
+
+def compare_status(server: UpstreamServer, ledger: Postgres) -> GatewayStatus:
+    """Like `read_status`, but compare the stubs with their markers and the ledger here, rather than ask the gateway."""
+    try:
+        identities = StubRecord(ledger).identities()
+    except errors.TieringError as exc:
+        log.warning("the stubs were not compared with the ledger: %s", exc.cause)
+        identities = {}
+    return replace(read_status(server), refused=find_mismatches(ServerStubs(server), identities))
 
 
 def collect_gateway(server: UpstreamServer) -> Sample:
@@ -63,6 +88,6 @@ def collect_gateway(server: UpstreamServer) -> Sample:
     values[Series("gateway_unreachable_documents")] = status.unreachable
     values[Series("gateway_connections")] = status.connections
     values[Series("gateway_direct_clients")] = len(status.direct_clients)
-    values[Series("gateway_failed_recalls")] = status.counts.get("recent_failures", 0)
+    values[Series("gateway_failed_recalls")] = status.counts.get("recent_failures", 0) + len(status.refused)
     counters = status.counts.keys() & {"commands", "recalled_documents"}
     return Sample(values, {Series(f"gateway_{name}"): status.counts[name] for name in counters})

@@ -14,7 +14,7 @@ from tiering.gateway.recall import UNUSED, CommandRecall
 from tiering.gateway.stores import codec
 from tiering.gateway.stores.state import NEVER, TRIMMED, Stub, id_filter
 
-_FIELDS = ("state", "count", "size", "first", "last", "census", "origin", "summary.ids")
+_FIELDS = ("state", "count", "size", "first", "last", "census", "summary.ids")
 _SUBTOTALS_BYTES_MAX = 8 << 20
 
 
@@ -48,7 +48,7 @@ class TotalFromStubs:
             stubs.append(stub)
         if not stubs:
             return [], []
-        self._keeper.require_same_origin(namespace, stubs)
+        self._keeper.guard.require_intact(namespace)
         # A restored dump can have both a stub and its documents.
         present_ids = self._keeper.server.existing_ids(namespace, [key for stub in stubs for key in _outer_ids(stub)])
         counted, uncounted = list[Stub](), list[Stub]()

@@ -90,6 +90,11 @@ class RunningCommands:
             if not op["clientMetadata"]["driver"]["name"].startswith(_SERVERS)
         })  # fmt: skip
 
+    def is_dumping(self, server: UpstreamServer) -> bool:
+        """Return whether `mongodump` is connected to the server itself. It reads markers and documents in any order."""
+        dump_ids = {op.get("connectionId") for op in server.operations() if op.get("appName") == "mongodump"}
+        return bool(dump_ids - {None, *self.connections.copy().values()})
+
     def _is_opaque(self, operation: Document, namespace: str) -> bool:
         """Recognise a transaction, and a command on the collection from a direct client or a killed gateway."""
         if operation.get("transaction", {}).get("parameters", {}).get("autocommit") is False:

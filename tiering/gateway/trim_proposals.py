@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict
 from datetime import datetime
 from itertools import groupby, islice
@@ -15,24 +15,33 @@ from tiering.gateway.plan.census import take_census
 from tiering.gateway.stores import codec
 from tiering.gateway.stores.server import UpstreamServer
 from tiering.gateway.stores.state import PROPOSED, TRIM, GatewayState, Stub
-from tiering.originals.plan import CollectionLayout, Original, batch_by_size, pack_refs
+from tiering.originals import table
+from tiering.originals.plan import CollectionLayout, Original, VersionReference, batch_by_size
 from tiering.originals.store import Originals
 from tiering.policy.gateway import HotWindow
+from tiering.policy.spans import EPOCH, LATEST
+from tiering.stubs.plan.manifest import MICROSECOND, build_manifest, pack_manifest, pack_refs
 
 STUB_DOCUMENTS, STUB_BYTES = 500, 1 << 20
 
 
 def propose_stubs(
-    server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime
-) -> Iterator[list[Stub]]:
-    """Yield stubs in batches. Every document in them has just been read back from the originals, byte for byte."""
+    server: UpstreamServer, originals: Originals, window: HotWindow, now: datetime, saved_until: datetime = LATEST
+) -> Iterator[tuple[list[Stub], int]]:
+    """Yield stubs in batches, each with the number of documents that wait because they were saved too late.
+
+    Every document in them has just been read back from the originals, byte for byte.
+    """
+    until = (saved_until - EPOCH) // MICROSECOND
     namespace, layout = window.namespace, CollectionLayout(window.series[:1], window.time, window.subject)
     fields = stubs.token_fields([*window.series, *window.lookups], server.indexes(namespace), window.time)
     for part in batch_by_size(_document_groups(server, window, now), lambda group: sum(map(len, group))):
         documents = [document for group in part for document in group]
-        stored = {original.document: original for original in originals.keep(namespace, layout, documents, now)}
-        proposals = [stub_of(window, fields, [stored[raw] for raw in group if raw in stored]) for group in part]
-        yield [stub for stub in proposals if stub]
+        kept = originals.keep(namespace, layout, documents, now)
+        saved = table.read_saved_times(originals.stores, originals.dataset, namespace, [row.ref for row in kept], now)
+        ready = {row.document: row for row in kept if row.ref in saved and saved[row.ref] <= until}
+        proposals = [stub_of(window, fields, [ready[raw] for raw in group if raw in ready], saved) for group in part]
+        yield [stub for stub in proposals if stub], len(kept) - len(ready)
 
 
 def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -> Iterator[list[bytes]]:
@@ -40,8 +49,7 @@ def _document_groups(server: UpstreamServer, window: HotWindow, now: datetime) -
     state = GatewayState(server)
     for _, series in groupby(server.find_older(window, stubs.trim_cutoff(now, window.length)), itemgetter("series")):
         for ids in _batch_ids(islice(series, window.keep, None)):
-            listing = state.find({"ns": window.namespace, "ids": {"$in": ids}}, "ids")
-            if unlisted_ids := set(ids).difference(*(stub["ids"] for stub in listing)):
+            if unlisted_ids := set(ids) - state.listed_ids(window.namespace, ids):
                 yield server.read(window.namespace, list(unlisted_ids))
 
 
@@ -58,7 +66,12 @@ def _batch_ids(series: Iterator[stubs.Document]) -> Iterator[list[Any]]:
         yield ids
 
 
-def stub_of(window: HotWindow, fields: Sequence[str], originals: Sequence[Original]) -> Stub | None:
+def stub_of(
+    window: HotWindow,
+    fields: Sequence[str],
+    originals: Sequence[Original],
+    saved: Mapping[VersionReference, int] | None = None,
+) -> Stub | None:
     """Describe documents, given in the order of `_id`, leaving out those that a stub cannot stand for."""
     members, ids, times, values = list[Original](), list[Any](), list[Any](), set[tuple[str, Any]]()
     documents = []
@@ -91,5 +104,7 @@ def stub_of(window: HotWindow, fields: Sequence[str], originals: Sequence[Origin
         "digest": digest_of(original.document for original in members),
         "tokens": [stubs.hash_token(window.namespace, field, value) for field, value in values],
         "ids": ids,
+        "is_dated": all(stubs.is_dated_as(time, row.ref.at) for time, row in zip(times, members, strict=True)),
+        "manifest": pack_manifest(build_manifest([original.ref for original in members], saved or {})),
         "refs": pack_refs(original.ref for original in members),
     }

@@ -1,9 +1,46 @@
-"""Recognise the dataset that stores the originals of another application's documents."""
+"""The dataset that stores the originals of another application's documents, and the names of their versions."""
 
 from __future__ import annotations
 
+import hashlib
+from datetime import datetime
+from typing import NamedTuple
+
 ORIGINALS = "originals"
 KEY = ("namespace", "series", "ts", "id", "version")
+
+DELETED, WITHHELD = "deleted", "withheld"
+"""In place of a hash: the mark of a deletion, and that of a document that exists but could not be saved."""
+
+
+class VersionReference(NamedTuple):
+    """Names one version of a document, and says where it is stored.
+
+    Attributes:
+        id: the `_id` as text.
+        version: the hash of its bytes, `DELETED` or `WITHHELD`.
+        vault: the encrypted object that has the bytes, if they are confidential.
+    """
+
+    key: str
+    at: datetime
+    id: str
+    version: str
+    size: int
+    subject: str | None = None
+    vault: str | None = None
+
+
+class Original(NamedTuple):
+    """One version of a document, with its BSON."""
+
+    ref: VersionReference
+    document: bytes
+
+
+def digest_of(document: bytes) -> str:
+    """Return the version of a document that is not confidential."""
+    return hashlib.md5(document, usedforsecurity=False).hexdigest()
 
 
 def is_originals(name: str, key: object) -> bool:

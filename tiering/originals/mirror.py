@@ -24,6 +24,9 @@ from tiering.originals.stores.server import RESTORES, SourceServer, decode_shape
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import BoundFilter
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
+from tiering.stubs.check import trimmed_refs
+from tiering.stubs.compare import list_trimmed, require_matching
+from tiering.stubs.stores.record import StubRecord
 
 CATALOG = "$catalog"
 """The namespace that has the definition of each collection and view. It is saved after their documents."""
@@ -129,8 +132,7 @@ class OriginalsMirror:
 
     def run(self, requests: Mapping[str, CollectionRequest]) -> MirrorCounts:
         """Save what is new or changed in these collections, mark what is gone, and then save the definitions."""
-        if ledger.has_trimmed(self.store.stores):
-            self.server.require_stubs_readable()
+        self._require_matching_stubs()
         unfiltered = [namespace for namespace, request in requests.items() if not request.only]
         load_index(self.store, self.index, unfiltered, self.now)
         for namespace, request in requests.items():
@@ -160,11 +162,18 @@ class OriginalsMirror:
             originals = self.store.find(namespace, part, self.now)
             self.index.add_deleted(namespace, {original.ref.id: original.document for original in originals})
 
+    def _require_matching_stubs(self) -> None:
+        """Refuse a collection whose stubs are lost or of another time: its trimmed documents would seem deleted."""
+        stubs, record = self.server.stubs, StubRecord(self.store.stores.warm)
+        if ledger.has_trimmed(self.store.stores):
+            self.server.require_stubs_readable()
+        require_matching(stubs, record, "follow", list_trimmed(stubs, record, self.server.names), is_dry=self.is_dry)
+
     def _mirror_collection(self, namespace: str, request: CollectionRequest) -> None:
         if namespace not in self.present or self.present[namespace].kind != "collection":
             return
         if not request.only:
-            self.index.add_trimmed(namespace, self.server.trimmed_refs(namespace))
+            self.index.add_trimmed(namespace, trimmed_refs(self.store.stores, self.server.stubs, namespace, self.now))
         for documents in batch_by_size(self.server.documents(namespace, request.only), len):
             self._save_changed(namespace, request, documents)
         for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):

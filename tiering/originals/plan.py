@@ -3,22 +3,22 @@
 from __future__ import annotations
 
 import hashlib
-import json
 import re
-import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, TypeVar
 
+from tiering.model.originals import DELETED as DELETED
+from tiering.model.originals import WITHHELD as WITHHELD
+from tiering.model.originals import Original as Original
+from tiering.model.originals import VersionReference as VersionReference
+from tiering.model.originals import digest_of as digest_of
 from tiering.policy.spans import EPOCH
 
 T = TypeVar("T")
-
-DELETED, WITHHELD = "deleted", "withheld"
-"""In place of a hash: the mark of a deletion, and that of a document that exists but could not be saved."""
 
 UNDATED = EPOCH.replace(day=2)
 """The time of a document that should have one. `EPOCH` itself is that of current state."""
@@ -47,36 +47,6 @@ class CollectionLayout:
     subjects: tuple[str, ...] = ()
     aliases: Mapping[str, str] = field(default_factory=dict, hash=False)
     is_confidential: bool = False
-
-
-class VersionReference(NamedTuple):
-    """Names one version of a document, and says where it is stored.
-
-    Attributes:
-        id: the `_id` as text.
-        version: the hash of its bytes, `DELETED` or `WITHHELD`.
-        vault: the encrypted object that has the bytes, if they are confidential.
-    """
-
-    key: str
-    at: datetime
-    id: str
-    version: str
-    size: int
-    subject: str | None = None
-    vault: str | None = None
-
-
-class Original(NamedTuple):
-    """One version of a document, with its BSON."""
-
-    ref: VersionReference
-    document: bytes
-
-
-def digest_of(document: bytes) -> str:
-    """Return the version of a document that is not confidential."""
-    return hashlib.md5(document, usedforsecurity=False).hexdigest()
 
 
 def locate_document(
@@ -159,15 +129,3 @@ def batch_by_size(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[l
             part, size = [], 0
     if part:
         yield part
-
-
-def pack_refs(refs: Iterable[VersionReference]) -> bytes:
-    """Serialise references, for the stub that stands for trimmed documents."""
-    columns = zip(*((ref.key, ref.at.isoformat(), *ref[2:]) for ref in refs), strict=True)
-    return zlib.compress(json.dumps(list(columns)).encode(), 1)
-
-
-def unpack_refs(packed: bytes) -> list[VersionReference]:
-    """Deserialise the result of `pack_refs`."""
-    rows = zip(*json.loads(zlib.decompress(packed)), strict=True)
-    return [VersionReference(key, datetime.fromisoformat(at), *rest) for key, at, *rest in rows]

@@ -8,15 +8,21 @@ from datetime import datetime
 
 from tiering import errors
 from tiering.lifecycle.compliance import erased
-from tiering.originals.mirror import load_index, read_catalog, uuids_of
-from tiering.originals.plan import WITHHELD, batch_by_size, digest_of, size_of
+from tiering.originals import table
+from tiering.originals.mirror import CATALOG, load_index, read_catalog, uuids_of
+from tiering.originals.plan import DELETED, WITHHELD, batch_by_size, digest_of, size_of
 from tiering.originals.store import Originals, lock_originals
 from tiering.originals.stores.index import VersionIndex
-from tiering.originals.stores.server import STUBS, SourceServer
+from tiering.originals.stores.server import SourceServer
+from tiering.policy.spans import EPOCH
+from tiering.query.engine import BoundFilter
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.mongo.server import dump
-from tiering.stores.mongo.server.connection import CollectionShape
+from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
 from tiering.stores.scratch_database import scratch_database
+from tiering.stubs.plan.manifest import MICROSECOND
+from tiering.stubs.stores.record import StubRecord
+from tiering.stubs.stores.server import STUBS
 
 LATE_OPTIONS = ("expireAfterSeconds",)
 """Options that are set after the load. A validator is not: the load bypasses it, and `collMod` would add defaults."""
@@ -45,9 +51,11 @@ def restore(
     expected: Collection[str],
     now: datetime,
     progress: Callable[[int, str], None],
+    at: datetime | None = None,
 ) -> list[RestoredCollection]:
     """Restore every kept database under its own name, without deleted documents and those of erased people.
 
+    With `at`, dated documents are restored as they were kept at that time, also those that were deleted later.
     Each collection is read back and compared. A killed restore can be run again; nothing is ever dropped.
 
     Raises:
@@ -59,9 +67,12 @@ def restore(
     with lock_originals(store.stores), scratch_database(store.stores.scratch_dir) as scratch:
         index = VersionIndex(scratch)
         shapes = read_catalog(store, index, now)
+        dropped = _load_index_at(store, index, at, now) - shapes.keys() if at else set()
+        shapes |= {name: CollectionShape(*split_namespace(name)) for name in dropped}
         server.names = sorted({shape.database for shape in shapes.values()})
         existing = _require_empty(server, shapes, expected)
-        load_index(store, index, shapes, now)
+        if at is None:
+            load_index(store, index, shapes, now)
         if ref := index.any_confidential():
             list(store.confidential.read([ref]))  # a missing or wrong key fails here, before anything is written
         server.record_restore(None)
@@ -75,8 +86,30 @@ def restore(
         for name, shape in shapes.items():
             progress(0, f"indexes of {name}")
             _finish_collection(server, shape, results[name])
+        for name in dropped:
+            results[name].problems.append("it was dropped later, and its options and indexes are not kept")
+        record = StubRecord(store.stores.warm)
+        for name in record.identities().keys() & shapes.keys():
+            record.put_complete(name, *server.stubs.read_uuids(shapes[name].database, [shapes[name].name]))
         server.record_restore(uuids_of(server.collection_shapes()))
         return list(results.values())
+
+
+def _load_index_at(store: Originals, index: VersionIndex, at: datetime, now: datetime) -> set[str]:
+    """Add the rows that count at a time to the index, and return the collections that had documents.
+
+    Of current state only the last version is kept. It counts, and if it is a later deletion, as a missing document.
+    """
+    until, namespaces, is_kept = (at - EPOCH) // MICROSECOND, set[str](), False
+    for namespace, ref, saved in table.read_refs(store.stores, store.dataset, [BoundFilter("ts", ">=", (EPOCH,))], now):
+        is_kept |= saved <= until
+        if namespace != CATALOG and (saved <= until or ref.at == EPOCH):
+            is_lost = saved > until and ref.version == DELETED
+            index.add_stored([(namespace, ref._replace(version=WITHHELD) if is_lost else ref, saved)])
+            namespaces.add(namespace)
+    if not is_kept:
+        raise errors.NotFound("restore to", at.isoformat(), "nothing was kept by then", "Choose a later time.")
+    return {namespace for namespace in namespaces if any(index.unseen_refs(namespace))}
 
 
 def _require_empty(server: SourceServer, namespaces: Collection[str], expected: Collection[str]) -> set[str]:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import closing
-from datetime import datetime, timedelta
-from typing import Any
+from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 
@@ -15,20 +14,14 @@ from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Dataset
 from tiering.originals.plan import DELETED, Original, VersionReference, digest_of
 from tiering.policy.spans import EPOCH
-from tiering.query.api import open_stored_view
-from tiering.query.engine import BoundFilter, quote_identifier, quote_literal
-from tiering.query.kinds import TableScan
+from tiering.query.engine import BoundFilter
+from tiering.query.originals import VALUES_LISTED_MAX, VERSION, select_rows
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute, fetch_value, map_errors
 from tiering.stores.postgres.copy import write_rows
 from tiering.stores.postgres.late_guard import bypass_guard
 
-MEMORY, THREADS = "160MB", 1
-VALUES_LISTED_MAX = 2000
-ROWS_AT_ONCE = 2048
-
-_VERSION = "coalesce(digest, version)"
 _UPSERT = """INSERT INTO hot.originals SELECT * FROM pg_temp.saved
              ON CONFLICT (namespace, series, ts, id, version) DO UPDATE
              SET (digest, saved_at, deleted, subject, size, vault, document) = (excluded.digest, excluded.saved_at,
@@ -36,20 +29,27 @@ _UPSERT = """INSERT INTO hot.originals SELECT * FROM pg_temp.saved
 
 
 def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Original], *, keeps_older: bool) -> int:
-    """Save rows in one transaction, as the latest of their documents. Return that time, in microseconds."""
+    """Save rows in one transaction, as the latest of their documents. Return that time, in microseconds.
+
+    A version that comes again gets another row: stubs and restores to a time rely on the first one's `saved_at`.
+    """
     keys, times, ids, versions, sizes, subjects, vaults = zip(*(row.ref for row in rows), strict=True)
     units = sorted(set(map(read_grid(stores, dataset).unit_at, set(times))))
     install.create_units(stores, dataset, units)
     columns, count = read_layout(stores, dataset).live, len(rows)
+    refs = [row.ref for row in rows]
+    repeated = read_saved_times(stores, dataset, namespace, refs, datetime.now(UTC)) if keeps_older else {}
     with closing(stores.hot.connect(f"save {namespace}")) as connection, map_errors("save", namespace):
         saved_at: datetime = fetch_value(connection, "SELECT now()")
+        saved = (saved_at - EPOCH) // timedelta(microseconds=1)
+        names = [f"{ref.version}@{saved}" if ref in repeated else ref.version for ref in refs]
         values = {
             "namespace": [namespace] * count,
             "series": keys,
             "ts": times,
             "id": ids,
-            "version": versions if keeps_older else [""] * count,
-            "digest": [None] * count if keeps_older else versions,
+            "version": names if keeps_older else [""] * count,
+            "digest": [None if keeps_older and ref not in repeated else ref.version for ref in refs],
             "saved_at": [saved_at] * count,
             "deleted": [version == DELETED for version in versions],
             "subject": subjects,
@@ -64,7 +64,7 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
         bypass_guard(connection)
         execute(connection, _UPSERT)
         connection.commit()
-    return (saved_at - EPOCH) // timedelta(microseconds=1)
+    return saved
 
 
 def bounds_around(namespace: str, refs: Sequence[VersionReference]) -> list[BoundFilter]:
@@ -81,9 +81,21 @@ def read_refs(
     stores: Stores, dataset: Dataset, bounds: Sequence[BoundFilter], now: datetime, ids: Sequence[str] = ()
 ) -> Iterator[tuple[str, VersionReference, int]]:
     """Yield the namespace, reference and time of saving, in microseconds, of the rows within bounds in any tier."""
-    select_list = f"namespace, epoch_us(saved_at), series, epoch_us(ts), id, {_VERSION}, size, subject, vault"
-    for namespace, saved_at, key, at, *rest in _select_rows(stores, dataset, select_list, bounds, now, ("id", ids)):
+    select_list = f"namespace, epoch_us(saved_at), series, epoch_us(ts), id, {VERSION}, size, subject, vault"
+    for namespace, saved_at, key, at, *rest in select_rows(stores, dataset, select_list, bounds, now, ("id", ids)):
         yield namespace, VersionReference(key, EPOCH + timedelta(microseconds=at), *rest), saved_at
+
+
+def read_saved_times(
+    stores: Stores, dataset: Dataset, namespace: str, refs: Sequence[VersionReference], now: datetime
+) -> dict[VersionReference, int]:
+    """Return when each of these versions was last saved, in microseconds, if it is stored."""
+    wanted, times = {ref[:4]: ref for ref in refs}, dict[VersionReference, int]()
+    if refs:
+        for _, row, saved in read_refs(stores, dataset, bounds_around(namespace, refs), now, [ref.id for ref in refs]):
+            if ref := wanted.get(row[:4]):
+                times[ref] = max(saved, times.get(ref, 0))
+    return times
 
 
 def read_documents(
@@ -91,38 +103,10 @@ def read_documents(
 ) -> Iterator[Original]:
     """Yield those of these versions that are at their place in any tier and have their hash."""
     pending = {(ref.key, ref.at, ref.version): ref for ref in refs}
-    versions = _VERSION, [ref.version for ref in refs]
-    rows = _select_rows(
+    versions = VERSION, [ref.version for ref in refs]
+    rows = select_rows(
         stores, dataset, "series, epoch_us(ts), subject, document", bounds_around(namespace, refs), now, versions
     )
     for key, at, subject, document in rows:
         if ref := pending.pop((key, EPOCH + timedelta(microseconds=at), digest_of(document or b"")), None):
             yield Original(ref if ref.subject == subject else ref._replace(subject=subject), document)
-
-
-def _select_rows(
-    stores: Stores,
-    dataset: Dataset,
-    select_list: str,
-    bounds: Sequence[BoundFilter],
-    now: datetime,
-    among: tuple[str, Sequence[str]],
-) -> Iterator[tuple[Any, ...]]:
-    """Select rows within bounds. `among` is an expression and the values that it may have, if there are any."""
-    columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in select_list)
-    scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
-    # Literals, because binding thousands of parameters takes longer than the query.
-    conditions = []
-    for bound in bounds:
-        operator = "IN" if bound.operator == "=" else bound.operator
-        literals = ",".join(quote_literal(str(value)) for value in bound.values)
-        conditions.append(f"{quote_identifier(bound.column)} {operator} ({literals})")
-    with open_stored_view(stores, scan, memory_limit=MEMORY, threads=THREADS, may_use_replica=False) as engine:
-        if among[1]:
-            engine.register("among", pa.table({"wanted": among[1]}))
-            conditions.append(f"{among[0]} IN (FROM among)")
-        result = engine.execute(
-            f"SELECT {select_list} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(conditions)}"
-        )
-        while rows := result.fetchmany(ROWS_AT_ONCE):
-            yield from rows

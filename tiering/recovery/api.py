@@ -28,7 +28,7 @@ from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.recovery import Destinations, DrillReport, Incident, Recovery, RecoveryOutcome
 from tiering.policy.backups import longest_pause, parse_strategy
 from tiering.policy.recovery import RECOVERIES, find_objectives, parse_objectives
-from tiering.recovery import baseline, evidence, recover
+from tiering.recovery import baseline, evidence, recover, trimmed
 from tiering.recovery.baseline import site_of as site_of
 from tiering.recovery.corruption import SearchResult, find_last_good
 from tiering.recovery.drill import RecoveryDrill, run_stages
@@ -218,7 +218,10 @@ def plan_recovery(
     to: str, into: Mapping[str, str], timeline: int | None = None, cluster: str = ""
 ) -> recover.RecoveryPlan:
     """Plan a recovery from the configured vault; see `recover.plan_recovery`."""
-    return recover.plan_recovery(_open_sources(), to, _resolve_destinations(into), timeline, cluster)
+    plan = recover.plan_recovery(_open_sources(), to, _resolve_destinations(into), timeline, cluster)
+    if any(step.store is StoreName.POSTGRESQL for step in plan.steps):
+        return replace(plan, warnings=(*plan.warnings, *trimmed.warn_of_later_originals(plan.at)))
+    return plan
 
 
 def open_recovery(

@@ -22,7 +22,7 @@ from tiering.model.backup import StoreName
 from tiering.model.recovery import Recovered, RecoveryOutcome, Window
 from tiering.model.text import markdown
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.recovery import return_to_service
+from tiering.recovery import return_to_service, trimmed
 from tiering.recovery.plan.drill import choose_points, find_hole
 
 log = logging.getLogger(__name__)
@@ -201,6 +201,8 @@ class RecoveryRun:
         self._live = return_to_service.find_live_destinations(pairs)
         if self._live:
             self._live.pause_lifecycle(f"{', '.join(sorted(self._live.stores))} restored to {plan.moment}")
+            if not plan.is_side_copy and any(step.store is StoreName.POSTGRESQL for step in plan.steps):
+                trimmed.recall_later_originals(self._live, plan.at)
 
     def restore(self, source: str) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""

@@ -49,3 +49,22 @@ CREATE TABLE IF NOT EXISTS tiering.table_evidence (
     sample  jsonb  NOT NULL                               -- times and short hashes of some hot rows
 );
 GRANT SELECT (dataset, version, state) ON tiering.table_evidence TO PUBLIC;   -- every reader warns of a change
+
+-- The gateway's stubs ----------------------------------------------------------------------------------------
+
+CREATE TABLE IF NOT EXISTS tiering.trimmed_collection (
+    namespace       text PRIMARY KEY,
+    stubs_uuid      text,                                 -- null once everything was brought back
+    complete_uuid   text NOT NULL DEFAULT '',             -- of the collection that `adopt restore` has last built
+    forgotten_until timestamptz                           -- the last `ended_at` that was removed from tiering.stub
+);
+
+-- What was trimmed when. Documents that are recalled and trimmed again keep their row.
+CREATE TABLE IF NOT EXISTS tiering.stub (
+    namespace  text        NOT NULL,
+    digest     uuid        NOT NULL,
+    trimmed_at timestamptz NOT NULL,
+    ended_at   timestamptz,
+    manifest   bytea       NOT NULL,                      -- masked: it names no person (stubs/plan/manifest.py)
+    PRIMARY KEY (namespace, digest)
+);

@@ -9,6 +9,8 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from pydantic import SecretStr
+
 from tiering import errors
 from tiering.model import Policies
 from tiering.settings import RegionSettings, Settings, load_region_settings
@@ -62,6 +64,8 @@ class Stores:
     open_backups: Callable[[int], tuple[ObjectStore, Keyring] | None] = lambda timeout_seconds: None
     """Returns the backup location and its keys, or None if no backup key is configured."""
     region: str = ""
+    platform_url: SecretStr | None = None
+    """The MongoDB behind the gateway, whose stubs name rows of the dataset `originals`."""
     is_reconciling: bool = False
     """Set by `tiering reconcile`, whose own repairs must run while everything else waits for it."""
 
@@ -144,6 +148,7 @@ def open_stores(settings: Settings, policies: Policies, *, migrates: bool = True
             open_mirrors=partial(_open_mirrors, settings, policies, objects.guard),
             open_regions=partial(_open_mirrors, settings, policies, objects.guard, needs_database=False),
             open_backups=partial(_open_backups, settings, ownership.guard(VAULT)),
+            platform_url=settings.platform_url,
             region=settings.region or (policies.regions.primary if policies.regions else ""),
         )
 

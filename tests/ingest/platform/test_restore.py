@@ -64,7 +64,7 @@ class RestorablePlatform(GatewayWithTwin):
 
     def trim_all(self) -> int:
         self.start()
-        return sum(one.trimmed for one in gateway.trim(self.stores, self.settings, [], NOW, quiet))
+        return sum(one.trimmed for one in gateway.trim(self.stores, self.settings, [], NOW, quiet, is_unprotected=True))
 
     def contents(self):
         return contents(self.server, MAIN_DATABASE, OTHER)
@@ -159,7 +159,7 @@ def test_either_side_can_go_back_in_time(site):
     site.follow()
     before = site.contents()
     site.trim_all()
-    earlier = [(place, list(place.find())) for place in (site.direct[BARS], site.stubs)]
+    earlier = [(place, list(place.find())) for place in (site.direct[BARS], site.direct.tiering_trimmed, site.stubs)]
     site.through[BARS].update_many({"symbol": "000001"}, {"$set": {"close": 10.25}})
     gone = site.through[BARS].delete_many({"symbol": "300750"}).deleted_count
     assert site.follow().deleted == {BARS: gone}

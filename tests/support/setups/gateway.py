@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -18,13 +18,14 @@ from pydantic import SecretStr
 from pymongo import MongoClient
 from pymongo.collection import Collection
 from pymongo.database import Database
-from pymongo.errors import BulkWriteError, OperationFailure
+from pymongo.errors import BulkWriteError, ConnectionFailure, OperationFailure
 
 from tests.support.children import Child
 from tests.support.wait import wait_until
 from tiering.context import load_policies
 from tiering.embedded.ports import choose_port, is_port_open
 from tiering.gateway import api
+from tiering.gateway.rebuild import RebuildOptions, RebuildResult
 from tiering.gateway.service import Gateway
 from tiering.settings import Settings
 from tiering.stores.opening import open_stores
@@ -135,10 +136,34 @@ class GatewayWithTwin(ExitStack):
         if is_aging:
             self.stubs.update_many({"state": "recalled"}, {"$set": {"used_at": NOW.replace(year=2000)}})
         is_first = not self.server[STATE].gateway.find_one({"scheduled.0": {"$exists": True}})
-        return api.trim(self.stores, self.settings, [f"{APP}.{name}" for name in names], NOW, quiet, starts=is_first)
+        return api.trim(
+            self.stores,
+            self.settings,
+            [f"{APP}.{name}" for name in names],
+            NOW,
+            quiet,
+            starts=is_first,
+            is_unprotected=True,
+        )
 
     def recall_all(self, **options: bool) -> list[api.RecallResult]:
         return api.recall_all(self.stores, self.settings, [], quiet, **options)
+
+    def rebuild(self, **options: Any) -> list[RebuildResult]:
+        return api.rebuild(self.stores, self.settings, [], RebuildOptions(**options), datetime.now(UTC), quiet)
+
+    def reconnect(self) -> None:
+        """Replace `through`. The gateway checks the stubs for a new connection, so nothing waits for its poll."""
+        _close(self.through.client)
+        self.through = self.client(heartbeatFrequencyMS=500)[APP]
+        self._running.callback(_close, self.through.client)
+
+        def responds() -> bool:
+            with suppress(ConnectionFailure):
+                return bool(self.through.command("ping"))
+            return False
+
+        wait_until(responds, "the gateway answers")
 
     def trimmed(self) -> int:
         """Count the documents that are trimmed now."""

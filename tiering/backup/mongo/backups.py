@@ -38,6 +38,7 @@ from tiering.stores.mongo.server.connection import MongoServer, with_database
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 from tiering.stores.servers.schema_shapes import mongo_shape
+from tiering.stubs.stores.server import open_stubs
 
 BEATS_MAX = 200_000
 LAG_FACTOR = 4
@@ -95,7 +96,7 @@ class MongoBackups(StoreBackups):
     def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
         """Restore to a scratch server, and replay the archived oplog up to its end or its first gap.
 
-        Every document is read back, the indexes are built, and the heartbeat chain must be unbroken.
+        Every document is read back, indexes are built, the heartbeat chain must be unbroken, and stubs must resolve.
         """
         with (
             self.catalogue.record_check(backup, BackupState.PROVEN, now) as details,
@@ -107,6 +108,7 @@ class MongoBackups(StoreBackups):
                     self.catalogue, str(max(OplogPosition.parse(backup.ends), reach.preceding)), url, now=now,
                     source=backup.source, backup_id=backup.backup_id, progress=progress,
                 )  # fmt: skip
+            _check_stubs(url, backup, now)
             details.update(
                 at=result.at, documents=result.documents, entries=result.entries, beats=_check_heartbeats(url)
             )
@@ -287,6 +289,14 @@ def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[No
 def _product_name(facts: Mapping[str, object]) -> str:
     """Name the server product. Earlier releases set the fact `embedded` in backups of SecantusDB."""
     return "SecantusDB" if "embedded" in facts else f"MongoDB {str(facts['version']).partition('.')[0]}"
+
+
+def _check_stubs(url: SecretStr, backup: Backup, now: datetime) -> None:
+    with open_stubs(url) as stubs:
+        if stubs.namespaces():
+            from tiering.stubs.check import require_resolvable  # deferred: other backups need no query engine
+
+            require_resolvable(stubs, backup.backup_id, now)
 
 
 def _check_heartbeats(url: SecretStr) -> int:

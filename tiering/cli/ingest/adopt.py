@@ -160,7 +160,13 @@ def verify(platform: Source = None, as_json: Json = False) -> None:
 
 
 @app.command()
-def restore(platform: Source = None, as_json: Json = False) -> None:
+def restore(
+    platform: Source = None,
+    at: Annotated[
+        str | None, typer.Option(metavar="<time>", help="Restore the history as it was kept at this time.")
+    ] = None,
+    as_json: Json = False,
+) -> None:
     """Rebuild the platform's databases in an empty MongoDB.
 
     Restores collections, options, indexes and views as of the last round, with the trimmed documents, and reads them
@@ -172,8 +178,9 @@ def restore(platform: Source = None, as_json: Json = False) -> None:
     from tiering.ingest.platform import api
 
     limit_heaps()
+    kept_at = None if at is None else parse_time_option(at)
     with _connect(platform) as target, open_current_stores() as stores, output.progress("restoring") as advance:
-        results = api.restore(stores, target, parse_time_option(None), advance)
+        results = api.restore(stores, target, parse_time_option(None), advance, kept_at)
     rows = [
         (row.namespace, row.kind, row.documents, row.indexes, row.missing, "; ".join(row.problems)) for row in results
     ]

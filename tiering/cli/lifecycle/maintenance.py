@@ -92,10 +92,13 @@ def fsck(
         tiering fsck --deep --json
     """
     from tiering.lifecycle import fsck
+    from tiering.stubs.check import check_stubs
 
     now = parse_time_option(at)
     with open_current_stores() as stores, output.progress("checking") as advance:
         report = fsck.fsck(stores, now, deep=deep, progress=lambda subject, done, total: advance(1, subject, total))
+        if report.is_complete:
+            report = replace(report, findings=(*report.findings, *check_stubs(stores, now)))
         if deep and report.is_complete:
             from tiering.query.reused_keys import find_reused_keys
 

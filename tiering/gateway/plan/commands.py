@@ -15,8 +15,8 @@ from typing import Any
 from tiering.gateway.plan import indexes
 from tiering.gateway.plan.filters import EVERYTHING, Reach, reach_of_filter, unite_reaches
 from tiering.gateway.plan.stubs import Document, StubSummary
+from tiering.stubs.plan.comparison import STATE_DATABASE
 
-STATE_DATABASE = "tiering_gateway"
 HELLO = frozenset({"hello", "isMaster", "ismaster"})
 LOGIN = frozenset({"saslStart", "saslContinue", "authenticate", "getnonce"})
 NEUTRAL_OPTIONS = frozenset({

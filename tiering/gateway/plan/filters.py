@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from tiering.gateway.plan.id_runs import entries_for
 from tiering.gateway.plan.stubs import Document, StubSummary, hash_token, kind_of
 
 Box = dict[tuple[str, str], Any]
@@ -68,7 +69,7 @@ def stub_query(namespace: str, reach: Reach) -> dict[str, Any]:
             elif len(operand) > _VALUES_MAX:
                 continue
             elif field == "_id":
-                conditions.append({"ids": {"$in": list(operand)}})
+                conditions.append({"ids": {"$in": entries_for(operand)}})
             else:
                 conditions.append({"tokens": {"$in": [hash_token(namespace, field, value) for value in operand]}})
         if not conditions:

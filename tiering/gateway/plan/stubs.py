@@ -111,6 +111,20 @@ def summarise(ids: Iterable[Any], times: Iterable[Any], time: str, fields: Seque
     return StubSummary(time, fields, _extents(times), _extents(ids))
 
 
+def is_dated_as(time: str | datetime, at: datetime) -> bool:
+    """Return whether a document's time can be told from that of its original: exactly, or for a text by its day."""
+    return time[:10] == at.date().isoformat() if isinstance(time, str) else time == at.replace(tzinfo=None)
+
+
+def narrow_times(stub: Document, times: Sequence[datetime]) -> dict[str, Any]:
+    """Return `first` and `last` for some of a stub's documents, of which only the originals' times are known."""
+    if not stub.get("is_dated"):
+        return {}
+    if isinstance(stub["first"], str):
+        return {"first": min(times).date().isoformat(), "last": f"{max(times).date()}\U0010ffff"}
+    return {"first": min(times), "last": max(times)}
+
+
 def _values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:
     """Yield every value with a kind that a test for equality on this path can match."""
     name = type(value).__name__

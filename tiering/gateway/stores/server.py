@@ -125,13 +125,6 @@ class UpstreamServer:
                 for info in self.client[database].list_collections()
             }
 
-    def collection_uuid(self, namespace: str) -> bytes | None:
-        """Return a collection's UUID, which a restore from a dump changes; None if it does not exist."""
-        database, _, name = namespace.partition(".")
-        with map_errors("inspect", namespace):
-            cursor = self.client[database].list_collections(filter={"name": name})
-            return next((info["info"].get("uuid") for info in cursor), None)
-
     def indexes(self, namespace: str) -> list[Document]:
         """List a collection's indexes. There are none if it was dropped, or a view has taken its name."""
         with map_errors("list the indexes of", namespace):

@@ -18,15 +18,21 @@ from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Any
 
+from bson import ObjectId
 from pymongo import IndexModel, WriteConcern
 from pymongo.collection import Collection
 
-from tiering.gateway.plan.commands import STATE_DATABASE
-from tiering.gateway.plan.stubs import Document
+from tiering.gateway.plan.id_runs import entries_for, pack_ids, unpack_ids
+from tiering.gateway.plan.stubs import DATE, INTEGER, OBJECT_ID, TEXT, Document, StubSummary
 from tiering.gateway.stores.server import UpstreamServer
 from tiering.stores.mongo.errors import map_errors
+from tiering.stubs.plan.comparison import PROPOSED as PROPOSED
+from tiering.stubs.plan.comparison import RECALLED as RECALLED
+from tiering.stubs.plan.comparison import STATE_DATABASE
+from tiering.stubs.plan.comparison import TRIMMED as TRIMMED
+from tiering.stubs.plan.comparison import TRIMMING as TRIMMING
+from tiering.stubs.stores.server import ServerStubs
 
-PROPOSED, TRIMMING, TRIMMED, RECALLED = "proposed", "trimming", "trimmed", "recalled"
 TRIM, RECALL, SALVAGE = "trim", "recall", "salvage"
 NEVER = datetime(1970, 1, 1, tzinfo=UTC)
 _MAJORITY = WriteConcern("majority", wtimeout=60_000)
@@ -34,9 +40,31 @@ _BY_USE = [("ns", 1), ("used_at", 1), ("last", 1), ("count", 1)]
 _SUMMARIES = [("summary", 1), ("ns", 1)]
 
 Stub = dict[str, Any]
+ANY_DOCUMENT = StubSummary(
+    "",
+    (),
+    {},
+    {
+        TEXT: ("", "\U0010ffff" * 256),
+        DATE: (datetime.min, datetime.max),  # noqa: DTZ901 - commands are decoded without a time zone
+        OBJECT_ID: (ObjectId(bytes(12)), ObjectId(b"\xff" * 12)),
+        INTEGER: (-(2**63), 2**63),
+    },
+)
+"""The summary of stubs of which nothing is known."""
 
 
-def id_filter(stubs: Sequence[Stub]) -> dict[str, Any]:
+def ids_of(stub: Stub) -> list[Any]:
+    """Return the `_id`s of a stub's documents, in the order of its manifest."""
+    return list(unpack_ids(stub["ids"], ObjectId))
+
+
+def trimmed_fields(ids: Sequence[Any]) -> Stub:
+    """Return the changes to a stub with a manifest once these documents are deleted. None removes a field."""
+    return {"state": TRIMMED, "ids": pack_ids(ids), "count": len(ids), "todo": None, "refs": None, "digest": None}
+
+
+def id_filter(stubs: Sequence[Document]) -> dict[str, Any]:
     """Return a filter for these stubs."""
     return {"_id": {"$in": [stub["_id"] for stub in stubs]}}
 
@@ -69,6 +97,16 @@ class GatewayState:
         order = [("first" if direction > 0 else "last", direction)] if direction else None
         with self._open("read") as stubs:
             yield from stubs.find(query, ["_id", *fields], limit=limit, sort=order, batch_size=limit or 100)
+
+    def listed_ids(self, namespace: str, ids: Sequence[Any]) -> set[Any]:
+        """Return at least those of the `_id`s that a stub lists."""
+        stubs = self.find({"ns": namespace, "ids": {"$in": entries_for(ids)}}, "ids")
+        return {key for stub in stubs for key in ids_of(stub)}
+
+    def origin(self, namespace: str) -> dict[str, bytes]:
+        """Return the UUIDs that a stub keeps, by which it shows whether it or its collection was restored."""
+        uuids = ServerStubs(self._server).uuids(namespace)
+        return {"documents": bytes.fromhex(uuids.documents), "stubs": bytes.fromhex(uuids.stubs)}
 
     def namespaces(self) -> list[str]:
         """List the collections that have stubs."""
@@ -117,6 +155,11 @@ class GatewayState:
         """Delete stubs that stand for no absent document."""
         with self._open("write") as stubs:
             stubs.delete_many({"$and": [query, {"state": {"$in": [PROPOSED, RECALLED]}}]})
+
+    def discard_stubs(self, namespace: str) -> None:
+        """Delete all stubs of a collection, for a rebuild."""
+        with self._open("write") as stubs:
+            stubs.delete_many({"ns": namespace})
 
     @contextmanager
     def _open(self, operation: str, name: str = "stubs") -> Iterator[Collection[Stub]]:

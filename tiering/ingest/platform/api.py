@@ -129,11 +129,11 @@ def _run_full_pass(stores: Stores, platform: PlatformServer, progress: Progress,
 
 
 def restore(
-    stores: Stores, target: PlatformServer, now: datetime, progress: Progress
+    stores: Stores, target: PlatformServer, now: datetime, progress: Progress, at: datetime | None = None
 ) -> list[originals_restore.RestoredCollection]:
     """Rebuild the platform's databases on an empty server. Raises like `originals.restore`."""
     return originals_restore.restore(
-        Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress
+        Originals(stores), target.server, set(target.databases) - {MAIN_DATABASE}, now, progress, at
     )
 
 

@@ -39,6 +39,8 @@ class FindingCode(StrEnum):
     UNCHECKED_INDEX = "unchecked_index"
     EDITED_DEFINITION = "edited_definition"
     UNKNOWN_DATASET = "unknown_dataset"
+    STUBS_DIFFER = "stubs_differ"
+    MISSING_ORIGINAL = "missing_original"
     UNREADABLE = "unreadable"
 
 
@@ -109,6 +111,10 @@ REMEDIES: dict[FindingCode, str] = {
     ),
     FindingCode.UNKNOWN_DATASET: (
         "Put the dataset back into the policy file. To remove it, run `tiering untier` on it first."
+    ),
+    FindingCode.STUBS_DIFFER: "Run `tiering gateway rebuild`. Until then the gateway refuses the collection.",
+    FindingCode.MISSING_ORIGINAL: (
+        "Recover PostgreSQL to a later time; see docs/guides/gateway.md#when-a-recall-fails."
     ),
     FindingCode.UNREADABLE: "This part was not checked. `tiering doctor` shows why; then run `tiering fsck` again.",
 }

@@ -13,17 +13,15 @@ from pydantic import SecretStr
 from pymongo.errors import OperationFailure
 
 from tiering.errors import PermanentError
-from tiering.originals.plan import VersionReference, unpack_refs
 from tiering.originals.stores.documents import split_documents
 from tiering.stores.mongo.client import mean_document_bytes
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import iter_raw_batches
 from tiering.stores.mongo.server.connection import CODEC, RECOVERY_DATABASE, CollectionShape, MongoServer
+from tiering.stubs.plan.comparison import MARKERS
+from tiering.stubs.stores.server import STUBS, ServerStubs
 
 log = logging.getLogger(__name__)
-
-STUBS = "tiering_gateway.stubs"
-"""The gateway's records of trimmed documents. They are on the same server, so a restore of it takes both back."""
 
 RESTORES = f"{RECOVERY_DATABASE}.originals"
 BATCH_BYTES = 2 << 20
@@ -35,13 +33,15 @@ class SourceServer(MongoServer):
 
     def __init__(self, url: SecretStr, name: str, databases: Sequence[str]) -> None:
         super().__init__(url, name, connect_seconds=10)
-        self.names = list(databases)
+        self.names, self.stubs = list(databases), ServerStubs(self)
 
     def databases(self) -> list[str]:
         """List the chosen databases."""
         return self.names
 
     def _read_collection_shape(self, database: str, listed: Mapping[str, Any]) -> CollectionShape | None:
+        if listed["name"] == MARKERS:
+            return None
         if listed.get("type") == "timeseries":
             log.warning("%s.%s is a time series collection, whose originals are not kept", database, listed["name"])
             return None
@@ -55,11 +55,6 @@ class SourceServer(MongoServer):
             with closing(collection.find_raw_batches(query or {}, batch_size=count)) as cursor:
                 for data in iter_raw_batches(cursor):
                     yield from split_documents(data)
-
-    def trimmed_refs(self, namespace: str) -> Iterator[VersionReference]:
-        """Yield the documents that are trimmed or about to be."""
-        for stub in self._find_internal(STUBS, {"ns": namespace, "state": {"$ne": "recalled"}}, ["refs"]):
-            yield from unpack_refs(stub["refs"])
 
     def count_trimmed(self, namespace: str) -> int:
         """Count the trimmed documents."""

@@ -17,6 +17,7 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.integrity.marks import Divergence
 from tiering.lifecycle.move_context import retry_policy
 from tiering.model import Dataset, Form
+from tiering.model.originals import ORIGINALS
 from tiering.model.reconcile import Loss, Reconciled, Repair
 from tiering.recovery.reconcile import iceberg, lake
 from tiering.recovery.reconcile.documents import DocumentReconcileRun
@@ -27,6 +28,7 @@ from tiering.stores.ledger.takeover import restart_moves
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
+from tiering.stubs.check import reconcile_stubs
 
 log = logging.getLogger(__name__)
 
@@ -79,12 +81,15 @@ def reconcile(
             repairs += _as_repairs(holds.reapply_holds(stores, actor, dry_run=True))
             repairs += _as_repairs(erase_again(stores, now, actor, dry_run=True))
             if dry_run or not repairs:
+                if not any(repair.dataset == ORIGINALS for repair in repairs):  # which may bring originals back
+                    losses += reconcile_stubs(stores, now, dry_run=dry_run)
                 return Reconciled(texts, tuple(repairs), tuple(losses))
         divergences = _pause_moves(stores, is_diverged=bool(divergences))
         # Holds first: they decide whether a missing unit has expired. Erasures last: they search what was taken back.
         hold_repairs = _as_repairs(holds.reapply_holds(stores, actor))
         repairs, losses = _repair_datasets(stores, now, actor, divergences, False, accept_loss, progress)
         repairs += [*hold_repairs, *_as_repairs(erase_again(stores, now, actor))]
+        losses += reconcile_stubs(stores, now, dry_run=False)
         result = Reconciled(texts, tuple(repairs), tuple(losses))
         _resume_moves(stores, actor, divergences, result)
     log.info("reconciled repairs=%d lost_rows=%d", len(repairs), result.lost_rows)

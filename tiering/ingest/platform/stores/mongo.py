@@ -33,6 +33,7 @@ from tiering.stores.bson.encode import encode_document
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import iter_raw_batches
+from tiering.stubs.plan.comparison import MARKERS
 
 MAIN_DATABASE = "tradingagents"
 """The database that holds bars, news and posts, regardless of MONGODB_DATABASE."""
@@ -171,7 +172,7 @@ class PlatformServer:
         with map_errors("list collections", "the platform's MongoDB"):
             for name in self.databases:
                 database = client[name]
-                for info in database.list_collections(filter={"type": "collection"}):
+                for info in database.list_collections(filter={"type": "collection", "name": {"$ne": MARKERS}}):
                     if info["name"].startswith("system.") or info.get("type", "collection") != "collection":
                         continue
                     size = 0

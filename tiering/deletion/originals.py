@@ -1,0 +1,33 @@
+"""Refuse to delete originals that are the only copy of trimmed documents."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+
+from tiering import errors
+from tiering.model import Dataset, Unit
+from tiering.model.text import plural
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stubs.check import named_rows
+
+
+def require_untrimmed(stores: Stores, dataset: Dataset, keys: Mapping[Unit, set[bytes]], now: datetime) -> None:
+    """Raise HeldError if a stub names the version in one of these rows."""
+    places = [dataset.key.index(name) for name in ("namespace", "id", "version")]
+    selected = set[bytes]()
+    for fields in (key.split(b"\t") for unit_keys in keys.values() for key in unit_keys):
+        namespace, identity, version = (fields[place] for place in places)
+        selected.add(b"%s\t%s\t%s\n" % (namespace, identity, version.partition(b"@")[0]))
+    namespaces = [
+        name
+        for name, ref in named_rows(stores, min(keys).begin, max(keys).end, now)
+        if encode_rows([(name, ref.id, ref.version)], ["text"] * 3) in selected
+    ]
+    if namespaces:
+        cause = f"the rows include the only copy of {plural(len(namespaces), 'trimmed document')}"
+        hint = (
+            f"Nothing was deleted. First delete them through the gateway, or `tiering gateway recall {namespaces[0]}`."
+        )
+        raise errors.HeldError("delete from", dataset.name, cause, hint)

@@ -1,0 +1,43 @@
+"""Decide which originals may become the only copy: those that every restore within the PITR window brings back."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering.backup.api import read_strategy
+from tiering.backup.sources import sources_of
+from tiering.model import Tier
+from tiering.model.backup import StoreName
+from tiering.model.originals import ORIGINALS
+from tiering.policy.spans import EPOCH
+from tiering.settings import Settings
+from tiering.stores.ledger.catalogue import newest_backup_times
+from tiering.stores.ledger.compliance import server_time
+from tiering.stores.opening import Stores
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Protection:
+    """Originals that were saved `until` then are protected. `reason` says why later ones are not."""
+
+    until: datetime
+    reason: str
+
+
+def read_protection(stores: Stores, settings: Settings) -> Protection:
+    """Return the earliest limit that the backups and the PITR window set, by PostgreSQL's clock."""
+    strategy, limits = read_strategy(settings), []
+    with stores.warm.transaction("read", "the backups", read_only=True) as connection:
+        proven_at = newest_backup_times(connection, proven=True)
+    needed = [StoreName.POSTGRESQL]
+    units = stores.ledger.units(ORIGINALS, fingerprints=False)
+    if strategy.of(StoreName.LAKE) and any(unit.tier is Tier.COLD for unit in units):
+        needed.append(StoreName.LAKE)
+    for store in needed:
+        reason = f"no verified backup has their originals yet (`tiering backup {store}` takes one)"
+        limits += [Protection(proven_at.get((store, source), EPOCH), reason) for source in sources_of(settings, store)]
+    if (rules := strategy.of(StoreName.POSTGRESQL)) and rules.log_window:
+        until = server_time(stores.hot) - rules.log_window
+        limits.append(Protection(until, f"their originals were saved within the PITR window, since {until:%F %R%z}"))
+    return min(limits)

@@ -1,0 +1,50 @@
+"""Select rows of the dataset `originals` from all tiers, in little memory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Any
+
+import pyarrow as pa
+
+from tiering.lifecycle.schema.columns import read_layout
+from tiering.model import Dataset
+from tiering.query.api import open_stored_view
+from tiering.query.engine import BoundFilter, quote_identifier, quote_literal
+from tiering.query.kinds import TableScan
+from tiering.stores.opening import Stores
+
+MEMORY, THREADS = "160MB", 1
+VALUES_LISTED_MAX = 2000
+ROWS_AT_ONCE = 2048
+
+VERSION = "coalesce(digest, version)"
+
+
+def select_rows(
+    stores: Stores,
+    dataset: Dataset,
+    select_list: str,
+    bounds: Sequence[BoundFilter],
+    now: datetime,
+    among: tuple[str, Sequence[str]],
+) -> Iterator[tuple[Any, ...]]:
+    """Select rows within bounds. `among` is an expression and the values that it may have, if there are any."""
+    columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in select_list)
+    scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
+    # Literals, because binding thousands of parameters takes longer than the query.
+    conditions = []
+    for bound in bounds:
+        operator = "IN" if bound.operator == "=" else bound.operator
+        literals = ",".join(quote_literal(str(value)) for value in bound.values)
+        conditions.append(f"{quote_identifier(bound.column)} {operator} ({literals})")
+    with open_stored_view(stores, scan, memory_limit=MEMORY, threads=THREADS, may_use_replica=False) as engine:
+        if among[1]:
+            engine.register("among", pa.table({"wanted": among[1]}))
+            conditions.append(f"{among[0]} IN (FROM among)")
+        result = engine.execute(
+            f"SELECT {select_list} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(conditions)}"
+        )
+        while rows := result.fetchmany(ROWS_AT_ONCE):
+            yield from rows

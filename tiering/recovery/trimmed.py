@@ -1,0 +1,79 @@
+"""Rescue the trimmed documents whose originals a recovery of PostgreSQL would lose: those saved after its target."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.embedded import Stack
+from tiering.model.text import markdown, plural
+from tiering.policy.spans import EPOCH
+from tiering.recovery.return_to_service import LiveDestinations, open_configured_stores
+from tiering.settings import load_settings
+from tiering.stubs.plan.manifest import MICROSECOND, manifest_of
+from tiering.stubs.stores.server import ABSENT, open_stubs
+
+log = logging.getLogger(__name__)
+
+
+def warn_of_later_originals(at: datetime) -> list[str]:
+    """Return the warnings for the plan of a recovery. They need only the application's server."""
+    try:
+        later = _count_later_originals(load_settings().platform_url, at)
+    except errors.SettingsError:  # there is only a recovery kit
+        return []
+    except errors.TieringError as exc:
+        return [f"the gateway's stubs cannot be read, so trimmed documents may be lost: {markdown(exc.cause)}"]
+    return [
+        f"the only copy of {plural(sum(counts.values()), 'trimmed document')} of {markdown(namespace)} was saved after "
+        "this time. They are recalled first if the present PostgreSQL is running or embedded, and are lost otherwise."
+        for namespace, counts in later.items()
+    ]
+
+
+def recall_later_originals(live: LiveDestinations, at: datetime) -> None:
+    """Recall those documents if that is still possible. The reconciliation reports the others as lost."""
+    try:
+        if later := _count_later_originals(live.settings.platform_url, at):
+            from tiering.gateway.api import recall_stubs  # deferred: it loads the query engine
+
+            with _running_postgres(live), open_configured_stores(live.settings) as stores:
+                count = recall_stubs(stores, live.settings, [key for counts in later.values() for key in counts])
+            log.warning("recalled %s before the recovery", plural(count, "trimmed document"))
+    except errors.TieringError as exc:
+        log.warning("trimmed documents could not be recalled before the recovery: %s", exc)
+
+
+def _count_later_originals(url: SecretStr | None, at: datetime) -> dict[str, dict[object, int]]:
+    """Count them by collection and stub. A stub of 0.3.0 has only its own time."""
+    if url is None:
+        return {}
+    later: dict[str, dict[object, int]] = {}
+    with open_stubs(url) as stubs:
+        for namespace in sorted(stubs.namespaces()):
+            for stub in stubs.find(namespace, ABSENT, "manifest", "refs"):
+                made, until = ((time - EPOCH) // MICROSECOND for time in (stub["_id"].generation_time, at))
+                saved_times = (member.saved or made + 10**6 for member in manifest_of(stub).members)
+                if count := sum(saved > until for saved in saved_times):
+                    later.setdefault(namespace, {})[stub["_id"]] = count
+    return later
+
+
+@contextmanager
+def _running_postgres(live: LiveDestinations) -> Iterator[None]:
+    """Run the embedded server for the block, if the operator has stopped it for the recovery."""
+    has_data = live.stack and (live.stack / "postgres" / "PG_VERSION").exists()
+    stack = Stack(live.stack, {"postgres"}) if live.stack and has_data else None
+    if stack is None or stack.pids("postgres"):
+        yield
+        return
+    try:
+        stack.restart("postgres")
+        yield
+    finally:
+        stack.stop("postgres")

@@ -1,0 +1,1 @@
+"""Manifests, and the comparison of stubs with their markers."""

@@ -1,0 +1,120 @@
+"""Decide whether a collection and its stubs belong together, or one of them was lost or restored without the other."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tiering import errors
+from tiering.model.text import plural
+
+STATE_DATABASE, MARKERS = "tiering_gateway", "tiering_trimmed"
+PROPOSED, TRIMMING, TRIMMED, RECALLED = "proposed", "trimming", "trimmed", "recalled"
+WRITING_MARKERS, WRITING_STUBS = "markers", "stubs"
+"""The two phases of a rebuild."""
+REBUILD_HINT = "Run `tiering gateway rebuild`; see docs/guides/gateway.md#after-a-restore."
+
+Document = Mapping[str, Any]
+
+
+class CollectionUuids(NamedTuple):
+    """The UUIDs of a collection, its markers and the stubs; empty if there is none. Restoring a dump changes them."""
+
+    documents: str
+    markers: str
+    stubs: str
+
+
+class RecordedIdentity(NamedTuple):
+    """The UUID of the stubs that the ledger has last seen, and that of a copy of the collection that needs none."""
+
+    stubs: str
+    complete: str
+
+
+@dataclass(frozen=True, slots=True)
+class CollectionEvidence:
+    """What a server says of one collection.
+
+    Attributes:
+        bound: the UUIDs when the three last belonged together, as stored among the markers.
+        rebuilding: the phase of an unfinished rebuild.
+    """
+
+    uuids: CollectionUuids
+    bound: CollectionUuids | None
+    rebuilding: str
+    stubs: Sequence[Document]
+    markers: Sequence[Document]
+
+    @property
+    def trimmed(self) -> list[Document]:
+        """The stubs whose documents are absent."""
+        return [stub for stub in self.stubs if stub["state"] == TRIMMED and "recalled_at" not in stub]
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether the collection was dropped or restored since it was bound."""
+        return self.bound is not None and self.bound.documents != self.uuids.documents
+
+    @property
+    def has_own_markers(self) -> bool:
+        """Whether the markers say what the collection lacks: both were restored, or neither."""
+        if self.bound is None or self.rebuilding == WRITING_MARKERS:
+            return False
+        return self.is_replaced == (self.bound.markers != self.uuids.markers)
+
+    @property
+    def needed_markers(self) -> list[Document]:
+        """The markers that need a stub. One that was recalled during a dump counts where that dump is restored."""
+        return [marker for marker in self.markers if self.is_replaced or not marker.get("recalled")]
+
+
+@dataclass(frozen=True, slots=True)
+class StubMismatch:
+    """Why a collection cannot be served. `stub_ids` differ, unless a trim or recall was just changing them."""
+
+    cause: str
+    stub_ids: Set[Hashable] = field(default_factory=frozenset)
+
+
+def find_mismatch(evidence: CollectionEvidence, recorded: RecordedIdentity | None) -> StubMismatch | None:
+    """Compare a collection's stubs with its markers; if it has none, with the stubs' origin and with the ledger."""
+    if evidence.rebuilding:
+        return StubMismatch("a rebuild of its stubs has not finished")
+    uuids, bound = evidence.uuids, evidence.bound
+    replaced_alone = StubMismatch(f"it was dropped or restored past the gateway, without the database {STATE_DATABASE}")
+    unrestored = [stub for stub in evidence.trimmed if uuid_text(stub["origin"]["stubs"]) == uuids.stubs]
+    if bound is None:
+        if any(uuid_text(stub["origin"]["documents"]) != uuids.documents for stub in unrestored):
+            return replaced_alone
+        is_complete = recorded and uuids.documents and recorded.complete == uuids.documents
+        if recorded and not is_complete and not evidence.trimmed and recorded.stubs != uuids.stubs:
+            return StubMismatch(f"it was trimmed, but this server has neither its stubs nor its markers in {MARKERS}")
+    counts = {stub["_id"]: stub["count"] for stub in evidence.stubs if stub["state"] != RECALLED}
+    orphans = {
+        marker["_id"]: marker["count"]
+        for marker in evidence.needed_markers
+        if marker["_id"] not in counts or (evidence.is_replaced and counts[marker["_id"]] != marker["count"])
+    }
+    if orphans:
+        documents = plural(sum(orphans.values()), "trimmed document")
+        return StubMismatch(f"{STATE_DATABASE}.stubs lacks the stubs of {documents}", orphans.keys())
+    if bound is None or (evidence.is_replaced and not unrestored):
+        return None  # a backup of the whole server reads the stubs first, and may lack the markers of a later recall
+    if evidence.is_replaced and not evidence.has_own_markers:
+        return replaced_alone
+    if unmarked := {stub["_id"] for stub in evidence.trimmed} - {marker["_id"] for marker in evidence.markers}:
+        return StubMismatch(f"it is of another time than {plural(len(unmarked), 'stub')} in {STATE_DATABASE}", unmarked)
+    return None
+
+
+def uuid_text(uuid: bytes | None) -> str:
+    """Return a collection's UUID as `CollectionUuids` has it."""
+    return uuid.hex() if uuid else ""
+
+
+def mismatch_error(operation: str, namespace: str, cause: str) -> errors.PermanentError:
+    """Return the error with which everything stops for a collection."""
+    return errors.PermanentError(operation, namespace, cause, REBUILD_HINT)

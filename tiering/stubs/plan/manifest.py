@@ -1,0 +1,147 @@
+"""Name the originals of a stub in a few bytes: each by its place and time of saving, and all by one digest."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+import zlib
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+from tiering import errors
+from tiering.model.originals import VersionReference
+from tiering.policy.spans import EPOCH
+
+FORMAT = 2
+MASK = "\0"
+"""Begins the hash that stands for a text in the ledger. No stored text has this character."""
+MICROSECOND = timedelta(microseconds=1)
+_DIGESTS = 1 << 128
+_OBJECT_ID = re.compile("[0-9a-f]{24}")
+
+
+class StubMember(NamedTuple):
+    """One trimmed document.
+
+    Attributes:
+        saved: the `saved_at` of its row, in microseconds.
+        version: its hash, which the stubs of 0.3.0 have instead of `saved`.
+    """
+
+    key: str
+    at: datetime
+    id: str
+    subject: str | None
+    saved: int
+    version: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Manifest:
+    """The documents of a stub. `digest` is the sum of their hashes, so that some can be taken out without the rest."""
+
+    members: Sequence[StubMember]
+    digest: int
+
+    @property
+    def name(self) -> str:
+        """The digest as text."""
+        return f"{self.digest:032x}"
+
+    def without(self, refs: Sequence[VersionReference]) -> Manifest:
+        """Return the manifest of the other documents."""
+        ids = {ref.id for ref in refs}
+        members = [member for member in self.members if member.id not in ids]
+        return Manifest(members, (self.digest - digest_versions(refs)) % _DIGESTS)
+
+    def masked(self) -> Manifest:
+        """Return it without the texts that could name a person. The rows that it names have them, until an erasure."""
+        members = [
+            member._replace(
+                key=mask_key(member.key),
+                id=member.id if _OBJECT_ID.fullmatch(member.id) and member.id != member.subject else mask_id(member.id),
+                subject=None if member.subject is None else MASK,
+            )
+            for member in self.members
+        ]
+        return Manifest(members, self.digest)
+
+
+def digest_versions(refs: Iterable[VersionReference]) -> int:
+    """Return the digest of some versions, in any order."""
+    return sum(int(ref.version, 16) for ref in refs) % _DIGESTS
+
+
+def build_manifest(refs: Sequence[VersionReference], saved: Mapping[VersionReference, int]) -> Manifest:
+    """Name versions by their time of saving, or by their hash if that is not given."""
+    members = [
+        StubMember(ref.key, ref.at, ref.id, ref.subject, saved.get(ref, 0), "" if ref in saved else ref.version)
+        for ref in refs
+    ]
+    return Manifest(members, digest_versions(refs))
+
+
+def mask_key(key: str) -> str:
+    """Hash a series. It only narrows a search, so many may have the same hash."""
+    return MASK + hashlib.blake2b(key.encode(), digest_size=2).hexdigest()
+
+
+def mask_id(identity: str) -> str:
+    """Hash an `_id`."""
+    return MASK + hashlib.blake2b(identity.encode(), digest_size=8).hexdigest()
+
+
+def pack_manifest(manifest: Manifest) -> bytes:
+    """Serialise it by columns. Times and ObjectIds become differences, which repeat and so compress well."""
+    keys, times, ids, subjects, saved, versions = zip(*manifest.members, strict=True)
+    columns = (
+        keys,
+        _differences((at - EPOCH) // MICROSECOND for at in times),
+        _differences(int(text, 16) for text in ids) if all(map(_OBJECT_ID.fullmatch, ids)) else ids,
+        subjects,
+        _differences(saved),
+        versions,
+    )
+    text = json.dumps(columns, separators=(",", ":"))
+    return bytes([FORMAT]) + manifest.digest.to_bytes(16) + zlib.compress(text.encode())
+
+
+def unpack_manifest(packed: bytes) -> Manifest:
+    """Reverse `pack_manifest`. Raises CorruptCopy."""
+    try:
+        if packed[0] != FORMAT:
+            raise ValueError(f"its format is {packed[0]}")
+        keys, times, ids, subjects, saved, versions = json.loads(zlib.decompress(packed[17:]))
+    except (IndexError, ValueError, zlib.error) as exc:
+        hint = "It is damaged, or a later release wrote it."
+        raise errors.CorruptCopy("read", "the manifest of a stub", str(exc), hint) from exc
+    if isinstance(ids[0], int):
+        ids = [f"{number:024x}" for number in accumulate(ids)]
+    times = [EPOCH + micros * MICROSECOND for micros in accumulate(times)]
+    members = list(map(StubMember, keys, times, ids, subjects, accumulate(saved), versions))
+    return Manifest(members, int.from_bytes(packed[1:17]))
+
+
+def pack_refs(refs: Iterable[VersionReference]) -> bytes:
+    """Serialise whole references, which a stub has until its trim is finished. Those of 0.3.0 have only these."""
+    columns = zip(*((ref.key, ref.at.isoformat(), *ref[2:]) for ref in refs), strict=True)
+    return zlib.compress(json.dumps(list(columns)).encode(), 1)
+
+
+def unpack_refs(packed: bytes) -> list[VersionReference]:
+    """Deserialise the result of `pack_refs`."""
+    rows = zip(*json.loads(zlib.decompress(packed)), strict=True)
+    return [VersionReference(key, datetime.fromisoformat(at), *rest) for key, at, *rest in rows]
+
+
+def manifest_of(stub: Mapping[str, bytes]) -> Manifest:
+    """Return the manifest of a stub of any release, given with its fields `manifest` and `refs`."""
+    return unpack_manifest(stub["manifest"]) if "manifest" in stub else build_manifest(unpack_refs(stub["refs"]), {})
+
+
+def _differences(numbers: Iterable[int]) -> list[int]:
+    return [number - previous for previous, number in pairwise((0, *numbers))]

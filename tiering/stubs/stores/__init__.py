@@ -1,0 +1,1 @@
+"""Stubs and markers on the application's server, and their record in the ledger."""
