@@ -126,7 +126,7 @@ def test_state_advances_with_each_check_and_drops_on_failure(catalogue: Catalogu
 
 
 def test_inconclusive_check_does_not_fail_the_backup(tmp_path: Path) -> None:
-    """Otherwise a time series in the oplog, for example, would make every earlier backup unusable."""
+    """Otherwise an unknown command in the oplog, for example, would make every earlier backup unusable."""
     catalogue = opened(DirectoryObjects(tmp_path))
     backup = upload(catalogue)
     catalogue.publish(backup)

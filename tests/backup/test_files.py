@@ -266,3 +266,21 @@ def test_snapshot_dated_in_the_future_is_not_the_latest(catalogue: Catalogue, tm
     assert (tmp_path / "restored" / "note").read_text() == "taken later"
     assert backups.window().ends == now
     assert backup_files.backup_if_changed(catalogue, FILES, sources, now) is None
+
+
+def test_recovery_replaces_a_directory_only_when_the_restore_is_complete(catalogue: Catalogue, tmp_path: Path) -> None:
+    root, backups = tmp_path / "site" / "data", ApplicationDataBackups(catalogue)
+    root.mkdir(parents=True)
+    (root / "report").write_text("first")
+    backup, at_backup = take(catalogue, root), looks(root)
+    for text in ("second", "third"):
+        (root / "report").write_text(text)
+        before = looks(root)
+        previous = backups.recover(NOW, str(root), is_approved=True).previous_contents
+        assert previous is not None
+        assert (looks(root), looks(previous)) == (at_backup, before)
+    before = looks(root.parent)
+    catalogue.vault.discard([backup.objects[-1].name])
+    with pytest.raises(errors.NotFound, match="Nothing was changed"):
+        backups.recover(NOW, str(root), is_approved=True)
+    assert looks(root.parent) == before

@@ -28,13 +28,14 @@ from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.mongo.backups import MongoBackups
 from tiering.backup.mongo.ranges import read_newest_range
-from tiering.backup.stores.mongo.replay import OplogReplay
+from tiering.backup.stores.mongo.replay import OplogReplay, ReplayRules
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.embedded import Stack
 from tiering.model.backup import BackupState, StoreName
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.edit import apply_update, split_fields
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer
+from tiering.stores.mongo.server.dump import create_collection
 from tiering.stores.mongo.server.entries import OplogPosition, merge_entries
 
 Client = MongoClient[dict[str, Any]]
@@ -287,7 +288,7 @@ def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: Se
         part(9, 2, 8, {"abortTransaction": 1}),
     ]
     with MongoServer(into) as server:
-        replay = OplogReplay(server)
+        replay = replay_on(server)
         replay.apply(entries, may_be_newer=False)
         replay.finish()
         assert replay.differences() == []
@@ -298,13 +299,23 @@ def test_entries_that_a_current_replica_set_does_not_write_are_replayed(into: Se
     assert list(client["t"]["c"].find()) == [{"_id": 1, "in": {"x": 6}}, {"_id": 3}, {"_id": 2}, {"_id": 4}]
 
 
+def replay_on(server: MongoServer, lifts_caps: bool = True) -> OplogReplay:
+    """Prepare a replay that stores each collection under its own name."""
+
+    def create(namespace: str, options: Any) -> str:
+        create_collection(server, namespace, options)
+        return namespace
+
+    return OplogReplay(server, create, ReplayRules(lifts_caps=lifts_caps))
+
+
 def replay_all(url: SecretStr, entries: list[dict[str, Any]], *dumped: CollectionShape) -> Client:
     """Replay entries after a dump of empty collections, and return a client of that server."""
     stamped = [
         (OplogPosition(5, n), bson.encode(entry | {"ts": Timestamp(5, n)})) for n, entry in enumerate(entries, 1)
     ]
     with MongoServer(url) as server:
-        replay = OplogReplay(server)
+        replay = replay_on(server)
         for shape in dumped:
             replay.create_collection(shape)
         replay.apply(stamped, may_be_newer=False)
@@ -327,22 +338,23 @@ def test_index_from_an_aborted_build_is_not_created(into: SecretStr) -> None:
         assert (client["t"]["c"].count_documents({}), list(client["t"]["c"].index_information())) == (2, ["_id_"])
 
 
-def test_time_series_in_the_oplog_is_refused_and_earlier_entries_are_restored(into: SecretStr) -> None:
-    made = {"create": "system.buckets.ticks", "timeseries": {"timeField": "at"}, "clusteredIndex": True}
+def test_unknown_command_in_the_oplog_is_refused_and_earlier_entries_are_restored(into: SecretStr) -> None:
     entries = [
         {"op": "i", "ns": "t.c", "o": {"_id": 1}, "ts": Timestamp(5, 1)},
-        {"op": "c", "ns": "t.$cmd", "o": made, "ts": Timestamp(5, 2)},
+        {"op": "c", "ns": "t.$cmd", "o": {"emptycapped": "c"}, "ts": Timestamp(5, 2)},
     ]
     with MongoServer(into) as server:
-        replay = OplogReplay(server)
-        with pytest.raises(errors.Unsupported, match=r"t\.system\.buckets\.ticks at 5,2: .* a time series .* --to 5,1"):
+        replay = replay_on(server)
+        with pytest.raises(errors.Unsupported, match=r"5,2: the command emptycapped on t .* --to 5,1"):
             replay.apply([(OplogPosition(5, e["ts"].inc), bson.encode(e)) for e in entries], may_be_newer=False)
         replay.finish()
         assert replay.differences() == []
 
 
-@pytest.mark.parametrize("tells_removals", [False, True])
-def test_capped_collection_keeps_its_newest_documents_despite_evictions(into: SecretStr, tells_removals: bool) -> None:
+@pytest.mark.parametrize(("tells_removals", "lifts_caps"), [(False, False), (True, False), (True, True)])
+def test_capped_collection_keeps_its_newest_documents_despite_evictions(
+    into: SecretStr, tells_removals: bool, lifts_caps: bool
+) -> None:
     """The oplog of a dump starts with documents that had been evicted when the dump was read."""
 
     def entries(first: int, last: int) -> Iterator[tuple[OplogPosition, bytes]]:
@@ -355,7 +367,7 @@ def test_capped_collection_keeps_its_newest_documents_despite_evictions(into: Se
 
     with MongoServer(into) as server:
         for lost in (1, 2, 5):
-            replay = OplogReplay(server)
+            replay = replay_on(server, lifts_caps=lifts_caps)
             replay.create_collection(
                 CollectionShape("t", "recent", "collection", {"capped": True, "size": 4096, "max": 3})
             )

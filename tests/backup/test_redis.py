@@ -13,7 +13,7 @@ import pytest
 from pydantic import SecretStr
 from redis import Redis, RedisCluster
 
-from tests.support.setups.redis_backup import KEYS, SEED, catalogue, cluster, contents, fill
+from tests.support.setups.redis_backup import KEYS, SEED, catalogue, cluster, contents, fill, single
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
@@ -26,7 +26,7 @@ from tiering.embedded.scratch.redis import scratch_redis
 from tiering.model.backup import Backup, BackupState, StoreName
 from tiering.stores.redis.slots import read_topology
 
-__all__ = ["catalogue", "cluster"]
+__all__ = ["catalogue", "cluster", "single"]
 
 
 def backup_of(catalogue: Catalogue, stack: Stack) -> Backup:
@@ -173,3 +173,20 @@ def test_wrong_password_is_reported_but_not_shown(cluster: Stack) -> None:
 def test_unreachable_cluster_is_reported() -> None:
     with pytest.raises(errors.StoreUnavailable, match="connecting to 127.0.0.1:1"):
         count_keys(SecretStr("redis://127.0.0.1:1"))
+
+
+@pytest.mark.slow
+def test_restore_that_runs_out_of_memory_puts_the_replaced_keys_back(single: SecretStr, catalogue: Catalogue) -> None:
+    client: Any = Redis.from_url(single.get_secret_value())
+    client.config_set("appendonly", "no")
+    client.mset({f"price:{number}": bytes(20_000) for number in range(KEYS)})
+    backup = backup_redis.take_backup(catalogue, single, "main", datetime.now(UTC))
+    client.flushall()
+    for number in range(0, KEYS, 10):
+        client.set(f"price:{number}", "newer", ex=86_400 if number % 20 else None)
+    before = contents(client)
+    client.config_set("maxmemory-policy", "noeviction")
+    client.config_set("maxmemory", "16mb")
+    with pytest.raises(errors.StoreUnavailable, match="(?s)maxmemory.*earlier values again"):
+        restore_redis.restore_keys(catalogue, backup, single, scratch_redis, is_approved=True)
+    assert contents(client) == before

@@ -95,6 +95,9 @@ CAMPAIGNS = (
         lambda s: [*part("--targets", 200, 5)(s), *part("--kills", 100)(s)],
     ),
     Campaign(
+        "recovery.in_place", "tests.faults.recovery.mongo_in_place", "--recoveries 10", part("--recoveries", 50, 4)
+    ),
+    Campaign(
         "recovery.rot",
         "tests.faults.recovery.rot",
         "--flips 50 --restores 5",

@@ -93,6 +93,13 @@ def is_configured_server(store: StoreName, place: str) -> bool:
     return False
 
 
+def abort_mongo_restore(place: str, now: datetime) -> str:
+    """Undo the unfinished restore on a MongoDB server, and say what the server has."""
+    from tiering.backup.mongo.backups import abort_restore
+
+    return abort_restore(SecretStr(place), now)
+
+
 def open_configured_catalogue() -> tuple[Settings, Catalogue]:
     """Load the settings and open the catalogue; raise SettingsError if no encryption key is set."""
     settings = load_settings()

@@ -10,6 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
+from copy import copy
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -22,7 +23,7 @@ from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import Timelines
 from tiering.backup.vault.encrypted import THREADS, Vault
-from tiering.errors import CorruptCopy, NotFound, PermanentError
+from tiering.errors import CorruptCopy, NotFound, PermanentError, TieringError
 from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoredObject, StoreName
 from tiering.model.recovery import Beat, Defect, Window
 from tiering.settings import Settings
@@ -46,6 +47,7 @@ class RestoreRequest:
         is_approved: existing data at the destination may be replaced.
         backup_id: the backup to start from; by default the newest one that can reach the target.
         is_side_copy: the restored server will run beside the primary, and must not be archived in its place.
+        holds_ttl: a restored MongoDB must not delete expired documents.
     """
 
     to: str
@@ -55,6 +57,7 @@ class RestoreRequest:
     backup_id: str | None = None
     progress: Progress = no_progress
     is_side_copy: bool = False
+    holds_ttl: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,6 +164,13 @@ class StoreBackups(ABC):
             HeldError: the destination server holds data, and replacing it was not approved.
             AlreadyExists: the destination directory is not empty.
         """
+
+    def check_recovery(self, at: datetime, place: str) -> list[str]:
+        """Return the warnings for a recovery's plan. Raise, as `restore`, if the recovery is bound to fail."""
+        return []
+
+    def require_replaceable(self, place: str) -> None:  # noqa: B027 - a running server is always replaceable
+        """Raise HeldError if the data at a destination cannot be replaced now, even with approval."""
 
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
         """Restore to a point in time as one step of a recovery. With approval, `place` need not be empty."""
@@ -274,6 +284,9 @@ def side_copy_error(store: StoreName, source: str) -> PermanentError:
     return PermanentError("archive", f"{store}/{source}", cause, hint)
 
 
-def move_aside(directory: Path) -> Path:
-    """Rename a directory to `<name>.before-<time>`, and return that path."""
-    return directory.rename(f"{directory}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
+def with_outcome(error: TieringError, outcome: str) -> TieringError:
+    """Return the error of a restore, with a last sentence that says what the destination has now."""
+    extended = copy(error)
+    extended.hint = f"{error.hint} {outcome[0].upper()}{outcome[1:]}.".lstrip()
+    extended.args = (*error.args[:3], extended.hint)
+    return extended

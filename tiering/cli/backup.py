@@ -205,6 +205,8 @@ def backup(
                 backups.prove(new_backup, datetime.now(UTC), advance)
         if consistency := new_backup.facts.get("consistency"):
             output.note(f"{backups.subject}: {consistency}.")
+        if isinstance(left_out := new_backup.facts.get("left_out"), list):
+            output.note(f"{backups.subject}: not in the backup: {'; '.join(left_out)}.")
         if is_of_another_cluster(catalogue, new_backup):
             remedy = f"If it has replaced the primary, run `tiering backup {store} --primary`."
             output.note(f"{backups.subject}: the earlier backups are of another cluster than this server. {remedy}")
@@ -273,6 +275,8 @@ def restore(
     ] = "",
     cluster: Cluster = "",
     overwrite: Annotated[bool, typer.Option("--overwrite", help="Allow replacing data on the server.")] = False,
+    holds_ttl: Annotated[bool, typer.Option("--hold-ttl", help="Stop TTL deletions on the server (mongodb).")] = False,
+    abort: Annotated[bool, typer.Option("--abort", help="Undo an interrupted restore or recovery (mongodb).")] = False,
     as_json: Json = False,
 ) -> None:
     """Restore one store to a point in time (PITR).
@@ -295,12 +299,20 @@ def restore(
         raise typer.BadParameter(f"{store} has no timelines", param_hint="--timeline")
     if cluster and store is not StoreName.POSTGRESQL:
         raise typer.BadParameter("it applies only to postgresql", param_hint="--cluster")
+    if (holds_ttl or abort) and store is not StoreName.MONGODB:
+        raise typer.BadParameter("it applies only to mongodb", param_hint="--abort" if abort else "--hold-ttl")
+    destination = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
+    if abort:
+        summary = api.abort_mongo_restore(destination, datetime.now(UTC))
+        output.emit({"aborted": store, "what": summary}, as_json, output.record_table("", {"result": summary}))
+        return
     settings = load_recovery_settings()
     catalogue = open_catalogue(settings)
-    destination = load_url(into.removeprefix("env:")).get_secret_value() if into.startswith("env:") else into
     with output.progress(f"restoring {store}/{source}") as advance:
         is_side_copy = not api.is_configured_server(store, destination)
-        request = RestoreRequest(to, destination, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy)
+        request = RestoreRequest(
+            to, destination, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy, holds_ttl
+        )
         backups = api.backups_of(catalogue, store, source, settings.scratch_dir)
         summary = str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
     table = output.record_table("restored", {"store": store, "result": summary})
@@ -349,7 +361,7 @@ def _entry_document(entry: CatalogueEntry) -> dict[str, object]:
         "state": entry.state, "parent_id": backup.parent_id, "began_at": backup.began_at, "ended_at": backup.ended_at,
         "begins": backup.begins, "ends": backup.ends, "size_bytes": backup.size_bytes,
         "stored_bytes": backup.stored_bytes, "proven_at": entry.proven_at, "problem": entry.problem,
-        **({"consistency": backup.facts["consistency"]} if "consistency" in backup.facts else {}),
+        **{fact: backup.facts[fact] for fact in ("consistency", "left_out") if fact in backup.facts},
     }  # fmt: skip
 
 

@@ -43,7 +43,7 @@ from tiering.monitor.plan.doctor import (
     summarize_faults,
 )
 from tiering.monitor.readers import check_readers
-from tiering.monitor.recovery import check_aof, check_probes, check_slots
+from tiering.monitor.recovery import check_aof, check_mongo_recovery, check_probes, check_slots
 from tiering.monitor.replication import check_replication
 from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
 from tiering.policy.lint import LintSeverity
@@ -111,6 +111,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from _run_check("policy", partial(check_slots, settings))
         yield from _run_check("regions", partial(check_replication, settings))
         yield from _run_check("policy", partial(check_aof, settings))
+        yield from _run_check("policy", partial(check_mongo_recovery, settings))
 
 
 def _run_check(server: str, check: Callable[[], Iterable[DoctorRemark]]) -> list[DoctorRemark]:
@@ -138,7 +139,7 @@ def _check_platform_server(server: str, url: SecretStr) -> Iterator[DoctorRemark
     facts = mongo_facts(url, server)
     yield DoctorRemark(server, "version", DoctorVerdict.OK, f"MongoDB {facts.version}")
     if facts.time_series:
-        text = f"time series collections prevent backups: {', '.join(facts.time_series)}"
+        text = f"time series collections are left out of backups: {', '.join(facts.time_series)}"
         yield DoctorRemark(server, "backups", DoctorVerdict.LIMIT, text, "Store the series in ordinary collections.")
     else:
         yield DoctorRemark(

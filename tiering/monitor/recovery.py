@@ -1,4 +1,4 @@
-"""The checks of `tiering doctor` for drills and WAL archiving. They read no rows of PostgreSQL, MongoDB or the lake."""
+"""The checks of `tiering doctor` for drills and archives. They read no rows of PostgreSQL, MongoDB or the lake."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from dataclasses import replace
 from datetime import timedelta
 
 from tiering import errors
-from tiering.backup.api import read_strategy
+from tiering.backup.api import backups_of, read_strategy
+from tiering.backup.catalogue import open_catalogue
 from tiering.backup.postgres.wal.slot import DROP
 from tiering.backup.postgres.wal.stream import SLOT
 from tiering.backup.sources import sources_of
+from tiering.backup.stores.mongo.staging import ABORT_COMMAND, read_restore_phase
 from tiering.backup.stores.postgres.wal import WalServer
 from tiering.backup.stores.redis.append_only import require_aof_files
 from tiering.model.backup import BackupKind, StoreName
@@ -21,6 +23,7 @@ from tiering.policy import recovery
 from tiering.recovery.probes import UNREACHABLE_URL, run_probe_query
 from tiering.recovery.stores.queries import BadProbe, NoCollection
 from tiering.settings import Settings, read_policies
+from tiering.stores.mongo.server.connection import MongoServer
 from tiering.stores.opening import Stores
 
 TIMEOUT = timedelta(seconds=10)
@@ -88,3 +91,19 @@ def check_slots(settings: Settings) -> Iterator[DoctorRemark]:
             if (slot := WalServer(url).slot(SLOT)) and not slot.is_active:
                 text = f"the policy archives no WAL, but the unused replication slot {SLOT} retains it on the disk"
                 yield DoctorRemark(f"postgresql/{source}", "slot", DoctorVerdict.LIMIT, text, f"Drop it: {DROP}.")
+
+
+def check_mongo_recovery(settings: Settings) -> Iterator[DoctorRemark]:
+    """Report an unfinished restore of MongoDB, and an oplog archive that cannot be replayed to its end."""
+    for source, url in sources_of(settings, StoreName.MONGODB).items():
+        name = f"mongodb/{source}"
+        with suppress(errors.TieringError), MongoServer(url, name) as server:  # the check of the server reports it
+            if read_restore_phase(server):
+                remedy = f"Unless it is still running, repeat it, or undo it with {ABORT_COMMAND}."
+                yield DoctorRemark(name, "restore", DoctorVerdict.PROBLEM, "a restore has not finished", remedy)
+        with suppress(errors.TieringError):  # there may be no backup or no key yet
+            if StoreName.MONGODB in read_strategy(settings).archived:
+                window = backups_of(open_catalogue(settings), StoreName.MONGODB, source).window()
+                if window.gap:
+                    text = f"PITR ends at {window.ends:%F %TZ}: {window.gap}"
+                    yield DoctorRemark(name, "archive", DoctorVerdict.LIMIT, text, "Run `tiering backup mongodb`.")

@@ -155,16 +155,19 @@ def plan_recovery(
         )
         for backups, place in pairs
     )
-    dumps = [
-        max(dump_at for dump_at in w.moments if dump_at <= at)
-        for w in windows
-        if w.moments and w.store is StoreName.MONGODB
-    ]
-    warnings = [
-        f"MongoDB has no oplog, and returns to its backup of {dump_at:%Y-%m-%d %H:%M:%S}Z." for dump_at in dumps
-    ]
+    warnings = list(_warn_of_windows(windows, at))
+    warnings += [markdown(text) for backups, place in pairs for text in backups.check_recovery(at, place)]
     warnings += _warn_of_inventory(sources, steps, at)
     return RecoveryPlan(at, steps, tuple(warnings), timeline=timeline, is_latest=to == LATEST)
+
+
+def _warn_of_windows(windows: Sequence[Window], at: datetime) -> Iterator[str]:
+    for window in windows:
+        if window.moments and window.store is StoreName.MONGODB:
+            dump_at = max(moment for moment in window.moments if moment <= at)
+            yield f"MongoDB has no oplog, and returns to its backup of {dump_at:%Y-%m-%d %H:%M:%S}Z."
+        if window.gap:
+            yield f"{window.store}/{window.source}: {window.gap}."
 
 
 def _warn_of_inventory(sources: Sequence[StoreBackups], steps: Sequence[RecoveryStep], at: datetime) -> tuple[str, ...]:
@@ -207,7 +210,9 @@ class RecoveryRun:
     def restore(self, source: str) -> Recovered:
         """Restore one source to its destination. A failure is part of the result."""
         (backups, place), at = self._chosen[source], self._plan.at
+        result = None
         try:
+            self._require_postgres_recovered(source)
             if self._plan.is_side_copy:
                 request = RestoreRequest(at.isoformat(), place, at, self._is_approved, is_side_copy=True)
                 result = backups.restore(request)
@@ -220,8 +225,20 @@ class RecoveryRun:
             is_good = True
         except errors.TieringError as exc:
             text, is_good = f"FAILED: {exc}", False
+            if result and result.previous_contents:
+                text += f" To return to the earlier data, put {result.previous_contents} in the place of {place}."
         self._recovered[source] = Recovered(backups.store, backups.redact(place), is_good, f"{backups.store}: {text}")
         return self._recovered[source]
+
+    def _require_postgres_recovered(self, source: str) -> None:
+        """Overwrite nothing more once the ledger has failed to reach the target."""
+        is_occupied = any(step.occupant for step in self._plan.steps if f"{step.store}/{step.source}" == source)
+        failed_stores = {
+            result.store for name, result in self._recovered.items() if name != source and not result.is_good
+        }
+        if is_occupied and StoreName.POSTGRESQL in failed_stores:
+            cause = "it was left as it is, because PostgreSQL was not recovered"
+            raise errors.HeldError("recover", source, cause, "Repeat the recovery, or name only this store.")
 
     def finish(self, actor: str, erase_again: return_to_service.EraseAgain) -> RecoveryOutcome:
         """Reconcile the configured stores if they were restored, and say what remains to be done."""
@@ -237,7 +254,7 @@ def open_recovery(
     Raises:
         LeaseHeld: another recovery is running. Nothing was written.
         HeldError: a destination is not empty, and either there is no approval or it was empty when the plan was made.
-            Nothing was written.
+            Or it cannot be replaced now. Nothing was written.
     """
     pairs = _pair_with_destinations(sources, into, plan.timeline)
     steps = {(step.store, step.source): step for step in plan.steps}
@@ -255,6 +272,8 @@ def open_recovery(
             if contents and (not approved_by or not step.occupant):
                 hint = f"Approve it with {plan.phrase!r}." if step.occupant else "Run the recovery again."
                 raise errors.HeldError("recover", backups.store, f"{step.place} is not empty: {contents}", hint)
+            if contents:
+                backups.require_replaceable(place)
         approval = f"approved by {approved_by}" if approved_by else "needs no approval: all destinations are empty"
         log.warning("recovery to %s %s", plan.moment, approval)
         yield RecoveryRun(pairs, plan, approved_by)

@@ -427,7 +427,7 @@ DEFECTS: tuple[Defect, ...] = (
     Defect("audit trail rewritten", audit_rewritten, ("failed_verification",), is_primary=True),
     Defect("flipped byte in MongoDB's dump", mongo_part_flipped, CORRUPT, tier=2),
     Defect("missing part of MongoDB's dump", mongo_part_missing, CORRUPT, tier=2),
-    Defect("missing oplog object", oplog_missing, ("missing_backup", "rpo_missed", "undershoot"), tier=2),
+    Defect("missing oplog object", oplog_missing, ("log_gap", "missing_backup", "rpo_missed", "undershoot"), tier=2),
     Defect("flipped byte in the oplog", oplog_flipped, CORRUPT, tier=2),
     Defect("histories differ", histories_differ, ("no_common_point", "overshoot"), 2, FULL, is_primary=True),
     Defect("flipped byte in a Redis snapshot", redis_part_flipped, CORRUPT, 1, FULL),

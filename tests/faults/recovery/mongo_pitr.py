@@ -24,6 +24,7 @@ from tiering.backup.mongo import oplog
 from tiering.backup.mongo import restore as restore_mongo
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.stores.mongo import replay as mongo_replay
+from tiering.backup.stores.mongo.staging import StagedRestore
 from tiering.embedded import Stack
 from tiering.model.backup import Backup
 from tiering.stores.mongo.server.connection import MongoServer
@@ -160,7 +161,8 @@ def _bring_forward(
     )
     with MongoServer(url) as server:
         drop_user_databases(server)
-        replay = mongo_replay.OplogReplay(server)
+        staged = StagedRestore(server, datetime.now(UTC))
+        replay = mongo_replay.OplogReplay(server, staged.create_collection, restore_mongo.replay_rules(backup, server))
         restore_mongo.load_backup(catalogue, backup, replay, lambda *_: None)
         waiting = [entry for entries in restore_mongo.read_oplog(catalogue, plan) for entry in entries]
         for moment in chosen:
@@ -169,7 +171,9 @@ def _bring_forward(
                 replay.apply(waiting[:count], may_be_newer=False)
                 replay.flush()
                 waiting = waiting[count:]
-                sides = (_with_documents(state) for state in (expected, state_of(client)))
+                names = {content.stored_as: namespace for namespace, content in replay.contents.items()}
+                restored = {names[stored_as]: content for stored_as, content in state_of(client).items()}
+                sides = (_with_documents(state) for state in (expected, restored))
                 outcome.wrong += [f"{position}: {one}" for one in differences(*sides, with_indexes=False)]
                 outcome.wrong += [f"{position}: {one}" for one in _other_indexes(expected, replay)]
             outcome.targets += 1

@@ -17,6 +17,7 @@ from dotenv.parser import parse_stream
 from pydantic import SecretStr
 from typing_extensions import override
 
+from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.files.restore import check_restored_files, restore_snapshot
 from tiering.backup.files.take import SnapshotSources, take_snapshot
@@ -27,7 +28,6 @@ from tiering.backup.interface import (
     RestoreRequest,
     RestoreResult,
     StoreBackups,
-    move_aside,
 )
 from tiering.backup.stores.configuration import postgres_settings, redis_settings
 from tiering.errors import HeldError, PolicyError, VerificationError
@@ -102,15 +102,20 @@ class FileBackups(StoreBackups):
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """An existing directory is moved aside, not overwritten."""
-        backup_id, previous_contents = self.newest_entry(at).backup.backup_id, None
-        if occupant := self.describe_contents(place):
-            if not is_approved:
-                hint = "Choose an empty directory, or approve replacing this one."
-                raise HeldError("recover", place, f"it is {occupant}", hint)
-            previous_contents = move_aside(Path(place))
-        result = self.restore(RestoreRequest(LATEST, place, at, backup_id=backup_id))
-        return replace(result, previous_contents=previous_contents)
+        """An existing directory is moved aside once its replacement is complete."""
+        request = RestoreRequest(LATEST, place, at, backup_id=self.newest_entry(at).backup.backup_id)
+        if not (occupant := self.describe_contents(place)):
+            return self.restore(request)
+        if not is_approved:
+            hint = "Choose an empty directory, or approve replacing this one."
+            raise HeldError("recover", place, f"it is {occupant}", hint)
+        with directories.stage_beside(Path(place)) as staged:
+            result = self.restore(replace(request, into=str(staged)))
+            return replace(result, previous_contents=directories.swap_in(staged, Path(place)))
+
+    @override
+    def require_replaceable(self, place: str) -> None:
+        directories.require_replaceable(Path(place))
 
     @override
     def describe_contents(self, place: str) -> str:

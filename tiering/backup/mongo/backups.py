@@ -16,16 +16,18 @@ from typing_extensions import override
 
 from tiering.backup.catalogue import Progress, no_progress
 from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
-from tiering.backup.mongo import standalone
-from tiering.backup.mongo.restore import contiguous_end, restore_server
+from tiering.backup.mongo import replacement, standalone
+from tiering.backup.mongo.restore import OplogTarget, RestoredServer, contiguous_end, plan_restore, restore_server
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import DumpedCollection, collections_of, ensure_incarnation, take_backup
+from tiering.backup.mongo.take import DumpedCollection, collections_of, ensure_incarnation, take_backup, time_series_of
 from tiering.backup.mongo.timelines import archived_until, consistent_at, read_timelines
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.heartbeat import validate_chain
 from tiering.backup.plan.timelines import EARLIEST, NEVER, Timelines
 from tiering.backup.primary import confirm_primary
 from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.expiry import RESUME_TTL
+from tiering.backup.stores.mongo.staging import end_interrupted_restore, read_restore_phase
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.errors import FingerprintMismatch, PermanentError, Unsupported
 from tiering.model.backup import PLATFORM, Backup, BackupKind, BackupState, LogRange, StoreName
@@ -34,8 +36,9 @@ from tiering.model.text import plural
 from tiering.settings import Settings
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.mongo.documents import MongoDatabase
-from tiering.stores.mongo.server.connection import MongoServer, with_database
+from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, with_database
 from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.inventory import read_inventory
 from tiering.stores.servers.heartbeat import COLLECTION, MongoBeats
 from tiering.stores.servers.schema_shapes import mongo_shape
 from tiering.stubs.stores.server import open_stubs
@@ -119,19 +122,33 @@ class MongoBackups(StoreBackups):
         result = restore_server(
             self.catalogue, request.to, SecretStr(request.into), now=request.now, source=self.source,
             is_approved=request.is_approved, backup_id=request.backup_id, timeline=self.timeline,
-            is_side_copy=request.is_side_copy, progress=request.progress,
+            is_side_copy=request.is_side_copy, holds_ttl=request.holds_ttl, progress=request.progress,
         )  # fmt: skip
         documents, entries = (
             plural(result.documents, "document"),
             plural(result.entries, "oplog entry", "oplog entries"),
         )
         if is_standalone(self.catalogue.entry(result.backup_id).backup):
-            return RestoreResult(
-                f"{documents} from {result.backup_id}, which has no oplog; every document was read back"
-            )
-        return RestoreResult(
-            f"{documents} as of {result.at}, from {result.backup_id} and {entries}; every document was read back"
-        )
+            summary = f"{documents} from {result.backup_id}, which has no oplog"
+        else:
+            summary = f"{documents} as of {result.at}, from {result.backup_id} and {entries}"
+        remarks = _remarks_on(result, holds_ttl=request.holds_ttl)
+        return RestoreResult("; ".join([summary, "every document was read back", *remarks]))
+
+    @override
+    def check_recovery(self, at: datetime, place: str) -> list[str]:
+        target = OplogTarget.parse(self._recovery_target(at))
+        backup = plan_restore(self.catalogue, target, self.source, timeline=self.timeline, reads_dump=False).backup
+        with MongoServer(SecretStr(place), "destination MongoDB") as server:
+            present = read_inventory(server)
+            if present.namespaces and not read_restore_phase(server):  # the leftovers of a restore are dropped first
+                replacement.require_space(server, backup)
+        warnings = []
+        if names := sorted({*present.time_series, *time_series_of(backup)}):
+            warnings.append(f"time series collections are neither restored nor changed: {', '.join(names)}.")
+        if not backup.facts.get("has_admin") and any(shape.database == ADMIN_DATABASE for shape in present.shapes):
+            warnings.append(f"{backup.backup_id} lacks the database admin, whose collections stay as they are.")
+        return warnings
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
@@ -151,8 +168,7 @@ class MongoBackups(StoreBackups):
     @override
     def describe_contents(self, place: str) -> str:
         with MongoServer(SecretStr(place), "destination MongoDB") as server:
-            names = [shape.namespace for shape in server.collection_shapes()]
-        return f"{plural(len(names), 'collection')}, including {names[0]}" if names else ""
+            return replacement.describe_server_contents(server)
 
     @override
     def redact(self, place: str) -> str:
@@ -162,7 +178,9 @@ class MongoBackups(StoreBackups):
     @contextmanager
     def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
         with self.scratch_server(self.scratch_dir) as url:
-            result = restore_server(self.catalogue, self._recovery_target(at), url, now=at, source=self.source)
+            result = restore_server(
+                self.catalogue, self._recovery_target(at), url, now=at, source=self.source, holds_ttl=True
+            )
             facts = {"documents": result.documents, "entries": result.entries, "position": result.at}
             backup = self.catalogue.entry(result.backup_id).backup
             complete_at = backup.began_at if is_standalone(backup) else at
@@ -170,9 +188,9 @@ class MongoBackups(StoreBackups):
 
     @override
     def check(self, restored: RestoredStore) -> Sequence[Defect]:
-        """Count the documents again: a TTL index may have deleted some since the restore."""
+        """Count the documents again: TTL deletions are held, unless the server has restarted."""
         with MongoServer(restored.url, "restored MongoDB") as server:
-            collections = [shape.namespace for shape in server.collection_shapes() if shape.kind == "collection"]
+            collections = [shape.namespace for shape in read_inventory(server).shapes if shape.kind == "collection"]
             count = sum(server.collection(namespace).count_documents({}) for namespace in collections)
         if count == (expected := restored.facts["documents"]):
             return ()
@@ -193,7 +211,7 @@ class MongoBackups(StoreBackups):
 
     @override
     def window(self) -> Window:
-        """The window spans from the end of the oldest backup to the last archived operation."""
+        """The window spans from the end of the oldest backup to the last operation that replay can reach."""
         entries, timelines = self.catalogue.usable_entries(self.store, self.source), self.timelines()
         if is_standalone(entries[-1].backup):
             moments = tuple(sorted(consistent_at(entry.backup) for entry in entries if is_standalone(entry.backup)))
@@ -213,11 +231,15 @@ class MongoBackups(StoreBackups):
         current = timelines.current
         on_timeline = [backup for backup in backups if current is None or backup.incarnation == current.name]
         newest = (on_timeline or backups)[-1]
+        reach = contiguous_end(newest, logs[newest.incarnation])
+        reachable = [span for span in logs[newest.incarnation] if OplogPosition.parse(span.ends) <= reach]
+        has_gap = len(reachable) < len(logs[newest.incarnation])
         return Window(
             self.store,
             self.source,
             consistent_at(backups[0]),
-            self._latest_time(newest, logs[newest.incarnation]),
+            self._latest_time(newest, reachable),
+            gap=f"the archived oplog has a gap at {reach}, and no later backup" if has_gap else "",
             holes=tuple(sorted(holes)),
             abandoned=timelines.abandoned_intervals(current) if on_timeline else ((EARLIEST, NEVER),),
             timelines=str(timelines) if len(timelines.all) > 1 else "",
@@ -271,6 +293,26 @@ class MongoBackups(StoreBackups):
         return self.find_gaps(newest) + problems
 
 
+def abort_restore(url: SecretStr, now: datetime) -> str:
+    """Undo a server's unfinished restore, and say what the server has. This needs neither the vault nor its key."""
+    with MongoServer(url, "destination MongoDB") as server:
+        return replacement.describe_ended_restore(end_interrupted_restore(server, now))
+
+
+def _remarks_on(result: RestoredServer, *, holds_ttl: bool) -> Iterator[str]:
+    if result.left_out:
+        yield f"NOT restored, because time series collections are not backed up: {', '.join(result.left_out)}"
+    if result.untouched:
+        yield f"left as they were: {', '.join(result.untouched)}"
+    counts = ", ".join(f"{plural(count, 'document')} of {namespace}" for namespace, count in result.expiring.items())
+    if holds_ttl:
+        yield f"TTL expiry is held until a restart, an election or `{RESUME_TTL}`"
+        if counts:
+            yield f"it would delete {counts} within an hour"
+    elif counts:
+        yield f"WARNING: TTL expiry deletes {counts} within an hour; `tiering restore --hold-ttl` keeps them"
+
+
 @contextmanager
 def _unsupported_on_other_version(backup: Backup, url: SecretStr) -> Iterator[None]:
     """Raise Unsupported, so that the backup is not marked FAILED, if another server version rejects or alters data."""
@@ -303,7 +345,7 @@ def _check_heartbeats(url: SecretStr) -> int:
     """Validate the heartbeat chain of every database that has one, and return the number of heartbeats."""
     count = 0
     with MongoServer(url, "scratch") as server:
-        databases = [shape.database for shape in server.collection_shapes() if shape.name == COLLECTION]
+        databases = [shape.database for shape in read_inventory(server).shapes if shape.name == COLLECTION]
     for database in databases:
         with _connect(url, database) as documents:
             beats = MongoBeats(f"mongodb/{database}", documents).read(BEATS_MAX)

@@ -3,7 +3,8 @@
 Ranges are half-open, `[begins, ends)`, and contiguous. Their names include the server's incarnation, so a restored
 server never overwrites an earlier archive. When archiving resumes, the last archived entry must still be in the
 server's oplog, byte for byte. Otherwise the oplog has rolled over or been replaced: the gap is reported, archiving
-continues after it, and the caller has to take a full backup.
+continues after it, and the caller has to take a full backup. An entry that cannot be replayed becomes such a gap too,
+so every archived range can be restored.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from tiering.backup.mongo.take import ensure_incarnation
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.wal import choose_merge_run
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
+from tiering.backup.stores.mongo.replayable import find_replay_obstacle, is_staging_write
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
 from tiering.model.backup import LogRange, StoreName
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
@@ -283,8 +285,15 @@ class _OplogArchiver:
         if not entries:
             return ends
         own_entries = list(takewhile(lambda entry: not self._is_other_history(entry[1], incarnation), entries))
-        if own_entries:
-            ends = self._put_range(incarnation, ends, own_entries[-1][0].following, own_entries)
+        replayable: list[RawEntry] = []
+        for position, raw in own_entries:
+            if reason := find_replay_obstacle(raw):
+                archived_end = self._put_range(incarnation, ends, replayable)
+                ends, replayable = position.following, []
+                self.on_gap(OplogGap(self.source, incarnation, str(archived_end.preceding), str(ends), reason))
+            else:
+                replayable.append((position, raw))
+        ends = self._put_range(incarnation, ends, replayable)
         if len(own_entries) < len(entries):
             hint = "Archiving resumes with its new history."
             raise StoreUnavailable("archive", self.source, "the server is being restored", hint)
@@ -296,10 +305,12 @@ class _OplogArchiver:
         current = self.server.incarnation()
         return current is None or current.is_restoring or current.name != incarnation
 
-    def _put_range(
-        self, incarnation: str, begins: OplogPosition, ends: OplogPosition, entries: list[RawEntry]
-    ) -> OplogPosition:
-        data = join_entries(entries)
+    def _put_range(self, incarnation: str, begins: OplogPosition, entries: list[RawEntry]) -> OplogPosition:
+        if not entries:
+            return begins
+        ends = entries[-1][0].following
+        # A restore's load would double the archive. The last entry always stays, because archiving resumes from it.
+        data = join_entries([*(entry for entry in entries[:-1] if not is_staging_write(entry[1])), entries[-1]])
         try:
             self.catalogue.put_log(StoreName.MONGODB, self.source, incarnation, 0, str(begins), str(ends), data)
         except AlreadyExists as exc:

@@ -1,14 +1,15 @@
 """Point-in-time recovery of MongoDB from a dump, the oplog of the dump, and the archived oplog.
 
 A restore selects a backup, refuses a target that it cannot reach exactly, and checks every object before it writes. It
-then reads all documents back, builds the indexes, and gives the server a new incarnation id, so that the server's
-future oplog is archived apart from the original's.
+builds the collections beside the server's own, reads all documents back, builds the indexes, and only then swaps them
+in. The server gets a new incarnation id, so that its future oplog is archived apart from the original's.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import datetime
 from uuid import uuid4
@@ -17,20 +18,28 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
 from tiering.backup.interface import LATEST
+from tiering.backup.mongo import replacement
 from tiering.backup.mongo.ranges import find_successor, range_contains, read_range
 from tiering.backup.mongo.standalone import is_standalone
-from tiering.backup.mongo.take import collections_of
+from tiering.backup.mongo.take import collections_of, time_series_of
 from tiering.backup.mongo.timelines import consistent_at, read_timelines
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.expiry import count_expiring
 from tiering.backup.stores.mongo.oplog import RawEntry
-from tiering.backup.stores.mongo.replay import OplogReplay
-from tiering.errors import AlreadyExists, BadArgument, CorruptCopy, FingerprintMismatch, HeldError, NotFound
+from tiering.backup.stores.mongo.replay import OplogReplay, ReplayRules
+from tiering.backup.stores.mongo.replayable import find_replay_obstacle
+from tiering.errors import (
+    AlreadyExists,
+    BadArgument,
+    CorruptCopy,
+    FingerprintMismatch,
+    NotFound,
+    Unsupported,
+)
 from tiering.model.backup import Backup, BackupState, LogRange, StoreName
-from tiering.model.text import plural
 from tiering.policy.instants import EXAMPLE, parse_instant
-from tiering.stores.mongo.server.connection import MongoServer, OplogHistoryId
-from tiering.stores.mongo.server.dump import drop_user_databases
+from tiering.stores.mongo.server.connection import ADMIN_DATABASE, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.entries import (
     OplogPosition,
     affected_documents,
@@ -39,6 +48,10 @@ from tiering.stores.mongo.server.entries import (
     merge_entries,
     raw_wall_time,
 )
+from tiering.stores.mongo.server.inventory import read_inventory
+
+CAPS_VERSION_MIN = 6
+"""MongoDB logs evictions since 5.0, and can change a capped collection's limits since 6.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +107,9 @@ class RestoredServer:
         at: the last position applied, or the end of the backup.
         written_at: when that entry was written, by the original server's clock.
         entries: the number of oplog entries applied.
+        left_out: the time series collections that the original had at the target.
+        untouched: the server's own collections that stay, because the backup cannot have them.
+        expiring: by namespace, the documents that a TTL index deletes within an hour.
     """
 
     backup_id: str
@@ -102,6 +118,9 @@ class RestoredServer:
     incarnation: str
     documents: int
     entries: int
+    left_out: tuple[str, ...]
+    untouched: tuple[str, ...]
+    expiring: Mapping[str, int]
 
 
 def restore_server(
@@ -115,12 +134,14 @@ def restore_server(
     backup_id: str | None = None,
     timeline: str = "",
     is_side_copy: bool = False,
+    holds_ttl: bool = False,
     progress: Progress = no_progress,
 ) -> RestoredServer:
     """Restore a server exactly to a recovery target: `latest`, `seconds,increment`, or a timestamp with time zone.
 
     `is_approved` allows deleting the data on the server. Without `backup_id`, the restore starts from the newest backup
     that ends by the target. `is_side_copy` is ignored for a server that has been backed up as this source.
+    `holds_ttl` stops the server's TTL deletions. After an error the server is as it was, or the error says otherwise.
 
     Raises:
         NotFound: the target is before the oldest backup, after the end of the archive, or beyond a gap.
@@ -129,28 +150,54 @@ def restore_server(
         FingerprintMismatch: the documents read back differ from those written.
     """
     plan = plan_restore(catalogue, OplogTarget.parse(target), source, backup_id, progress, timeline)
+    backup = plan.backup
     with MongoServer(into, "restore") as server:
-        _require_approval(server, is_approved)
-        incarnation = _next_incarnation(catalogue, server, plan, is_side_copy)
-        note = f"restore of {source} to {plan.until} from {plan.backup.backup_id}"
-        # First, so that a running archiver does not store the drops as part of the old timeline.
-        server.record_incarnation(replace(incarnation, is_restoring=True), note=note, now=now)
-        drop_user_databases(server)
-        replay = OplogReplay(server)
-        load_backup(catalogue, plan.backup, replay, progress)
-        for entries in read_oplog(catalogue, plan):
-            replay.apply(entries, may_be_newer=False)
-            progress(len(entries), "oplog")
-        replay.flush()
-        if differences := replay.differences():
-            hint = "The server lost or changed documents during the restore. Do not use it, and check its log."
-            raise FingerprintMismatch("restore", source, "; ".join(differences[:5]), hint)
-        progress(0, "indexes")
-        _build_indexes(replay, plan.backup)
-        server.record_incarnation(incarnation, note=note, now=now)
+        incarnation, rules = _next_incarnation(catalogue, server, plan, is_side_copy), replay_rules(backup, server)
+        with (
+            replacement.stage_restore(server, backup, incarnation, now, is_approved=is_approved) as staged,
+            replacement.hold_ttl(server) if holds_ttl else nullcontext(),
+        ):
+            replay = OplogReplay(server, staged.create_collection, rules)
+            _replay_and_compare(catalogue, plan, replay, progress)
+            expiring = count_expiring(server, replay.contents)
+            progress(0, "indexes")
+            _build_indexes(replay, backup)
+            progress(0, "swap")
+            present = read_inventory(server)
+            replacement.require_free_names(replay.contents, present.time_series)
+            if server.incarnation() != replace(incarnation, is_restoring=True):
+                staged.stop_backups(incarnation, replacement.incarnation_after_abort(catalogue, server, source))
+            old_shapes = [shape for shape in present.shapes if rules.has_admin or shape.database != ADMIN_DATABASE]
+            staged.swap(old_shapes, replay.contents)
+            staged.commit(incarnation, f"restore of {source} to {plan.until} from {backup.backup_id}")
     documents = sum(content.count for content in replay.contents.values())
-    at = str(max(replay.at or plan.until, OplogPosition.parse(plan.backup.ends)))
-    return RestoredServer(plan.backup.backup_id, at, replay.written_at, incarnation.name, documents, replay.entries)
+    at = str(max(replay.at or plan.until, OplogPosition.parse(backup.ends)))
+    untouched = set(present.namespaces) - {shape.namespace for shape in old_shapes}
+    return RestoredServer(
+        backup.backup_id, at, replay.written_at, incarnation.name, documents, replay.entries,
+        tuple(sorted(replay.time_series)), tuple(sorted(untouched)), expiring,
+    )  # fmt: skip
+
+
+def replay_rules(backup: Backup, server: MongoServer) -> ReplayRules:
+    """Derive the rules for replaying a backup on a server. Backups of 0.3.0 and earlier lack `admin`."""
+    versions = [int(str(facts["version"]).partition(".")[0]) for facts in (backup.facts, server.read_server_info())]
+    return ReplayRules(
+        has_admin=bool(backup.facts.get("has_admin")),
+        lifts_caps="embedded" not in backup.facts and min(versions) >= CAPS_VERSION_MIN,
+        time_series=time_series_of(backup),
+    )
+
+
+def _replay_and_compare(catalogue: Catalogue, plan: MongoRestorePlan, replay: OplogReplay, progress: Progress) -> None:
+    load_backup(catalogue, plan.backup, replay, progress)
+    for entries in read_oplog(catalogue, plan):
+        replay.apply(entries, may_be_newer=False)
+        progress(len(entries), "oplog")
+    replay.limit_capped()
+    if differences := replay.differences():
+        hint = "The server lost or changed documents during the restore. Check its log."
+        raise FingerprintMismatch("restore", plan.backup.source, "; ".join(differences[:5]), hint)
 
 
 def _build_indexes(replay: OplogReplay, backup: Backup) -> None:
@@ -180,11 +227,14 @@ def plan_restore(
     backup_id: str | None = None,
     progress: Progress = no_progress,
     timeline: str = "",
+    *,
+    reads_dump: bool = True,
 ) -> MongoRestorePlan:
     """Select the backup and the oplog ranges for a target, and read and check them without writing anything.
 
     Raises:
         NotFound: the target cannot be reached exactly.
+        Unsupported: an entry before the target cannot be replayed. Only archives of 0.3.0 and earlier have one.
         CorruptCopy: an object is damaged.
     """
     backup = _choose_backup(catalogue, target, source, backup_id, timeline)
@@ -203,7 +253,7 @@ def plan_restore(
         target = OplogTarget()
     ranges, reach = _contiguous_ranges(backup, _logs_of(catalogue, backup), target)
     with ThreadPoolExecutor(4, "verify") as pool:
-        for size_bytes in pool.map(lambda part: len(catalogue.vault.fetch(part)), backup.objects):
+        for size_bytes in pool.map(lambda part: len(catalogue.vault.fetch(part)), backup.objects if reads_dump else ()):
             progress(size_bytes, "verify")
     until, until_at = _find_stop_position(catalogue, backup, ranges, reach, target, progress)
     needed_ranges = tuple(span for span in ranges if OplogPosition.parse(span.begins) <= until)
@@ -306,6 +356,9 @@ def _find_stop_position(
         for position, raw in entries:
             if target.time is not None and (wall := raw_wall_time(raw)) is not None and wall > target.time:
                 return last, (last_raw and raw_wall_time(last_raw)) or ended_at
+            if cause := find_replay_obstacle(raw):
+                hint = f"Choose a target up to {position.preceding}, or one after the next backup."
+                raise Unsupported("restore", f"mongodb {backup.source} to {target}", f"at {position}, {cause}", hint)
             last, last_raw = position, raw
     if target.time is not None:
         raise _unreachable_error(target, backup.source, f"the archived oplog ends with {last}, before that time")
@@ -353,14 +406,6 @@ def _overlapping_groups(ranges: Sequence[LogRange]) -> Iterator[list[LogRange]]:
         yield group
 
 
-def _require_approval(server: MongoServer, is_approved: bool) -> None:
-    """Raise HeldError if a server has collections, and dropping them was not approved."""
-    namespaces = [shape.namespace for shape in server.collection_shapes()]
-    if namespaces and not is_approved:
-        cause = f"it has {plural(len(namespaces), 'collection')}, including {namespaces[0]}"
-        raise HeldError("restore", server.name, cause, "Restore into an empty server, or approve replacing its data.")
-
-
 def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progress: Progress) -> None:
     """Load the dump, and replay the oplog entries that were written during the dump."""
     for shape in layout.shapes_from_json(catalogue.vault.fetch(backup.objects[0])):
@@ -378,14 +423,18 @@ def load_backup(catalogue: Catalogue, backup: Backup, replay: OplogReplay, progr
     for part in read_dump_oplog(catalogue.vault, backup):
         if duplicates:
             duplicates -= affected_documents(raw for _, raw in part)
-        # The dump already reflects the first entry, and a rename is the only entry that is not idempotent.
-        entries = [(at, raw) for at, raw in part if at > begins or not is_command(raw, b"renameCollection")]
+        entries = [(at, raw) for at, raw in part if at > begins or _is_repeatable(raw)]
         replay.apply(entries, may_be_newer=True)
         progress(len(part), "oplog of the dump")
     if duplicates:
         cause = "the dump has duplicate documents that the oplog does not explain"
         raise CorruptCopy("restore", backup.backup_id, cause)
     replay.flush()
+
+
+def _is_repeatable(raw: bytes) -> bool:
+    """Return whether the first entry of a dump's oplog, which the dump already reflects, can be applied again."""
+    return not is_command(raw, b"renameCollection") and not find_replay_obstacle(raw)
 
 
 def _unreachable_error(target: OplogTarget, source: str, cause: str, hint: str = "") -> NotFound:

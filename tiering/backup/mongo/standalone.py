@@ -14,13 +14,20 @@ from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
 from tiering.backup.interface import side_copy_error
-from tiering.backup.mongo.take import DumpedCollection, collection_facts, dump_collection, restoring_error
+from tiering.backup.mongo.take import (
+    DumpedCollection,
+    collection_facts,
+    dump_collection,
+    inventory_facts,
+    restoring_error,
+)
 from tiering.backup.stores.mongo import layout
 from tiering.errors import AccessDenied, CommitConflict, LeaseHeld
 from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS_COLLECTION
 from tiering.model.backup import Backup, BackupKind, StoreName
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.entries import OplogPosition
+from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
 from tiering.stores.postgres.connection import Postgres
 
 TIMELINE = "standalone"
@@ -55,19 +62,20 @@ def take_backup(
     with catalogue.lease(StoreName.MONGODB, source, backup_id, now):
         incarnation, began_at = _read_incarnation(server), server.clock()
         with _lock_out_trims(server, ledger_url):
-            shapes, dumps = _dump_collections(catalogue, server, prefix, progress)
+            inventory, dumps = _dump_collections(catalogue, server, prefix, progress)
         if _read_incarnation(server) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         ended_at = server.clock()
         facts: dict[str, object] = {
             **server.read_server_info(),
+            **inventory_facts(inventory),
             "collections": [collection_facts(dump) for dump in dumps],
             "oplog_objects": 0,
             "oplog_entries": 0,
             "ends_wall": ended_at.isoformat(),
             "consistency": CONSISTENCY,
         }
-        shapes_object = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
+        shapes_object = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(inventory.shapes))
         objects = (shapes_object, *(part for dump in dumps for part in dump.objects))
         begins, ends = (str(OplogPosition(int(at.timestamp()), at.microsecond // 1000)) for at in (began_at, ended_at))
         new_backup = Backup(
@@ -80,16 +88,17 @@ def take_backup(
 
 def _dump_collections(
     catalogue: Catalogue, server: MongoServer, prefix: str, progress: Progress
-) -> tuple[list[CollectionShape], list[DumpedCollection]]:
-    shapes = sorted(server.collection_shapes(), key=_dump_order)
+) -> tuple[ServerInventory, list[DumpedCollection]]:
+    inventory = read_inventory(server)
+    shapes = sorted(inventory.shapes, key=_dump_order)
     collections = [shape for shape in shapes if shape.kind == "collection"]
     dumps = [dump_collection(catalogue, server, prefix, shape, progress, by_id=True) for shape in collections]
-    final_uuids = {shape.namespace: shape.uuid for shape in server.collection_shapes()}
+    final_uuids = {shape.namespace: shape.uuid for shape in read_inventory(server).shapes}
     for shape, dump in zip(collections, dumps, strict=True):
         if dump.is_gone or final_uuids.get(shape.namespace) != shape.uuid:
             cause = f"{shape.namespace} was dropped or renamed during the backup"
             raise CommitConflict("back up", server.name, cause, "No backup was published. Retry.")
-    return shapes, dumps
+    return inventory, dumps
 
 
 def _dump_order(shape: CollectionShape) -> tuple[bool, bool, bool]:

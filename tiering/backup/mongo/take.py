@@ -3,13 +3,14 @@
 Documents change while the dump is read. Replaying the oplog from before the dump's start to its end makes it consistent
 at one cluster time, `ends`. The archived oplog (`oplog.py`) continues from there. A snapshot read is not used because
 MongoDB keeps only five minutes of history, which a large dump outlasts. Users and roles are not backed up: they are
-created when a server is set up.
+created when a server is set up. The fact `left_out` names them, and whatever else a backup lacks.
 
 Objects: `shapes.json` (options and indexes), `dump/<database>/<collection>.bson.…`, `oplog.bson.…`.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -22,11 +23,15 @@ from tiering.backup.catalogue import Catalogue, Progress, new_backup_id, no_prog
 from tiering.backup.interface import side_copy_error
 from tiering.backup.mongo.window import OplogWindow
 from tiering.backup.stores.mongo import layout
+from tiering.backup.stores.mongo.staging import ABORT_COMMAND
 from tiering.errors import CommitConflict, StoreUnavailable
 from tiering.model.backup import Backup, BackupKind, StoredObject, StoreName
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.mongo.server.connection import CollectionShape, MongoServer, OplogHistoryId
 from tiering.stores.mongo.server.dump import CollectionDropped, read_documents
+from tiering.stores.mongo.server.inventory import ServerInventory, read_inventory
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +60,7 @@ def take_backup(
     Raises:
         LeaseHeld: another backup of this server is running.
         CommitConflict: a collection was renamed during the dump. Retry.
-        PermanentError: the server has no oplog, or has a time series collection.
+        PermanentError: the server has no oplog.
     """
     backup_id = new_backup_id(BackupKind.FULL, now)
     with MongoServer(url, source) as server, catalogue.lease(StoreName.MONGODB, source, backup_id, now):
@@ -63,20 +68,19 @@ def take_backup(
         begins = server.oldest_transaction() or server.committed_position()
         prefix = f"backups/{StoreName.MONGODB}/{source}/{backup_id}/"
         with OplogWindow(server, begins, catalogue.vault, prefix) as window:
-            shapes, dumps = [], []
-            for shape in server.collection_shapes():
-                shapes.append(shape)
-                if shape.kind == "collection":
-                    dumps.append(dump_collection(catalogue, server, prefix, shape, progress))
+            inventory = read_inventory(server)
+            collections = [shape for shape in inventory.shapes if shape.kind == "collection"]
+            dumps = [dump_collection(catalogue, server, prefix, shape, progress) for shape in collections]
             ends = window.finish()
         if ensure_incarnation(catalogue, server, source, now) != incarnation:
             raise CommitConflict("back up", source, "the server was restored during the backup", "Retry.")
         _check_window(source, window, dumps)
-        head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(shapes))
+        head = catalogue.vault.put(f"{prefix}shapes.json", layout.shapes_to_json(inventory.shapes))
         tail, last = window.objects, window.written_at
         progress(sum(part.size_bytes for part in tail), layout.OPLOG)
         facts: dict[str, object] = {
             **server.read_server_info(),
+            **inventory_facts(inventory),
             "collections": [collection_facts(dump) for dump in dumps],
             "oplog_objects": len(tail),
             "oplog_entries": window.count,
@@ -109,7 +113,7 @@ def ensure_incarnation(catalogue: Catalogue, server: MongoServer, source: str, n
 
 def restoring_error(server: MongoServer) -> StoreUnavailable:
     """Build the error for a backup of a server whose restore has not finished."""
-    hint = "Wait for the restore to finish. If it was aborted, repeat it: the server's data is inconsistent."
+    hint = f"Wait for the restore to finish. If it was interrupted, repeat it, or undo it with {ABORT_COMMAND}."
     return StoreUnavailable("back up", server.name, "a restore is writing to the server", hint)
 
 
@@ -127,6 +131,11 @@ def collections_of(backup: Backup) -> list[DumpedCollection]:
         )
         for collection in collections
     ]
+
+
+def time_series_of(backup: Backup) -> tuple[str, ...]:
+    """Return the time series collections that a backup left out."""
+    return tuple(cast("list[str]", backup.facts.get("time_series", ())))
 
 
 @dataclass
@@ -179,12 +188,27 @@ def dump_collection(
 
 def _check_window(source: str, window: OplogWindow, dumps: list[DumpedCollection]) -> None:
     """Refuse a dump that its oplog cannot make consistent."""
+    if window.obstacle:
+        raise CommitConflict(
+            "back up", source, f"during the dump, {window.obstacle}", "No backup was published. Retry."
+        )
     if window.renamed:
         cause = f"a collection was renamed while it was dumped ({min(window.renamed)})"
         raise CommitConflict("back up", source, cause, "No backup was published. Retry.")
     for dump in dumps:
         if dump.is_gone and dump.namespace.partition(".")[0] not in window.dropped:
             raise CommitConflict("back up", source, f"{dump.namespace} vanished while it was dumped", "Retry.")
+
+
+def inventory_facts(inventory: ServerInventory) -> dict[str, object]:
+    """Describe for the catalogue what a backup leaves out, and warn if that has application data."""
+    if inventory.time_series:
+        log.warning("time series collections are not backed up: %s", ", ".join(inventory.time_series))
+    left_out = [f"the time series collection {namespace}" for namespace in inventory.time_series]
+    if not inventory.has_admin:
+        left_out.append("admin and any other database that our user may not read")
+    left_out += ["users and roles", "the databases local and config"]
+    return {"has_admin": inventory.has_admin, "time_series": list(inventory.time_series), "left_out": left_out}
 
 
 def collection_facts(collection: DumpedCollection) -> dict[str, object]:

@@ -9,6 +9,7 @@ from datetime import datetime
 
 from tiering.backup.stores.mongo import layout
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
+from tiering.backup.stores.mongo.replayable import find_replay_obstacle
 from tiering.backup.vault.encrypted import Vault
 from tiering.errors import StoreUnavailable, TieringError
 from tiering.model.backup import Backup, StoredObject
@@ -33,6 +34,7 @@ class OplogWindow:
     Attributes:
         objects: the parts stored so far. They hold `count` entries, of which the last was written at `written_at`.
         renamed, dropped: the databases in which a collection was renamed or dropped.
+        obstacle: why one of the entries cannot be replayed; empty if all can.
     """
 
     def __init__(self, server: MongoServer, since: OplogPosition, vault: Vault, prefix: str) -> None:
@@ -48,6 +50,7 @@ class OplogWindow:
         self.count = 0
         self.written_at: datetime | None = None
         self.renamed, self.dropped = set[str](), set[str]()
+        self.obstacle = ""
 
     def __enter__(self) -> OplogWindow:
         self._read_entries()  # a missing privilege fails here, not after the dump
@@ -98,6 +101,8 @@ class OplogWindow:
         if not part:
             return
         for position, raw in part:
+            if position > self._since:
+                self.obstacle = self.obstacle or find_replay_obstacle(raw)
             if position > self._since and is_command(raw, b"renameCollection"):
                 self.renamed.add(parse_entry(raw).database)
             elif is_command(raw, b"drop") or is_command(raw, b"dropDatabase"):

@@ -6,6 +6,7 @@ import logging
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import cast
@@ -13,8 +14,9 @@ from typing import cast
 from pydantic import SecretStr
 from typing_extensions import override
 
+from tiering.backup import directories
 from tiering.backup.catalogue import Progress, no_progress
-from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups, move_aside
+from tiering.backup.interface import Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
 from tiering.backup.plan.clusters import ArchivedClusters
 from tiering.backup.plan.timelines import EARLIEST, Timelines
 from tiering.backup.plan.wal import (
@@ -126,23 +128,31 @@ class PostgresBackups(StoreBackups):
 
     @override
     def recover(self, at: datetime, place: str, *, is_approved: bool) -> RestoreResult:
-        """An existing directory is moved aside, not deleted. One with a running server is refused."""
-        contents, moved_aside = self.describe_contents(place), list[Path]()
-        if contents and (not is_approved or "running" in contents):
-            hint = "Stop the server first." if is_approved else "Replacing it requires approval."
-            raise HeldError("recover", place, contents, hint)
+        """An existing directory is moved aside once its replacement is complete."""
+        if not (contents := self.describe_contents(place)):
+            return self._result(self._restore_primary(at, Path(place)))
+        if not is_approved:
+            raise HeldError("recover", place, contents, "Replacing it requires approval.")
+        self.require_replaceable(place)
+        with directories.stage_beside(Path(place)) as staged:
+            result = self._result(self._restore_primary(at, staged))
+            self.require_replaceable(place)  # a server may have been started meanwhile
+            previous = directories.swap_in(staged, Path(place))
+        return replace(result, directory_to_start=Path(place), previous_contents=previous)
+
+    def _restore_primary(self, at: datetime, into: Path) -> RestoredDirectory:
         restored = restore_directory(
-            self.catalogue,
-            RecoveryTarget(TargetKind.TIME, at, timeline=self._timeline_number()),
-            Path(place),
-            self.source,
-            _pg_tools(),
-            purpose=RestorePurpose.PRIMARY,
-            incarnation=self.choose_cluster(at),
-            vacate=(lambda: moved_aside.append(move_aside(Path(place)))) if contents else None,
-        )
+            self.catalogue, RecoveryTarget(TargetKind.TIME, at, timeline=self._timeline_number()), into, self.source,
+            _pg_tools(), purpose=RestorePurpose.PRIMARY, incarnation=self.choose_cluster(at),
+        )  # fmt: skip
         mark_as_replacement(restored.directory)
-        return self._result(restored, *moved_aside)
+        return restored
+
+    @override
+    def require_replaceable(self, place: str) -> None:
+        if "running" in (contents := self.describe_contents(place)):
+            raise HeldError("recover", place, contents, "Stop the server first.")
+        directories.require_replaceable(Path(place))
 
     @override
     def describe_contents(self, place: str) -> str:
@@ -284,13 +294,13 @@ class PostgresBackups(StoreBackups):
     def _followed_cluster(self) -> str:
         return self.cluster or find_primary(self.catalogue, self.store, self.source)
 
-    def _result(self, restored: RestoredDirectory, previous_contents: Path | None = None) -> RestoreResult:
+    def _result(self, restored: RestoredDirectory) -> RestoreResult:
         remarks = [f"the tablespace at {location} is restored in pg_tblspc" for location in restored.tablespaces]
         if has_several_clusters(self.catalogue, self.source):
             backup = restored.moment.links[-1]
             version = int(str(backup.facts["server_version"])) // 10_000
             remarks.append(f"this is cluster {backup.incarnation}, of PostgreSQL {version}")
-        return RestoreResult("; ".join([str(restored.moment), *remarks]), restored.directory, previous_contents)
+        return RestoreResult("; ".join([str(restored.moment), *remarks]), restored.directory)
 
     def _scratch_postgres(self) -> LocalScratchPostgres:
         return LocalScratchPostgres(self.scratch_dir, find_programs)

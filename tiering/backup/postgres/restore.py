@@ -11,7 +11,7 @@ bucket outage raises an error here and cannot be mistaken for the end of the WAL
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -93,14 +93,12 @@ def restore_directory(
     purpose: RestorePurpose = RestorePurpose.SCRATCH,
     incarnation: str | None = None,
     backup_id: str | None = None,
-    vacate: Callable[[], object] | None = None,
     progress: Progress = no_progress,
 ) -> RestoredDirectory:
     """Build a data directory that recovers to `target`. No server is started.
 
     `into` must be empty or new, on a file system with space for the whole backup chain. `incarnation` defaults to the
-    cluster of `backup_id` or of the target, and `backup_id` to the newest backup that ends before the target. `vacate`
-    is called to empty `into`, once the target is known to be reachable.
+    cluster of `backup_id` or of the target, and `backup_id` to the newest backup that ends before the target.
 
     Raises:
         AlreadyExists: `into` is not empty.
@@ -110,7 +108,7 @@ def restore_directory(
         StoreFull: there is not enough disk space.
         StoreUnavailable: the bucket is unreachable.
     """
-    if vacate is None and into.exists() and (not into.is_dir() or any(into.iterdir())):
+    if into.exists() and (not into.is_dir() or any(into.iterdir())):
         raise AlreadyExists("restore", str(into), "it is not an empty directory", "Choose an empty or new directory.")
     into.parent.mkdir(parents=True, exist_ok=True)
     if backup_id is not None and not incarnation:
@@ -131,8 +129,6 @@ def restore_directory(
             raise NotFound(exc.operation, exc.subject, f"{exc.cause}; {read_timelines(full_scan)}", exc.hint) from exc
         _check_disk_space(stop_point, into, scan)
         progress(0, str(stop_point))
-        if vacate is not None:
-            vacate()
         _write_base_backup(catalogue, stop_point.links, into, scan.tools, progress)
         (into / "pg_wal").mkdir(mode=0o700, exist_ok=True)
         ends = stop_point.beyond or scan.archive.covered_until(stop_point.stop)

@@ -9,14 +9,16 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from errno import EDQUOT, ENOSPC
 from pathlib import Path
+from tempfile import TemporaryFile
 
 from pydantic import SecretStr
 
 from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.interface import with_outcome
 from tiering.backup.redis.take import MasterNodeBackup, master_parts
 from tiering.backup.stores.redis.keys import (
     copy_keys,
@@ -26,7 +28,8 @@ from tiering.backup.stores.redis.keys import (
     read_loaded_keys,
     with_database,
 )
-from tiering.errors import CorruptCopy, HeldError, StoreFull, VerificationError
+from tiering.backup.stores.redis.undo import KeyUndoLog
+from tiering.errors import CorruptCopy, HeldError, StoreFull, TieringError, VerificationError
 from tiering.model.backup import Backup, StoredObject
 from tiering.model.hash_slots import SLOTS, Slots
 from tiering.model.text import plural
@@ -102,7 +105,8 @@ def restore_keys(
 ) -> int:
     """Copy every unexpired key of a backup into a running server or cluster, and return the resulting key count.
 
-    After a crash, it can be run again with `is_approved`.
+    After an error, the destination's keys get their earlier values back. After a crash, it can be run
+    again with `is_approved`.
 
     Raises:
         HeldError: the destination has keys, and replacing them was not approved; nothing was written.
@@ -112,19 +116,31 @@ def restore_keys(
     if keys_before and not is_approved:
         hint = "Choose an empty destination, or approve replacing keys with the same names."
         raise HeldError("restore", f"redis/{backup.source}", f"the destination has {plural(keys_before, 'key')}", hint)
-    with open_loaded_backup(catalogue, backup, servers, scratch) as copy:
+    with open_loaded_backup(catalogue, backup, servers, scratch) as copy, _undone_on_error(into, scratch) as undo_log:
         sources = _choose_sources(copy, into)
         for number, url in enumerate(sources):
-            progress(copy_keys(url, into), f"master {number}")
+            progress(copy_keys(url, into, before_write=undo_log.record), f"master {number}")
         keys_after, source_keys = count_keys(into), count_keys(sources[0])  # each counts all masters
-    # Keys keep expiring on both sides. Only those may be missing, and an empty destination must gain no others.
-    if keys_after < source_keys - sum(part.expiring for part in master_parts(backup)) or (
-        not keys_before and keys_after > copy.keys
-    ):
-        raise VerificationError(
-            "restore", backup.backup_id, f"found {plural(keys_after, 'key')} after copying {source_keys:,}"
-        )
+        # Keys keep expiring on both sides. Only those may be missing, and an empty destination must gain no others.
+        is_short = keys_after < source_keys - sum(part.expiring for part in master_parts(backup))
+        if is_short or (not keys_before and keys_after > copy.keys):
+            cause = f"found {plural(keys_after, 'key')} after copying {source_keys:,}"
+            raise VerificationError("restore", backup.backup_id, cause)
     return keys_after
+
+
+@contextmanager
+def _undone_on_error(into: SecretStr, scratch: Path | None) -> Iterator[KeyUndoLog]:
+    with TemporaryFile(dir=scratch) as file, closing(KeyUndoLog(into, file)) as undo_log:
+        try:
+            yield undo_log
+        except TieringError as exc:
+            outcome = "the keys that were written have their earlier values again"
+            try:
+                undo_log.undo()
+            except TieringError:
+                outcome = "the destination has some keys of the backup and some of its own: repeat the restore"
+            raise with_outcome(exc, outcome) from exc
 
 
 def _choose_sources(copy: LoadedRedisBackup, into: SecretStr) -> tuple[SecretStr, ...]:

@@ -157,7 +157,7 @@ def _mongo_backup_limits(facts: MongoFacts) -> Iterator[tuple[str, str]]:
         remedy = "It needs the role `backup`. Atlas Flex has no oplog: use its snapshots."
         yield f"our user cannot read the oplog: {facts.oplog}", remedy
     if facts.time_series:
-        text = f"time series collections prevent backups of the whole server: {', '.join(facts.time_series)}"
+        text = f"time series collections are left out of backups: {', '.join(facts.time_series)}"
         yield text, "Store the series in ordinary collections, or back up the server with its vendor's tool."
 
 

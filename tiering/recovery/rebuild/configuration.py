@@ -14,9 +14,9 @@ from dotenv import dotenv_values
 
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
+from tiering.backup.directories import move_aside
 from tiering.backup.files.backups import INSTALLATION_FILES, INSTALLATION_PREFIX, snapshot_path_of, without_variables
 from tiering.backup.files.restore import read_files
-from tiering.backup.interface import move_aside
 from tiering.embedded.processes import inherited_environment
 from tiering.embedded.state import StackState, env_line, write_private
 from tiering.launch import PROJECT

@@ -1,7 +1,8 @@
 """Replay oplog entries with ordinary MongoDB commands, and track the expected contents of every collection.
 
 Updates are applied in memory and written in batches of a thousand entries, each document once per batch. Indexes are
-built at the end, because intermediate states may violate a unique index that the final state satisfies.
+built at the end, because intermediate states may violate a unique index that the final state satisfies. The caller
+chooses where each collection is stored, and afterwards gives them their names and creates the views (`staging.py`).
 
 `applyOps` is not used: it is an internal command that needs privileges beyond `root`, and it does not accept the
 entries of archives written from SecantusDB.
@@ -10,7 +11,7 @@ entries of archives written from SecantusDB.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import datetime
 from itertools import groupby
@@ -18,6 +19,12 @@ from typing import Any
 
 import bson
 
+from tiering.backup.stores.mongo.replayable import (
+    COLLECTION_COMMANDS,
+    TRANSACTION_COMMANDS,
+    command_name,
+    describe_unknown,
+)
 from tiering.errors import CorruptCopy, Unsupported
 from tiering.model.text import plural
 from tiering.stores.bson import edit
@@ -25,23 +32,39 @@ from tiering.stores.bson.batches import RawBatch, document_ids, hash_batches
 from tiering.stores.bson.edit import Element
 from tiering.stores.mongo.server import dump
 from tiering.stores.mongo.server.connection import (
+    ADMIN_DATABASE,
     CODEC,
-    INTERNAL_DATABASES,
-    RECOVERY_DATABASE,
+    UNSAVED_DATABASES,
     CollectionShape,
     MongoServer,
+    is_user_collection,
     split_namespace,
 )
 from tiering.stores.mongo.server.entries import OplogEntry, OplogPosition, nested_operations, parse_entry
 
 _CHUNK_ENTRIES, _CHUNK_BYTES = 1000, 16 << 20
 _CACHE_BYTES = 64 << 20
-_IGNORED_COMMANDS = ("startIndexBuild", "dbCheck", "importCollection")
 _VIEWS = "system.views"
 """MongoDB logs views as documents of this collection, which it creates itself and which clients cannot write."""
-_CAPS = {"cappedSize": "size", "cappedMax": "max"}
-"""Maps the `collMod` names of a capped collection's limits to their `create` names."""
+_BUCKETS = "system.buckets."
+"""A time series collection is a view of a collection with this prefix."""
 _HASH_MODULUS = 2**64
+
+
+@dataclass(frozen=True, slots=True)
+class ReplayRules:
+    """What replay has to know about a backup.
+
+    Attributes:
+        has_admin: it has the collections of `admin`, so their entries apply.
+        lifts_caps: its oplog has every eviction, so capped collections get their limits only at the end. Otherwise
+            the restored server evicts, and they cannot be checked.
+        time_series: the time series collections that it left out.
+    """
+
+    has_admin: bool = True
+    lifts_caps: bool = True
+    time_series: tuple[str, ...] = ()
 
 
 @dataclass(slots=True)
@@ -53,6 +76,7 @@ class CollectionContent:
         options: the options of `create`.
         indexes: by name, without the `_id` index.
         total: the sum of the documents' hashes, as in their fingerprint.
+        stored_as: the namespace that has its documents; empty for a view.
     """
 
     kind: str = "collection"
@@ -60,6 +84,7 @@ class CollectionContent:
     indexes: dict[str, Mapping[str, Any]] = field(default_factory=dict)
     count: int = 0
     total: int = 0
+    stored_as: str = ""
 
     @classmethod
     def from_shape(cls, shape: CollectionShape) -> CollectionContent:
@@ -75,15 +100,25 @@ class CollectionContent:
 class OplogReplay:
     """Replays oplog entries on one server.
 
+    Args:
+        server: the server to write to.
+        create: creates a collection for a namespace, with these options, and returns the namespace that it used.
+        rules: those of the backup that the entries follow.
+
     Attributes:
         contents: the expected contents, by namespace.
+        time_series: the time series collections, whose entries are skipped.
         entries: the number of entries applied.
         at: the position of the last entry.
         written_at: when the last entry was originally written.
     """
 
-    def __init__(self, server: MongoServer) -> None:
-        self._server = server
+    def __init__(
+        self, server: MongoServer, create: Callable[[str, Mapping[str, Any]], str], rules: ReplayRules
+    ) -> None:
+        self._server, self._create, self._rules = server, create, rules
+        self._skipped_databases = UNSAVED_DATABASES if rules.has_admin else (*UNSAVED_DATABASES, ADMIN_DATABASE)
+        self.time_series = set(rules.time_series)
         self.contents: dict[str, CollectionContent] = {}
         self.entries = 0
         self.at: OplogPosition | None = None
@@ -96,14 +131,18 @@ class OplogReplay:
         self._may_be_newer = False
 
     def create_collection(self, shape: CollectionShape) -> None:
-        """Create an empty collection. Views are created by `finish`, once their sources exist."""
-        self.contents[shape.namespace] = CollectionContent.from_shape(shape)
+        """Create an empty collection, or record a view."""
+        content = self.contents[shape.namespace] = CollectionContent.from_shape(shape)
         if shape.kind == "collection":
-            dump.create_collection(self._server, shape.namespace, shape.options)
+            options = dict(shape.options)
+            if content.is_capped and self._rules.lifts_caps:
+                options.pop("max", None)
+                options["size"] = dump.LIFTED_CAPS["size"]
+            content.stored_as = self._create(shape.namespace, options)
 
     def load(self, namespace: str, batch: RawBatch) -> list[Element]:
         """Insert documents from a dump, and return the `_id`s of the duplicates that were skipped."""
-        duplicates = dump.insert_documents(self._server, namespace, batch)
+        duplicates = dump.insert_documents(self._server, self.contents[namespace].stored_as, batch)
         if duplicates:
             batch = _without_duplicates(batch, duplicates)
         documents = batch.documents()
@@ -120,7 +159,7 @@ class OplogReplay:
 
         Raises:
             CorruptCopy: an entry does not match the data, which shows that an earlier entry is missing.
-            Unsupported: an entry creates a time series collection.
+            Unsupported: replay does not know an entry; see `replayable.py`.
         """
         if may_be_newer != self._may_be_newer:
             self.flush()
@@ -141,83 +180,87 @@ class OplogReplay:
             self._write_batch(namespace, entries)
 
     def finish(self) -> None:
-        """Build indexes and views, as they were at the last entry."""
+        """Build the indexes and set the options, as they were at the last entry."""
         self.flush()
-        for namespace, content in self.contents.items():
+        for content in self.contents.values():
             if content.kind == "collection":
-                dump.create_indexes(self._server, namespace, list(content.indexes.values()), content.options)
-                dump.set_late_options(self._server, namespace, content.options)
-        for namespace, content in self.contents.items():
-            if content.kind == "view":
-                dump.create_collection(self._server, namespace, content.options)
+                dump.create_indexes(self._server, content.stored_as, list(content.indexes.values()), content.options)
+                dump.set_late_options(self._server, content.stored_as, content.options)
+
+    def limit_capped(self) -> None:
+        """Give capped collections their limits, after the last entry. Documents that grew may exceed them."""
+        self.flush()
+        for content in self.contents.values():
+            if content.is_capped and self._rules.lifts_caps:
+                dump.set_caps(self._server, content.stored_as, dump.caps_of(content.options))
 
     def differences(self) -> list[str]:
-        """Read all documents back, and describe each collection that differs from its expected contents.
-
-        Capped collections are skipped, because the server deletes from them itself.
-        """
+        """Read all documents back, and describe each collection that differs from its expected contents."""
         problems = []
         for namespace, content in sorted(self.contents.items()):
-            if content.kind == "collection" and not content.is_capped:
-                fingerprint = hash_batches(dump.read_documents(self._server, namespace))
+            if content.kind == "collection" and not self._evicts(content):
+                fingerprint = hash_batches(dump.read_documents(self._server, content.stored_as))
                 if (fingerprint.row_count, fingerprint.columns[0].hash_sum) != (content.count, content.total):
                     counts = f"found {plural(fingerprint.row_count, 'document')}, expected {content.count:,}"
                     problems.append(f"{namespace}: the count or checksum differs: {counts}")
         return problems
 
+    def _evicts(self, content: CollectionContent) -> bool:
+        return content.is_capped and not self._rules.lifts_caps
+
+    def _is_restored(self, namespace: str) -> bool:
+        database, name = split_namespace(namespace)
+        return (
+            database not in self._skipped_databases and is_user_collection(name) and namespace not in self.time_series
+        )
+
     def _apply_entry(self, entry: OplogEntry, size: int) -> None:
-        if entry.kind == "c" and (
-            entry.namespace == "admin.$cmd" or entry.database not in (*INTERNAL_DATABASES, RECOVERY_DATABASE)
-        ):
-            self._apply_command(entry)
-        elif entry.kind == "n" or entry.database in (*INTERNAL_DATABASES, RECOVERY_DATABASE):
+        if cause := describe_unknown(entry):
+            hint = f"Restore to the point before it: --to {entry.position.preceding}."
+            raise Unsupported("replay", str(entry.position), cause, hint)
+        if entry.kind == "c" and command_name(entry) in TRANSACTION_COMMANDS:
+            self._apply_transaction(entry, command_name(entry))
+        elif entry.kind == "n" or entry.database in self._skipped_databases:
             return
-        elif entry.namespace.endswith(f".{_VIEWS}"):
+        elif entry.kind == "c":
+            self._apply_command(entry)
+        elif entry.namespace == f"{entry.database}.{_VIEWS}":
             self._apply_view_change(entry)
-        elif entry.kind in ("i", "u", "d"):
+        elif entry.namespace in self.contents or self._is_restored(entry.namespace):
             self._waiting.append(entry)
             self._waiting_bytes += size
             if len(self._waiting) >= _CHUNK_ENTRIES or self._waiting_bytes >= _CHUNK_BYTES:
                 self.flush()
-        else:
-            raise CorruptCopy("replay", str(entry.position), f"an entry has the unknown type {entry.kind!r}")
 
     def _apply_command(self, entry: OplogEntry) -> None:
-        change = entry.change
-        name = next(iter(change), b"").decode()
-        if name in ("applyOps", "commitTransaction", "abortTransaction"):
-            self._apply_transaction(entry, name)
-            return
-        if name in _IGNORED_COMMANDS or (entry.database == "admin" and name != "renameCollection"):
-            return  # the target server keeps its own users and roles, and rejects writes to their collections
         self.flush()
-        command = bson.decode(entry.document, CODEC)
+        name, command = command_name(entry), bson.decode(entry.document, CODEC)
+        if name == "dropDatabase":
+            self._drop_all(entry.database, kinds=("view", "collection"))
+        elif name == "renameCollection":
+            self._rename_collection(str(command[name]), str(command["to"]))
+        elif name == "drop" and command[name] == _VIEWS:
+            self._drop_all(entry.database, kinds=("view",))
+        elif name == "drop":
+            self._drop_namespace(f"{entry.database}.{command[name]}")
+        elif name in COLLECTION_COMMANDS and self._is_restored(namespace := f"{entry.database}.{command[name]}"):
+            self._apply_collection_command(namespace, name, command)
+
+    def _apply_collection_command(self, namespace: str, name: str, command: Mapping[str, Any]) -> None:
         match name:
-            case "create" if command[name] == _VIEWS:
-                pass
-            case "drop" if command[name] == _VIEWS:
-                self._drop_all(entry.database, kinds=("view",))
+            case "create" if "timeseries" in command:
+                self.time_series.add(namespace)
             case "create":
-                if "timeseries" in command or str(command["create"]).startswith("system.buckets."):
-                    raise _time_series_error(f"{entry.database}.{command['create']}", entry.position)
-                self._apply_create(f"{entry.database}.{command['create']}", command)
-            case "drop":
-                self._drop_namespace(f"{entry.database}.{command['drop']}")
-            case "dropDatabase":
-                self._drop_all(entry.database, kinds=("view", "collection"))
-            case "renameCollection":
-                self._rename_collection(str(command["renameCollection"]), str(command["to"]))
+                self._apply_create(namespace, command)
             case "createIndexes" | "commitIndexBuild":
-                self._add_indexes(f"{entry.database}.{command[name]}", command)
-            case "abortIndexBuild":  # a dump also lists indexes whose build is in progress
+                self._add_indexes(namespace, command)
+            case "startIndexBuild" | "abortIndexBuild":  # the dumps of 0.3.0 and earlier list unfinished indexes
                 for index in command.get("indexes", ()):
-                    self._drop_indexes(f"{entry.database}.{command[name]}", index["name"])
+                    self._drop_indexes(namespace, index["name"])
             case "dropIndexes" | "deleteIndexes":
-                self._drop_indexes(f"{entry.database}.{command[name]}", command.get("index", "*"))
+                self._drop_indexes(namespace, command.get("index", "*"))
             case "collMod":
-                self._apply_coll_mod(f"{entry.database}.{command['collMod']}", command)
-            case _:
-                raise CorruptCopy("replay", str(entry.position), f"unknown command {name}")
+                self._apply_coll_mod(namespace, command)
 
     def _apply_transaction(self, entry: OplogEntry, name: str) -> None:
         """Apply a transaction at its commit. MongoDB logs large ones in several entries, and prepared ones in two."""
@@ -250,28 +293,33 @@ class OplogReplay:
         self.flush()
         document = bson.decode(entry.document, CODEC)
         namespace = str(document.get("_id", "")) or edit.decode_string(entry.document_id)
-        self.contents.pop(namespace, None)
-        if entry.kind != "d":
+        self._drop_namespace(namespace)
+        if str(document.get("viewOn")).startswith(_BUCKETS):
+            self.time_series.add(namespace)
+        elif entry.kind != "d":
             options = {key: value for key, value in document.items() if key != "_id"}
             self.contents[namespace] = CollectionContent("view", options)
 
     def _drop_namespace(self, namespace: str) -> None:
         content = self.contents.pop(namespace, None)
         if content is not None and content.kind == "collection":
-            dump.drop(self._server, namespace)
-        self._evict_namespace(namespace)
+            dump.drop(self._server, content.stored_as)
+            self._evict_namespace(namespace)
+        self.time_series.discard(namespace)
 
     def _drop_all(self, database: str, kinds: tuple[str, ...]) -> None:
+        self.time_series = {namespace for namespace in self.time_series if not namespace.startswith(f"{database}.")}
         for namespace, content in list(self.contents.items()):
             if namespace.startswith(f"{database}.") and content.kind in kinds:
                 self._drop_namespace(namespace)
 
     def _rename_collection(self, old: str, new: str) -> None:
+        if not self._is_restored(old):
+            return
         if old not in self.contents:
             raise CorruptCopy("replay", old, "the oplog renames it, but it does not exist")
         self._evict_namespace(old)
-        self._evict_namespace(new)
-        dump.rename_collection(self._server, old, new)
+        self._drop_namespace(new)
         self.contents[new] = self.contents.pop(old)
 
     def _add_indexes(self, namespace: str, command: Mapping[str, Any]) -> None:
@@ -281,52 +329,59 @@ class OplogReplay:
             self._ensure_collection(namespace).indexes[str(spec["name"])] = dict(spec)
 
     def _drop_indexes(self, namespace: str, index_name: object) -> None:
-        content = self.contents.setdefault(namespace, CollectionContent())
+        content = self.contents.get(namespace, CollectionContent())
         for name in list(content.indexes) if index_name == "*" else [str(index_name)]:
             content.indexes.pop(name, None)
 
     def _apply_coll_mod(self, namespace: str, command: Mapping[str, Any]) -> None:
-        content = self._ensure_collection(namespace)
+        content = self.contents.get(namespace) or self._ensure_collection(namespace)
         for key, value in command.items():
             if key == "index":
                 index = content.indexes.get(str(value.get("name")))
                 if index is not None:
                     content.indexes[str(value["name"])] = _modified_index(index, value)
-            elif key in _CAPS:  # applied immediately: the limits determine which later documents are kept
-                content.options[_CAPS[key]] = value
-                dump.modify_collection(self._server, namespace, {key: value})
+            elif key in dump.CAP_OPTIONS:
+                content.options[dump.CAP_OPTIONS[key]] = value
+                if self._evicts(content):  # the limits determine which later documents are kept
+                    dump.modify_collection(self._server, content.stored_as, {key: value})
             elif key != "collMod":
                 content.options[key] = value
 
     def _ensure_collection(self, namespace: str) -> CollectionContent:
         """Return a collection's content, creating the collection implicitly as an insert or an index would."""
-        if namespace not in self.contents:
+        if namespace not in self.contents or self.contents[namespace].kind == "view":  # a dump may be newer
             self.create_collection(CollectionShape(*split_namespace(namespace)))
         return self.contents[namespace]
 
     def _write_batch(self, namespace: str, entries: list[OplogEntry]) -> None:
         """Apply a batch of entries in memory, and write each affected document once."""
         content = self._ensure_collection(namespace)
-        if content.is_capped and self._may_be_newer:
+        if self._evicts(content) and self._may_be_newer:
             self._replay_capped(namespace, content, entries)
             return
         before = self._current_documents(namespace, entries)
         after: dict[Element, bytes | None] = dict(before)
+        appended = set()
         for entry in entries:
-            after[entry.document_id] = self._apply_to_document(content, entry, after[entry.document_id])
+            identity = entry.document_id
+            after[identity] = self._apply_to_document(content, entry, after[identity])
+            if content.is_capped and entry.kind == "i":  # its order decides what is evicted next
+                after[identity] = after.pop(identity)
+                appended.add(identity)
+        removed = [i for i, doc in after.items() if before[i] is not None and (doc is None or i in appended)]
+        old_docs = [doc for i, doc in before.items() if doc is not None and (doc != after[i] or i in appended)]
+        before |= dict.fromkeys(appended)
         # New documents are inserted in oplog order, which becomes their natural order.
         new_docs = [doc for identity, doc in after.items() if doc is not None and before[identity] is None]
         changed = {i: doc for i, doc in after.items() if doc is not None and before[i] not in (None, doc)}
-        removed = [i for i, doc in after.items() if doc is None and before[i] is not None]
         # Deletes go first: the server treats 1 and 1.0 as the same `_id`, and "a" and "A" under some collations.
-        dump.write_changes(self._server, namespace, changed, removed)
+        dump.write_changes(self._server, content.stored_as, changed, removed)
         if new_docs:
-            duplicates = dump.insert_documents(self._server, namespace, RawBatch.from_documents(new_docs))
+            duplicates = dump.insert_documents(self._server, content.stored_as, RawBatch.from_documents(new_docs))
             if duplicates:
                 raise CorruptCopy(
                     "replay", namespace, f"the oplog inserts {plural(len(duplicates), 'existing document')}"
                 )
-        old_docs = [doc for i, doc in before.items() if doc is not None and (i in changed or after[i] is None)]
         self._update_fingerprint(namespace, old_docs, [*new_docs, *changed.values()])
         for identity, document in after.items():
             self._cache_document((namespace, identity), document)
@@ -341,15 +396,17 @@ class OplogReplay:
         for is_new, group in groupby(entries, lambda entry: entry.kind == "i"):
             if is_new:
                 dump.insert_documents(
-                    self._server, namespace, RawBatch.from_documents([entry.document for entry in group])
+                    self._server, content.stored_as, RawBatch.from_documents([entry.document for entry in group])
                 )
                 continue
             for entry in group:
-                before = dump.find_documents(self._server, namespace, [entry.document_id]).get(entry.document_id)
+                before = dump.find_documents(self._server, content.stored_as, [entry.document_id]).get(
+                    entry.document_id
+                )
                 after = self._apply_to_document(content, entry, before)
                 if after != before:
                     puts, removed = ({entry.document_id: after}, []) if after else ({}, [entry.document_id])
-                    dump.write_changes(self._server, namespace, puts, removed)
+                    dump.write_changes(self._server, content.stored_as, puts, removed)
 
     def _current_documents(self, namespace: str, entries: list[OplogEntry]) -> dict[Element, bytes | None]:
         """Return the current documents for a batch. Inserted ids are looked up only while a dump may contain them."""
@@ -361,9 +418,9 @@ class OplogReplay:
                 documents[identity] = self._known.get((namespace, identity))
                 if documents[identity] is None and (self._may_be_newer or entry.kind != "i"):
                     uncached_ids.append(identity)
-        return (
-            documents | dict(dump.find_documents(self._server, namespace, uncached_ids)) if uncached_ids else documents
-        )
+        if uncached_ids:
+            documents |= dump.find_documents(self._server, self.contents[namespace].stored_as, uncached_ids)
+        return documents
 
     def _apply_to_document(self, content: CollectionContent, entry: OplogEntry, document: bytes | None) -> bytes | None:
         if entry.kind == "i":
@@ -372,7 +429,7 @@ class OplogReplay:
             return entry.document
         if document is None:
             # A capped collection may have evicted the document itself.
-            if not self._may_be_newer and not (content.is_capped and entry.kind == "d"):
+            if not self._may_be_newer and not (self._evicts(content) and entry.kind == "d"):
                 raise self._mismatch_error(entry, "the oplog changes a document that does not exist")
             return None
         if entry.kind == "d":
@@ -403,12 +460,6 @@ class OplogReplay:
     def _evict_namespace(self, namespace: str) -> None:
         for key in [key for key in self._known if key[0] == namespace]:
             self._known_bytes -= len(self._known.pop(key))
-
-
-def _time_series_error(namespace: str, position: OplogPosition) -> Unsupported:
-    cause = "the oplog creates a time series collection, which cannot be restored"
-    hint = f"Restore to the point before it: --to {position.preceding}."
-    return Unsupported("replay", f"{namespace} at {position}", cause, hint)
 
 
 def _modified_index(index: Mapping[str, Any], change: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from typing import Any
@@ -75,11 +75,17 @@ def count_keys(url: SecretStr) -> int:
         )
 
 
-def copy_keys(source: SecretStr, target: SecretStr, takes_dumps: bool = True) -> int:
+def copy_keys(
+    source: SecretStr,
+    target: SecretStr,
+    takes_dumps: bool = True,
+    before_write: Callable[[Sequence[bytes]], None] = lambda _: None,
+) -> int:
     """Copy every key of one server, with its TTL, to another server or cluster, and return the number copied.
 
     Existing keys with the same names are replaced. RESTORE verifies the checksum that DUMP adds to each value. If the
     target rejects the dump format, or with `takes_dumps=False`, values are written with type-specific commands.
+    `before_write` gets each batch of keys before it is written.
     """
     count, cursor = 0, 0
     with (
@@ -100,6 +106,7 @@ def copy_keys(source: SecretStr, target: SecretStr, takes_dumps: bool = True) ->
             values = [
                 (k, value, expiry) for k, value, expiry in zip(keys, replies[::2], replies[1::2], strict=True) if value
             ]
+            before_write([key for key, _, _ in values])
             takes_dumps = takes_dumps and _restore_dumps(client, values)
             if not takes_dumps:
                 for key, _, expiry in values:

@@ -27,9 +27,14 @@ from tiering.stores.mongo.client import LazyClient
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.entries import OplogPosition
 
-INTERNAL_DATABASES = ("admin", "local", "config")
+ADMIN_DATABASE = "admin"
 RECOVERY_DATABASE = "tiering_recovery"
 """The database that records the server's incarnation. It is never backed up."""
+UNSAVED_DATABASES = ("local", "config", RECOVERY_DATABASE)
+
+FUNCTIONS = "system.js"
+STAGING_PREFIX = "tiering_restore."
+_STAGING_NAME = re.compile(re.escape(STAGING_PREFIX) + r"[0-9a-f]{16}\.(new|old)\.\d+")
 
 DEFAULT_PORT = 27017
 _PORT = re.compile(r":\d+$")
@@ -56,6 +61,15 @@ class CollectionShape:
     options: Mapping[str, Any] = field(default_factory=dict)
     indexes: tuple[Mapping[str, Any], ...] = ()
     uuid: str = ""
+
+    @classmethod
+    def from_listing(
+        cls, database: str, listing: Mapping[str, Any], indexes: tuple[Mapping[str, Any], ...]
+    ) -> CollectionShape:
+        """Build a definition from a result of `listCollections`."""
+        name, kind = str(listing["name"]), str(listing.get("type", "collection"))
+        options, uuid = dict(listing.get("options", {})), listing.get("info", {}).get("uuid")
+        return cls(database, name, kind, options, indexes, UUID(bytes=bytes(uuid)).hex if uuid else "")
 
     @property
     def namespace(self) -> str:
@@ -197,13 +211,13 @@ class MongoServer:
         """List the user databases."""
         with map_errors("list databases", self.name):
             names = self.client.list_database_names()
-        return sorted(name for name in names if name not in (*INTERNAL_DATABASES, RECOVERY_DATABASE))
+        return sorted(name for name in names if name not in (ADMIN_DATABASE, *UNSAVED_DATABASES))
 
     def collection_shapes(self) -> Iterator[CollectionShape]:
-        """List the user collections and views, with their options and indexes.
+        """List the user collections and views, with their options and indexes. Backups use `inventory.py`.
 
         Raises:
-            PermanentError: there is a time series collection, which cannot be backed up.
+            PermanentError: there is a time series collection, which cannot be copied.
         """
         for database in self.databases():
             with map_errors("list collections", database):
@@ -214,19 +228,17 @@ class MongoServer:
 
     def _read_collection_shape(self, database: str, listing: Mapping[str, Any]) -> CollectionShape | None:
         name, kind = str(listing["name"]), str(listing.get("type", "collection"))
-        if name.startswith("system.") and not name.startswith(("system.js", "system.buckets")):
+        if not is_user_collection(name):
             return None
-        if kind == "timeseries" or name.startswith("system.buckets"):
-            hint = "Keep the series in an ordinary collection, or back the server up with its vendor's tool."
-            raise PermanentError("back up", f"{database}.{name}", "time series collections are not supported", hint)
-        uuid = listing.get("info", {}).get("uuid")
+        if kind == "timeseries":
+            hint = "Keep the series in an ordinary collection."
+            raise PermanentError("copy", f"{database}.{name}", "time series collections are not supported", hint)
         indexes: tuple[Mapping[str, Any], ...] = ()
         if kind == "collection":
             with map_errors("list indexes", f"{database}.{name}"):
                 all_indexes = [dict(index) for index in self.database(database)[name].list_indexes()]
             indexes = tuple(index for index in all_indexes if index["name"] != "_id_")
-        options = dict(listing.get("options", {}))
-        return CollectionShape(database, name, kind, options, indexes, UUID(bytes=bytes(uuid)).hex if uuid else "")
+        return CollectionShape.from_listing(database, listing, indexes)
 
     def incarnation(self) -> OplogHistoryId | None:
         """Return the server's incarnation; None if none has been recorded."""
@@ -242,6 +254,11 @@ class MongoServer:
         document = {"_id": "current", **asdict(incarnation), "note": note, "at": now}
         with map_errors("name", self.name):
             self._incarnation_collection().replace_one({"_id": "current"}, document, upsert=True)
+
+    def forget_incarnation(self) -> None:
+        """Remove the record of the incarnation."""
+        with map_errors("name", self.name):
+            self._incarnation_collection().delete_one({"_id": "current"})
 
     def ensure_incarnation(self, name: str, now: datetime) -> OplogHistoryId:
         """Return the server's incarnation, recording one called `name` if it has none."""
@@ -262,6 +279,16 @@ class MongoServer:
             # Overrides the URL: a secondary may be behind the position that the primary reported.
             read_preference=ReadPreference.PRIMARY,
         )
+
+
+def is_staging_name(name: str) -> bool:
+    """Return whether a collection's name is one that a restore uses until it ends."""
+    return bool(_STAGING_NAME.fullmatch(name))
+
+
+def is_user_collection(name: str) -> bool:
+    """Return whether a collection's name is neither the server's own nor that of a restore."""
+    return name == FUNCTIONS or not (name.startswith("system.") or is_staging_name(name))
 
 
 def split_namespace(namespace: str) -> tuple[str, str]:

@@ -37,6 +37,11 @@ _READ_ONLY_OPTIONS = ("uuid", "autoIndexId", "temp", "recordIdsReplicated")
 _READ_ONLY_INDEX_FIELDS = ("ns", "background", "entryFormat", "multikey")
 """The same for indexes. The last two occur in oplog archives from SecantusDB."""
 
+CAP_OPTIONS = {"cappedSize": "size", "cappedMax": "max"}
+"""Maps the `collMod` names of a capped collection's limits to their `create` names."""
+LIFTED_CAPS = {"size": 2**49, "max": 2**31 - 1}
+"""Limits under which a capped collection evicts nothing."""
+
 _EMPTY_TIMESTAMP = bytes([edit.TIMESTAMP]) + bytes(8)
 """On insert or replace, MongoDB overwrites a field that has this value with the current time."""
 _MAYBE_EMPTY_TIMESTAMP = re.compile(rb"\x11[^\0\x11]*\0{9}")
@@ -164,6 +169,16 @@ def set_late_options(server: MongoServer, namespace: str, options: Mapping[str, 
     """Set the collection options that `create_collection` left out."""
     if late_options := {key: options[key] for key in LATE_OPTIONS if key in options}:
         modify_collection(server, namespace, late_options)
+
+
+def caps_of(options: Mapping[str, Any]) -> dict[str, int]:
+    """Return the limits among a collection's options; none unless it is capped."""
+    return {limit: options[limit] for limit in LIFTED_CAPS if options.get("capped") and options.get(limit)}
+
+
+def set_caps(server: MongoServer, namespace: str, caps: Mapping[str, int]) -> None:
+    """Set a capped collection's limits. The server evicts nothing until the next insert."""
+    modify_collection(server, namespace, {name: caps[limit] for name, limit in CAP_OPTIONS.items() if limit in caps})
 
 
 def modify_collection(server: MongoServer, namespace: str, options: Mapping[str, Any]) -> None:

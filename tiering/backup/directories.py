@@ -1,0 +1,63 @@
+"""Replace a directory by a restore, which is built beside it and gets its name only when it is complete."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+
+from tiering.backup.interface import with_outcome
+from tiering.errors import HeldError, PermanentError, TieringError
+from tiering.stores.temporary import temporary_directory
+
+log = logging.getLogger(__name__)
+
+_HINT = "Recover into a new directory."
+
+
+def require_replaceable(directory: Path) -> None:
+    """Raise HeldError if a directory cannot be renamed."""
+    if os.path.ismount(directory):
+        raise HeldError("recover", str(directory), "it is a mount point, which cannot be moved aside", _HINT)
+    if not os.access(directory.absolute().parent, os.W_OK):
+        raise HeldError("recover", str(directory), "its parent is read-only, so it cannot be moved aside", _HINT)
+
+
+@contextmanager
+def stage_beside(directory: Path) -> Iterator[Path]:
+    """Yield an empty sibling of a directory, for `swap_in`. If that is not reached, the sibling is removed."""
+    require_replaceable(directory)
+    with temporary_directory(".tiering-recovered-", directory.absolute().parent) as staged:
+        try:
+            yield Path(staged)
+        except TieringError as exc:
+            raise with_outcome(exc, f"nothing was changed in {directory}") from exc
+
+
+def swap_in(staged: Path, directory: Path) -> Path:
+    """Give a staged directory the name of another, and return where that one is now."""
+    previous = _name_aside(directory)
+    log.warning("moving %s to %s; to return to it, move it back", directory, previous)
+    try:
+        directory.rename(previous)
+        staged.rename(directory)
+    except OSError as exc:
+        if os.path.lexists(previous):
+            previous.rename(directory)
+        raise PermanentError("recover", str(directory), f"it cannot be replaced: {exc.strerror}", _HINT) from exc
+    return previous
+
+
+def move_aside(path: Path) -> Path:
+    """Rename a file or directory to `<name>.before-<time>`, and return that path."""
+    return path.rename(_name_aside(path))
+
+
+def _name_aside(path: Path) -> Path:
+    name = f"{path}.before-{datetime.now(UTC):%Y%m%dT%H%M%SZ}"
+    names = (f"{name}-{number}" if number else name for number in count())
+    return Path(next(name for name in names if not os.path.lexists(name)))

@@ -1,0 +1,136 @@
+"""Replace a server's data by a restore, or leave it as it was. `stores/mongo/staging.py` has the protocol."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import datetime
+from uuid import uuid4
+
+from tiering.backup.catalogue import Catalogue
+from tiering.backup.interface import with_outcome
+from tiering.backup.stores.mongo.expiry import enable_ttl
+from tiering.backup.stores.mongo.namespaces import read_free_bytes
+from tiering.backup.stores.mongo.staging import (
+    ABORT_COMMAND,
+    RestorePhase,
+    StagedRestore,
+    end_interrupted_restore,
+    read_restore_phase,
+)
+from tiering.errors import AccessDenied, HeldError, StoreFull, TieringError
+from tiering.model.backup import Backup, StoreName
+from tiering.model.text import format_bytes, plural
+from tiering.stores.mongo.server.connection import MongoServer, OplogHistoryId, split_namespace
+from tiering.stores.mongo.server.inventory import read_inventory
+
+log = logging.getLogger(__name__)
+
+SPACE_FACTOR = 3
+"""Times the backup's stored size: the collections, their indexes, and the oplog of their load."""
+
+_IF_INTERRUPTED = f"the server's data is kept until the restore is verified; after a crash, {ABORT_COMMAND} returns it"
+
+
+def describe_server_contents(server: MongoServer) -> str:
+    """Describe the applications' data on a server; return "" if there is none."""
+    with suppress(AccessDenied):  # the user may be limited to the application's databases
+        if read_restore_phase(server) is RestorePhase.SWAPPING:
+            return "the collections of an unfinished restore"
+    names = read_inventory(server).namespaces
+    return f"{plural(len(names), 'collection')}, including {names[0]}" if names else ""
+
+
+def describe_ended_restore(phase: RestorePhase | None) -> str:
+    """Say what a server has after a restore was ended in a phase."""
+    if phase is None:
+        return "the server has no unfinished restore, and was not changed"
+    if phase is RestorePhase.COMMITTED:
+        return "the restore was already complete, and the server has the restored data"
+    return "the server has its data from before the restore"
+
+
+def require_space(server: MongoServer, backup: Backup) -> None:
+    """Raise StoreFull if a backup is unlikely to fit beside the server's data: mongod stops when its disk is full."""
+    needed_bytes, free_bytes = SPACE_FACTOR * backup.stored_bytes, read_free_bytes(server)
+    if free_bytes is not None and free_bytes < needed_bytes:
+        cause = f"it needs about {format_bytes(needed_bytes)} beside the data, and {format_bytes(free_bytes)} are free"
+        raise StoreFull("restore", server.name, cause, "Add disk space, or restore into another server.")
+
+
+def require_free_names(namespaces: Collection[str], time_series: Collection[str]) -> None:
+    """Raise HeldError if a time series collection is in the way of a restore. No backup has it, so it must stay."""
+    spellings = {database.lower(): database for database, _ in map(split_namespace, namespaces)}
+    for namespace in time_series:
+        database = split_namespace(namespace)[0]
+        if namespace in namespaces or spellings.get(database.lower(), database) != database:
+            cause = "the restore needs the name of this time series collection or its database, and no backup has it"
+            raise HeldError("restore", namespace, cause, "Restore into another server, or export it and drop it.")
+
+
+@contextmanager
+def stage_restore(
+    server: MongoServer, backup: Backup, incarnation: OplogHistoryId, now: datetime, *, is_approved: bool
+) -> Iterator[StagedRestore]:
+    """Yield a new restore, and undo it unless the block commits it. An error then says what the server has.
+
+    Raises:
+        HeldError: the server has data, and replacing it was not approved.
+        StoreFull: its disk is too small for both.
+    """
+    if (contents := describe_server_contents(server)) and not is_approved:
+        hint = "Restore into an empty server, or approve replacing its data."
+        raise HeldError("restore", server.name, f"it has {contents}", hint)
+    end_interrupted_restore(server, now)
+    if contents:
+        require_space(server, backup)
+        log.warning(_IF_INTERRUPTED)
+    staged = StagedRestore(server, now)
+    try:
+        staged.begin()
+        if not contents:  # a backup of the empty server must not become the latest
+            staged.stop_backups(incarnation, server.incarnation())
+        yield staged
+    except TieringError as exc:
+        raise with_outcome(exc, _end_after_failure(staged)) from exc
+    except BaseException:
+        log.warning(_end_after_failure(staged))
+        raise
+    try:
+        staged.end()
+    except TieringError as exc:
+        raise with_outcome(exc, f"the data is restored; {ABORT_COMMAND} cleans up, and lets backups resume") from exc
+
+
+def _end_after_failure(staged: StagedRestore) -> str:
+    with suppress(TieringError):
+        return describe_ended_restore(staged.end())
+    with suppress(TieringError):
+        staged.drop_collections("new")  # if it was taken over, its inserts have created them again
+    return f"to return the server's earlier data, run {ABORT_COMMAND}"
+
+
+@contextmanager
+def hold_ttl(server: MongoServer) -> Iterator[None]:
+    """Stop TTL deletions, and resume them only if the block fails."""
+    was_enabled = enable_ttl(server, False)
+    try:
+        yield
+    except BaseException:
+        with suppress(TieringError):
+            enable_ttl(server, was_enabled)
+        raise
+
+
+def incarnation_after_abort(catalogue: Catalogue, server: MongoServer, source: str) -> OplogHistoryId | None:
+    """Return the incarnation for a server whose swap is undone. It is new: no replay may pass through a swap."""
+    current = server.incarnation()
+    if current is None:
+        return None
+    fork = current.fork
+    if any(backup.incarnation == current.name for backup in catalogue.backups(StoreName.MONGODB, source)):
+        position = "" if server.is_standalone() else str(server.committed_position())
+        fork = {"parent": current.name, "position": position, "at": server.clock().isoformat()}
+    return replace(current, name=uuid4().hex[:16], fork=fork)

@@ -1,0 +1,60 @@
+"""Decide from an oplog entry alone whether replay can apply it. The archiver, backups and restore plans all ask."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from tiering.stores.mongo.server.connection import STAGING_PREFIX, UNSAVED_DATABASES, is_staging_name, split_namespace
+from tiering.stores.mongo.server.entries import OplogEntry, nested_operations, parse_entry
+
+TRANSACTION_COMMANDS = ("applyOps", "commitTransaction", "abortTransaction")
+IGNORED_COMMANDS = ("dbCheck", "importCollection")
+COLLECTION_COMMANDS = (
+    "create", "drop", "collMod", "createIndexes", "startIndexBuild", "commitIndexBuild", "abortIndexBuild",
+    "dropIndexes", "deleteIndexes",
+)  # fmt: skip
+"""The commands whose value is the name of a collection."""
+
+_KNOWN_COMMANDS = (*TRANSACTION_COMMANDS, *IGNORED_COMMANDS, *COLLECTION_COMMANDS, "dropDatabase", "renameCollection")
+_KNOWN_KINDS = ("i", "u", "d", "n")
+_KIND_FIELD, _COMMAND_NAMESPACE = b"\x02op\0", b".$cmd\0"
+_KNOWN_KIND_VALUES = tuple(b"\2\0\0\0%s\0" % kind.encode() for kind in _KNOWN_KINDS)
+
+
+def command_name(entry: OplogEntry) -> str:
+    """Return the name of a command entry's command."""
+    return next(iter(entry.change), b"").decode()
+
+
+def find_replay_obstacle(raw: bytes) -> str:
+    """Say why a raw entry cannot be replayed; return "" if it can. Writes of single documents are not parsed."""
+    if raw.startswith(_KNOWN_KIND_VALUES, raw.find(_KIND_FIELD) + len(_KIND_FIELD)) and _COMMAND_NAMESPACE not in raw:
+        return ""
+    return next(filter(None, map(describe_unknown, _operations_of(parse_entry(raw)))), "")
+
+
+def describe_unknown(entry: OplogEntry) -> str:
+    """Say that replay does not know an operation; return "" if it does, or if it concerns no application."""
+    if entry.kind in _KNOWN_KINDS or entry.database in UNSAVED_DATABASES:
+        return ""
+    if entry.kind != "c":
+        return f"an entry of the type {entry.kind!r} on {entry.namespace} cannot be replayed"
+    if command_name(entry) in _KNOWN_COMMANDS or entry.namespace == "admin.$cmd":
+        return ""
+    return f"the command {command_name(entry)} on {entry.database} cannot be replayed"
+
+
+def is_staging_write(raw: bytes) -> bool:
+    """Return whether a raw entry only writes documents of a restore that has not replaced anything yet."""
+    if STAGING_PREFIX.encode() not in raw:
+        return False
+    namespaces = {operation.namespace for operation in _operations_of(parse_entry(raw))}
+    return all(is_staging_name(split_namespace(namespace)[1]) for namespace in namespaces)
+
+
+def _operations_of(entry: OplogEntry) -> Iterator[OplogEntry]:
+    if entry.kind == "c" and command_name(entry) == "applyOps":
+        for operation in nested_operations(entry, entry.change[b"applyOps"]):
+            yield from _operations_of(operation)
+    else:
+        yield entry

@@ -1,0 +1,239 @@
+"""Build a restore beside a server's data, and exchange the two only when it is verified.
+
+    STAGING    the new collections are `tiering_restore.<token>.new.<n>`; nothing else has changed
+    SWAPPING   the old ones become `tiering_restore.<token>.old.<n>`, and the new ones get their names
+    COMMITTED  the old ones are dropped
+
+The journal is on the server, and each step of the swap is recorded before it is taken. So any process can end an
+interrupted restore: before COMMITTED by undoing the steps, and afterwards by dropping the old collections.
+"""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from datetime import datetime
+from enum import StrEnum
+from typing import Any
+
+from pymongo import ReturnDocument
+
+from tiering.backup.stores.mongo import namespaces
+from tiering.backup.stores.mongo.replay import CollectionContent
+from tiering.errors import CommitConflict
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.server import dump
+from tiering.stores.mongo.server.connection import (
+    ADMIN_DATABASE,
+    FUNCTIONS,
+    RECOVERY_DATABASE,
+    STAGING_PREFIX,
+    CollectionShape,
+    MongoServer,
+    OplogHistoryId,
+    split_namespace,
+)
+from tiering.stores.mongo.server.inventory import list_collections
+
+log = logging.getLogger(__name__)
+
+ABORT_COMMAND = "`tiering restore --store mongodb --into URL --abort`"
+_JOURNAL, _HEAD = f"{RECOVERY_DATABASE}.restore", {"_id": "current"}
+"""The journal has one head document, and one document for each step, with its number as `_id`."""
+
+
+class RestorePhase(StrEnum):
+    """How far a restore has come."""
+
+    STAGING = "staging"
+    SWAPPING = "swapping"
+    COMMITTED = "committed"
+
+
+@dataclass(frozen=True, slots=True)
+class _SwapStep:
+    """Takes an old collection or view from its name, or gives that name to a new one.
+
+    Attributes:
+        stored_as: where the collection is while it does not have the name; empty for a view.
+        options: the definition of a view, or the limits of a capped collection.
+    """
+
+    namespace: str
+    is_old: bool
+    stored_as: str
+    options: Mapping[str, Any]
+
+
+def read_restore_phase(server: MongoServer) -> RestorePhase | None:
+    """Return the phase of a restore that is running or was interrupted; None if there is none."""
+    with map_errors("query", server.name):
+        head = server.collection(_JOURNAL).find_one(_HEAD)
+    return RestorePhase(head["phase"]) if head else None
+
+
+def end_interrupted_restore(server: MongoServer, now: datetime) -> RestorePhase | None:
+    """Take a restore over, end it, and return its phase. If its process is alive, that fails at its next step."""
+    owner = secrets.token_hex(8)
+    with map_errors("take over the restore of", server.name):
+        head = server.collection(_JOURNAL).find_one_and_update(_HEAD, {"$set": {"owner": owner}})
+    return StagedRestore(server, now, head["token"], owner).end() if head else None
+
+
+@dataclass
+class StagedRestore:
+    """One restore on a server.
+
+    Attributes:
+        token: is in the names of its collections. Only those with the journal's token are ever dropped as ours.
+        owner: identifies the process that may continue it.
+    """
+
+    server: MongoServer
+    now: datetime
+    token: str = field(default_factory=lambda: secrets.token_hex(8))
+    owner: str = field(default_factory=lambda: secrets.token_hex(8))
+    _numbers: Iterator[int] = field(default_factory=itertools.count, init=False)
+
+    def begin(self) -> None:
+        """Start the journal; raise CommitConflict if another restore has."""
+        head = {"token": self.token, "owner": self.owner, "phase": RestorePhase.STAGING.value}
+        with map_errors("begin the restore of", self.server.name):
+            self.server.collection(_JOURNAL).update_one(_HEAD, {"$setOnInsert": head}, upsert=True)
+        self._update_head()
+
+    def stop_backups(self, incarnation: OplogHistoryId, on_abort: OplogHistoryId | None) -> None:
+        """End the server's timeline. `on_abort` is its incarnation if the restore is undone."""
+        self._update_head(incarnation=asdict(on_abort) if on_abort else None, note="a restore was undone")
+        self.server.record_incarnation(replace(incarnation, is_restoring=True), note="restoring", now=self.now)
+
+    def create_collection(self, namespace: str, options: Mapping[str, Any]) -> str:
+        """Create the collection that will have this namespace, in its database if possible; return where it is."""
+        try:
+            stored_as = self._next_name(split_namespace(namespace)[0], "new")
+            namespaces.create_collection(self.server, stored_as, options)
+        except namespaces.DatabaseCaseTaken:
+            stored_as = self._next_name(RECOVERY_DATABASE, "new")
+            namespaces.create_collection(self.server, stored_as, options)
+        return stored_as
+
+    def swap(self, old_shapes: Sequence[CollectionShape], contents: Mapping[str, CollectionContent]) -> None:
+        """Set the old collections and views aside, and give the new ones their names."""
+        self._update_head(phase=RestorePhase.SWAPPING.value)
+        for number, step in enumerate(self._plan_swap(old_shapes, contents)):
+            self._update_head()
+            with map_errors("record the restore of", step.namespace):
+                self.server.collection(_JOURNAL).insert_one({"_id": number, **asdict(step)})
+            if not step.is_old:
+                self._give_name(step)
+            elif step.stored_as:
+                namespaces.move_collection(self.server, step.namespace, step.stored_as, step.options)
+            else:
+                dump.drop(self.server, step.namespace)
+
+    def commit(self, incarnation: OplogHistoryId, note: str) -> None:
+        """Make the swap final."""
+        self._update_head(phase=RestorePhase.COMMITTED.value, incarnation=asdict(incarnation), note=note)
+
+    def end(self) -> RestorePhase:
+        """Undo the restore unless it is committed, remove its leftovers, and return its phase. Idempotent.
+
+        Raises:
+            CommitConflict: another process has taken it over.
+        """
+        journal = self.server.collection(_JOURNAL)
+        if self._update_head()["phase"] == RestorePhase.SWAPPING:
+            namespaces.await_renames(self.server, self.token)
+        head = self._update_head()
+        is_committed = head["phase"] == RestorePhase.COMMITTED
+        # New collections go first, so that a process that still runs cannot put one over a returned old one.
+        databases = self.drop_collections("old" if is_committed else "new")
+        with map_errors("end the restore of", self.server.name):
+            for record in list(journal.find({"_id": {"$gte": 0}}).sort("_id", -1)):
+                number, step = record.pop("_id"), _SwapStep(**record)
+                databases.add(split_namespace(step.namespace)[0])
+                if not is_committed:
+                    self._update_head()
+                    self._undo_step(step)
+                    journal.delete_one({"_id": number})
+            for database in sorted(databases):
+                namespaces.drop_database_if_empty(self.server, database)
+            if head.get("incarnation"):
+                self.server.record_incarnation(OplogHistoryId(**head["incarnation"]), note=head["note"], now=self.now)
+            elif "incarnation" in head:
+                self.server.forget_incarnation()
+            self._update_head()
+            journal.drop()
+        return RestorePhase(head["phase"])
+
+    def drop_collections(self, role: str) -> set[str]:
+        """Drop this restore's "new" or "old" collections that have no real name, and return their databases."""
+        databases = set()
+        for database in (*self.server.databases(), ADMIN_DATABASE, RECOVERY_DATABASE):
+            for name in list_collections(self.server, database):
+                if name.startswith(f"{STAGING_PREFIX}{self.token}.{role}."):
+                    dump.drop(self.server, f"{database}.{name}")
+                    databases.add(database)
+        return databases
+
+    def _plan_swap(
+        self, old_shapes: Sequence[CollectionShape], contents: Mapping[str, CollectionContent]
+    ) -> Iterator[_SwapStep]:
+        spellings = {database.lower(): database for database, _ in map(split_namespace, contents)}
+        for shape in old_shapes:
+            if shape.kind == "view":
+                yield _SwapStep(shape.namespace, True, "", shape.options)
+            else:
+                may_stay = spellings.get(shape.database.lower(), shape.database) == shape.database
+                stored_as = self._next_name(shape.database if may_stay else RECOVERY_DATABASE, "old")
+                yield _SwapStep(shape.namespace, True, stored_as, dump.caps_of(shape.options))
+        for namespace, content in contents.items():
+            options = content.options if content.kind == "view" else dump.caps_of(content.options)
+            yield _SwapStep(namespace, False, content.stored_as, options)
+
+    def _give_name(self, step: _SwapStep) -> None:
+        if step.stored_as:
+            namespaces.move_collection(self.server, step.stored_as, step.namespace, step.options)
+        else:
+            namespaces.create_collection(self.server, step.namespace, step.options)
+
+    def _undo_step(self, step: _SwapStep) -> None:
+        """Undo a step, which may have been taken or undone in part, or not at all."""
+        if not step.is_old:
+            namespaces.drop_if_exists(self.server, step.namespace)
+        elif not namespaces.collection_exists(self.server, step.namespace):
+            if not step.stored_as or namespaces.collection_exists(self.server, step.stored_as):
+                self._give_name(step)
+        elif step.stored_as and namespaces.collection_exists(self.server, step.stored_as):
+            self._undo_onto_taken_name(step)
+        elif step.options and step.stored_as.startswith(f"{RECOVERY_DATABASE}."):
+            dump.set_caps(self.server, step.namespace, step.options)
+
+    def _undo_onto_taken_name(self, step: _SwapStep) -> None:
+        if split_namespace(step.namespace)[1] == FUNCTIONS:  # it is copied, and either copy may be the partial one
+            for batch in dump.read_documents(self.server, step.stored_as):
+                dump.insert_documents(self.server, step.namespace, batch)
+            dump.drop(self.server, step.stored_as)
+            return
+        kept_as = f"{step.namespace}.during-restore-{secrets.token_hex(4)}"
+        dump.rename_collection(self.server, step.namespace, kept_as)
+        log.warning("%s was created again during the restore; those documents are now in %s", step.namespace, kept_as)
+        self._give_name(step)
+
+    def _next_name(self, database: str, role: str) -> str:
+        return f"{database}.{STAGING_PREFIX}{self.token}.{role}.{next(self._numbers)}"
+
+    def _update_head(self, **changes: object) -> dict[str, Any]:
+        """Change and return the journal's head; raise CommitConflict unless this process owns it."""
+        owner = {"owner": self.owner}
+        with map_errors("record the restore of", self.server.name):
+            head = self.server.collection(_JOURNAL).find_one_and_update(
+                _HEAD | owner, {"$set": {**owner, **changes}}, return_document=ReturnDocument.AFTER
+            )
+        if head is None:
+            cause = "another restore, or --abort, has taken the server over"
+            raise CommitConflict("restore", self.server.name, cause, "Wait for that command, and read its result.")
+        return head

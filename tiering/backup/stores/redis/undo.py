@@ -1,0 +1,74 @@
+"""Keep the values that a restore replaces, so that a failed one can put them back."""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Iterator, Sequence
+from typing import IO
+
+from pydantic import SecretStr
+
+from tiering.backup.stores.redis.keys import TIMEOUT_SECONDS
+from tiering.stores.redis.errors import connect_redis, map_redis_errors
+
+_NO_KEY = -2
+_HEADER = struct.Struct("<QQq")
+"""The lengths of a key and of its dump, which is empty for a missing key, and its TTL in milliseconds."""
+
+
+class KeyUndoLog:
+    """The earlier values of a server's or cluster's keys, in a file."""
+
+    def __init__(self, url: SecretStr, file: IO[bytes]) -> None:
+        with map_redis_errors("connect to", "Redis"):
+            self._client = connect_redis(url, TIMEOUT_SECONDS, decode_responses=False, retry=None)
+        self._file = file
+        self._batches: list[tuple[int, int, float]] = []
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._client.close()
+
+    def record(self, keys: Sequence[bytes]) -> None:
+        """Save the current values of keys that are about to be written."""
+        with map_redis_errors("save the replaced keys of", "Redis"):
+            pipeline, offset = self._client.pipeline(transaction=False), self._file.tell()
+            for key in keys:
+                pipeline.pttl(key)
+            ttls = dict(zip(keys, pipeline.execute(), strict=True))
+            existing_keys = [key for key, ttl_ms in ttls.items() if ttl_ms != _NO_KEY]
+            for key in existing_keys:
+                pipeline.dump(key)
+            dumps = dict(zip(existing_keys, pipeline.execute(), strict=True))
+            for key, ttl_ms in ttls.items():
+                value = dumps.get(key) or b""
+                self._file.writelines([_HEADER.pack(len(key), len(value), ttl_ms), key, value])
+        self._batches.append((offset, len(ttls), time.monotonic()))
+
+    def undo(self) -> None:
+        """Give every recorded key its earlier value and expiry, or delete it if it had none."""
+        with map_redis_errors("put back the replaced keys of", "Redis"):
+            pipeline = self._client.pipeline(transaction=False)
+            for batch in self._read_batches():  # deletions go first: the server may be out of memory
+                for key in (key for key, value, _ in batch if not value):
+                    pipeline.delete(key)
+                pipeline.execute()
+            for batch in self._read_batches():
+                for key, value, ttl_ms in batch:
+                    if value:
+                        pipeline.restore(key, ttl_ms, value, replace=True)
+                    else:  # again, because SCAN may have returned it twice
+                        pipeline.delete(key)
+                pipeline.execute()
+
+    def _read_batches(self) -> Iterator[list[tuple[bytes, bytes, int]]]:
+        """Yield the batches, newest first, with the TTLs that remain; 0 is none."""
+        for offset, count, recorded_at in reversed(self._batches):
+            self._file.seek(offset)
+            batch, elapsed_ms = [], int((time.monotonic() - recorded_at) * 1000)
+            for _ in range(count):
+                key_bytes, value_bytes, ttl_ms = _HEADER.unpack(self._file.read(_HEADER.size))
+                remaining_ms = 0 if ttl_ms < 0 else max(ttl_ms - elapsed_ms, 1)
+                batch.append((self._file.read(key_bytes), self._file.read(value_bytes), remaining_ms))
+            yield batch

@@ -1,0 +1,65 @@
+"""List what a backup of a server takes, and what it leaves out."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from tiering.errors import AccessDenied, NotFound
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.server.connection import ADMIN_DATABASE, CollectionShape, MongoServer, is_user_collection
+
+
+@dataclass(frozen=True, slots=True)
+class ServerInventory:
+    """The applications' data on a server.
+
+    Attributes:
+        shapes: the collections and views, with the indexes whose build has finished.
+        time_series: the namespaces of the time series collections, which are not in `shapes`.
+        has_admin: the user may list the database `admin`, whose collections are therefore included.
+    """
+
+    shapes: tuple[CollectionShape, ...]
+    time_series: tuple[str, ...]
+    has_admin: bool
+
+    @property
+    def namespaces(self) -> list[str]:
+        """The namespaces of all collections and views."""
+        return sorted([*(shape.namespace for shape in self.shapes), *self.time_series])
+
+
+def read_inventory(server: MongoServer) -> ServerInventory:
+    """List the collections and views of the user databases and of `admin`."""
+    listings = {database: list_collections(server, database) for database in server.databases()}
+    with suppress(AccessDenied):
+        listings[ADMIN_DATABASE] = list_collections(server, ADMIN_DATABASE)
+    shapes, time_series = [], []
+    for database, collections in listings.items():
+        for name in sorted(filter(is_user_collection, collections)):
+            kind = collections[name]["type"]
+            if kind == "timeseries":
+                time_series.append(f"{database}.{name}")
+            else:
+                indexes = _finished_indexes(server, database, name) if kind == "collection" else ()
+                shapes.append(CollectionShape.from_listing(database, collections[name], indexes))
+    return ServerInventory(tuple(shapes), tuple(time_series), ADMIN_DATABASE in listings)
+
+
+def list_collections(server: MongoServer, database: str) -> dict[str, Mapping[str, Any]]:
+    """Return everything that `listCollections` reports, by name."""
+    with map_errors("list collections", database):
+        return {listing["name"]: listing for listing in server.database(database).list_collections()}
+
+
+def _finished_indexes(server: MongoServer, database: str, name: str) -> tuple[Mapping[str, Any], ...]:
+    """List indexes, except those of running builds: a build may still fail, and the oplog has its commit."""
+    handle = server.database(database)
+    with suppress(NotFound), map_errors("list indexes", f"{database}.{name}"):
+        reply = handle.command("listIndexes", name, includeBuildUUIDs=True, codec_options=handle.codec_options)
+        indexes = reply["cursor"]["firstBatch"]  # a collection has at most 64
+        return tuple(index for index in indexes if "buildUUID" not in index and index["name"] != "_id_")
+    return ()
