@@ -126,6 +126,7 @@ def _die(settings: Settings, world: InstalledTable, day: datetime, at: int, afte
 
 @pytest.mark.slow
 def test_kill_leaves_all_or_none_of_the_rows_visible(world: InstalledTable, fresh_settings: Settings) -> None:
+    write(world, lines(OLD + timedelta(days=1)))  # the first backfill makes calls that no later one does
     wire = Tripwire()
     wire.arm(None)
     write(world, lines(OLD), stores=wired(world.stores, wire))
