@@ -120,6 +120,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/access/write/deleting.py", "run_delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/lifecycle/tables/stored_rows.py", "_empty_unit_table"): "its own temporary table",
     ("destroys", "tiering/onboarding/untier_tables.py", "copy_to_hot"): "its own stage table, and that of a killed run",
+    ("imports", "tiering/model/document_time.py", "_object_id_range"): "a value type, which only the driver can encode",
     ("pure", "tiering/lifecycle/plan/undo.py", ""): "the ledger's rows as values, without the ledger",
     ("destroys", "tiering/regions/drill.py", "discard"): "forwards the call to the wrapped records",
     ("destroys", "tiering/regions/preflight.py", "_check_files_writable"): "the empty probe that it has just written",

@@ -117,7 +117,7 @@ def copy_raw(settings: Settings, begin: datetime, end: datetime) -> tuple[float,
         database = client.get_default_database()
         database["peer"].drop()
         for name, index in database["warm_news"].index_information().items():
-            partial = {key: index[key] for key in index.keys() & {"partialFilterExpression"}}
+            partial = {key: index[key] for key in index.keys() & {"partialFilterExpression", "sparse"}}
             database["peer"].create_index(index["key"], name=name, **partial)
         began = time.perf_counter()
         between = {"publish_time": {"$gte": begin, "$lt": end}}

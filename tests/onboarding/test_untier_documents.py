@@ -59,9 +59,6 @@ def test_documents_come_back_byte_for_byte_and_can_leave_again(site):
 @pytest.mark.slow
 def test_a_repeated_untier_does_not_bring_back_what_was_deleted_meanwhile(site):
     with site.mongo() as database:
-        database.pageViews.create_index("expires", name="ttl", expireAfterSeconds=0)
-        assert ("TTL index ttl" in site.tiering("untier", "views").err, len(raw(site, "pageViews"))) == (True, 700)
-        database.pageViews.drop_index("ttl")
         database.pageViews.insert_many({"_id": -n, "token": n, "at": NOW} for n in (699, 1399))
         refused = site.tiering("untier", "views")
         assert (refused.code, "token" in refused.err, site.count("views")) == (1, True, 2102)

@@ -6,6 +6,7 @@ import math
 import random
 from collections import Counter
 from contextlib import closing
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 from zoneinfo import ZoneInfo
@@ -18,11 +19,12 @@ from pymongo import MongoClient
 from tests.support.bson_torture import document, element, int32, string
 from tests.support.seeds import choose_seed
 from tiering.model import Dataset, Policy, Span, TimeFormat
-from tiering.model.document_time import TimeField, instant_of, time_field, time_filter
+from tiering.model.document_time import instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.indexes import dataset_indexes
 
 TICK, HOUR = timedelta(microseconds=1), timedelta(hours=1)
 CODEC = CodecOptions(datetime_conversion=DatetimeConversion.DATETIME_MS, unicode_decode_error_handler="replace")
@@ -36,7 +38,7 @@ CENTRES = [
 NEVER = [
     *(None, True, [], [CENTRES[0]], [[1]], ["2025-01-01T00:00:00Z"], [1735689600, None], {"at": CENTRES[0]}, b"1"),
     *(math.nan, math.inf, -math.inf, 1e300, 2**63 - 1, -(2**63), bson.Decimal128("NaN"), bson.Decimal128("1E+6000")),
-    *(bson.ObjectId(), bson.Timestamp(1735689600, 1), bson.MinKey(), bson.MaxKey(), bson.Regex("2025")),
+    *(bson.Timestamp(1735689600, 1), bson.MinKey(), bson.MaxKey(), bson.Regex("2025")),
     *(bson.DatetimeMS(253_402_300_800_000), bson.DatetimeMS(-62_135_596_800_001), bson.Code("2025-01-01T00:00:00Z")),
     *("", "now", "1735689600", "2025-01-01Z", "2025-01-01T", "2025-1-1T00:00Z", "20250101T000000Z", "2025-01-01 新"),
     *("2025-02-29T00:00Z", "1900-02-29T00:00Z", "2025-04-31T00:00Z", "2025-13-01T00:00Z", "2025-01-00T00:00Z"),
@@ -47,6 +49,7 @@ NEVER = [
 FORMATS = [
     pytest.param("iso", "America/New_York"),
     pytest.param("epoch_seconds", ""),
+    pytest.param("object_id", ""),
     *(pytest.param(name, "", marks=pytest.mark.slow) for name in ("date", "iso", "epoch_millis", "epoch_micros")),
     *(pytest.param("iso", zone, marks=pytest.mark.slow) for zone in ("Pacific/Apia", "Asia/Kathmandu")),
 ]
@@ -61,8 +64,7 @@ def make_dataset(name, zone=""):
 @pytest.fixture
 def store(fresh_settings):
     with closing(MongoDatabase(fresh_settings.hot_mongo_url, "hot MongoDB")) as opened:
-        opened.prepare_collection("news", TimeField("t"))
-        opened.index_undated("news", TimeField("t"))
+        opened.create_indexes("news", dataset_indexes(make_dataset("date")))
         yield opened
 
 
@@ -103,11 +105,18 @@ def draw_number(rng, dataset):
     return bson.Decimal128(number) if number is exact else number, at if dataset.time_format in SCALES else None
 
 
+def draw_object_id(rng, dataset):
+    """Return an ObjectId and the time that the driver reads from it. Times before 1970 wrap around to 2106."""
+    seconds = int(draw_time(rng).timestamp()) % 2**32
+    value = bson.ObjectId(seconds.to_bytes(4) + rng.choice([bytes(8), b"\xff" * 8, rng.randbytes(8)]))
+    return value, value.generation_time if dataset.time_format == "object_id" else None
+
+
 def draw_documents(rng, dataset):
     """Return raw documents, whose `_id` is their index, and the time of each."""
     dates = [at.replace(microsecond=at.microsecond // 1000 * 1000) for at in (draw_time(rng) for _ in range(30))]
     made = [(at, at) for at in dates] + [(value, None) for value in NEVER]
-    made += [draw(rng, dataset) for draw in (draw_text, draw_number) for _ in range(150)]
+    made += [draw(rng, dataset) for draw in (draw_text, draw_number, draw_object_id) for _ in range(150)]
     if dataset.time_format in ("epoch_millis", "epoch_micros"):  # seconds are not taken for January 1970
         made += [(1_735_689_600, None), (0, EPOCH)]
     fields = [(bson.encode({"t": value})[4:-1], at) for value, at in made]
@@ -169,3 +178,16 @@ def test_ranges_and_undated_documents_are_found_through_indexes(store, news, nam
     news.insert_many({"t": at} for at in times)
     texts = len(times) if name == "iso" else 0  # no range tells valid text from invalid
     assert fetched(time_field(dataset).undated_filter()) < 10 + texts
+
+
+@pytest.mark.parametrize("path", ["_id", "meta.at"])
+def test_a_nested_time_and_an_object_id_are_found_through_indexes(store, news, path):
+    dataset = replace(make_dataset("object_id"), time_path=path)
+    store.create_indexes("news", dataset_indexes(dataset))
+    times = [CENTRES[1] + hour * HOUR for hour in range(200)]
+    news.insert_many({"_id": bson.ObjectId.from_datetime(at), "meta": {"at": at}} for at in times)
+    undated = [None, 1, {}, [], [{"at": times[5]}], {"at": [times[5]]}]
+    news.insert_many({"_id": n, "meta": meta} for n, meta in enumerate(undated))
+    for query in (time_filter(dataset, times[3], times[9]), time_field(dataset).undated_filter()):
+        stats = news.find(query).explain()["executionStats"]
+        assert (stats["nReturned"], stats["totalDocsExamined"] < 30) == (6, True)

@@ -12,7 +12,7 @@ from tiering.access.plan.calendars import local_date
 from tiering.access.plan.key_text import escape_parts
 from tiering.access.plan.keys import Key, market_of
 from tiering.model import Dataset
-from tiering.model.document_time import instant_of
+from tiering.model.document_time import instant_of, time_field
 from tiering.stores.postgres.copy.text import decode_columns
 
 Row = Mapping[str, Any]
@@ -56,7 +56,7 @@ def affected_keys(dataset: Dataset, row: Row) -> list[Key]:
     if dataset.name == "user_configurations" and row.get("user_id"):
         return [keys.PREFS.key(str(row["user_id"])), keys.WATCHLIST.key(str(row["user_id"]))]
     if dataset.name == "news" and symbol:
-        return _keys_for_day(keys.NEWS, symbol, instant_of(dataset, row.get(dataset.time_column)))
+        return _keys_for_day(keys.NEWS, symbol, instant_of(dataset, time_field(dataset).value_in(row)))
     if dataset.name == "analysis_sessions" and symbol and row.get("session_id"):
         return [keys.ANALYSIS.key(symbol, str(row["session_id"]))]
     return []

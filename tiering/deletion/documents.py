@@ -174,7 +174,7 @@ class DocumentDeletion(DeletionEffects):
             return 0
         old_format = context.record.details.time_format, context.record.details.time_zone
         place = replace(
-            place, time_field=TimeField(context.dataset.time_column, *old_format)
+            place, time_field=TimeField(place.time_field.name, *old_format)
         )  # the policy may have changed since
         stored_ids: set[bytes] = set()
         if record and record.tier is Tier.COLD:

@@ -6,7 +6,6 @@ first, because that step reads the copy that the erasure destroys.
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -15,7 +14,7 @@ from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges
 from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import mongo as erasure_mongo
 from tiering.erasure.stores.ledger import RunningErasure
-from tiering.lifecycle.documents.trash import is_trash_collection
+from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.document_time import time_field
@@ -33,7 +32,7 @@ class DocumentErasure:
         """Find the collections of a dataset that contain the person's documents, and count them per unit."""
         places = []
         for store, documents in list_servers(stores):
-            for collection in _dataset_collections(documents, dataset):
+            for collection in _dataset_collections(stores, documents, dataset):
                 times = filter(person.covers, _document_times(documents, collection, dataset, person))
                 if counts := Counter(unit_bounds(instant, dataset.unit)[0] if instant else None for instant in times):
                     places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts)))
@@ -42,7 +41,7 @@ class DocumentErasure:
     def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
         """Yield the subject values of each collection of a dataset, with the earliest time of their documents."""
         for _, documents in list_servers(stores):
-            for collection in _dataset_collections(documents, dataset):
+            for collection in _dataset_collections(stores, documents, dataset):
                 yield from erasure_mongo.iter_subjects(
                     documents, collection, subject_path(dataset), time_field(dataset)
                 )
@@ -108,14 +107,9 @@ def list_servers(stores: Stores) -> list[tuple[str, MongoDatabase]]:
     return [(store, documents) for store, documents in databases if documents.url.get_secret_value()]
 
 
-def _dataset_collections(documents: MongoDatabase, dataset: Dataset) -> list[str]:
-    name = dataset.name
-    read_copy = re.compile(rf"(stage_)?rehydrated_{re.escape(name)}_\d{{8}}(t\d\d)?_g\d+")
-    return [
-        c
-        for c in documents.collections()
-        if c in (dataset.hot_collection, f"warm_{name}") or is_trash_collection(c, name) or read_copy.fullmatch(c)
-    ]
+def _dataset_collections(stores: Stores, documents: MongoDatabase, dataset: Dataset) -> list[str]:
+    names = {dataset.hot_collection, *(name for _, name in read_ownership(stores, dataset).own)}
+    return [name for name in documents.collections() if name in names]
 
 
 def _recount_warm_units(

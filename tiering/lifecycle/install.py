@@ -15,9 +15,10 @@ from psycopg2.extensions import connection as Connection
 
 import tiering.sql
 from tiering import errors
-from tiering.lifecycle.definitions.check import DefinitionCheck, require_definition
+from tiering.lifecycle.definitions.check import DefinitionCheck, require_definition, require_free_names
 from tiering.lifecycle.definitions.pin import apply_edits, apply_table_edits, pin_definition
 from tiering.lifecycle.documents import locations, times
+from tiering.lifecycle.documents.ownership import mark_collections, require_tierable_collection
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.planning.survey import count_late_rows, read_grid
 from tiering.lifecycle.schema.columns import (
@@ -39,6 +40,7 @@ from tiering.stores.ledger.columns import WantedColumn, sync_columns, sync_defau
 from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.ledger.schema import install_ledger
 from tiering.stores.ledger.survey import count_overlapping_units
+from tiering.stores.mongo.indexes import dataset_indexes, is_own
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import enum_columns, footprint, late_guard, partitions
 from tiering.stores.postgres.connection import (
@@ -51,6 +53,7 @@ from tiering.stores.postgres.connection import (
 )
 from tiering.stores.postgres.late_rows import extract_late_rows, has_late_rows
 from tiering.stores.postgres.locks import lock_exclusively
+from tiering.stores.postgres.ownership import create_schemas, find_reserved_names
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +71,8 @@ def install_schemas(stores: Stores, *, repair: bool = False, allowed_publication
     Raises:
         LedgerVersionMismatch: the ledger is newer than this program.
         NotOwner: the database is a copy, or a store belongs to another installation. Nothing was created.
-        SchemaMismatch: a first installation would add its tables to a publication. Nothing was created.
+        SchemaMismatch: a first installation would add its tables to a publication, or needs a name that is taken.
+            Nothing was created.
         SettingsError: the hot and warm URLs differ but point to the same database.
     """
     _require_two_databases(stores)
@@ -90,13 +94,18 @@ def list_databases(stores: Stores) -> list[Postgres]:
 
 
 def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) -> None:
-    """Keep a first installation from disturbing the subscribers and the search path of a database."""
+    """Keep a first installation from disturbing the objects, the subscribers and the search path of a database."""
     new_databases = []
     for database in list_databases(stores):
         with database.transaction("install", database.name) as connection:
             if fetch(connection, _IS_INSTALLED):
                 continue
+            take_advisory_lock(connection, "tiering.install")
             publications = footprint.publications_of_our_tables(connection)
+            reserved_names = [] if fetch(connection, _IS_INSTALLED) else find_reserved_names(connection)
+        if reserved_names:
+            cause = f"objects that are not ours have a name or a schema that we need: {', '.join(reserved_names)}"
+            raise errors.SchemaMismatch("install", database.name, cause, "Move them to another schema.")
         for name in (name for name in publications if name not in allowed_publications):
             cause = f"the publication {name} would include our tables, which stops a subscriber that lacks them"
             option = f"--allow-publication {shlex.quote(name)}"
@@ -106,6 +115,7 @@ def _prepare_new_databases(stores: Stores, allowed_publications: Sequence[str]) 
     for database in new_databases:
         with database.transaction("install", database.name) as connection:
             is_changed = footprint.keep_ledger_off_search_path(connection)
+            create_schemas(connection)
         if is_changed:  # our idle sessions have the old path
             stores.hot.close()
             stores.warm.close()
@@ -153,14 +163,15 @@ def install_dataset(stores: Stores, dataset: Dataset) -> tuple[Column, ...]:
 
     Raises:
         NotFound: the hot table does not exist.
-        SchemaMismatch: the hot table is unsuitable (hot_table.py), or a column changed its type.
-        PolicyError: rows have moved under another definition of the dataset.
+        SchemaMismatch: the hot table (hot_table.py) or collection is unsuitable, or a column changed its type.
+        PolicyError: rows have moved under another definition of the dataset, or a name that it needs is taken.
     """
     installers = {Form.TABLE: _install_table, Form.DOCUMENTS: _install_collections, Form.FILES: _install_files}
     return installers[dataset.form](stores, dataset, require_definition(stores, dataset))
 
 
 def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:
+    require_free_names(stores, dataset)
     if check.edits:
         apply_table_edits(stores, dataset, check)
     layout = _record_layout(stores, dataset)
@@ -175,16 +186,17 @@ def _install_table(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> 
 
 
 def _install_collections(stores: Stores, dataset: Dataset, check: DefinitionCheck) -> tuple[Column, ...]:
+    ownership = require_tierable_collection(stores, dataset)
     if check.edits:
         apply_edits(stores, dataset, check, column_types={})
     times.forget_formats(stores, dataset)
-    index_paths = [field.path for field in dataset.fields if field.name in dataset.index]
-    for place in (locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)):
-        place.documents.prepare_collection(place.collection, place.time_field, index_paths)
-        place.documents.index_undated(place.collection, place.time_field)
+    mark_collections(stores, dataset, ownership)
+    hot, warm = locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)
     if dataset.collection:
-        indexes = stores.hot_documents.indexes(dataset.collection)
-        stores.warm_documents.copy_indexes(locations.warm_collection(stores, dataset).collection, indexes)
+        indexes = [index for index in hot.documents.indexes(hot.collection) if not is_own(index)]
+        warm.documents.copy_indexes(warm.collection, indexes)
+    for place in (hot, warm):
+        place.documents.create_indexes(place.collection, dataset_indexes(dataset))
     identity = stores.hot_documents.collection_uuid(dataset.hot_collection)  # the collection may be new
     pin_definition(stores, dataset, replace(check, present=replace(check.present, source_identity=identity)))
     return document_columns(dataset)

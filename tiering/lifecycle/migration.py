@@ -80,7 +80,8 @@ def _record_as_text(stores: Stores, dataset: Dataset, enums: set[str]) -> None:
 def _list_installed_tables(stores: Stores) -> list[Dataset]:
     datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     with stores.warm.transaction("list", "warm tables", read_only=True) as connection:
-        return [d for d in datasets if partitions.relation_exists(connection, partitions.warm_parent(d.name))]
+        datasets = [d for d in datasets if partitions.relation_exists(connection, partitions.warm_parent(d.name))]
+        return [d for d in datasets if known_columns(connection, d.name)[1]]  # or else that table is the owner's
 
 
 def _list_companions(connection: Connection, dataset: Dataset) -> list[str]:

@@ -166,7 +166,7 @@ class Dataset:
     Attributes:
         name: identifier, `[a-z][a-z0-9_]*`.
         hot, warm: the store of each tier: "postgresql", "mongodb" or "s3".
-        time_column: the column that determines a row's age.
+        time_column, time_path: the column that determines a row's age, and its path in documents if that differs.
         key: the columns that identify a row. They include the time column, unless `table` is set.
         unit: length of a unit: whole hours, one day, n days, one month or whole years.
         fingerprint: columns compared between copies; empty means every column.
@@ -189,7 +189,7 @@ class Dataset:
         table, collection: the owner's existing `schema.name` or collection; empty if it is named after the dataset.
         table_key: the key as the policy names it, if that lacks the time column, which `key` then adds.
         parent, children: the datasets whose rows leave together. `parent` does not list its own children.
-        acknowledge: the triggers and publications that may take rows which leave an ordinary table for deleted.
+        acknowledge: the obstacles that its owner accepts, such as a trigger that takes rows which leave for deleted.
         replica_lag_seconds: batches of rows wait while a replica is further behind; 0 if they never wait.
         append_only: whether it has no key, so that no row replaces another. `key` is then the time column alone.
     """
@@ -228,6 +228,7 @@ class Dataset:
     replica_lag_seconds: float = 10.0
     append_only: bool = False
     history_schema: str = "history"
+    time_path: str = ""
 
     @property
     def is_tiered(self) -> bool:

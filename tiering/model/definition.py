@@ -45,7 +45,7 @@ class Definition:
         """Return the definition that a policy gives a dataset, without identities."""
         if dataset.form is Form.FILES:
             return cls(dataset.hot)
-        time_column = PinnedColumn(dataset.root.time_column)
+        time_column = PinnedColumn(dataset.time_path or dataset.root.time_column)
         if dataset.form is Form.DOCUMENTS:
             fields = tuple((field.name, field.path, str(field.kind)) for field in dataset.fields)
             return cls(dataset.hot, dataset.hot_collection, time_column=time_column, fields=fields)

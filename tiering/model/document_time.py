@@ -1,7 +1,7 @@
 """The time of a document: how Python reads it from a value, and the MongoDB filters that select by it.
 
-A BSON date is a time in every format. A dataset's `time_format` adds numbers since 1970 or ISO 8601 text. A document
-with any other value, or with none, is undated: it belongs to no unit and stays hot.
+A BSON date is a time in every format. A dataset's `time_format` adds numbers since 1970, ISO 8601 text or ObjectIds. A
+document with any other value, or with none, is undated: it belongs to no unit and stays hot.
 
 `TimeField.filter` matches exactly the values that `TimeField.instant` puts into the range, to the microsecond. A move
 would lose or repeat a document on which the two disagree (docs/decisions/0048).
@@ -12,10 +12,11 @@ from __future__ import annotations
 import math
 import re
 from bisect import bisect_left
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from typing import Any
 from zoneinfo import ZoneInfo
 
@@ -51,7 +52,7 @@ _ANY_ISO = re.compile(rf"{_DATE}(?:{_CLOCK}(?:{_ZONE})?)?(?![\s\S])")
 
 _NUMBERS, _TEXTS = ("double", "int", "long", "decimal"), ("string", "symbol")
 _NEVER_TIMES = (
-    *("object", "binData", "undefined", "objectId", "bool", "regex", "dbPointer", "javascript"),
+    *("object", "binData", "undefined", "bool", "regex", "dbPointer", "javascript"),
     *("javascriptWithScope", "timestamp", "minKey", "maxKey"),
 )
 
@@ -61,6 +62,7 @@ class TimeField:
     """The field that holds the time of a collection's documents.
 
     Attributes:
+        name: its path, in dot notation.
         zone: the IANA time zone of ISO text that has none; if empty, such text is undated.
     """
 
@@ -70,6 +72,23 @@ class TimeField:
 
     def __str__(self) -> str:
         return f"time_format: {self.format}" + (f" and time_zone: {self.zone}" if self.zone else "")
+
+    @property
+    def array_paths(self) -> list[str]:
+        """The field and its ancestors: an array at any of them makes a document undated. `_id` is never one."""
+        paths = accumulate(self.name.split("."), "{}.{}".format)
+        return [path for path in paths if path != "_id"]
+
+    @property
+    def projection(self) -> dict[str, int]:
+        """The MongoDB projection of only this field."""
+        return {"_id": 1} if self.name.partition(".")[0] == "_id" else {"_id": 0, self.name: 1}
+
+    def value_in(self, document: Any) -> Any:
+        """Return the field's value in a decoded document; None if it is missing or lies in an array."""
+        for name in self.name.split("."):
+            document = document.get(name) if isinstance(document, Mapping) else None
+        return document
 
     def instant(self, value: object) -> datetime | None:
         """Return the time, in UTC, of a value as pymongo decodes it; None if the document is undated."""
@@ -85,6 +104,8 @@ class TimeField:
             micros = (value - (_EPOCH if value.tzinfo else _WALL_EPOCH)) // _MICRO
         elif type(value).__name__ == "DatetimeMS":
             micros = int(value) * 1000
+        elif self.format is TimeFormat.OBJECT_ID and type(value).__name__ == "ObjectId":
+            micros = int.from_bytes(value.binary[:4]) * _SECOND
         elif self.format in MICROS_PER:
             micros = _number_micros(value, MICROS_PER[self.format])
         return micros if micros is not None and FIRST <= micros < END else None
@@ -97,7 +118,7 @@ class TimeField:
     def filters(self, begin: datetime, end: datetime) -> list[Filter]:
         """Return the alternatives of `filter`: one for BSON dates, then one for the declared format, if any.
 
-        The server sorts dates and numbers in time order, but text only to within its offsets.
+        The server sorts dates, numbers and ObjectIds in time order, but text only to within its offsets.
         """
         first, after = max((begin - _EPOCH) // _MICRO, FIRST), min((end - _EPOCH) // _MICRO, END)
         filters = [self._scalar_filter(_date_range(first, after))]
@@ -108,12 +129,14 @@ class TimeField:
             scale = MICROS_PER[self.format]
             wrong_scale = {"$nor": [{self.name: _wrong_scale_filter(scale)}]} if first <= _MISTAKEN_END else {}
             filters.append(self._scalar_filter(_number_range(first, after, scale)) | wrong_scale)
+        elif self.format is TimeFormat.OBJECT_ID:
+            filters.append(self._scalar_filter(_object_id_range(first, after)))
         return filters
 
     def undated_filter(self) -> Filter:
         """Return the filter for undated documents. It can use indexes, but under `iso` it has to inspect all text."""
         dates, types = _date_range(FIRST, END), [*_NEVER_TIMES]
-        tests: list[Filter] = [{"$type": "array"}, {"$eq": None}, {"$lt": dates["$gte"]}, {"$gt": dates["$lte"]}]
+        tests: list[Filter] = [{"$eq": None}, {"$lt": dates["$gte"]}, {"$gt": dates["$lte"]}]
         if self.format in MICROS_PER:
             numbers = _number_range(FIRST, END, MICROS_PER[self.format])
             tests += [{"$lt": numbers["$gte"]}, {"$gte": numbers["$lt"]}, {"$eq": math.nan}]
@@ -124,7 +147,10 @@ class TimeField:
             tests.append({"$gte": "", "$not": {"$regex": self._pattern.pattern}})
         else:
             types += _TEXTS
-        return {"$or": [{self.name: test} for test in (*tests, {"$type": types})]}
+        if self.format is not TimeFormat.OBJECT_ID:
+            types.append("objectId")
+        arrays: list[Filter] = [{path: {"$type": "array"}} for path in self.array_paths]
+        return {"$or": arrays + [{self.name: test} for test in (*tests, {"$type": types})]}
 
     def lookalikes(self, begin: datetime, end: datetime) -> list[tuple[TimeFormat, Filter]]:
         """List filters for undated values that look like times, each with the format that reads them.
@@ -151,9 +177,8 @@ class TimeField:
 
     def _scalar_filter(self, test: Filter) -> Filter:
         """Apply a test to the field, but not to arrays, of which the server would test each element."""
-        names = self.name.split(".")
-        query: Filter = {".".join(names[: i + 1]): {"$not": {"$type": "array"}} for i in range(len(names))}
-        query[self.name] |= test
+        query: Filter = {path: {"$not": {"$type": "array"}} for path in self.array_paths}
+        query[self.name] = query.get(self.name, {}) | test
         return query
 
     @property
@@ -237,7 +262,7 @@ class TimeField:
 
 def time_field(dataset: Dataset) -> TimeField:
     """Return the time field of a dataset of documents."""
-    return TimeField(dataset.time_column, dataset.time_format, dataset.time_zone)
+    return TimeField(dataset.time_path or dataset.time_column, dataset.time_format, dataset.time_zone)
 
 
 def time_filter(dataset: Dataset, begin: datetime, end: datetime) -> Filter:
@@ -285,6 +310,16 @@ def _date_range(first: int, after: int) -> Filter:
     """Bound BSON dates, which are whole milliseconds. The upper bound is inclusive, as Python has no year 10000."""
     lowest, highest = -(-first // 1000) * 1000, (after - 1) // 1000 * 1000
     return {"$gte": _EPOCH + lowest * _MICRO, "$lte": _EPOCH + highest * _MICRO} if lowest <= highest else {"$in": []}
+
+
+def _object_id_range(first: int, after: int) -> Filter:
+    """Bound ObjectIds, which begin with the seconds since 1970 as an unsigned 32-bit number."""
+    from bson import ObjectId
+
+    lowest, highest = max(-(-first // _SECOND), 0), min((after - 1) // _SECOND, 2**32 - 1)
+    if lowest > highest:
+        return {"$in": []}
+    return {"$gte": ObjectId(lowest.to_bytes(4) + bytes(8)), "$lte": ObjectId(highest.to_bytes(4) + b"\xff" * 8)}
 
 
 def _text_range(first: int, after: int) -> Filter:

@@ -13,3 +13,4 @@ class TimeFormat(StrEnum):
     EPOCH_MILLIS = "epoch_millis"
     EPOCH_MICROS = "epoch_micros"
     ISO = "iso"
+    OBJECT_ID = "object_id"

@@ -21,6 +21,7 @@ from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis
 from tiering.embedded.errors import StackError
 from tiering.lifecycle.checkpoints import trial
 from tiering.lifecycle.definitions.check import find_orphaned_datasets, find_refusal
+from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.columns import plan_columns
@@ -52,6 +53,7 @@ from tiering.settings import Settings, read_policies
 from tiering.sql import LEDGER_VERSION
 from tiering.stores.ledger.schema import MIGRATE_HINT
 from tiering.stores.ledger.version import NOT_INSTALLED, read_version, require_known_version
+from tiering.stores.mongo.obstacles import find_obstacles
 from tiering.stores.objects.backups import open_backup_location
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores, open_stores
@@ -98,7 +100,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
                 dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is Form.DOCUMENTS
             ]
             yield from _run_check(
-                "hot collections", lambda: (r for dataset in datasets for r in _check_document_times(stores, dataset))
+                "hot collections", lambda: (r for dataset in datasets for r in _check_collection(stores, dataset))
             )
         if not any(remark.topic == "answer" for remark in (*ledger, *hot_tables)):
             yield from _run_check("policy", partial(_check_definitions, stores))
@@ -217,13 +219,21 @@ def _check_definitions(stores: Stores) -> Iterator[DoctorRemark]:
     for name, text in find_orphaned_datasets(stores):
         yield DoctorRemark(name, "definition", DoctorVerdict.PROBLEM, text, REMEDIES[FindingCode.UNKNOWN_DATASET])
     for dataset in stores.policies.datasets:
-        if dataset.is_tiered and dataset.form is Form.TABLE and (refusal := find_refusal(stores, dataset)):
+        if (
+            dataset.is_tiered
+            and dataset.form is Form.TABLE
+            and (refusal := find_refusal(stores, dataset, checks_names=True))
+        ):
             yield DoctorRemark(dataset.name, "definition", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
 
 
-def _check_document_times(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
-    """Report a definition or a `time_format` that does not fit the documents."""
-    if refusal := find_refusal(stores, dataset):
+def _check_collection(stores: Stores, dataset: Dataset) -> Iterator[DoctorRemark]:
+    """Report the obstacles, and a definition or a `time_format` that does not fit the documents."""
+    is_installed = read_ownership(stores, dataset).is_installed
+    for obstacle in find_obstacles(stores.hot_documents, dataset, is_installed=is_installed):
+        verdict = DoctorVerdict.PROBLEM if obstacle.is_blocking else DoctorVerdict.LIMIT
+        yield DoctorRemark(dataset.name, "collection", verdict, obstacle.cause, obstacle.remedy)
+    if refusal := find_refusal(stores, dataset, checks_names=True):
         yield DoctorRemark(dataset.name, "times", DoctorVerdict.PROBLEM, refusal.cause, refusal.hint)
     elif advice := suggest_format(stores, dataset):
         text = "some documents are undated: they never move or expire, and time conditions leave them out"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -17,11 +17,13 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.lifecycle.documents.ownership import survey_collections
 from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.plan.definitions import refuse_taken_names
 from tiering.lifecycle.schema.hot_table import find_problems
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Dataset, Span, TimeFormat
-from tiering.model.document_time import TimeField
+from tiering.model.document_time import TimeField, time_field
 from tiering.onboarding.children import find_chains, find_referring_tables
 from tiering.onboarding.plan import candidates, time_columns
 from tiering.onboarding.plan.candidates import CandidateFinding, TieringCandidate
@@ -29,10 +31,14 @@ from tiering.onboarding.plan.draft import CLASS_NAME, inline_entry, trial_policy
 from tiering.onboarding.plan.time_columns import TimeColumn
 from tiering.onboarding.stores import sampling
 from tiering.onboarding.stores.reflection import DatabaseReflection, open_reflection
+from tiering.policy.obstacles import Obstacle
 from tiering.policy.parser import parse_policies
 from tiering.policy.spans import unit_bounds
 from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.indexes import Index, find_missing, time_index
+from tiering.stores.mongo.obstacles import find_obstacles, find_type_obstacles
 from tiering.stores.postgres.connection import Postgres, map_errors
+from tiering.stores.postgres.ownership import find_foreign_names
 from tiering.stores.postgres.rows.children import hot_columns
 from tiering.stores.postgres.rows.links import drop_constraints_hint
 
@@ -60,7 +66,7 @@ def inspect_databases(
         server = stack.enter_context(closing(MongoDatabase(mongo_url, "hot MongoDB"))) if mongo_url else None
         all_candidates = [
             *(database.tables.values() if database else ()),
-            *(sampling.list_collections(server) if server else ()),
+            *(sampling.list_collections(server, only) if server else ()),
         ]
         for name in sorted({*only, *time_names}.difference(*map(_accepted_names, all_candidates))):
             raise errors.BadArgument("inspect", name, "no such table or collection", "Letter case counts.")
@@ -135,19 +141,25 @@ class _Inspection:
 
     def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
+        options = server.collection_options(candidate.name) or {}
+        candidate.findings += _obstacle_findings(find_type_obstacles(server, candidate.name, options))
+        if candidate.findings:
+            return
         documents, indexes = sampling.sample_documents(server, candidate.name), server.indexes(candidate.name)
         fields = list(_time_fields(documents, {name for index in indexes for name in index["key"]}))
+        if candidate.name not in self.stated_times:
+            fields = time_columns.shortlist_fields(fields)
         if not (column := self._choose_time(candidate, fields)):
             return
         self._assign_name(candidate)
         self._draft_entry(candidate, column, ["_id"])
-        parse_policies(trial_policy(candidate), "the draft")
+        [dataset] = parse_policies(trial_policy(candidate), "the draft").datasets
         time = TimeField(column.name, column.format, self.zone)
         instants = (time.instant(document.get(time.name)) for document in documents)
         days = Counter[datetime | None](at and unit_bounds(at, Span(days=1))[0] for at in instants)
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
         self._complete_entry(candidate, column)
-        candidate.findings += _collection_findings(candidate.name, time.name, indexes, sampling.list_options(server))
+        candidate.findings += _collection_findings(server, dataset, indexes)
 
     def _choose_time(
         self, candidate: TieringCandidate, columns: Sequence[TimeColumn], partition_column: str | None = None
@@ -215,8 +227,8 @@ def _table_findings(
     columns = plan_columns([column[1:] for column in hot_columns(connection, dataset)])
     yield from (CandidateFinding(*problem, True) for problem in find_problems(connection, dataset, columns))
     table_layout = table_layout_of(connection, dataset)
-    for obstacle in table_layout.find_obstacles(connection):
-        yield CandidateFinding(obstacle.cause, obstacle.remedy, obstacle.is_blocking)
+    yield from _obstacle_findings(table_layout.find_obstacles(connection))
+    yield from _name_findings(dataset, find_foreign_names(connection, dataset.name, is_installed=False))
     if not dataset.parent:
         yield from (CandidateFinding(*problem) for problem in table_layout.find_unmovable(connection))
     yield from _view_findings(database.list_views(dataset.table))
@@ -232,17 +244,25 @@ def _table_findings(
         yield CandidateFinding(f"its foreign keys to {', '.join(parents)} will not cover rows that have moved", remedy)
 
 
+def _obstacle_findings(obstacles: Iterable[Obstacle]) -> list[CandidateFinding]:
+    return [CandidateFinding(obstacle.cause, obstacle.remedy, obstacle.is_blocking) for obstacle in obstacles]
+
+
+def _name_findings(dataset: Dataset, taken_names: Sequence[str]) -> Iterator[CandidateFinding]:
+    if taken_names:
+        refusal = refuse_taken_names(dataset.name, taken_names)
+        yield CandidateFinding(refusal.cause, refusal.hint, True)
+
+
 def _collection_findings(
-    name: str, time: str, indexes: Sequence[Mapping[str, Any]], options: Mapping[str, Mapping[str, Any]]
+    server: MongoDatabase, dataset: Dataset, indexes: Sequence[Index]
 ) -> Iterator[CandidateFinding]:
-    for kind in (kind for kind in ("capped", "timeseries") if options[name].get(kind)):
-        yield CandidateFinding(f"documents cannot be moved out of a {kind} collection", "Use an ordinary one.", True)
-    for index in (index["name"] for index in indexes if "expireAfterSeconds" in index):
-        yield CandidateFinding(
-            f"the TTL index {index} deletes only documents that have not moved", "Use `retention` instead."
-        )
-    if not any(list(index["key"]) == [time, "_id"] for index in indexes):
-        yield CandidateFinding(f"`tiering install` will build an index on ({time}, _id)")
+    name, time, options = dataset.collection, time_field(dataset), sampling.list_options(server)
+    ownership = survey_collections(server, server, dataset, recorded_names=(), is_installed=False)
+    yield from _name_findings(dataset, [taken_name for _, taken_name in ownership.foreign])
+    yield from _obstacle_findings(find_obstacles(server, dataset, is_installed=ownership.is_installed))
+    if find_missing([time_index(time)], indexes):
+        yield CandidateFinding(f"`tiering install` will build an index on ({time.name}, _id)")
     yield from _view_findings(
         sorted(view for view, view_options in options.items() if view_options.get("viewOn") == name)
     )
@@ -271,7 +291,7 @@ def _time_fields(documents: Sequence[Mapping[str, Any]], indexed_fields: Collect
         readings = [
             TimeField(name, time_format) for time_format in (TimeFormat.DATE, epoch, TimeFormat.ISO) if time_format
         ]
-        readings.append(TimeField(name, TimeFormat.ISO, "UTC"))
+        readings += [TimeField(name, TimeFormat.ISO, "UTC"), TimeField(name, TimeFormat.OBJECT_ID)]
         dated_counts = {reading: sum(reading.micros(value) is not None for value in values) for reading in readings}
         best_reading = max(dated_counts, key=dated_counts.__getitem__)
         if 2 * dated_counts[best_reading] >= len(documents):

@@ -6,10 +6,13 @@ The ledger goes last, so a killed run can be repeated. Buckets and backups stay,
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import product
 from typing import Any, TypeVar
 
 from tiering import errors
 from tiering.backup.postgres.wal.stream import SLOT
+from tiering.lifecycle.documents.ownership import BOOKKEEPING_COLLECTIONS, read_ownership
 from tiering.lifecycle.install import list_databases
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.move_context import retry_policy
@@ -25,6 +28,7 @@ from tiering.stores.opening import Stores
 from tiering.stores.owner.take_over import end_installation
 from tiering.stores.postgres import history_views, partitions, slices
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
+from tiering.stores.postgres.ownership import find_foreign_names
 
 T = TypeVar("T")
 
@@ -52,7 +56,8 @@ def find_obstacles(stores: Stores) -> list[str]:
     if _in_transaction(stores.warm, has_open_erasure):
         obstacles.append("An erasure has not finished. Run its `tiering erase` again.")
     for database in list_databases(stores):
-        if not obstacles and (objects := _in_transaction(database, installed.list_dependents, names)):
+        own_pattern = installed.own_names_pattern(names, _find_foreign_names(stores, database, names))
+        if not obstacles and (objects := _in_transaction(database, installed.list_dependents, own_pattern)):
             obstacles.append(
                 f"These depend on objects that would be dropped: {', '.join(objects)}. Change or drop them."
             )
@@ -83,32 +88,48 @@ def uninstall(stores: Stores, actor: str) -> list[str]:
             raise errors.PermanentError("uninstall", "refused", " ".join(obstacles).removesuffix("."))
         append_audit(connection, actor, "uninstall", "", None, {})
     end_installation(stores.ownership, actor)
-    collections = [dataset for dataset in stores.policies.datasets if dataset.form is Form.DOCUMENTS]
-    for server in (stores.hot_documents, stores.warm_documents):
-        if server.is_configured:
-            installed.remove_from_mongo(server, collections)
+    if stores.hot_documents.is_configured:
+        _remove_from_mongo(stores)
     leftovers = [text for database in list_databases(stores) for text in _remove_from_postgres(stores, database, names)]
     return [*leftovers, f"The bucket {stores.lake_bucket} and the backups stay, with copies of rows that had moved."]
 
 
+def _remove_from_mongo(stores: Stores) -> None:
+    for dataset in stores.policies.datasets:
+        if dataset.form is Form.DOCUMENTS:
+            installed.drop_own_indexes(stores.hot_documents, dataset.hot_collection)
+            installed.drop_collections(reversed(read_ownership(stores, dataset).own))
+    installed.drop_collections(product((stores.hot_documents, stores.warm_documents), BOOKKEEPING_COLLECTIONS))
+
+
+def _find_foreign_names(stores: Stores, database: Postgres, names: Sequence[str]) -> list[str]:
+    foreign_names = []
+    for name in names:
+        is_installed = _in_transaction(stores.warm, installed.has_recorded_table, name)
+        foreign_names += _in_transaction(database, partial(find_foreign_names, is_installed=is_installed), name)
+    return foreign_names
+
+
 def _remove_from_postgres(stores: Stores, database: Postgres, names: Sequence[str]) -> Iterator[str]:
+    foreign_names = _find_foreign_names(stores, database, names)
+    own_pattern = installed.own_names_pattern(names, foreign_names)
     for table, triggers in _in_transaction(database, installed.list_triggers):
         _in_transaction(database, installed.drop_triggers, table, triggers)
     _in_transaction(database, history_views.drop_views)
-    for relation in _in_transaction(database, installed.list_relations, names):
+    for relation in _in_transaction(database, installed.list_relations, own_pattern):
         _in_transaction(database, installed.drop_relation, *relation)
     for name in names:
         _in_transaction(database, slices.drop_cold_table, name)
     for dataset in stores.policies.datasets:
-        if dataset.table:
+        if dataset.table and f"hot.{dataset.name}_late" not in foreign_names:
             _in_transaction(database, installed.drop_late_table, dataset.name)
     if _in_transaction(database, installed.is_slot_active, SLOT) is False:
         if _in_transaction(stores.warm, installed.has_backups):
             _in_transaction(database, installed.drop_slot, SLOT)
         else:
             yield f"The replication slot {SLOT} retains WAL. Drop it, unless another installation uses it."
-    for schema in _in_transaction(database, installed.drop_schemas, names):
-        yield f"The schema {schema} stays, because it has tables or other objects of yours."
+    for schema in _in_transaction(database, installed.drop_schemas, own_pattern):
+        yield f"The schema {schema} stays, because it is yours or has objects of yours."
 
 
 def _describe_tiered_rows(stores: Stores, name: str) -> Iterator[str]:
@@ -126,8 +147,9 @@ def _describe_tiered_rows(stores: Stores, name: str) -> Iterator[str]:
     late = [] if _in_transaction(stores.hot, partitions.parent_table, f"hot.{name}_late") else [f"hot.{name}_late"]
     warm_tables = [partitions.warm_parent(name), partitions.compressed_parent(name)]
     for database, tables in ((stores.hot, [partitions.sealed_parent(name), *late]), (stores.warm, warm_tables)):
+        foreign_names = _find_foreign_names(stores, database, [name])
         for table in _in_transaction(database, partitions.existing_relations, tables):
-            if _in_transaction(database, partitions.has_rows, table):
+            if table not in foreign_names and _in_transaction(database, partitions.has_rows, table):
                 orphans = " Delete those whose parent rows have expired." if table in late else ""
                 yield f"{name} has rows in {table}. {remedy}{orphans}"
 

@@ -6,6 +6,7 @@ documents that have returned, so that a repeated run leaves them out.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime
@@ -17,12 +18,14 @@ from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, State, Tier, Transition, Unit
+from tiering.model.text import plural
 from tiering.onboarding.plan.verify import verify_returned_rows
 from tiering.onboarding.stores.journal import InsertJournal, forget_journal
 from tiering.onboarding.untier_effects import Handover, UntierEffects
-from tiering.stores.bson.batches import hash_batches
+from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
+from tiering.stores.mongo.ttl import count_expired, list_ttl_indexes
 from tiering.stores.opening import Stores
 
 
@@ -36,11 +39,7 @@ class DocumentUntier(UntierEffects):
         )
 
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
-        """Require that MongoDB will keep old documents."""
-        for index in stores.hot_documents.indexes(dataset.hot_collection):
-            if "expireAfterSeconds" in index:
-                cause = f"its TTL index {index['name']} could delete the documents that return"
-                raise errors.SchemaMismatch("untier into", dataset.hot_collection, cause, "Drop the index first.")
+        """Do nothing: whether the collection can take a unit depends on its documents."""
 
     @contextmanager
     def copy_to_hot(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[None]:
@@ -48,21 +47,17 @@ class DocumentUntier(UntierEffects):
 
         Raises:
             FingerprintMismatch, CorruptCopy: the lake file does not match the ledger. Nothing was changed.
+            SchemaMismatch: a TTL index would delete documents. Nothing was changed.
             AlreadyExists: a unique index refuses a document. The unit keeps its copy.
         """
         stores, dataset = context.stores, context.dataset
         if old_copy.tier is Tier.COLD and old_copy.fingerprint:
             actual = hash_batches(collections.read_file_batches(stores, dataset, old_copy))
             verify_returned_rows(old_copy.unit, old_copy.row_count, old_copy.fingerprint, actual)
+        _require_unexpired(context, _read_returning(context, connection, old_copy))
         journal = InsertJournal(stores.hot_documents, dataset.hot_collection, old_copy.unit, _last_hot_move_id(context))
-        for batch in collections.warm_collection(context).read(
-            old_copy.unit
-        ):  # in a cold unit, those that changed during the export
+        for batch in _read_returning(context, connection, old_copy):
             journal.insert_once(batch)
-        if old_copy.tier is Tier.COLD:
-            superseded_ids = {entry.key for entry in list_superseded(connection, dataset.name, old_copy.unit.begin)}
-            for batch in collections.read_file_batches(stores, dataset, old_copy):
-                journal.insert_once(collections.without_ids(batch, superseded_ids))
         yield
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
@@ -76,6 +71,29 @@ class DocumentUntier(UntierEffects):
         """Forget the unit's journal. No document is left behind, so there is no problem to return."""
         forget_journal(stores.hot_documents, unit)
         return {}
+
+
+def _read_returning(context: MoveContext, connection: Connection, old_copy: UnitRecord) -> Iterator[RawBatch]:
+    """Read a unit's documents. The warm ones of a cold unit changed during the export, and so come first."""
+    yield from collections.warm_collection(context).read(old_copy.unit)
+    if old_copy.tier is Tier.COLD:
+        superseded_ids = {entry.key for entry in list_superseded(connection, context.dataset.name, old_copy.unit.begin)}
+        for batch in collections.read_file_batches(context.stores, context.dataset, old_copy):
+            yield collections.without_ids(batch, superseded_ids)
+
+
+def _require_unexpired(context: MoveContext, batches: Iterator[RawBatch]) -> None:
+    """Refuse documents that MongoDB would delete on arrival. They are read only if there is a TTL index."""
+    server, collection = context.stores.hot_documents, context.dataset.hot_collection
+    if not (indexes := list_ttl_indexes(server, collection)):
+        return
+    counts = Counter[str]()
+    for batch in batches:
+        counts += Counter({index["name"]: count_expired(server, collection, index, batch) for index in indexes})
+    for name, count in counts.items():
+        cause = f"its TTL index {name} would at once delete {plural(count, 'document')} of {context.unit.name}"
+        hint = "Drop the index or lengthen its TTL. If they are meant to expire, remove them with `tiering delete`."
+        raise errors.SchemaMismatch("untier into", collection, cause, hint)
 
 
 def _last_hot_move_id(context: MoveContext) -> int:

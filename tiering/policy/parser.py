@@ -34,6 +34,7 @@ from tiering.model.trading import INDEX_DEFAULT
 from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, usage
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
+from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING
 from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
 from tiering.policy.spans import is_never_longer, unit_problem
@@ -139,6 +140,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
     check_stages(policy, at / "overrides", expires=not is_originals(name, fields.get("key")))
     suite, suite_file = read_suite_key(fields.get("suite", "default"), at / "suite")
     store = "mongodb" if "collection" in fields else STORES[0]
+    fields = _with_time_path(fields)
     dataset = Dataset(
         name=name,
         policy=policy,
@@ -171,13 +173,29 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         table=read_table(fields["table"], at / "table") if "table" in fields else "",
         collection=read_collection(fields["collection"], at / "collection") if "collection" in fields else "",
         append_only=append_only,
+        time_path=fields.get("time_path", ""),
         history_schema=_read_history_schema(fields, at / "history_schema"),
     )
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
-    dataset = _with_row_keys(dataset, fields, at)
+    dataset = _with_row_keys(_with_acknowledgements(dataset, fields, at / "acknowledge"), fields, at)
     _check_form(dataset, at)
     return replace(dataset, index=_read_index(fields.get("index"), dataset, at / "index"))
+
+
+def _with_time_path(fields: dict[str, Any]) -> dict[str, Any]:
+    """Give a document's time a column of its own if its path cannot be one: `meta_at` for `meta.at`, or `_id_time`."""
+    path = fields["time_column"]
+    if usage.hot_store(fields) != usage.MONGODB or not isinstance(path, str):
+        return fields
+    if path == "_id":
+        return {"time_format": TimeFormat.OBJECT_ID, **fields, "time_column": "_id_time", "time_path": path}
+    if "." not in path or not all(map(_COLUMN_NAME.fullmatch, path.split("."))):
+        return fields
+    column, key = path.replace(".", "_"), fields["key"]
+    if isinstance(key, list):
+        key = [column if name == path else name for name in key]
+    return {**fields, "time_column": column, "time_path": path, "key": key}
 
 
 def _read_history_schema(fields: dict[str, Any], at: PolicyKey) -> str:
@@ -199,19 +217,27 @@ def _read_append_only(fields: dict[str, Any], at: PolicyKey) -> bool:
     return True
 
 
+def _with_acknowledgements(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
+    names = fields.get("acknowledge") or []
+    if not isinstance(names, list) or not all(isinstance(name, str) and name for name in names):
+        raise at.error("must be a list of names, as `tiering doctor` gives them")
+    if dataset.hot == "mongodb":
+        names = [at.read_choice(name, (CHANGE_STREAMS, SHARDING), "obstacle") for name in names]
+    elif "acknowledge" in fields and not dataset.table:
+        raise at.error("applies only to documents, or to a dataset with `table`", "Remove the key.")
+    return replace(dataset, acknowledge=tuple(names))
+
+
 def _with_row_keys(dataset: Dataset, fields: dict[str, Any], at: PolicyKey) -> Dataset:
     """Read the keys of an ordinary table. Across the tiers, its rows are identified by their key and their time."""
     if not dataset.table:
-        for name in sorted(fields.keys() & {"acknowledge", "replica_lag_seconds"}):
-            raise (at / name).error("applies only to a dataset with `table`", "Remove the key.")
+        if "replica_lag_seconds" in fields:
+            raise (at / "replica_lag_seconds").error("applies only to a dataset with `table`", "Remove the key.")
         return dataset
-    names = fields.get("acknowledge") or []
-    if not isinstance(names, list) or not all(isinstance(name, str) and name for name in names):
-        raise (at / "acknowledge").error("must be a list of names of triggers and publications")
     if dataset.key and dataset.time_column not in dataset.key:
         dataset = replace(dataset, table_key=dataset.key, key=(*dataset.key, dataset.time_column))
     lag = _read_amount(fields.get("replica_lag_seconds", dataset.replica_lag_seconds), at / "replica_lag_seconds")
-    return replace(dataset, acknowledge=tuple(names), replica_lag_seconds=lag)
+    return replace(dataset, replica_lag_seconds=lag)
 
 
 def _check_form(dataset: Dataset, at: PolicyKey) -> None:
@@ -229,7 +255,9 @@ def _check_form(dataset: Dataset, at: PolicyKey) -> None:
             raise (at / "overrides").error("documents are not compressed in the warm tier", "Write compression: –.")
     elif dataset.fields:
         raise (at / "fields").error("only documents declare fields", "A table's columns are read from PostgreSQL.")
-    elif dataset.time_format is TimeFormat.ISO or (dataset.hot == "s3" and dataset.time_format is not TimeFormat.DATE):
+    elif dataset.time_format in (TimeFormat.ISO, TimeFormat.OBJECT_ID) or (
+        dataset.hot == "s3" and dataset.time_format is not TimeFormat.DATE
+    ):
         hint = "A table's time column is a timestamp, a date or an epoch number."
         raise (at / "time_format").error("only documents have a time format of this kind", hint)
     if dataset.hot == "postgresql":

@@ -217,7 +217,7 @@ def test_a_collection_keeps_its_name_and_lends_its_indexes(owner):
         owner.ok("install")
         owner.ok("run", "warm-to-cold", "--at", NOW)
         indexes = database.warm_views.index_information()
-        assert indexes.keys() == database.pageViews.index_information().keys()
+        assert indexes.keys() == {*database.pageViews.index_information(), "tiering_collection"}
         assert not any({"unique", "expireAfterSeconds"} & index.keys() for index in indexes.values())
         assert owner.sql("SELECT tier FROM tiering.unit") == [("cold",)] * 2
         owner.ok("erase", "--user", "visitor-of-2026", "--reason", "asked", "--at", NOW)

@@ -21,7 +21,7 @@ from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, cold_un
 from tiering.access.stores.driver_values import sort_key
 from tiering.access.stores.mongo import AsyncMongoDatabase, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
-from tiering.model.document_time import instant_of, time_filter
+from tiering.model.document_time import instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
 from tiering.query.stored import read_lake_documents
 from tiering.stores.opening import Stores
@@ -64,7 +64,7 @@ class _DocumentRead:
 
     def time_of(self, document: Document) -> datetime:
         """Return a document's time; the earliest one if it has none."""
-        return instant_of(self.dataset, value_at(document, self.dataset.time_column)) or EARLIEST
+        return instant_of(self.dataset, value_at(document, time_field(self.dataset).name)) or EARLIEST
 
     def add(self, documents: Sequence[Document]) -> None:
         """Add the documents whose `_id` is new. With a limit, keep only those that can be in the result."""
@@ -126,7 +126,7 @@ class DocumentReader:
         store, collection = self._collection_for(dataset, tier)
         size = request.limit + 1 if request.limit and dataset.time_format is TimeFormat.DATE else 0
         options: dict[str, Any] = {"seconds": read.seconds, "fields": top_fields(dataset, request.columns)}
-        options["sort"] = [(dataset.time_column, -1 if request.newest_first else 1)] if size else ()
+        options["sort"] = [(time_field(dataset).name, -1 if request.newest_first else 1)] if size else ()
         while True:
             documents = await store.find(collection, where, limit=size, **options)
             visible = documents if tier is Tier.HOT else await self._drop_if_in_hot(read, documents)

@@ -34,7 +34,9 @@ _SCALARS = (str, bool, int, float, datetime, Decimal, bytes)
 
 
 def path_of(dataset: Dataset, name: str) -> str:
-    """Return the path of a declared field. Any other name is a path itself."""
+    """Return the path of the time or of a declared field. Any other name is a path itself."""
+    if name == dataset.time_column:
+        return time_field(dataset).name
     return next((field.path for field in dataset.fields if field.name == name), name)
 
 
@@ -54,7 +56,7 @@ def top_fields(dataset: Dataset, columns: Sequence[str]) -> tuple[str, ...]:
     """Return the top-level fields that a read of these columns needs; empty for whole documents."""
     if not columns or RAW_COLUMN in columns:
         return ()
-    paths = ("_id", dataset.time_column, *(path_of(dataset, name) for name in columns))
+    paths = ("_id", time_field(dataset).name, *(path_of(dataset, name) for name in columns))
     return tuple(dict.fromkeys(path.partition(".")[0] for path in paths))
 
 
@@ -72,7 +74,7 @@ def convert_documents(dataset: Dataset, columns: Sequence[str], documents: list[
             if paths.get(name) != name:  # if a nested field is declared under this name, the document's own field wins
                 values[name] = [document.get(name) for document in documents]
                 kinds.pop(name, None)
-    if dataset.time_column in values:
+    if dataset.time_column in values and dataset.time_column in kinds:
         values[dataset.time_column] = list(map(time_field(dataset).instant, values[dataset.time_column]))
     kinds[RAW_COLUMN] = Kind.BYTES
     return pa.table({name: _build_array(column, kinds.get(name)) for name, column in values.items()})

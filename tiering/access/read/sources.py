@@ -19,6 +19,7 @@ from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Tier
+from tiering.model.document_time import time_field
 from tiering.policy.spans import EARLIEST, LATEST
 
 Row = dict[str, Any]
@@ -182,7 +183,7 @@ class CacheLoaders:
 
     async def _load_analysis(self, key: Key) -> dict[str, Any] | None:
         name, where = "analysis_sessions", {"session_id": key.part("session_id"), "symbol": key.part("symbol")}
-        order = [(self._directory.dataset(name).time_column, -1), ("_id", -1)]
+        order = [(time_field(self._directory.dataset(name)).name, -1), ("_id", -1)]
         collection = self._directory.dataset(name).hot_collection
         sessions = await self._documents.find(collection, where, seconds=self._seconds, sort=order, limit=1)
         sessions = sessions or await self._search_history(

@@ -10,6 +10,7 @@ from tiering.access.invalidation import KEY_INPUTS, LISTED_DOCUMENTS, Row, affec
 from tiering.access.plan.keys import Key
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.model import Dataset
+from tiering.model.document_time import time_field
 
 WARM_SECONDS = 0.5
 """A write does not wait longer for the warm database, which it does not need otherwise."""
@@ -25,7 +26,7 @@ class ReplacedDocuments:
         """Return the keys that list the stored versions of these documents. Raises like `AsyncMongoDatabase.find`."""
         if dataset.name not in LISTED_DOCUMENTS:
             return []
-        where, fields = {"_id": {"$in": [doc["_id"] for doc in documents]}}, [*KEY_INPUTS, dataset.time_column]
+        where, fields = {"_id": {"$in": [doc["_id"] for doc in documents]}}, [*KEY_INPUTS, time_field(dataset).name]
         versions = await self._hot.find(dataset.hot_collection, where, seconds=seconds, fields=fields)
         if len(versions) < len(documents):
             with suppress(errors.TransientError, errors.AccessDenied):

@@ -30,9 +30,9 @@ def document_times(
 
 def _time_values(documents: MongoDatabase, collection: str, path: str, name: str, time_field: TimeField) -> list[Any]:
     with map_errors("find a person in", collection):
-        cursor = documents._collection(collection).find(_person_filter(path, name), {time_field.name: 1, "_id": 0})
+        cursor = documents._collection(collection).find(_person_filter(path, name), time_field.projection)
         with closing(cursor):
-            return [document.get(time_field.name) for document in cursor]
+            return [time_field.value_in(document) for document in cursor]
 
 
 def iter_subjects(

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from tiering import errors
 from tiering.lifecycle.definitions import evidence
+from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.documents.times import require_format
 from tiering.lifecycle.plan import definitions as plan
 from tiering.model import Dataset, Form
@@ -17,6 +18,7 @@ from tiering.stores.ledger import definitions as ledger
 from tiering.stores.ledger.columns import table_identity, without_timeline
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
+from tiering.stores.postgres.ownership import find_foreign_names
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +43,8 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
     An earlier release may have moved one table's rows under two names. With `is_untier`, each can bring its own back.
 
     Raises:
-        PolicyError: rows have moved under another definition or another name of the dataset.
+        PolicyError: rows have moved under another definition or another name of the dataset. Or it has not been
+            installed, and an object of the application has a name that it needs.
     """
     with stores.warm.transaction("read the definition of", dataset.name, read_only=True) as connection:
         definitions, unpinned = ledger.read_definitions(connection)
@@ -57,11 +60,19 @@ def require_definition(stores: Stores, dataset: Dataset, *, is_untier: bool = Fa
         if units := count_dependent_units(stores, dataset.name):
             raise plan.refuse_state(dataset.name, dataset.state, units)
         return DefinitionCheck(pinned, present, present, ())
+    if pinned is None and not is_untier:
+        require_free_names(stores, dataset)
     recorded = plan.follow_renames(pinned or source.recover(present, names), present, names)
     edits = plan.find_edits(recorded, present)
     require_harmless_edits(stores, dataset, recorded, edits)
     source.require_time_format()
     return DefinitionCheck(pinned, recorded, present, edits)
+
+
+def require_free_names(stores: Stores, dataset: Dataset) -> None:
+    """Raise PolicyError if an object of the application has a name that a dataset needs."""
+    if names := _SOURCES[dataset.form](stores, dataset).find_taken_names():
+        raise plan.refuse_taken_names(dataset.name, names)
 
 
 def require_harmless_edits(
@@ -114,6 +125,10 @@ class _DatasetSource:
     def require_time_format(self) -> None:
         """Raise PolicyError if units have recorded a time format that the policy no longer has."""
 
+    def find_taken_names(self) -> list[str]:
+        """List the application's objects that are named like those which we create for the dataset."""
+        return []
+
 
 class _TableSource(_DatasetSource):
     def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
@@ -141,6 +156,16 @@ class _TableSource(_DatasetSource):
     def recover(self, present: Definition, names: Mapping[str, str]) -> Definition:
         return evidence.recover_table(self.stores, self.dataset, present, names)
 
+    def find_taken_names(self) -> list[str]:
+        stores, name = self.stores, self.dataset.name
+        with stores.warm.transaction("inspect", name, read_only=True) as connection:
+            is_installed = ledger.has_been_installed(connection, name)
+            names = find_foreign_names(connection, name, is_installed=is_installed)
+        if not stores.is_one_database:
+            with stores.hot.transaction("inspect", name, read_only=True) as connection:
+                names += find_foreign_names(connection, name, is_installed=is_installed)
+        return names
+
 
 class _CollectionSource(_DatasetSource):
     def identify(self, pinned: Definition | None) -> tuple[Definition, Mapping[str, str]]:
@@ -157,14 +182,20 @@ class _CollectionSource(_DatasetSource):
     def require_time_format(self) -> None:
         require_format(self.stores, self.dataset)
 
+    def find_taken_names(self) -> list[str]:
+        if not self.stores.hot_documents.is_configured:
+            return []
+        return [name for _, name in read_ownership(self.stores, self.dataset).foreign]
+
 
 _SOURCES = {Form.TABLE: _TableSource, Form.DOCUMENTS: _CollectionSource, Form.FILES: _DatasetSource}
 
 
-def find_refusal(stores: Stores, dataset: Dataset) -> errors.PolicyError | None:
-    """Return the error that `require_definition` raises, if any."""
+def find_refusal(stores: Stores, dataset: Dataset, *, checks_names: bool = False) -> errors.PolicyError | None:
+    """Return the error that `require_definition` raises, if any; with `checks_names`, also `require_free_names`."""
     try:
-        require_definition(stores, dataset)
+        if require_definition(stores, dataset).pinned and checks_names:
+            require_free_names(stores, dataset)
     except errors.PolicyError as exc:
         return exc
     return None

@@ -111,7 +111,8 @@ def recover_documents(stores: Stores, dataset: Dataset, present: Definition) -> 
 
         try:
             with stores.objects.open(stores.key(record.location)) as file:
-                return replace(present, time_column=PinnedColumn(read_file_fields(file)[TIME_FIELD_ID].name))
+                name = read_file_fields(file)[TIME_FIELD_ID].name
+            return present if name == dataset.time_column else replace(present, time_column=PinnedColumn(name))
         except errors.TieringError as exc:  # hot and warm documents do not need the lake
             log.info("definition not checked dataset=%s cause=%s", dataset.name, exc.cause)
     return present

@@ -15,6 +15,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections
+from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.move_context import require_equal_fingerprints
 from tiering.model import Dataset, Unit
 from tiering.model.document_time import time_field
@@ -80,10 +81,9 @@ class DocumentReadCopies:
         ):
             lock_copies(connection, dataset.name, shared=False)
             known_names = {copy.location for copy in list_copies(connection, dataset.name)}
-            prefixes = (f"{PREFIX}{dataset.name}_", f"{STAGE_PREFIX}{dataset.name}_")
-            for name in stores.warm_documents.collections():
-                if name.startswith(prefixes) and name not in known_names and not dry_run:
-                    stores.warm_documents.drop(name)
+            for server, name in read_ownership(stores, dataset).own:
+                if name.startswith((PREFIX, STAGE_PREFIX)) and name not in known_names and not dry_run:
+                    server.drop(name)
 
 
 def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> str:
@@ -93,6 +93,7 @@ def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> s
     stage = name.replace(PREFIX, STAGE_PREFIX, 1)
     for leftover in (stage, name):
         server.drop(leftover)
+    server.mark_as_own(stage)
     server.prepare_collection(stage, time_field(dataset))
     for batch in collections.read_file_batches(stores, dataset, record):
         server.insert_missing(stage, batch)

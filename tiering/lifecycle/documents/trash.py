@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.model import Dataset, Unit
 from tiering.model.document_time import time_field
+from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.stores.ledger import trash
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.mongo.documents import MongoDatabase
@@ -31,7 +32,7 @@ SHARED_MOVES_MAX, SHARED_GAP_MAX = 256, timedelta(hours=1)
 
 def is_trash_collection(collection: str, dataset: str) -> bool:
     """Return whether a collection is one of a dataset's trash collections."""
-    return bool(re.fullmatch(rf"trash_{re.escape(dataset)}_\d+(_hot|_warm|_deleted)?", collection))
+    return bool(re.fullmatch(TRASH_COLLECTION.format(dataset=dataset), collection))
 
 
 def trash_location(place: DatasetCollection, side: str, unit: Unit | None = None) -> str:

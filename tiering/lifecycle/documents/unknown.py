@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from datetime import datetime
 
 from tiering.lifecycle.documents import locations
+from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.documents.trash import is_trash_collection, parse_trash_location
 from tiering.lifecycle.plan.fsck import FindingCode, FsckFinding
 from tiering.model import Dataset, State, Tier, Unit
@@ -32,7 +33,7 @@ def find_unknown_documents(stores: Stores, dataset: Dataset) -> Iterator[FsckFin
         *(collection for collection, _ in trash),
         *(f"trash_{dataset.name}_{move.move_id}" for move in moves),
     }
-    for name in sorted({*stores.hot_documents.collections(), *stores.warm_documents.collections()} - known_names):
+    for name in sorted({name for _, name in read_ownership(stores, dataset).own} - known_names):
         if is_trash_collection(name, dataset.name):
             yield FsckFinding(FindingCode.UNKNOWN_TRASH, name, "a trash collection that the ledger does not list")
 

@@ -116,6 +116,13 @@ def refuse_rename(name: str, other_name: str, source: str, units: int) -> errors
     return errors.PolicyError("use the definition of", name, cause, hint)
 
 
+def refuse_taken_names(name: str, taken_names: Sequence[str]) -> errors.PolicyError:
+    """Return the error for a dataset whose names the application uses."""
+    cause = f"the dataset {name} needs the names of objects that are not ours: {', '.join(taken_names)}"
+    hint = "Rename those, or give the dataset another name in the policy file. See docs/concepts/ownership.md."
+    return errors.PolicyError("use the name of", name, cause, hint)
+
+
 def refuse_state(name: str, state: str, units: int) -> errors.PolicyError:
     """Return the error for a dataset that no longer moves, although `units` have left the hot tier."""
     return refuse_edits(name, name, [PolicyEdit("state", "moves", state)], units)

@@ -143,7 +143,7 @@ class _DocumentSurveyor(DatasetSurveyor):
         hot = locations.hot_collection(self.stores, self.dataset)
         if not (count := hot.documents.count_undated(hot.collection, hot.time_field)):
             return ()
-        text = f"{plural(count, 'document')} without a date from year 1 to 9999 in {self.dataset.time_column}"
+        text = f"{plural(count, 'document')} without a date from year 1 to 9999 in {hot.time_field.name}"
         text += _STAYS_HOT
         if advice := suggest_format(self.stores, self.dataset):
             text += f". {advice.removesuffix('.')}"

@@ -16,6 +16,7 @@ from tiering import errors
 from tiering.lifecycle.schema import late_writes
 from tiering.model import Column, Dataset, Reason
 from tiering.model.text import plural
+from tiering.policy.obstacles import Obstacle, reject_blocking
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import owner_partitions, partitions
 from tiering.stores.postgres.connection import (
@@ -28,7 +29,7 @@ from tiering.stores.postgres.connection import (
 from tiering.stores.postgres.footprint import default_partition_problems
 from tiering.stores.postgres.locks import lock_briefly, lock_exclusively
 from tiering.stores.postgres.rows.catalog import moves_by_rows
-from tiering.stores.postgres.rows.obstacles import TableObstacle, find_obstacles
+from tiering.stores.postgres.rows.obstacles import find_obstacles
 from tiering.stores.postgres.rows.sealed import create_companions
 
 TableProblem = tuple[str, str]
@@ -81,11 +82,11 @@ class TableLayout:
         yield from owner_partitions.stuck_partitions(connection, self.dataset.hot_table).values()
         yield from _unbounded_partitions(connection, self.dataset)
 
-    def find_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+    def find_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
         """List what hinders every move. Nothing hinders detaching a partition of a suitable table."""
         return ()
 
-    def find_batch_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+    def find_batch_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
         """List what hinders taking rows in batches, as from an owner's default partition."""
         return find_obstacles(connection, self.dataset)
 
@@ -176,20 +177,20 @@ class OrdinaryRows(TableLayout):
         """Yield each job that removes rows beside us."""
         yield from owner_partitions.conflicting_jobs(connection, self.dataset.hot_table)
 
-    def find_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+    def find_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
         """List the obstacles of batches, which every move uses."""
         return self.find_batch_obstacles(connection)
 
-    def find_batch_obstacles(self, connection: Connection) -> Iterable[TableObstacle]:
+    def find_batch_obstacles(self, connection: Connection) -> Iterable[Obstacle]:
         """Also report a missing table, and a policy that needs triggers."""
         dataset = self.dataset
         if not partitions.relation_exists(connection, dataset.table):
             remedy = f"Correct the dataset {dataset.name} in the policy file."
-            yield TableObstacle(f"there is no table {dataset.table}", remedy)
+            yield Obstacle(f"there is no table {dataset.table}", remedy)
             return
         if dataset.late != "replace":
             cause = f"`late: {dataset.late}` needs triggers, and none is created on {dataset.table}"
-            yield TableObstacle(cause, "Remove the key from the dataset.")
+            yield Obstacle(cause, "Remove the key from the dataset.")
         yield from super().find_batch_obstacles(connection)
 
     def reject_obstacles(self, connection: Connection) -> None:
@@ -226,14 +227,10 @@ def require_movable(connection: Connection, dataset: Dataset) -> None:
     """Raise SchemaMismatch, naming everything that keeps rows from leaving a dataset's table and its children."""
     if dataset.parent:  # a child's own moves do not touch the owner's table
         return
-    blocking: list[TableObstacle] = []
+    obstacles: list[Obstacle] = []
     for member in dataset.family:
-        obstacles = table_layout_of(connection, member).find_batch_obstacles(connection)
-        blocking += [obstacle for obstacle in obstacles if obstacle.is_blocking]
-    if blocking:
-        causes = "; ".join(obstacle.cause for obstacle in blocking)
-        remedies = " ".join(dict.fromkeys(obstacle.remedy for obstacle in blocking))
-        raise errors.SchemaMismatch("move rows of", dataset.name, causes, remedies)
+        obstacles += table_layout_of(connection, member).find_batch_obstacles(connection)
+    reject_blocking("move rows of", dataset.name, obstacles)
 
 
 def reject_foreign_keys(connection: Connection, dataset: Dataset) -> None:

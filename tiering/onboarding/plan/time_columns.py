@@ -16,6 +16,7 @@ OUTLIER_SHARE = 0.02
 """The share of sampled rows that may contradict a conclusion."""
 
 _HOUR, _DAY, _WEEK = 3600, 86_400, 7 * 86_400
+_YEAR_2008 = 1_199_145_600
 _CREATION_WORDS = {"created", "create", "creation", "inserted", "occurred", "recorded", "logged", "event"}
 _TIME_WORD = re.compile(r"^(at|on|ts|epoch|ms|millis|clock|date|created|inserted|occurred|recorded|logged)$|time|stamp")
 _NO_AGE_WORD = re.compile(r"delet|expir|birth|^(next|due|until|deadline|timeout|dob|id)$")
@@ -80,13 +81,25 @@ def epoch_format(values: Iterable[object]) -> TimeFormat | None:
     return None
 
 
+def shortlist_fields(fields: Sequence[TimeColumn]) -> list[TimeColumn]:
+    """Return the top-level fields if one can give a document's age, or else the nested ones too, or else `_id` too.
+
+    An ObjectId in another field usually has the time of the document that it refers to.
+    """
+    times = [field for field in fields if field.format is not TimeFormat.OBJECT_ID]
+    for shortlist in ([field for field in times if "." not in field.name], times):
+        if rank_time_columns(shortlist):
+            return shortlist
+    return [field for field in fields if field.format is not TimeFormat.OBJECT_ID or field.name == "_id"]
+
+
 def rank_time_columns(columns: Iterable[TimeColumn]) -> list[TimeColumn]:
     """Order the columns by how likely they give a row's age. Those that cannot are left out."""
     age_columns = [
         column
         for column in columns
         if column.filled_share
-        and not _has_word(column.name, _NO_AGE_WORD)
+        and (column.format is TimeFormat.OBJECT_ID or not _has_word(column.name, _NO_AGE_WORD))
         and (column.is_indexed or not column.is_plain_number)
     ]
     return sorted(
@@ -110,6 +123,8 @@ def find_doubt(ranked_columns: Sequence[TimeColumn]) -> str | None:
     chosen, *others = ranked_columns
     if chosen.is_plain_number:
         return "it is a number that need not be a time"
+    if chosen.format is TimeFormat.OBJECT_ID and min(filter(None, chosen.seconds)) < _YEAR_2008:
+        return "some of its ObjectIds are older than MongoDB, so they may be hashes or counters"
     if chosen.filled_share < 0.5:
         return "most rows have no value"
     if chosen.means_update and not (chosen.follows_key and chosen.is_indexed):
@@ -159,4 +174,4 @@ def _is_rival(other: TimeColumn, chosen: TimeColumn) -> bool:
 
 
 def _has_word(name: str, pattern: re.Pattern[str]) -> bool:
-    return any(map(pattern.search, split_words(name)))
+    return any(map(pattern.search, split_words(name.removeprefix("_id."))))

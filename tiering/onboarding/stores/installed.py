@@ -1,32 +1,32 @@
 """Find and drop what an installation has created in PostgreSQL and MongoDB.
 
-The schemas `hot`, `warm` and `live` may also have the owner's objects, so ours are dropped there by name. Functions
+The schemas `hot`, `warm` and `live` may also have the owner's objects, also under names like ours. Functions
 with a connection join the caller's transaction.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from importlib.resources import files
 
 from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
-from tiering.lifecycle.documents.trash import is_trash_collection
-from tiering.lifecycle.stores.mark_holders import COLLECTION as MARKS
-from tiering.model import Dataset
+from tiering.stores.ledger.definitions import has_been_installed
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.indexes import is_own
 from tiering.stores.postgres import history_views, owner_partitions, partitions, slices
 from tiering.stores.postgres.connection import execute_format, fetch, fetch_value
 from tiering.stores.postgres.enum_columns import SIGNPOST
 from tiering.stores.postgres.footprint import restore_search_path
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
 from tiering.stores.postgres.locks import lock_briefly
+from tiering.stores.postgres.ownership import LIVE_FUNCTIONS, SHARED_SCHEMAS, list_foreign_schemas
 
-OWN_SCHEMAS, SHARED_SCHEMAS = ("tier_trash", "tiering_stage", "tiering"), ("live", "warm", "hot")
+OWN_SCHEMAS = ("tier_trash", "tiering_stage", "tiering")
 
 _NOT_IN_SCRIPTS = (
     f"^(marker(_.*)?|moved_.*|iceberg_.*|schema_version|heartbeat|alert_silence|note|text_column|{SIGNPOST})$"
@@ -61,17 +61,24 @@ _DEPENDENTS = f"""
       AND NOT (one.type = 'trigger' AND starts_with(one.object_names[3], '{TRIGGER_PREFIX}')) ORDER BY 1"""
 
 
-def _own_names_pattern(datasets: Collection[str]) -> str:
+def own_names_pattern(datasets: Collection[str], foreign_names: Collection[str]) -> str:
     """Return a regular expression for the qualified names of our objects. Dataset names need no escaping."""
-    name = f"({'|'.join(datasets)})"
-    live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|deny|warn|refuse_omission|check_policies|check_snapshot)"
-    return rf"^(({'|'.join(OWN_SCHEMAS)})\..*|hot\.{name}_sealed|warm\.{name}(_packed|_rls_[0-9a-f]{{8}})?|{live})$"
+    name, foreign = f"({'|'.join(datasets)})", "|".join(map(re.escape, foreign_names))
+    live = rf"live\.({name}(_within|_rls_[0-9a-f]{{8}})?|{'|'.join(LIVE_FUNCTIONS)})"
+    ours = rf"({'|'.join(OWN_SCHEMAS)})\..*|hot\.{name}_sealed|warm\.{name}(_packed|_rls_[0-9a-f]{{8}})?|{live}"
+    return f"^(?!({foreign})$)({ours})$"
 
 
 def known_datasets(connection: Connection) -> list[str]:
     """List the datasets of the ledger, which the policy may no longer name."""
     statement = "SELECT dataset FROM tiering.lake_column UNION SELECT dataset FROM tiering.move"
     return [name for (name,) in fetch(connection, statement)]
+
+
+def has_recorded_table(connection: Connection, dataset: str) -> bool:
+    """Return whether a dataset has been installed as a table."""
+    has_columns = fetch(connection, "SELECT FROM tiering.lake_column WHERE dataset = %s LIMIT 1", (dataset,))
+    return bool(has_columns) and has_been_installed(connection, dataset)
 
 
 def has_uninstall_begun(connection: Connection) -> bool:
@@ -105,10 +112,10 @@ def list_foreign_objects(connection: Connection) -> list[str]:
     return [name for (name,) in fetch(connection, _FOREIGN_OBJECTS, (known_names, _NOT_IN_SCRIPTS))]
 
 
-def list_dependents(connection: Connection, datasets: Collection[str]) -> list[str]:
+def list_dependents(connection: Connection, own_pattern: str) -> list[str]:
     """Describe the owner's objects that depend on ours, such as a view over a live view."""
     views = [f"^{re.escape(name)}$" for name in history_views.list_views(connection)]
-    pattern = "|".join([_own_names_pattern(datasets), rf"^{slices.SCHEMA}\.", *views])
+    pattern = "|".join([own_pattern, rf"^{slices.SCHEMA}\.", *views])
     return [text for (text,) in fetch(connection, _DEPENDENTS, {"ours": pattern})]
 
 
@@ -137,9 +144,9 @@ def drop_triggers(connection: Connection, table: str, names: Collection[str]) ->
         execute_format(connection, "DROP TRIGGER {} ON {}", sql.Identifier(name), table)
 
 
-def list_relations(connection: Connection, datasets: Collection[str]) -> list[tuple[str, bool]]:
+def list_relations(connection: Connection, own_pattern: str) -> list[tuple[str, bool]]:
     """List our views and then our tables outside the ledger, each with whether it is a view."""
-    return fetch(connection, _RELATIONS, (_own_names_pattern(datasets),))
+    return fetch(connection, _RELATIONS, (own_pattern,))
 
 
 def drop_relation(connection: Connection, name: str, is_view: bool) -> None:
@@ -147,36 +154,35 @@ def drop_relation(connection: Connection, name: str, is_view: bool) -> None:
     execute_format(connection, "DROP VIEW IF EXISTS {}" if is_view else "DROP TABLE IF EXISTS {}", name)
 
 
-def drop_schemas(connection: Connection, datasets: Collection[str]) -> list[str]:
-    """Drop our functions and schemas, with the ledger. Return the schemas that stay, because they are not empty."""
-    for (signature,) in fetch(connection, _FUNCTIONS, (_own_names_pattern(datasets),)):
+def drop_schemas(connection: Connection, own_pattern: str) -> list[str]:
+    """Drop our functions and schemas, with the ledger. Return the schemas that stay: the owner's, or not empty."""
+    for (signature,) in fetch(connection, _FUNCTIONS, (own_pattern,)):
         execute_format(connection, "DROP FUNCTION {}", sql.SQL(signature))
     slices.drop_unused_schema(connection)
     slices.drop_server(connection)
     restore_search_path(connection)
+    foreign_schemas = list_foreign_schemas(connection)
     for schema in OWN_SCHEMAS:
         execute_format(connection, "DROP SCHEMA IF EXISTS {} CASCADE", schema)
     in_use = """SELECT FROM pg_depend
                 WHERE (refclassid, refobjid, deptype) = ('pg_namespace'::regclass, to_regnamespace(%s), 'n') LIMIT 1"""
-    kept_schemas = [schema for schema in SHARED_SCHEMAS if fetch(connection, in_use, (schema,))]
+    kept_schemas = [
+        schema for schema in SHARED_SCHEMAS if schema in foreign_schemas or fetch(connection, in_use, (schema,))
+    ]
     for schema in (schema for schema in SHARED_SCHEMAS if schema not in kept_schemas):
         execute_format(connection, "DROP SCHEMA IF EXISTS {}", schema)
     return kept_schemas
 
 
-def remove_from_mongo(server: MongoDatabase, datasets: Collection[Dataset]) -> None:
-    """Drop our collections in a database, and our indexes on the application's collections."""
-    names = "|".join(dataset.name for dataset in datasets)
-    own_names = re.compile(rf"tiering_(heartbeat|untier)|warm_({names})|(stage_)?rehydrated_({names})_\d{{8}}\w+")
-    for collection in server.collections():
-        if any(collection == dataset.hot_collection for dataset in datasets):
-            for index in (
-                index["name"] for index in server.indexes(collection) if index["name"].startswith("tiering_")
-            ):
-                with map_errors("drop an index of", collection):
-                    server.database[collection].drop_index(index)
-        elif own_names.fullmatch(collection) or any(
-            is_trash_collection(collection, dataset.name) for dataset in datasets
-        ):
-            server.drop(collection)
-    server.drop(MARKS)
+def drop_own_indexes(server: MongoDatabase, collection: str) -> None:
+    """Drop our indexes on a collection of the application."""
+    if collection in server.collections():  # a view has no indexes to list
+        for index in filter(is_own, server.indexes(collection)):
+            with map_errors("drop an index of", collection):
+                server.database[collection].drop_index(index["name"])
+
+
+def drop_collections(collections: Iterable[tuple[MongoDatabase, str]]) -> None:
+    """Drop collections of ours, in order."""
+    for server, name in collections:
+        server.drop(name)

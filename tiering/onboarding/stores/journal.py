@@ -28,6 +28,7 @@ class InsertJournal:
 
     def __init__(self, server: MongoDatabase, collection: str, unit: Unit, history: int) -> None:
         self._server, self._target, self._entries = server, server.database[collection], server.database[COLLECTION]
+        self._bypasses_validator = server.bypasses_validator(collection)
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
         with map_errors("read", COLLECTION):
             self._entries.create_index("unit")
@@ -53,7 +54,11 @@ class InsertJournal:
     def _insert_missing(self, session: ClientSession, documents: dict[bytes, bytes]) -> None:
         stored_documents = self._find_by_ids(session, list(documents))
         if missing := {key: body for key, body in documents.items() if key not in stored_documents}:
-            self._target.insert_many(map(RawBSONDocument, missing.values()), session=session)
+            self._target.insert_many(
+                map(RawBSONDocument, missing.values()),
+                session=session,
+                bypass_document_validation=self._bypasses_validator,
+            )
             if session.in_transaction and self._find_by_ids(session, list(missing)) != missing:
                 cause = "the server did not store the documents unchanged"
                 raise errors.FingerprintMismatch("untier", self._of["unit"], cause, "The unit keeps its copy.")

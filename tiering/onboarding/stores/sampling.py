@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-import re
+from collections.abc import Collection, Iterator
 from typing import Any
 
+from tiering.lifecycle.documents.ownership import looks_like_ours
 from tiering.onboarding.plan.candidates import TieringCandidate
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 
 SAMPLE_SIZE = 2000
-_OWN_PREFIXES = re.compile(r"(tiering|warm|trash|rehydrated|stage_rehydrated)_")
+_DEPTH_MAX, _NESTED_FIELDS_MAX = 3, 32
+"""These bound the sample's size, because a subdocument can be a map with any number of keys."""
 _TIME_CHARACTERS_MAX = 40
 
 
-def list_collections(server: MongoDatabase) -> list[TieringCandidate]:
-    """List the application's collections with their sizes."""
+def list_collections(server: MongoDatabase, named: Collection[str]) -> list[TieringCandidate]:
+    """List the application's collections with their sizes, and the views that are `named`."""
     candidates = []
-    for name in (name for name in server.collections() if not _OWN_PREFIXES.match(name)):
+    for name in (name for name in server.collections() if not looks_like_ours(server, name)):
         with map_errors("measure", name):
             stats = server.database.command("collStats", name)
         # The files of new documents grow only at the next checkpoint; a tenth is less than they compress to.
@@ -27,7 +29,8 @@ def list_collections(server: MongoDatabase) -> list[TieringCandidate]:
                 "collection", name, data_bytes + int(stats["totalIndexSize"]), data_bytes, stats.get("count", 0)
             )
         )
-    return candidates
+    views = (name for name, kind in server.match_collections(".*") if kind == "view" and name in named)
+    return candidates + [TieringCandidate("collection", name, 0, 0) for name in views]
 
 
 def list_options(server: MongoDatabase) -> dict[str, dict[str, Any]]:
@@ -37,12 +40,33 @@ def list_options(server: MongoDatabase) -> dict[str, dict[str, Any]]:
 
 
 def sample_documents(server: MongoDatabase, collection: str) -> list[dict[str, Any]]:
-    """Read random documents, each with only the top-level fields that could be a time."""
-    kind = {"$type": "$$this.v"}
-    is_short = {"$lte": [{"$strLenBytes": "$$this.v"}, _TIME_CHARACTERS_MAX]}
-    may_be_time = {"$cond": [{"$eq": [kind, "string"]}, is_short, {"$in": [kind, ["date", "int", "long", "double"]]}]}
-    fields = {"$filter": {"input": {"$objectToArray": "$$ROOT"}, "cond": may_be_time}}
+    """Read random documents, each as the paths and values of the fields that could be a time."""
+    fields = _possible_times("$$ROOT", _DEPTH_MAX)
     pipeline: list[Any] = [{"$sample": {"size": SAMPLE_SIZE}}, {"$project": {"fields": fields}}]
     with map_errors("sample", collection):
         cursor = server.database[collection].aggregate(pipeline, allowDiskUse=True)
-        return [{field["k"]: field["v"] for field in document["fields"]} for document in cursor]
+        return [dict(_flatten(document["fields"])) for document in cursor]
+
+
+def _possible_times(document: str, depth: int) -> dict[str, Any]:
+    """Express a document's possible times as a list of `{k, v}`, in which a subdocument is again such a list."""
+    kind, kinds = {"$type": "$$this.v"}, ["date", "int", "long", "double", "objectId"]
+    value: Any = "$$this.v"
+    if depth > 1:
+        kinds.append("object")
+        nested = {"$slice": [_possible_times(value, depth - 1), _NESTED_FIELDS_MAX]}
+        value = {"$cond": [{"$eq": [kind, "object"]}, nested, value]}
+    is_short = {"$lte": [{"$strLenBytes": "$$this.v"}, _TIME_CHARACTERS_MAX]}
+    may_be_time = {"$cond": [{"$eq": [kind, "string"]}, is_short, {"$in": [kind, kinds]}]}
+    fields = {"$filter": {"input": {"$objectToArray": document}, "cond": may_be_time}}
+    return {"$map": {"input": fields, "in": {"k": "$$this.k", "v": value}}}
+
+
+def _flatten(fields: list[dict[str, Any]], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for field in fields:
+        if "." in field["k"]:  # no path leads to it
+            continue
+        if isinstance(field["v"], list):
+            yield from _flatten(field["v"], f"{prefix}{field['k']}.")
+        else:
+            yield prefix + field["k"], field["v"]

@@ -15,6 +15,7 @@ from typing import IO
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.lifecycle.definitions.check import require_free_names
 from tiering.lifecycle.documents import collections, locations, trash
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.install import install_dataset
@@ -79,6 +80,7 @@ class DocumentReconcileRun(ReconcileRun):
 
     def repair(self, objects: DatasetObjects) -> None:
         """Repair the dataset's units."""
+        require_free_names(self.stores, self.dataset)  # from here on, a collection with one of our names is ours
         if self.found and not self.dry_run:
             forget_journal(self.stores.hot_documents)  # moves that the ledger has lost may have voided it
         untiered.repair_untiered_units(self, objects, partial(recover_from_trash, self, objects))

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 from bson.decimal128 import Decimal128
+from bson.objectid import ObjectId
 
 from tiering.errors import CorruptCopy
 from tiering.model import Dataset, Kind, TimeFormat
@@ -38,7 +39,7 @@ def to_lake_batch(batch: RawBatch, dataset: Dataset) -> tuple[pa.RecordBatch, di
         CorruptCopy: a document is malformed or has no `_id`.
     """
     columns = document_columns(dataset)
-    cells = locate_values(batch, [ID_COLUMN, dataset.time_column, *(field.path for field in dataset.fields)])
+    cells = locate_values(batch, [ID_COLUMN, time_field(dataset).name, *(field.path for field in dataset.fields)])
     arrays = [_id_array(batch, cells), _raw_array(batch)]
     exact: dict[int, dict[str, str]] = {}
     untyped: dict[str, int] = {}
@@ -160,6 +161,7 @@ _TIME_DECODERS: dict[int, Callable[[bytes], object]] = {
     **dict.fromkeys((kernels.INT32, kernels.INT64), lambda value: int.from_bytes(value, "little", signed=True)),
     kernels.DOUBLE: lambda value: struct.unpack("<d", value)[0],
     kernels.DECIMAL: Decimal128.from_bid,
+    kernels.OBJECT_ID: ObjectId,
 }
 """The types that a format can make a time. ISO text is ASCII, so any other bytes need only be decoded without error."""
 

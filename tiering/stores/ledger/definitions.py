@@ -45,6 +45,26 @@ def put_definition(connection: Connection, dataset: str, definition: Definition)
     execute(connection, statement, (dataset, definition.to_json()))
 
 
+def has_been_installed(connection: Connection, dataset: str) -> bool:
+    """Return whether a dataset has a definition or, in the ledger of an earlier release, a move."""
+    return any(
+        fetch(connection, f"SELECT FROM {table} WHERE dataset = %s LIMIT 1", (dataset,))
+        for table in existing_relations(connection, ["tiering.dataset_definition", "tiering.move"])
+    )
+
+
+def list_recorded_collections(connection: Connection, dataset: str) -> set[str]:
+    """List the collections that a dataset's units, open moves, trash and read copies are in."""
+    statement = """
+        SELECT location FROM tiering.unit WHERE dataset = %(dataset)s AND tier = 'warm'
+        UNION SELECT location FROM tiering.rehydrated WHERE dataset = %(dataset)s
+        UNION SELECT target FROM tiering.move WHERE dataset = %(dataset)s AND state NOT IN ('COMMITTED', 'RECLAIMED')
+        UNION SELECT substring(location FROM ':([^@]+)') FROM tiering.trash
+              WHERE dataset = %(dataset)s AND store = 'documents'
+                AND (reclaimed_at IS NULL OR location LIKE '%%:trash%%')"""  # a restore can bring swept trash back
+    return {name for (name,) in fetch(connection, statement, {"dataset": dataset})}
+
+
 def block_new_moves(connection: Connection) -> None:
     """Keep moves from being recorded until the transaction ends."""
     execute(connection, "LOCK TABLE tiering.move IN SHARE MODE")

@@ -7,9 +7,10 @@ The batch modules are imported on use: NumPy and numba take 0.5 s to import, and
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -23,11 +24,14 @@ from pymongo.collection import Collection
 from pymongo.database import Database
 from pymongo.errors import BulkWriteError, DuplicateKeyError, PyMongoError
 
+from tiering.errors import AccessDenied
 from tiering.model import TimeFormat
 from tiering.model.document_time import Filter, TimeField
+from tiering.model.trash_name import TRASH_COLLECTION
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.mongo.client import LazyClient, mean_document_bytes
 from tiering.stores.mongo.errors import bad_url_error, is_duplicate_id, map_errors
+from tiering.stores.mongo.indexes import MARKER_INDEX, Index, find_ambiguous, find_missing, time_index
 from tiering.stores.ports import BeforeWrite
 
 if TYPE_CHECKING:
@@ -47,6 +51,8 @@ _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(datetime_conversion=Datetime
 _SKIPPED_INDEX_OPTIONS = ("v", "ns", "unique", "prepareUnique", "expireAfterSeconds")
 _INDEX_CONFLICTS = (85, 86)
 """The error codes for an index that exists with another name or other options."""
+_INDEX_NOT_FOUND, _NAMESPACE_EXISTS = 27, 48
+_ANY_TRASH = re.compile(TRASH_COLLECTION.format(dataset=r"\w+"))
 _WRITE_CONCERN = WriteConcern("majority", wtimeout=60_000)
 
 
@@ -105,11 +111,19 @@ class MongoDatabase:
             yield handle
 
     @cached_property
+    def _hello(self) -> _Document:
+        with map_errors("query", self.name):
+            return self._client.get().admin.command("hello")
+
+    @property
+    def is_router(self) -> bool:
+        """Whether the server is the `mongos` of a sharded cluster."""
+        return self._hello.get("msg") == "isdbgrid"
+
+    @cached_property
     def has_transactions(self) -> bool:
         """Whether the server is a replica set or a sharded cluster."""
-        with map_errors("query", self.name):
-            hello = self._client.get().admin.command("hello")
-        return "setName" in hello or hello.get("msg") == "isdbgrid"
+        return "setName" in self._hello or self.is_router
 
     def close(self) -> None:
         """Close idle connections; the object stays usable."""
@@ -141,20 +155,51 @@ class MongoDatabase:
             listing = next(self.database.list_collections(filter={"name": collection}), {})
         return str(listing.get("info", {}).get("uuid", b"").hex())
 
-    def prepare_collection(self, collection: str, time_field: TimeField, lookup_fields: Sequence[str] = ()) -> None:
-        """Create the collection and the time index that all reads here use, if they do not exist.
+    def match_collections(self, pattern: str) -> list[tuple[str, str]]:
+        """List the name and the type of each collection or view whose whole name matches a regular expression."""
+        with map_errors("list collections", self.name):
+            listing = self.database.list_collections(filter={"name": {"$regex": f"^({pattern})$"}}, nameOnly=True)
+            return sorted((entry["name"], entry["type"]) for entry in listing)
 
-        Each field in `lookup_fields` gets an index on (field, time), for reading one symbol over a time range.
-        """
-        time = time_field.name
-        wanted_indexes = {f"tiering_{time}": (time, "_id")}
-        wanted_indexes |= {f"tiering_{field}_{time}": (field, time) for field in lookup_fields}
+    def collection_options(self, collection: str) -> dict[str, Any] | None:
+        """Return the options of a collection or view; None if it does not exist."""
+        with map_errors("query", collection):
+            return next(self.database.list_collections(filter={"name": collection}), {}).get("options")
+
+    def mark_as_own(self, collection: str) -> None:
+        """Record a collection as ours. One that does not exist is created in the same operation."""
         with map_errors("prepare", collection):
-            target = self.writable_collection(collection)
-            existing_keys = [list(index["key"].items()) for index in target.list_indexes()]
-            for name, fields in wanted_indexes.items():
-                if (keys := [(field, ASCENDING) for field in fields]) not in existing_keys:
-                    target.create_index(keys, name=name)
+            self.writable_collection(collection).database.command("createIndexes", collection, indexes=[MARKER_INDEX])
+
+    def _insert_target(self, collection: str) -> Collection[dict[str, Any]]:
+        """Return a collection to write to. Trash is created by its first write, and needs its marker then."""
+        if _ANY_TRASH.fullmatch(collection) and not self.exists(collection):
+            self.mark_as_own(collection)
+        return self.writable_collection(collection)
+
+    def bypasses_validator(self, collection: str) -> bool:
+        """Return whether a collection has a validator that our user may bypass. The role `readWrite` may not."""
+        if (self.collection_options(collection) or {}).get("validator"):
+            with suppress(AccessDenied), map_errors("query", collection):
+                self._collection(collection).replace_one({"_id": {"$in": []}}, {}, bypass_document_validation=True)
+                return True
+        return False
+
+    def prepare_collection(self, collection: str, time_field: TimeField) -> None:
+        """Create the time index that all reads here use, if it does not exist."""
+        self.create_indexes(collection, [time_index(time_field)])
+
+    def create_indexes(self, collection: str, wanted: Sequence[Index]) -> None:
+        """Create the collection and those of our indexes that it lacks, and drop the ambiguous ones of a release."""
+        with map_errors("prepare", collection):
+            database = self.writable_collection(collection).database
+            if not (existing := self.indexes(collection)):  # first, because its `_id` index may be the time index
+                database.command("create", collection, allowable_errors=[_NAMESPACE_EXISTS])
+                existing = self.indexes(collection)
+            if missing := find_missing(wanted, existing):
+                database.command("createIndexes", collection, indexes=missing)
+            for index in find_ambiguous(existing):
+                database.command("dropIndexes", collection, index=index["name"], allowable_errors=[_INDEX_NOT_FOUND])
 
     def indexes(self, collection: str) -> list[dict[str, Any]]:
         """List the specifications of a collection's indexes."""
@@ -174,14 +219,6 @@ class MongoDatabase:
                 self.writable_collection(collection).database.command(
                     {"createIndexes": collection, "indexes": [lookup_index]}, allowable_errors=_INDEX_CONFLICTS
                 )
-
-    def index_undated(self, collection: str, time_field: TimeField) -> None:
-        """Index the documents whose time is an array, the only undated ones that the time index cannot tell apart."""
-        time, name = time_field.name, f"tiering_{time_field.name}_arrays"
-        with map_errors("prepare", collection):
-            target = self.writable_collection(collection)
-            if name not in target.index_information():
-                target.create_index(time, name=name, partialFilterExpression={time: {"$type": "array"}})
 
     def newest_time(self, collection: str, time_field: TimeField) -> datetime | None:
         """Return the newest time of a document. Undated ones are ignored."""
@@ -208,17 +245,17 @@ class MongoDatabase:
 
     def first_value(self, collection: str, time_field: TimeField, query: Filter, direction: int = ASCENDING) -> Any:
         """Return the first value of the time field, in the server's sort order, that matches a filter; else None."""
-        fields, order = {"_id": 0, time_field.name: 1}, [(time_field.name, direction)]
+        fields, order = time_field.projection, [(time_field.name, direction)]
         with map_errors("query", collection):
             document = self._collection(collection).find_one(query, fields, sort=order)
-        return None if document is None else _time_value(document, time_field)
+        return time_field.value_in(document)
 
     def _read_times(self, collection: str, time_field: TimeField, query: Filter) -> Iterator[int]:
         """Read the times of the matching documents, in microseconds since 1970."""
-        fields = {"_id": 0, time_field.name: 1}
+        fields = time_field.projection
         with map_errors("query", collection), closing(self._collection(collection).find(query, fields)) as cursor:
             for document in cursor:
-                if (micros := time_field.micros(_time_value(document, time_field))) is not None:
+                if (micros := time_field.micros(time_field.value_in(document))) is not None:
                     yield micros
 
     def count(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> int:
@@ -266,8 +303,8 @@ class MongoDatabase:
         """Read the `_id`s of the documents of `[begin, end)`, each as type byte and value."""
         from tiering.stores.bson.batches import document_ids
 
-        time = time_field.name
-        return map(document_ids, self.read_matching(collection, time_field.filter(begin, end), time, ("_id", time)))
+        query, fields = time_field.filter(begin, end), list(time_field.projection)
+        return map(document_ids, self.read_matching(collection, query, time_field.name, fields))
 
     def read_matching(
         self,
@@ -323,10 +360,11 @@ class MongoDatabase:
         """
         inserted = 0
         with map_errors("insert", collection):
-            target = self.writable_collection(collection)
+            target, bypasses = self._insert_target(collection), self.bypasses_validator(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 try:
-                    target.insert_many([RawBSONDocument(d) for d in part.documents()], ordered=False)
+                    documents = map(RawBSONDocument, part.documents())
+                    target.insert_many(documents, ordered=False, bypass_document_validation=bypasses)
                     inserted += len(part)
                 except BulkWriteError as exc:
                     inserted += _inserted_count(exc)
@@ -342,7 +380,7 @@ class MongoDatabase:
         from tiering.stores.mongo.remove import Replacement, id_filter
 
         with map_errors("write", collection):
-            target = self.writable_collection(collection)
+            target = self._insert_target(collection)
             for part in batch.parts(_INSERT_DOCUMENTS, _INSERT_BYTES):
                 pairs = zip(map(id_filter, document_ids(part)), map(Replacement, part.documents()), strict=True)
                 target.bulk_write([ReplaceOne(key, body, upsert=True) for key, body in pairs], ordered=False)
@@ -354,6 +392,7 @@ class MongoDatabase:
         """
         source, match = self.writable_collection(collection), {"$match": time_field.filter(begin, end)}
         with map_errors("copy", collection):
+            self._insert_target(into)
             try:
                 source.aggregate([match, {"$merge": {"into": into, "whenMatched": "fail"}}])
             except DuplicateKeyError:
@@ -401,12 +440,6 @@ class MongoDatabase:
         """Drop a collection and its indexes, if it exists."""
         with map_errors("drop", collection):
             self.writable_collection(collection, is_deletion=True).drop()
-
-
-def _time_value(document: Any, time_field: TimeField) -> Any:
-    for name in time_field.name.split("."):
-        document = document[name]
-    return document
 
 
 def _inserted_count(exc: BulkWriteError) -> int:

@@ -37,6 +37,10 @@ _BY_CODE: dict[int, tuple[_Family, str]] = {
     26: (errors.NotFound, "The collection does not exist. Run `tiering fsck`."),
     48: (errors.AlreadyExists, "The collection's new name is taken. Run `tiering fsck`."),
     DUPLICATE_KEY: (errors.AlreadyExists, "Change the document that has the value now, or drop that index."),
+    121: (
+        errors.PermanentError,
+        "Moved documents return past the collection's validator if our user has `bypassDocumentValidation`.",
+    ),
     14031: (errors.StoreFull, "Free space on the MongoDB server's disk."),
     10334: (errors.PermanentError, "A document exceeds the server's size limit."),
     211: (errors.StoreUnavailable, _RETRY_HINT),  # a newly started member has not read its replica set's keys yet

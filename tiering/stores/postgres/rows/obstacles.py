@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
 
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Dataset
+from tiering.policy.obstacles import Obstacle, unacknowledged
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch, fetch_value
 from tiering.stores.postgres.late_guard import TRIGGER_PREFIX
@@ -41,17 +41,7 @@ _PUBLICATIONS = f"""{catalog.TREE}
         WHERE c.oid IN (TABLE tree UNION SELECT pg_partition_ancestors(to_regclass(%(table)s)))) ORDER BY 1"""
 
 
-@dataclass(frozen=True, slots=True)
-class TableObstacle:
-    """A finding about a table. If it has a `name`, listing that under `acknowledge` in the policy removes it."""
-
-    cause: str
-    remedy: str
-    is_blocking: bool = True
-    name: str = ""
-
-
-def find_obstacles(connection: Connection, dataset: Dataset) -> list[TableObstacle]:
+def find_obstacles(connection: Connection, dataset: Dataset) -> list[Obstacle]:
     """List the obstacles of an existing table, the blocking ones first.
 
     Each child needs a call of its own, but the foreign keys to all of them are obstacles of the topmost table.
@@ -62,47 +52,42 @@ def find_obstacles(connection: Connection, dataset: Dataset) -> list[TableObstac
         *_listener_obstacles(connection, dataset.table),
         *_index_obstacles(connection, dataset),
     ]
-    return sorted(
-        (obstacle for obstacle in obstacles if obstacle.name not in dataset.acknowledge),
-        key=lambda obstacle: not obstacle.is_blocking,
-    )
+    return unacknowledged(obstacles, dataset.acknowledge)
 
 
-def _definition_obstacles(connection: Connection, table: str) -> Iterator[TableObstacle]:
+def _definition_obstacles(connection: Connection, table: str) -> Iterator[Obstacle]:
     [(is_table, is_unlogged, is_limited, role, rights, rules, wider_tables)] = fetch(
         connection, _FACTS, {"table": regclass(table)}
     )
     if not is_table:
-        yield TableObstacle(f"{table} is a view or a foreign table", "Name the table that stores the rows.")
+        yield Obstacle(f"{table} is a view or a foreign table", "Name the table that stores the rows.")
     if is_unlogged:
-        yield TableObstacle(
-            f"{table} is unlogged, so a crash loses the rows that return to it", "Make it LOGGED.", False
-        )
+        yield Obstacle(f"{table} is unlogged, so a crash loses the rows that return to it", "Make it LOGGED.", False)
     if privileges := ", ".join(rights):
         grant = f"GRANT {privileges} ON {regclass(table)} TO {role}"
-        yield TableObstacle(f"the role {role} lacks {privileges} on {table}", f"Run `{grant}`.")
+        yield Obstacle(f"the role {role} lacks {privileges} on {table}", f"Run `{grant}`.")
     if is_limited:
         cause = f"row-level security on {table} hides rows from the role {role}"
-        yield TableObstacle(cause, f"Run `ALTER ROLE {role} BYPASSRLS`.")
+        yield Obstacle(cause, f"Run `ALTER ROLE {role} BYPASSRLS`.")
     if rules:
         cause = f"rules rewrite DELETE or INSERT on {table}: {', '.join(rules)}"
-        yield TableObstacle(cause, "Replace them with triggers.")
+        yield Obstacle(cause, "Replace them with triggers.")
     if wider_tables:
         cause = f"tables that inherit from {table} have columns that it lacks: {', '.join(wider_tables)}"
-        yield TableObstacle(cause, "Make each of those tables a dataset instead.")
+        yield Obstacle(cause, "Make each of those tables a dataset instead.")
     if virtual_names := partitions.virtual_columns(connection, table):
         cause = f"{table} has virtual generated columns, which cannot be copied: {', '.join(virtual_names)}"
-        yield TableObstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
+        yield Obstacle(cause, "Make it GENERATED ALWAYS AS (…) STORED, or compute it in a view.")
 
 
-def _reference_obstacles(connection: Connection, dataset: Dataset) -> Iterator[TableObstacle]:
+def _reference_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
     tables = {member.table for member in dataset.family}
     for member in dataset.family:
         keys = catalog.referencing_keys(connection, member.table)
         for child in member.children:
             if not any(key.table == child.table for key in keys):
                 cause = f"{child.table} has no foreign key to {member.table}"
-                yield TableObstacle(cause, "Add one that says which row is the parent. It may be NOT VALID.")
+                yield Obstacle(cause, "Add one that says which row is the parent. It may be NOT VALID.")
         for key in keys:
             if key.table in tables:
                 yield from _inner_key_obstacles(connection, member.table, key)
@@ -111,51 +96,51 @@ def _reference_obstacles(connection: Connection, dataset: Dataset) -> Iterator[T
     if keys := [link.key for link in list_links(connection, dataset)]:
         names = ", ".join(key.name for key in keys)
         cause = f"rows of {dataset.table} that are connected by {names} stay unless they are all in one unit"
-        yield TableObstacle(cause, f"To move those too, run {drop_constraints_hint(keys)}.", False)
+        yield Obstacle(cause, f"To move those too, run {drop_constraints_hint(keys)}.", False)
 
 
-def _inner_key_obstacles(connection: Connection, table: str, key: catalog.ForeignKey) -> Iterator[TableObstacle]:
+def _inner_key_obstacles(connection: Connection, table: str, key: catalog.ForeignKey) -> Iterator[Obstacle]:
     if not catalog.is_heap(connection, table) or not catalog.is_heap(connection, key.table):
         cause = f"rows of {key.table} cannot move with those of {table}, because a table has partitions or chunks"
-        yield TableObstacle(cause, f"Run {drop_constraints_hint([key])}, and tier each table by a time of its own.")
+        yield Obstacle(cause, f"Run {drop_constraints_hint([key])}, and tier each table by a time of its own.")
     elif not catalog.has_index(connection, key.table, key.columns):
         cause = f"{key.table} has no index for {key.name}, so PostgreSQL scans it for every row that leaves {table}"
-        yield TableObstacle(cause, _create_index_hint(key.table, key.columns), False)
+        yield Obstacle(cause, _create_index_hint(key.table, key.columns), False)
 
 
-def _outer_key_obstacle(connection: Connection, dataset: Dataset, key: catalog.ForeignKey) -> TableObstacle:
+def _outer_key_obstacle(connection: Connection, dataset: Dataset, key: catalog.ForeignKey) -> Obstacle:
     cause = f"foreign keys refer to {dataset.table}, whose rows will move to other tiers: {key.table}: {key.name}"
     drop = drop_constraints_hint([key])
     if key.outlives:
-        return TableObstacle(cause, f"Rows of {key.table} outlive the row that they refer to, so run {drop}.")
+        return Obstacle(cause, f"Rows of {key.table} outlive the row that they refer to, so run {drop}.")
     if not catalog.is_heap(connection, dataset.table) or not catalog.is_heap(connection, key.table):
-        return TableObstacle(cause, f"Tables with partitions or chunks cannot move together, so run {drop}.")
+        return Obstacle(cause, f"Tables with partitions or chunks cannot move together, so run {drop}.")
     remedy = (
         f"If the rows of {key.table} should leave too, and it has no other parent, give it `parent: {dataset.name}`"
     )
-    return TableObstacle(cause, f"{remedy} in the policy. Otherwise run {drop}.")
+    return Obstacle(cause, f"{remedy} in the policy. Otherwise run {drop}.")
 
 
-def _listener_obstacles(connection: Connection, table: str) -> Iterator[TableObstacle]:
+def _listener_obstacles(connection: Connection, table: str) -> Iterator[Obstacle]:
     arguments = {"table": regclass(table)}
     for name, is_on_delete in fetch(connection, _TRIGGERS, arguments):
         rows = "leave it, as if they were deleted" if is_on_delete else "return to it, as if they were new"
         remedy = f"Give it the clause `{SKIP_TRIGGER}`, or add `acknowledge: [{name}]` to the dataset."
-        yield TableObstacle(f"the trigger {name} on {table} fires for rows that {rows}", remedy, is_on_delete, name)
+        yield Obstacle(f"the trigger {name} on {table} fires for rows that {rows}", remedy, is_on_delete, name)
     for (name,) in fetch(connection, _PUBLICATIONS, arguments):
         cause = f"subscribers of the publication {name} will delete the rows that leave {table}"
         remedy = f"Stop publishing its deletes, or add `acknowledge: [{name}]` to the dataset."
-        yield TableObstacle(cause, remedy, name=name)
+        yield Obstacle(cause, remedy, name=name)
     if role := fetch_value(connection, "SELECT quote_ident(current_user) FROM pg_stat_replication WHERE state IS NULL"):
         cause = f"the role {role} cannot see replica lag, so moves from {table} do not wait for replicas"
-        yield TableObstacle(cause, f"Run `GRANT pg_read_all_stats TO {role}`.", False)
+        yield Obstacle(cause, f"Run `GRANT pg_read_all_stats TO {role}`.", False)
 
 
-def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[TableObstacle]:
+def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Obstacle]:
     table, time_column = dataset.table, dataset.time_column
     if not dataset.parent and not catalog.has_index(connection, table, [time_column]):
         cause = f"no index of {table} begins with {time_column}, so each plan and each unit's move scans the table"
-        yield TableObstacle(cause, _create_index_hint(table, [time_column]), False)
+        yield Obstacle(cause, _create_index_hint(table, [time_column]), False)
     key = [name for name in dataset.key if name not in dataset.inherited]
     if dataset.append_only or partitions.unique_key_covers(connection, table, key):
         return
@@ -164,13 +149,13 @@ def _index_obstacles(connection: Connection, dataset: Dataset) -> Iterator[Table
         names = [name for name, _, is_not_null in columns if name in key and not is_not_null]
         cause = f"the key of {table} allows NULL in {', '.join(names)}, and a unit with such a row is quarantined"
         clauses = ", ".join(f"ALTER {quote_name(name)} SET NOT NULL" for name in names)
-        yield TableObstacle(cause, f"Run `ALTER TABLE {regclass(table)} {clauses}`.", False)
+        yield Obstacle(cause, f"Run `ALTER TABLE {regclass(table)} {clauses}`.", False)
     else:
         cause = f"no unique index on NOT NULL columns of {table} guarantees the key ({', '.join(key)})"
         if not dataset.parent:
             cause += ", so a unit with a duplicate is quarantined, and a late duplicate replaces the moved row"
         remedy = "Name the primary key as `key`, create such an index, or write `append_only: true` instead of `key`."
-        yield TableObstacle(cause, remedy, bool(dataset.parent))
+        yield Obstacle(cause, remedy, bool(dataset.parent))
 
 
 def _create_index_hint(table: str, columns: Sequence[str]) -> str:

@@ -1,0 +1,111 @@
+"""Tell a dataset's warm, trash and rehydrated collections from the application's that are named like them.
+
+Ours have a marker index. Those of earlier releases, or of a restore without indexes, are recognized by the ledger or by
+the time index of the warm collection, and get the marker at the next installation (docs/concepts/ownership.md).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tiering.lifecycle.plan.definitions import refuse_taken_names
+from tiering.model import Dataset
+from tiering.model.trash_name import TRASH_COLLECTION
+from tiering.policy.obstacles import reject_blocking
+from tiering.stores.ledger.definitions import has_been_installed, list_recorded_collections
+from tiering.stores.mongo.indexes import MARKER_INDEX, Index, is_legacy, is_own
+from tiering.stores.opening import Stores
+
+if TYPE_CHECKING:
+    from tiering.stores.mongo.documents import MongoDatabase
+
+BOOKKEEPING_COLLECTIONS = ("tiering_heartbeat", "tiering_untier", "tiering_marks")
+
+
+@dataclass
+class CollectionOwnership:
+    """The collections that have names of ours, each with its database.
+
+    Attributes:
+        is_installed: the dataset has been installed before.
+        needs_markers: the warm collection is ours, but has no marker.
+    """
+
+    is_installed: bool
+    needs_markers: bool = False
+    own: list[tuple[MongoDatabase, str]] = field(default_factory=list)
+    foreign: list[tuple[MongoDatabase, str]] = field(default_factory=list)
+
+
+def read_ownership(stores: Stores, dataset: Dataset) -> CollectionOwnership:
+    """Sort the collections with a dataset's names into ours and the application's. Read-only."""
+    with stores.warm.transaction("list the collections of", dataset.name, read_only=True) as connection:
+        is_installed = has_been_installed(connection, dataset.name)
+        recorded_names = list_recorded_collections(connection, dataset.name) if is_installed else set()
+    return survey_collections(stores.hot_documents, stores.warm_documents, dataset, recorded_names, is_installed)
+
+
+def survey_collections(
+    hot: MongoDatabase, warm: MongoDatabase, dataset: Dataset, recorded_names: Collection[str], is_installed: bool
+) -> CollectionOwnership:
+    """Like `read_ownership`, given the collections in which the ledger has documents."""
+    ownership, warm_name = CollectionOwnership(is_installed), f"warm_{dataset.name}"
+    trash_pattern = TRASH_COLLECTION.format(dataset=dataset.name)
+    warm_pattern = rf"{warm_name}|{trash_pattern}|(stage_)?rehydrated_{dataset.name}_\d{{8}}(t\d\d)?_g\d+"
+    patterns = {hot: warm_pattern} if hot.url == warm.url else {hot: trash_pattern, warm: warm_pattern}
+    listing = [(server, *entry) for server, pattern in patterns.items() for entry in server.match_collections(pattern)]
+    for server, name, kind in sorted(listing, key=lambda entry: entry[1] != warm_name):
+        if kind != "collection" or (server.url, name) == (hot.url, dataset.hot_collection):
+            is_ours = False
+        elif name in recorded_names and name != warm_name:
+            is_ours = True
+        elif not (indexes := server.indexes(name)):
+            continue  # it has been dropped since the listing
+        elif _has_marker(indexes):
+            is_ours = True
+        elif name == warm_name:
+            is_recorded = name in recorded_names or (is_installed and not server.estimated_count(name))
+            is_ours = ownership.needs_markers = is_recorded or any(map(is_legacy, indexes))
+        else:  # an earlier release's trash can be unknown to a restored ledger
+            is_ours = ownership.needs_markers and all(is_own(index) or index["name"] == "_id_" for index in indexes)
+        (ownership.own if is_ours else ownership.foreign).append((server, name))
+    ownership.is_installed |= bool(ownership.own)
+    return ownership
+
+
+def require_tierable_collection(stores: Stores, dataset: Dataset) -> CollectionOwnership:
+    """Like `read_ownership`, but raise PolicyError for a taken name, and SchemaMismatch for a blocking obstacle."""
+    from tiering.stores.mongo.obstacles import find_obstacles  # an installation of tables does not need the driver
+
+    ownership = read_ownership(stores, dataset)
+    if ownership.foreign:
+        raise refuse_taken_names(dataset.name, [name for _, name in ownership.foreign])
+    obstacles = find_obstacles(stores.hot_documents, dataset, is_installed=ownership.is_installed)
+    reject_blocking("install", dataset.name, obstacles)
+    return ownership
+
+
+def mark_collections(stores: Stores, dataset: Dataset, ownership: CollectionOwnership) -> None:
+    """Create the warm collection, or mark our unmarked ones: the warm one last, so that a killed run is repeated."""
+    if ownership.needs_markers:
+        for server, name in reversed(ownership.own):
+            server.mark_as_own(name)
+    elif all(name != f"warm_{dataset.name}" for _, name in ownership.own):
+        stores.warm_documents.mark_as_own(f"warm_{dataset.name}")
+
+
+def looks_like_ours(server: MongoDatabase, name: str) -> bool:
+    """Return whether a collection seems to be of any installation, for a report that has no ledger."""
+    if name in BOOKKEEPING_COLLECTIONS:
+        return True
+    if not re.match(r"(warm|trash|rehydrated|stage_rehydrated)_", name):
+        return False
+    indexes = server.indexes(name)
+    return _has_marker(indexes) or any(map(is_legacy, indexes))
+
+
+def _has_marker(indexes: list[Index]) -> bool:
+    return any(index["key"] == MARKER_INDEX["key"] for index in indexes)

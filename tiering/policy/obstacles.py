@@ -1,0 +1,35 @@
+"""What stands in the way of tiering a table or a collection. `init`, `doctor` and `install` report the same ones."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+
+from tiering import errors
+
+CHANGE_STREAMS, SHARDING = "change_streams", "sharding"
+"""The names of a collection's obstacles. Those of a table are the names of its triggers and publications."""
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """A cause and its remedy. If it has a `name`, listing that under `acknowledge` in the policy removes it."""
+
+    cause: str
+    remedy: str
+    is_blocking: bool = True
+    name: str = ""
+
+
+def unacknowledged(obstacles: Iterable[Obstacle], names: Collection[str]) -> list[Obstacle]:
+    """List the obstacles that have none of these names, the blocking ones first."""
+    remaining = (obstacle for obstacle in obstacles if obstacle.name not in names)
+    return sorted(remaining, key=lambda obstacle: not obstacle.is_blocking)
+
+
+def reject_blocking(operation: str, subject: str, obstacles: Iterable[Obstacle]) -> None:
+    """Raise SchemaMismatch, naming every blocking obstacle, if there is one."""
+    if blocking := [obstacle for obstacle in obstacles if obstacle.is_blocking]:
+        causes = "; ".join(obstacle.cause for obstacle in blocking)
+        remedies = " ".join(dict.fromkeys(obstacle.remedy for obstacle in blocking))
+        raise errors.SchemaMismatch(operation, subject, causes, remedies)

@@ -1,0 +1,96 @@
+"""What prevents a collection from being tiered, and what its owner should know first. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from tiering import errors
+from tiering.model import Dataset
+from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING, Obstacle, unacknowledged
+from tiering.stores.mongo import indexes
+from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.ttl import list_ttl_indexes
+
+
+def find_obstacles(server: MongoDatabase, dataset: Dataset, *, is_installed: bool) -> list[Obstacle]:
+    """List the obstacles of a dataset's hot collection, the blocking ones first.
+
+    One that can be acknowledged blocks only a dataset that is not installed yet, so that an upgrade stops no moves.
+    """
+    options = server.collection_options(dataset.hot_collection)
+    if options is None:
+        return []
+    if obstacles := list(find_type_obstacles(server, dataset.hot_collection, options)):
+        return obstacles
+    obstacles += _index_obstacles(server, dataset)
+    obstacles += _sharding_obstacles(server, dataset.hot_collection, is_installed)
+    if dataset.collection and server.has_transactions:  # a standalone server has no change streams
+        obstacles.append(_change_stream_obstacle(server, dataset.collection, options, is_installed))
+    return unacknowledged(obstacles, dataset.acknowledge)
+
+
+def find_type_obstacles(server: MongoDatabase, name: str, options: dict[str, Any]) -> Iterator[Obstacle]:
+    """Yield why no policy can tier a collection."""
+    remedy = "Replace it with an ordinary collection that has the same name and documents."
+    if "timeseries" in options:
+        yield Obstacle(f"documents cannot be moved out of {name}, a time series collection", remedy)
+    elif options.get("capped"):
+        yield Obstacle(f"documents cannot be moved out of {name}, a capped collection", remedy)
+    elif "viewOn" in options:
+        yield Obstacle(f"{name} is a view of {options['viewOn']}", "Name the collection that stores the documents.")
+    elif _is_gridfs(server, name):
+        cause = f"{name} belongs to a GridFS bucket, whose files cannot be read once their documents have moved"
+        yield Obstacle(cause, "Leave it out of the policy; if documents have moved, run `tiering untier` first.")
+
+
+def _is_gridfs(server: MongoDatabase, name: str) -> bool:
+    bucket, _, suffix = name.rpartition(".")
+    return suffix in ("files", "chunks") and server.exists(f"{bucket}.files") and server.exists(f"{bucket}.chunks")
+
+
+def _index_obstacles(server: MongoDatabase, dataset: Dataset) -> Iterator[Obstacle]:
+    name, existing = dataset.hot_collection, server.indexes(dataset.hot_collection)
+    missing_names = {index["name"] for index in indexes.find_missing(indexes.dataset_indexes(dataset), existing)}
+    for index in existing:
+        if index["name"] in missing_names:
+            yield Obstacle(f"the index {index['name']} of {name} exists, and is not ours", "Give it another name.")
+    for index in list_ttl_indexes(server, name):
+        cause = f"the TTL index {index['name']} deletes only documents that have not moved"
+        yield Obstacle(cause, "Use `retention` instead.", False)
+
+
+def _sharding_obstacles(server: MongoDatabase, name: str, is_installed: bool) -> Iterator[Obstacle]:
+    with map_errors("inspect", name):
+        is_sharded = server.is_router and server.database.command("collStats", name).get("sharded")
+    if is_sharded:
+        cause = f"{name} is sharded, so two of its documents can have the same _id, and a move would keep only one"
+        remedy = f"If every _id is unique across the shards, add `acknowledge: [{SHARDING}]` to the dataset."
+        yield Obstacle(cause, remedy, not is_installed, SHARDING)
+
+
+def _change_stream_obstacle(server: MongoDatabase, name: str, options: dict[str, Any], is_installed: bool) -> Obstacle:
+    """MongoDB keeps no list of consumers, so this is reported even if there is no sign of one."""
+    has_images = bool(options.get("changeStreamPreAndPostImages", {}).get("enabled"))
+    is_blocking = not is_installed and (has_images or _has_open_stream(server, name))
+    subject = f"the change streams on {name} will" if is_blocking else f"a change stream on {name} would"
+    cause = f"{subject} see documents that leave as deletes, and those that return as inserts"
+    remedy = f"If no consumer is harmed by that, add `acknowledge: [{CHANGE_STREAMS}]` to the dataset."
+    return Obstacle(cause, remedy, is_blocking, CHANGE_STREAMS)
+
+
+def _has_open_stream(server: MongoDatabase, name: str) -> bool:
+    """Search the primary's cursors: those of all users with the privilege `inprog`, and otherwise our user's."""
+    database = server.database
+    is_stream = {
+        "ns": {"$in": [f"{database.name}.{name}", f"{database.name}.$cmd.aggregate", "admin.$cmd.aggregate"]},
+        "cursor.tailable": True,  # on a collection that is not capped, only a change stream is
+    }
+    for all_users in (True, False):
+        cursors = {"$currentOp": {"allUsers": all_users, "idleCursors": True}}
+        pipeline: list[Any] = [cursors, {"$match": is_stream}, {"$limit": 1}]
+        with suppress(errors.PermanentError), map_errors("list the change streams of", name):
+            return bool(list(database.client.admin.aggregate(pipeline)))
+    return False

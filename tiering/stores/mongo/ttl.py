@@ -1,0 +1,76 @@
+"""Find out which documents a TTL index would delete, without inserting them. Read-only."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from bson.datetime_ms import DatetimeMS
+from bson.raw_bson import RawBSONDocument
+
+from tiering.stores.mongo.documents import MongoDatabase
+from tiering.stores.mongo.errors import map_errors
+from tiering.stores.mongo.indexes import Index
+
+if TYPE_CHECKING:
+    from tiering.stores.bson.batches import RawBatch
+
+_DOCUMENTS_AT_ONCE, _BYTES_AT_ONCE = 10_000, 4 << 20
+
+
+def list_ttl_indexes(server: MongoDatabase, collection: str) -> list[Index]:
+    """List a collection's TTL indexes. A clustered index has its TTL among the options of the collection."""
+    indexes = server.indexes(collection)
+    for index in indexes:
+        if index.get("clustered"):
+            index["expireAfterSeconds"] = (server.collection_options(collection) or {}).get("expireAfterSeconds")
+    return [index for index in indexes if index.get("expireAfterSeconds") is not None]
+
+
+def count_expired(server: MongoDatabase, collection: str, index: Index, batch: RawBatch) -> int:
+    """Count the documents that the collection lacks, and that are past an index's TTL by the server's clock.
+
+    The server evaluates them, so that arrays, a partial index's filter and its collation count as they do there.
+    """
+    path, partial_filter = next(iter(index["key"])), index.get("partialFilterExpression", {})
+    candidates = _project(batch, [path, "_id", *_filter_paths(partial_filter)])
+    count = 0
+    with map_errors("check the TTL of", collection):
+        for part in candidates.parts(_DOCUMENTS_AT_ONCE, _BYTES_AT_ONCE):
+            now_ms = int(server.database.command("hello", codec_options=server.database.codec_options)["localTime"])
+            is_expired = {path: {"$lte": DatetimeMS(now_ms - int(index["expireAfterSeconds"]) * 1000)}}
+            pipeline: list[Any] = [
+                {"$collStats": {}},  # yields a document even if the collection is empty; $documents needs MongoDB 5.1
+                {"$limit": 1},
+                {"$project": {"documents": {"$literal": list(map(RawBSONDocument, part.documents()))}}},
+                {"$unwind": "$documents"},
+                {"$replaceWith": "$documents"},
+                {"$match": {"$and": [is_expired, partial_filter]}},
+                {"$project": {"_id": 1}},
+            ]
+            target = server.database[collection]
+            cursor = target.aggregate(pipeline, collation=index.get("collation", {"locale": "simple"}))
+            if ids := [document["_id"] for document in cursor]:
+                count += len(ids) - target.count_documents({"_id": {"$in": ids}})
+    return count
+
+
+def _filter_paths(query: dict[str, Any]) -> Iterator[str]:
+    for name, value in query.items():
+        if name in ("$and", "$or"):
+            yield from (path for clause in value for path in _filter_paths(clause))
+        else:
+            yield name
+
+
+def _project(batch: RawBatch, paths: list[str]) -> RawBatch:
+    """Reduce documents to the top-level fields of these paths. Leave out those that lack the first."""
+    from tiering.stores.bson.batches import RawBatch, locate_values  # listing the indexes needs no numba
+
+    names = list(dict.fromkeys(path.partition(".")[0] for path in paths))
+    cells, documents = locate_values(batch, names), []
+    for row in cells.kinds[0].nonzero()[0].tolist():
+        values = {name: cells.element(batch, i, row) for i, name in enumerate(names) if cells.kinds[i, row]}
+        body = b"".join(value[:1] + name.encode() + b"\0" + value[1:] for name, value in values.items())
+        documents.append((len(body) + 5).to_bytes(4, "little") + body + b"\0")
+    return RawBatch.from_documents(documents)
