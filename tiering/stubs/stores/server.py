@@ -21,7 +21,7 @@ from pymongo.collection import Collection
 
 from tiering import errors
 from tiering.stores.mongo.errors import map_errors
-from tiering.stores.mongo.server.connection import INTERNAL_DATABASES, MongoServer, split_namespace
+from tiering.stores.mongo.server.connection import MongoServer, split_namespace
 from tiering.stubs.plan.comparison import (
     MARKERS,
     PROPOSED,
@@ -75,7 +75,7 @@ class ServerStubs:
         """List the collections that have stubs or a header, in these databases or in all that the login may read."""
         if databases is None:
             with map_errors("list the databases beside", STUBS):
-                names = set(self._server.client.list_database_names()) - {*INTERNAL_DATABASES, STATE_DATABASE}
+                names = set(self._server.client.list_database_names()) - {"admin", "config", "local", STATE_DATABASE}
         else:
             names = set(databases)
         namespaces = set[str]()
