@@ -173,7 +173,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         table=read_table(fields["table"], at / "table") if "table" in fields else "",
         collection=read_collection(fields["collection"], at / "collection") if "collection" in fields else "",
         append_only=append_only,
-        time_path=fields.get("time_path", ""),
+        time_path=str(fields.get("time_path", "")),
         history_schema=_read_history_schema(fields, at / "history_schema"),
     )
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
