@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import socket
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import timedelta
+from urllib.parse import urlsplit
 
 import bson
 import pytest
@@ -14,8 +14,8 @@ from pymongo.errors import OperationFailure
 
 from tests.gateway.bars import ALL, NEWEST, OLD, ONE, SHARE
 from tests.gateway.shapes import fill
+from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.gateway import APP, BARS, NEWS, NOW, POSTS, Call, GatewayWithTwin, contents, read_count
-from tests.support.wait import wait_until
 from tiering.embedded.ports import choose_port
 from tiering.gateway import api
 from tiering.gateway.plan import wire
@@ -115,12 +115,13 @@ def test_a_document_that_is_back_beside_its_stub_is_counted_once(world: GatewayW
 @pytest.mark.slow
 def test_a_recall_during_a_count_is_counted_once(world: GatewayWithTwin) -> None:
     world.trim(BARS)
-    with ThreadPoolExecutor(1) as pool, world.hanging("hangBeforeCollectionCount") as wait:
-        count = pool.submit(world.through.command, "count", BARS, query={"period": "daily"})
-        wait()
-        wait_until(lambda: world.server.admin.command("currentOp", **{"command.count": BARS})["inprog"])
-        assert len(list(world.through[BARS].find(SHARE))) == 30
-    assert count.result()["n"] == 90
+    url = world.settings.platform_url.get_secret_value()
+    with closing(FaultyProxy(url)) as proxy:
+        world.start(platform_url=SecretStr(url.replace(f":{urlsplit(url).port}/", f":{urlsplit(proxy.url).port}/")))
+        proxy.before[b"$unionWith"] = lambda: list(world.through[BARS].find(SHARE))
+        assert world.same(HOT_CALLS["by two fields, in batches"]) == ONE
+        assert world.server.admin.command("serverStatus")["metrics"]["cursor"]["open"]["total"] == 0
+        world.stop()
 
 
 @pytest.mark.slow
