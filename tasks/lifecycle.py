@@ -87,6 +87,8 @@ def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
         install.prepare_units(stores, definition, now)
         unusual_expiry.record_retention(stores, definition)
         lifecycle.finish_interrupted_moves(stores, definition, now, owner)
+        if warning := lifecycle.check_conflicts(stores, definition, now, owner):
+            get_run_logger().warning(warning)
 
 
 @task(name="plan moves", task_run_name="plan {dataset}", **PLAN)

@@ -122,6 +122,10 @@ class DuplicateRows(PermanentError):
     """Rows of a unit share values that must be unique. The unit is quarantined; other units continue."""
 
 
+class DocumentConflict(PermanentError):
+    """Documents of different tiers cannot be matched without losing data. Every version is kept."""
+
+
 class RowsRefused(PermanentError):
     """A constraint or trigger of the owner's table keeps rows from returning to it. They stay where they are."""
 

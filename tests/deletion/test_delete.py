@@ -127,7 +127,10 @@ def test_rows_stay_deleted_if_the_lake_loses_the_rewritten_object(site, dataset)
 def test_a_document_whose_time_changed_leaves_no_older_version_behind(site):
     site.fill(DOCUMENTS, (HOT, WARM, COLD))
     with site.mongo() as database:
-        moved = ({"_id": f"anna {age}", "person": "anna", "ts": time_of(1), "note": "moved"} for age in (WARM, COLD))
+        moved = (
+            {"_id": f"anna {age}", "person": "anna", "ts": time_of(1), "note": "moved", "more": {"of": "anna"}}
+            for age in (WARM, COLD)
+        )
         database[DOCUMENTS].insert_many(moved)
 
     assert site.delete(DOCUMENTS, "note = 'moved'")["row_count"] == 2

@@ -15,7 +15,8 @@ pytestmark = pytest.mark.slow
 def move_and_delete(site, age):
     """Give Anna's document a time in another unit, and delete it there."""
     with site.mongo() as database:
-        database[DOCUMENTS].insert_one({"_id": f"anna {age}", "person": "anna", "ts": time_of(1), "note": "moved"})
+        document = {"_id": f"anna {age}", "person": "anna", "ts": time_of(1), "note": "moved", "more": {"of": "anna"}}
+        database[DOCUMENTS].insert_one(document)
     assert site.delete(DOCUMENTS, "note = 'moved'")["row_count"] == 1
     site.forget(DOCUMENTS, lambda person, days, note: (person, days) == ("anna", age))
 

@@ -161,7 +161,7 @@ def open_source(settings: Settings, name: str, dice: random.Random) -> Iterator[
         dataset = replace(dataset, policy=replace(dataset.policy, warm_to_cold=LONG))
     dataset = replace(dataset, suite="", lock=False, state="moves")
     if dataset.form is Form.DOCUMENTS:
-        with open_documents(settings, name, suite="") as world:
+        with open_documents(settings, name, suite="", late="replace") as world:  # corrections draw new fields
             yield DocumentSource(world, tuple(c for c in document_columns(dataset) if c.name != "_raw"), dice)
         return
     others = tuple(d for d in policies.datasets if d.name != name)

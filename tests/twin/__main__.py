@@ -35,7 +35,7 @@ def count_by_name(counts, kind):
 def run_one(form, servers, arguments, seed):
     history = draw_history(form, seed, arguments.reads or READS[form])
     entry = run_seed(seed, history, lambda history, report: run_history(history, servers, report), arguments)
-    for kind in ("compared", "by design"):
+    for kind in ("compared", "by design", *["conflicts"] * (form == "documents")):
         found = count_by_name(entry["counts"], kind)
         say(f"   {found.total()} {kind}: {', '.join(f'{count} {name}' for name, count in found.items())}")
     return entry

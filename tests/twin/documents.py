@@ -14,9 +14,11 @@ from tests.twin.operations import DAYS
 from tests.twin.pair import REFUSED, Pair, place_of
 
 WRITES = {"upsert": 6, "redate": 2, "undate": 1, "update": 1, "real_time": 3, "analytical": 2, "archival": 0.2}
+WRITES["operators"] = 4
 """The ways to write, with their weights. The first four use the driver on the hot collection.
 
-`redate` gives a document of another unit a time in this one, and `undate` takes its time away.
+`redate` gives a document of another unit a time in this one, and `undate` takes its time away. `operators` is in
+conflicts.py.
 """
 
 
@@ -35,6 +37,9 @@ class Documents(Pair):
         entry = {"hot": "mongodb", "warm": "mongodb", "time_column": TIME, "key": [TIME, "_id"]}
         entry |= {"fields": fields.FIELDS, "time_format": self.setup.time_format}
         entry |= {"collection": self.setup.name} if self.setup.name else {}
+        entry |= {"late": self.setup.late}
+        for collection in (self.hot, self.twin) if self.setup.strength else ():
+            database.create_collection(collection.name, collation={"locale": "en", "strength": self.setup.strength})
         self.world.install(self.name, entry | {"overrides": {"compression": "never"}}, time_of(0))
         self.world.execute(f"CREATE TABLE typed ({', '.join(f'{c} {TYPES[t].sql}' for c, t in self.columns.items())})")
 
@@ -54,7 +59,7 @@ class Documents(Pair):
 
     def in_iceberg(self, day):
         """A file keeps a document whose newer version is in another unit, until that unit has moved too."""
-        strayed = set(map(fields.id_text, self.strayed))
+        strayed = {fields.id_text(spelling) for value in self.strayed for spelling in fields.spellings_of(value)}
         return self.columns, lambda row: row["_id"] not in strayed
 
     def write(self, way, day, slots, seed, is_partial):
@@ -81,12 +86,22 @@ class Documents(Pair):
 
     def _choose(self, way, day, slot, random, is_partial):
         symbol, at = place_of(day, slot)
-        document = {"_id": fields.id_of(random.choice(DAYS) if way == "redate" else day, slot), "symbol": symbol}
+        document = {
+            "_id": self.choose_id(random.choice(DAYS) if way == "redate" else day, slot, random),
+            "symbol": symbol,
+        }
         if way == "undate":
             document |= fields.choose_undated(random, at, self.setup.time_format)
         else:
             document[TIME] = fields.write_time(random, at, self.setup.time_format)
         return document | fields.choose_fields(random, is_partial)
+
+    def choose_id(self, day, slot, random):
+        """Choose a spelling of a slot's `_id`. Under a collation it is not text, with which a unit would not move."""
+        value = fields.id_of(day, slot)
+        if self.setup.strength and isinstance(value, str):
+            value = day * 100 + slot
+        return random.choice(fields.spellings_of(value))
 
     def time_in(self, document):
         return fields.time_in(document, self.setup.time_format)
@@ -103,6 +118,10 @@ class Documents(Pair):
         if random.random() < 0.4 and not is_for_sql:
             names.append(random.choice(list(fields.FILTERS)))
         choices = {name: fields.FILTERS[name] + [None] * (not is_for_sql) for name in names}
+        if self.setup.strength and not is_for_sql:
+            choices = {
+                name: [v.swapcase() if type(v) is str else v for v in values] for name, values in choices.items()
+            }
         return {name: random.sample(values, random.randint(1, 2)) for name, values in choices.items()}
 
     def as_values(self, where):
@@ -110,7 +129,8 @@ class Documents(Pair):
         return {name: v[0] if len(v) == 1 and not isinstance(v[0], dict) else v for name, v in where.items()}
 
     def as_sql(self, begin, end, where):
-        tests = [f"{name} IN ({', '.join(map(repr, values))})" for name, values in where.items()]
+        collate = ' COLLATE "C"' if self.setup.strength else ""
+        tests = [f"{name}{collate} IN ({', '.join(map(repr, values))})" for name, values in where.items()]
         return " AND ".join([f"{TIME} >= '{begin}' AND {TIME} < '{end}'", *tests])
 
     def delete_from_twin(self, begin, end, where, *, is_for_sql):

@@ -52,6 +52,8 @@ def draw_history(form, seed, reads):
             operations.append(_draw_read(random, readers, getattr(group[-1], "day", None), cold))
         if isinstance(group[-1], op.Delete) and random.random() < 0.5:
             operations.append(op.UndoDelete())
+    if form == "documents":
+        operations.append(op.Write("operators", 0, _draw_slots(random, 2, 6), _draw_seed(random)))
     return op.History(setup, (*operations, op.UntierAll()))
 
 
@@ -100,7 +102,13 @@ def _draw_table(random, seed):
 
 
 def _draw_collection(seed):
-    return op.Collection(1 + seed % 2, TIME_FORMATS[seed // 2 % len(TIME_FORMATS)], "pressItems" * (seed % 3 == 0))
+    return op.Collection(
+        databases=1 + seed % 2,
+        time_format=TIME_FORMATS[seed // 2 % len(TIME_FORMATS)],
+        name="pressItems" * (seed % 3 == 0),
+        late="replace" if seed % 7 == 6 else "complete",
+        strength=(0, 2, 0, 1, 0)[seed % 5],
+    )
 
 
 def _draw_moves(random, form):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 from uuid import UUID
 
 import bson
@@ -84,6 +85,17 @@ def id_of(day, slot):
         Binary.from_uuid(UUID(int=number)),
         number + 0.5,
     )[(day + slot) % 8]
+
+
+def spellings_of(value):
+    """List the `_id`s that MongoDB takes for this one."""
+    if isinstance(value, dict):
+        return [value | {"slot": slot} for slot in spellings_of(value["slot"])]
+    if not isinstance(value, int | float | Decimal128):
+        return [value]
+    number = Decimal(str(value))
+    kinds = [kind for kind in (int, Int64, float) if kind(number) == number and (kind is not float or number < 2**53)]
+    return [*(kind(number) for kind in kinds), Decimal128(f"{number:.2f}")]
 
 
 def choose_fields(random, is_partial):

@@ -48,11 +48,13 @@ class Table:
 
 @dataclass(frozen=True)
 class Collection:
-    """A document dataset."""
+    """A document dataset. `strength` is that of its default collation, if it has one."""
 
     databases: int
     time_format: str = "date"
     name: str = ""
+    late: str = "complete"
+    strength: int = 0
 
 
 @dataclass(frozen=True)

@@ -47,6 +47,7 @@ class Pair(ABC):
         units: day → (tier, generation) of the units that have left the hot tier, read from the ledger's table.
         rehydrated: the same for the units that were rehydrated, as they were then.
         deleted: the number of the last deletion and the twin's rows that it removed, while it can be undone.
+        stderr: of the last command.
     """
 
     name: str
@@ -241,6 +242,7 @@ class Pair(ABC):
     def command(self, *words):
         """Run a command and return its JSON document. Raises Failed."""
         ran = self.world.tiering(*words, "--json")
+        self.stderr = ran.err
         if ran.code:
             raise Failed(f"{ran.json.get('error', {}).get('type', 'exit code')}: {ran.err.strip() or ran.out}")
         return ran.json

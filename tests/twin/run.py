@@ -7,7 +7,7 @@ from contextlib import nullcontext
 from tests.history.model import Violation
 from tests.history.simulator import Outcome
 from tests.twin import document_reads, existing, table_reads, view_reads
-from tests.twin.documents import Documents
+from tests.twin.conflicts import UpsertedDocuments
 from tests.twin.operations import Table
 from tests.twin.tables import Tables
 from tests.twin.world import open_world
@@ -22,7 +22,7 @@ def open_pair(world, setup, report=lambda line: None):
         return existing.ExistingTables(world, setup, existing.READERS, report)
     if isinstance(setup, Table):
         return Tables(world, setup, table_reads.READERS, report)
-    return Documents(world, setup, document_reads.READERS, report)
+    return UpsertedDocuments(world, setup, document_reads.READERS, report)
 
 
 def run_history(history, servers, report=lambda line: None):

@@ -260,6 +260,14 @@ class DatasetDirectory:
             position = self._position = (await self._ledger.fetch(statement, seconds=seconds, subject="ledger"))[0][0]
         return int(position)
 
+    async def conflict_count(self, dataset: str, seconds: float) -> int:
+        """Return how many conflicts the last check of a collection found."""
+        statement = "SELECT conflict_count FROM tiering.conflict_check WHERE dataset = $1"
+        with suppress(errors.NotFound):  # a ledger of an earlier version
+            for (count,) in await self._ledger.fetch(statement, dataset, seconds=seconds, subject="ledger"):
+                return int(count)
+        return 0
+
     async def is_range_unchanged(
         self, dataset: str, span: tuple[datetime, datetime], seen: Sequence[UnitLocation], position: int, seconds: float
     ) -> bool:

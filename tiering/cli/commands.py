@@ -60,6 +60,7 @@ SECTIONS = {
         "rehydrate": "lifecycle.moves:rehydrate",
         "gateway": "gateway:app",
         "convert": "lifecycle.convert:convert",
+        "conflicts": "lifecycle.conflicts:conflicts",
         "untier": "onboarding:untier",
         "withheld": "onboarding:withheld",
         "objects": "lifecycle.lake:objects_app",

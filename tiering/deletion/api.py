@@ -28,7 +28,7 @@ from tiering.lifecycle.schema.columns import record_layout
 from tiering.model import Dataset, Tier, Unit
 from tiering.model.originals import is_originals
 from tiering.model.text import plural
-from tiering.policy.spans import add_span
+from tiering.policy.spans import EARLIEST, LATEST, add_span
 from tiering.stores.ledger import takeover
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.units import append_audit
@@ -83,15 +83,19 @@ def require_deletable(dataset: Dataset) -> None:
         raise errors.BadArgument("delete from", dataset.name, cause, f"Delete from {where}, which reaches every row.")
 
 
-def select_rows(stores: Stores, dataset: Dataset, find: KeyFinder) -> SelectedRows:
-    """Find the rows to delete. Read-only."""
+def select_rows(
+    stores: Stores, dataset: Dataset, find: KeyFinder, span: plan.Span = (EARLIEST, LATEST)
+) -> SelectedRows:
+    """Find the rows to delete, which are known to be in `span`. Read-only. Raises DocumentConflict."""
     require_deletable(dataset)
     require_definition(stores, dataset)
     records = _read_unit_records(stores, dataset)
     bounds = EFFECTS[dataset.form].hot_bounds(stores, dataset)
     bounds |= {begin: record.unit.end for begin, record in records.items()}
     known_units = [Unit(dataset.name, begin, end) for begin, end in sorted(bounds.items())]
-    return SelectedRows(dataset, find, plan.group_by_unit(dataset, known_units, find(None)), known_units, records)
+    keys = plan.group_by_unit(dataset, known_units, find(None))
+    EFFECTS[dataset.form].require_no_conflict(stores, dataset, (key for unit in keys for key in keys[unit]), span)
+    return SelectedRows(dataset, find, keys, known_units, records)
 
 
 def _read_unit_records(stores: Stores, dataset: Dataset) -> dict[datetime, UnitRecord]:

@@ -15,7 +15,7 @@ from typing_extensions import override
 
 from tiering.deletion.plan import SelectedKeys, Span, table_time
 from tiering.lifecycle.schema.columns import read_layout
-from tiering.model import EXACT_COLUMN, Dataset
+from tiering.model import EXACT_COLUMN, Dataset, Kind
 from tiering.model.document_time import MICROS_PER
 from tiering.model.table_time import is_epoch, time_literal
 from tiering.policy.spans import EARLIEST, EPOCH, LATEST
@@ -24,7 +24,9 @@ from tiering.query.engine import quote_identifier
 from tiering.query.plan.syntax import BadQuery
 from tiering.query.postgres.api import CHUNK_TABLE, list_tiered_tables, query_by_chunks
 from tiering.query.postgres.loading import QueryOptions
+from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
+from tiering.stores.mongo.versions import read_collation
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.copy.text import encode_rows
 
@@ -129,6 +131,7 @@ class DocumentCondition(DeleteCondition):
 
     @override
     def find_keys(self, span: Span | None) -> SelectedKeys:
+        self._require_no_collation()
         # Text that closes the parenthesis of the WHERE clause cannot also be valid inside CASE.
         condition_type = f"typeof(CASE WHEN true THEN\n{self.text}\nEND)"
         expressions = [condition_type, f"epoch_us({self._time_column})", "_id", EXACT_COLUMN]
@@ -139,10 +142,21 @@ class DocumentCondition(DeleteCondition):
             raise BadQuery("delete from", self.dataset.name, f"the condition is of type {kind}, not BOOLEAN", hint)
         self._require_exact(table.column(3))
         return (
-            (parse_id(id_text), _time_of_micros(at))
+            (id_key(parse_id(id_text)), _time_of_micros(at))
             for batch in table.to_batches(10_000)
             for at, id_text in zip(batch[1].to_pylist(), batch[2].to_pylist(), strict=True)
         )
+
+    def _require_no_collation(self) -> None:
+        """Refuse to compare text by its bytes where MongoDB would not, unless the condition has a collation."""
+        words = set(re.findall(r"\w+", re.sub(r"'[^']*'", "", self.text.lower())))
+        names = [
+            f.name for f in self.dataset.fields if f.kind in (Kind.TEXT, Kind.EXACT_TEXT) and f.name.lower() in words
+        ]
+        if names and "collate" not in words and read_collation(self.stores.hot_documents, self.dataset.hot_collection):
+            cause = f"the collection has a default collation, which SQL does not apply to {names[0]}"
+            hint = f"Use `access.delete`, or say how to compare: `{names[0]} COLLATE NOCASE`, or `COLLATE C` for bytes."
+            raise BadQuery("delete from", self.dataset.name, cause, hint)
 
     def _require_exact(self, exact: pa.ChunkedArray) -> None:
         """Refuse to select a row by a value that a query shows as NULL, such as NaN. `exact` is the rows' `_exact`."""

@@ -16,20 +16,25 @@ from psycopg2.extensions import connection as Connection
 from tiering import errors
 from tiering.deletion import plan
 from tiering.deletion.effects import DeletionEffects
+from tiering.deletion.plan import Span
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.lifecycle.documents import collections, locations, trash, warm_to_cold
 from tiering.lifecycle.documents.collections import without_ids
+from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, require_equal_fingerprints, require_no_hold
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, State, Tier, Unit
+from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.document_time import TimeField
-from tiering.policy.spans import unit_bounds
+from tiering.policy.spans import overlaps_any, unit_bounds
 from tiering.query.engine import open_engine, quote_literal
 from tiering.query.stores import duck
-from tiering.stores.bson.batches import RawBatch, document_digests, document_ids
+from tiering.stores.bson.batches import RawBatch, document_digests, document_keys
+from tiering.stores.bson.id_texts import comparable_texts, is_among
+from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import format_id, parse_id
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger import takeover
@@ -59,6 +64,25 @@ class DocumentDeletion(DeletionEffects):
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
         """Return none: a collection has no partitions."""
         return {}
+
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
+        """Refuse if a selected document, or a moved one in the range, is in conflict: the condition saw only a part."""
+        conflicting_keys = ConflictFinder(stores, dataset).conflicting_keys(
+            [
+                key
+                for batch in _find_by_ids(locations.hot_collection(stores, dataset), keys)
+                for key in document_keys(batch)
+            ]
+        )
+        finder = ConflictFinder(stores, dataset, [span])
+        units = {record.unit for record in finder.records if overlaps_any(record.unit.begin, record.unit.end, [span])}
+        if units:
+            conflicting_keys |= {
+                pair.key for pair in finder.find_all_pairs() if pair.unit in units and finder.is_open(pair)
+            }
+        if conflicting_keys:
+            hint = f"Nothing was deleted. {conflict_hint(dataset.name)}"
+            raise errors.DocumentConflict("delete from", dataset.name, conflict_cause(len(conflicting_keys)), hint)
 
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do nothing: the policy declares a collection's columns."""
@@ -91,7 +115,7 @@ class DocumentDeletion(DeletionEffects):
             other_ids = [key for key in file_ids if begin_by_id[key] != unit.begin]
             sides = (locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset))
             newer_ids = [
-                key for place in sides for batch in _find_by_ids(place, other_ids) for key in document_ids(batch)
+                key for place in sides for batch in _find_by_ids(place, other_ids) for key in document_keys(batch)
             ]
             with stores.warm.transaction("supersede", unit.name) as connection:
                 put_superseded(connection, unit, newer_ids)
@@ -181,7 +205,7 @@ class DocumentDeletion(DeletionEffects):
             stored_ids = {
                 key
                 for batch in collections.read_file_batches(context.stores, context.dataset, record)
-                for key in document_ids(batch)
+                for key in document_keys(batch)
             }
             stored_ids -= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
         count = 0
@@ -203,17 +227,17 @@ def _find_by_ids(place: DatasetCollection, keys: Iterable[bytes]) -> Iterator[Ra
 
 
 def _ids_in(place: DatasetCollection, batch: RawBatch) -> set[bytes]:
-    return {*document_ids(place.documents.find(place.collection, document_ids(batch)))}
+    return {*document_keys(place.documents.find(place.collection, document_keys(batch)))}
 
 
 def _filter_by_ids(batch: RawBatch, keys: Set[bytes]) -> RawBatch:
-    return without_ids(batch, {*document_ids(batch)} - keys)
+    return without_ids(batch, {*document_keys(batch)} - keys)
 
 
 def _filter_by_unit(dataset: Dataset, unit: Unit, batch: RawBatch) -> RawBatch:
     times = to_lake_batch(batch, dataset)[0].column(dataset.time_column).to_pylist()
     return _filter_by_ids(
-        batch, {key for key, at in zip(document_ids(batch), times, strict=True) if plan.is_within_unit(unit, at)}
+        batch, {key for key, at in zip(document_keys(batch), times, strict=True) if plan.is_within_unit(unit, at)}
     )
 
 
@@ -222,7 +246,7 @@ def _unchanged_documents(batch: RawBatch, target: DeleteSelection) -> RawBatch:
         batch,
         {
             key
-            for key, row in zip(document_ids(batch), document_digests(batch), strict=True)
+            for key, row in zip(document_keys(batch), document_digests(batch), strict=True)
             if bytes(row) in target.versions
         },
     )
@@ -270,11 +294,12 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
     hot, warm, count = collections.hot_collection(context), collections.warm_collection(context), 0
     for batch in _find_by_ids(warm, target.keys):
         hot_versions, in_unit = (
-            hot.documents.find(hot.collection, document_ids(batch)),
+            hot.documents.find(hot.collection, document_keys(batch)),
             _filter_by_unit(context.dataset, context.unit, batch),
         )
         strays = without_ids(
-            _filter_by_ids(batch, {*document_ids(_unchanged_documents(hot_versions, target))}), {*document_ids(in_unit)}
+            _filter_by_ids(batch, {*document_keys(_unchanged_documents(hot_versions, target))}),
+            {*document_keys(in_unit)},
         )
         times = (
             to_lake_batch(strays, context.dataset)[0].column(context.dataset.time_column).to_pylist()
@@ -284,7 +309,7 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
         other_units = {Unit(context.dataset.name, *unit_bounds(at, context.dataset.unit)) for at in times if at}
         for unit in other_units:
             require_no_hold(context.with_record(replace(context.record, unit=unit)), connection, "delete from")
-        for old_versions in (_filter_by_ids(in_unit, {*document_ids(hot_versions)}), strays):
+        for old_versions in (_filter_by_ids(in_unit, {*document_keys(hot_versions)}), strays):
             if len(old_versions):
                 warm.documents.remove_unchanged(warm.collection, old_versions)
                 if len(_unchanged_in(warm, old_versions)):
@@ -294,7 +319,7 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
             _recount_warm_unit(context, connection, unit)
         if _copy_to_trash(
             context,
-            unchanged_batch := _unchanged_documents(without_ids(in_unit, {*document_ids(hot_versions)}), target),
+            unchanged_batch := _unchanged_documents(without_ids(in_unit, {*document_keys(hot_versions)}), target),
         ):
             count += warm.documents.remove_unchanged(warm.collection, unchanged_batch)
     return count
@@ -302,8 +327,8 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
 
 def _unchanged_in(place: DatasetCollection, batch: RawBatch) -> RawBatch:
     """Return the documents of a batch that the collection has with the same bytes."""
-    stored_batch = place.documents.find(place.collection, document_ids(batch))
-    return without_ids(stored_batch, {*document_ids(collections.differing_documents(stored_batch, batch))})
+    stored_batch = place.documents.find(place.collection, document_keys(batch))
+    return without_ids(stored_batch, {*document_keys(collections.differing_documents(stored_batch, batch))})
 
 
 def _recount_warm_unit(context: MoveContext, connection: Connection, unit: Unit) -> None:
@@ -319,11 +344,13 @@ def find_in_files(stores: Stores, cold: Sequence[UnitRecord], keys: Collection[b
     by_location, ids_by_unit = {record.location: record.unit for record in cold}, dict[Unit, list[bytes]]()
     with open_engine(stores, "512MB", 2) as engine, duck.map_errors("search", cold[0].unit.dataset):
         duck.connect_to_files(engine, stores.objects, by_location)
-        engine.register("wanted", pa.table({"_id": list(map(format_id, keys))}))
+        wanted = comparable_texts(pa.array(map(format_id, keys), pa.string()))
+        engine.register("wanted", pa.table({"_id": wanted}))
         quoted_locations = ", ".join(map(quote_literal, by_location))
         files = f"read_parquet([{quoted_locations}], filename = 'delete file', union_by_name = true)"
-        for location, text in engine.execute(
-            f'SELECT "delete file", _id FROM {files} JOIN wanted USING (_id)'
-        ).fetchall():
-            ids_by_unit.setdefault(by_location[location], []).append(parse_id(text))
+        # An `_id` in Extended JSON can have other spellings.
+        join = "" if any(format_id(key).startswith("{") for key in keys) else "JOIN wanted USING (_id)"
+        for batch in engine.execute(f'SELECT "delete file" AS file, _id FROM {files} {join}').to_arrow_reader():
+            for row in batch.filter(is_among(batch["_id"], wanted)).to_pylist():
+                ids_by_unit.setdefault(by_location[row["file"]], []).append(id_key(parse_id(row["_id"])))
     return ids_by_unit

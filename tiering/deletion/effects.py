@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from datetime import datetime
 from typing import Protocol
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.deletion.plan import Span
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.schema.columns import ColumnLayout
@@ -24,6 +25,9 @@ class DeletionEffects(Protocol):
 
     def hot_bounds(self, stores: Stores, dataset: Dataset) -> dict[datetime, datetime]:
         """Return start → end of the units that the hot store has laid out."""
+
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
+        """Refuse a selection from a time range that may have seen only a part of a row."""
 
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Do what the locks of the later transactions would block."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Sequence, Set
 from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
 from tiering.deletion.effects import DeletionEffects
+from tiering.deletion.plan import Span
 from tiering.deletion.request import DeleteRequest, DeleteSelection
 from tiering.deletion.stores.postgres import KEYS, ROWS, UnitRows
 from tiering.lifecycle.install import install_dataset
@@ -42,6 +43,9 @@ class TableDeletion(DeletionEffects):
         with stores.hot.transaction("list partitions of", dataset.name, read_only=True) as connection:
             parts = partitions.list_hot_and_sealed(connection, dataset)
         return {part.begin: part.end for part in parts if part.is_bounded and part.begin and part.end}
+
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, keys: Iterable[bytes], span: Span) -> None:
+        """Do nothing: a late row is complete."""
 
     def prepare(self, stores: Stores, dataset: Dataset, read_layout: Callable[[Dataset], ColumnLayout]) -> None:
         """Give the sealed and warm tables the hot table's present columns, and read them."""

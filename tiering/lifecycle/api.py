@@ -28,6 +28,7 @@ from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.rows.return_rows import resume_return
 from tiering.lifecycle.steps import GroupOutcome, StepResult, run_group
 from tiering.model import Dataset, Move, Plan, Receipt, State, Transition, Unit
+from tiering.model.conflicts import conflict_warning
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
 from tiering.stores.opening import Stores
 
@@ -109,6 +110,18 @@ def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, ow
     return mover_of(dataset).retire_leftover_sources(
         stores, dataset, now, owner, lambda move_id: run_moves(stores, [move_id], now, owner, [MoveStep.COMMIT])
     )
+
+
+def check_conflicts(stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool = False) -> str:
+    """Check a collection for conflicts, daily unless forced or it has some. Return a warning, or "".
+
+    A check that fails stops no move, because each move checks its own documents.
+    """
+    try:
+        count = mover_of(dataset).check_conflicts(stores, dataset, now, owner, is_forced=is_forced)
+    except errors.TieringError as exc:
+        return f"{dataset.name} was not checked for conflicts: {exc}"
+    return conflict_warning(dataset.name, count) if count else ""
 
 
 def read_receipt(stores: Stores, move_id: int) -> Receipt:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 
 from tiering import errors
+from tiering.lifecycle import resolve
 from tiering.lifecycle.checkpoints.trial import require_runnable_suite
 from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
@@ -52,6 +53,10 @@ class DatasetMover:
 
     def require_suite(self, context: MoveContext) -> None:
         """Raise PolicyError if the dataset's suite cannot run. That is no reason to seal or quarantine a unit."""
+
+    def check_conflicts(self, stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool) -> int:
+        """Count the hot rows that must not replace their moved version."""
+        return 0
 
     def prepare_seal(self, context: MoveContext) -> None:
         """Finish whatever must precede the seal of a unit."""
@@ -125,6 +130,9 @@ class _DocumentMover(DatasetMover):
 
     def require_suite(self, context: MoveContext) -> None:
         require_runnable_suite(context.dataset, document_columns(context.dataset), context.stores.hot)
+
+    def check_conflicts(self, stores: Stores, dataset: Dataset, now: datetime, owner: str, *, is_forced: bool) -> int:
+        return resolve.check_if_due(stores, dataset, now, owner, is_forced=is_forced)
 
     def prepare_seal(self, context: MoveContext) -> None:
         """Finish retiring the sources of the unit's earlier moves, whichever run committed them.

@@ -237,7 +237,7 @@ def _run_checkpoint(context: MoveContext) -> StepResult:
         if not record.forced_because:
             mover_of(context.dataset).require_suite(context)
         report = retry_conflicts(checkpoint, context)
-    except errors.IncompatibleColumns as exc:
+    except (errors.IncompatibleColumns, errors.DocumentConflict) as exc:
         return StepResult(_quarantine_move(context, str(exc), record.state))
     seconds = time.perf_counter() - started_at
     # What a step returns reaches Prefect's artifacts, where no erasure can follow it.
@@ -298,7 +298,7 @@ def _advance_move(context: MoveContext, step: MoveStep) -> StepResult:
         }
         with _explain_forced_duplicates(context):
             new_record = retry_conflicts(by_step[step], context)
-    except (errors.IncompatibleColumns, errors.DuplicateRows) as exc:
+    except (errors.IncompatibleColumns, errors.DuplicateRows, errors.DocumentConflict) as exc:
         # After its release, the move resumes from the last state in which its rows were untouched.
         resume_at = State.SEALED if record.has_reached(State.SEALED) else State.PLANNED
         return StepResult(_quarantine_move(context, str(exc), resume_at))

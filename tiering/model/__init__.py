@@ -181,6 +181,7 @@ class Dataset:
         prefix: the key prefix of a files dataset.
         time_format, time_zone: how the time is written, and the zone of times that have none.
         late: what a plain INSERT does to a row that has left the hot tier: "replace", "keep" or "refuse".
+            For a collection, which documents may replace a moved one: "complete" ones, all ("replace") or none.
         wait_for_backup: whether a unit may leave a store only once a backup of that store contains it.
         cold_rows: whether a query of the live view that reaches cold rows omits them, fails or reads them.
         history_schema: with `cold_rows: read`, the schema of the view that is named like its table.

@@ -7,6 +7,7 @@ from tiering.model import State
 from tiering.monitor.hot_tiers import hot_tier_of
 from tiering.monitor.plan.data_map import DatasetMap, overlay_units, to_units
 from tiering.monitor.stores.units import moved_units, size_when_hot
+from tiering.stores.ledger.conflicts import read_conflict_count
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.partitions import relation_exists
@@ -53,6 +54,7 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
                     when_hot=size_when_hot(connection, name),
                     kept=kept_ranges(connection, name),
                     problem=failure.cause if failure and not is_unused else "",
+                    conflict_count=read_conflict_count(connection, name) if dataset.hot == "mongodb" else 0,
                 )
             )
     return maps

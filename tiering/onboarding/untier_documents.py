@@ -1,4 +1,6 @@
-"""Untier a collection's unit: insert its documents into the hot collection, byte for byte. A hot version wins.
+"""Untier a collection's unit: insert its documents into the hot collection, byte for byte.
+
+A hot version wins, unless the two are in conflict. Then the other documents return, and the unit keeps its copy.
 
 The application sees each batch at once, and may delete from it. A journal beside the collection therefore lists the
 documents that have returned, so that a repeated run leaves them out.
@@ -15,6 +17,8 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections
+from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
+from tiering.lifecycle.documents.guard import record_conflicts
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, State, Tier, Transition, Unit
@@ -49,15 +53,25 @@ class DocumentUntier(UntierEffects):
             FingerprintMismatch, CorruptCopy: the lake file does not match the ledger. Nothing was changed.
             SchemaMismatch: a TTL index would delete documents. Nothing was changed.
             AlreadyExists: a unique index refuses a document. The unit keeps its copy.
+            DocumentConflict: a hot document must not replace its version in the unit, likewise.
         """
         stores, dataset = context.stores, context.dataset
         if old_copy.tier is Tier.COLD and old_copy.fingerprint:
             actual = hash_batches(collections.read_file_batches(stores, dataset, old_copy))
             verify_returned_rows(old_copy.unit, old_copy.row_count, old_copy.fingerprint, actual)
         _require_unexpired(context, _read_returning(context, connection, old_copy))
-        journal = InsertJournal(stores.hot_documents, dataset.hot_collection, old_copy.unit, _last_hot_move_id(context))
+        finder = ConflictFinder(stores, dataset)
+        journal = InsertJournal(
+            stores.hot_documents,
+            dataset.hot_collection,
+            old_copy.unit,
+            _last_hot_move_id(context),
+            lambda key, hot, moved: finder.is_open(VersionPair(key, hot, moved)),
+        )
         for batch in _read_returning(context, connection, old_copy):
             journal.insert_once(batch)
+        if journal.conflicting_keys:
+            raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, len(journal.conflicting_keys))
         yield
 
     def retire_warm_copy(self, context: MoveContext, connection: Connection, old_copy: UnitRecord) -> None:
@@ -78,6 +92,7 @@ def _read_returning(context: MoveContext, connection: Connection, old_copy: Unit
     yield from collections.warm_collection(context).read(old_copy.unit)
     if old_copy.tier is Tier.COLD:
         superseded_ids = {entry.key for entry in list_superseded(connection, context.dataset.name, old_copy.unit.begin)}
+        superseded_ids |= collections.warm_collection(context).read_ids(old_copy.unit)
         for batch in collections.read_file_batches(context.stores, context.dataset, old_copy):
             yield collections.without_ids(batch, superseded_ids)
 

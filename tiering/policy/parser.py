@@ -167,7 +167,6 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         storage=_read_storage(fields.get("storage") or {}, policy, at / "storage"),
         prefix=_read_prefix(fields.get("prefix") or "", at / "prefix"),
         wait_for_backup=_read_flag(fields.get("wait_for_backup", False), at / "wait_for_backup"),
-        late=(at / "late").read_choice(fields.get("late", "replace"), ("replace", "keep", "refuse"), "value"),
         cold_rows=ColdRows((at / "cold_rows").read_choice(fields.get("cold_rows", "omit"), [*ColdRows], "value")),
         schema=_read_schema_path(fields["schema"], at / "schema") if "schema" in fields else "",
         table=read_table(fields["table"], at / "table") if "table" in fields else "",
@@ -176,6 +175,7 @@ def _read_dataset(name: object, body: object, classes: dict[str, Policy], at: Po
         time_path=str(fields.get("time_path", "")),
         history_schema=_read_history_schema(fields, at / "history_schema"),
     )
+    dataset = replace(dataset, late=_read_late(fields, dataset, at / "late"))
     if dataset.hot == "mongodb" and dataset.key == ("_id",):
         dataset = replace(dataset, key=(dataset.time_column, "_id"))  # the order of a lake file
     dataset = _with_row_keys(_with_acknowledgements(dataset, fields, at / "acknowledge"), fields, at)
@@ -196,6 +196,11 @@ def _with_time_path(fields: dict[str, Any]) -> dict[str, Any]:
     if isinstance(key, list):
         key = [column if name == path else name for name in key]
     return {**fields, "time_column": column, "time_path": path, "key": key}
+
+
+def _read_late(fields: dict[str, Any], dataset: Dataset, at: PolicyKey) -> str:
+    choices = ("complete", "replace", "refuse") if dataset.hot == "mongodb" else ("replace", "keep", "refuse")
+    return at.read_choice(fields.get("late", choices[0]), choices, "value")
 
 
 def _read_history_schema(fields: dict[str, Any], at: PolicyKey) -> str:
@@ -265,8 +270,10 @@ def _check_form(dataset: Dataset, at: PolicyKey) -> None:
             raise (at / "time_zone").error("does not apply to epoch numbers", "Remove time_zone.")
     elif dataset.time_zone and dataset.time_format is not TimeFormat.ISO:
         raise (at / "time_zone").error("applies only to ISO text", "Write time_format: iso, or remove time_zone.")
-    if dataset.late != "replace" and dataset.hot != "postgresql":
-        raise (at / "late").error("applies only to tables", "A late document or file always replaces the older one.")
+    if dataset.late != "replace" and dataset.hot == "s3":
+        raise (at / "late").error(
+            "applies only to tables and collections", "A late file always replaces the older one."
+        )
     if dataset.cold_rows is not ColdRows.OMIT and dataset.hot != "postgresql":
         raise (at / "cold_rows").error("only tables have a live view", "Remove the key.")
     if dataset.schema and dataset.hot != "postgresql":
@@ -451,5 +458,6 @@ def _versioned_fields(dataset: Dataset) -> dict[str, Any]:
     ignored_names = {field.name for field in newer_fields if getattr(dataset, field.name) == field.default}
     ignored_names.add("suite_file")  # differs between copies of one policy file; `suite` has the path as written
     ignored_names |= {"schema", "index"}  # they affect no move
+    ignored_names |= {"late"} if dataset.late == "complete" else set()  # the default of a collection
     ignored_names |= {"parent", "children"}  # each has its own entry, and a child's time column names its root
     return {name: value for name, value in asdict(dataset).items() if name not in ignored_names}

@@ -18,8 +18,10 @@ import pyarrow as pa
 from tiering.errors import NotFound
 from tiering.lifecycle.documents import locations, times
 from tiering.lifecycle.lake import readable
-from tiering.model import EXACT_COLUMN, Tier
+from tiering.model import EXACT_COLUMN, Kind, Tier
+from tiering.model.conflicts import conflict_warning
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges, unit_bounds
+from tiering.query.document_versions import find_hidden_versions, hide_other_spellings
 from tiering.query.engine import (
     DatasetScan,
     Progress,
@@ -34,12 +36,15 @@ from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.bson.batches import RawBatch, id_only_batch
 from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN
+from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
 from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.ledger.conflicts import read_conflict_count
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.ledger.trash import audit_position, require_nothing_given_back
 from tiering.stores.ledger.units import read_units
+from tiering.stores.mongo.versions import read_collation
 from tiering.stores.opening import Stores
 
 IDS_AT_ONCE = 10_000
@@ -61,7 +66,7 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
     begin, end = _widen_to_units(scan)
     hot, warm = locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)
     with stores.warm.transaction("query", dataset.name) as connection:
-        position = audit_position(connection)
+        position, conflict_count = audit_position(connection), read_conflict_count(connection, dataset.name)
     is_bounded = any(bound.column == dataset.time_column for bound in scan.bounds)
     hot_batches = _read_ranges(hot, [(begin, end)]) if is_bounded else hot.documents.read_matching(hot.collection, {})
     fill_table(engine, scan, "late", _typed_batches(scan, hot_batches), progress)
@@ -98,9 +103,41 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
             _typed_batches(scan, _read_hot_outside_bounds(engine, scan, hot, moved_count)),
             lambda *_: None,
         )
+    if moved_units:
+        hidden_by_number = hide_other_spellings(engine, scan, files)
         define_view(engine, scan, files)
+        conflict_count = conflict_count or _count_conflicts(engine, stores, scan, files, hidden_by_number)
+    if conflict_count and dataset.late != "replace":
+        scan.warn(conflict_warning(dataset.name, conflict_count))
+    _warn_of_collation(scan, hot)
     progress("cold files", len(cold))
     return [unit.begin for unit in moved_units]
+
+
+def _count_conflicts(
+    engine: Any, stores: Stores, scan: DatasetScan, files: Sequence[str], hidden_by_number: pa.Table | None
+) -> int:
+    """Count the scan's moved documents that are in conflict with the hot one that hides them."""
+    if scan.dataset.late == "replace":
+        return 0
+    hidden = pa.concat_tables(t for t in (find_hidden_versions(engine, scan, files), hidden_by_number) if t is not None)
+    if not hidden.num_rows:
+        return 0
+    from tiering.lifecycle.documents.conflicts import ConflictFinder  # deferred, as this is rarely needed
+
+    ranges = merge_ranges({unit_bounds(at, scan.dataset.unit) for at in hidden["instant"].drop_null().to_pylist()})
+    keys = {id_key(parse_id(text)) for text in hidden[ID_COLUMN].to_pylist()}
+    return len(ConflictFinder(stores, scan.dataset, ranges).conflicting_keys(keys))
+
+
+def _warn_of_collation(scan: DatasetScan, hot: locations.DatasetCollection) -> None:
+    texts = {field.name for field in scan.dataset.fields if field.kind in (Kind.TEXT, Kind.EXACT_TEXT)}
+    names = [column.name for column in scan.visible_columns if column.name in texts]
+    if names and read_collation(hot.documents, hot.collection):
+        scan.warn(
+            f"{scan.dataset.name} has a default collation, which SQL does not apply to {', '.join(names)}. "
+            "Compare with COLLATE, or use `access.read`."
+        )
 
 
 def _open_complete_files(

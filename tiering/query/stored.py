@@ -24,6 +24,7 @@ from tiering.model.trading import (
 )
 from tiering.policy.spans import EARLIEST
 from tiering.query.api import open_stored_view
+from tiering.query.document_versions import hide_other_spellings
 from tiering.query.engine import (
     KINDS_WITH_SPECIALS,
     BoundFilter,
@@ -208,7 +209,9 @@ def read_lake_documents(
         for place in ("late", "hot", "sealed", "warm"):
             fill_table(engine, scan, place, (), lambda *_: None)
         fill_superseded(engine, scan, _superseded_ids(stores, dataset))
-        define_view(engine, scan, *open_files(engine, stores, scan, cold))
+        files, defaults = open_files(engine, stores, scan, cold)
+        hide_other_spellings(engine, scan, files)
+        define_view(engine, scan, files, defaults)
         result = engine.execute(
             f"SELECT {RAW_COLUMN}, {is_equal} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(tests)}"
         )

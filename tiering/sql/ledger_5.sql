@@ -68,3 +68,20 @@ CREATE TABLE IF NOT EXISTS tiering.stub (
     manifest   bytea       NOT NULL,                      -- masked: it names no person (stubs/plan/manifest.py)
     PRIMARY KEY (namespace, digest)
 );
+
+-- Conflicts between hot and moved documents ------------------------------------------------------------------
+
+-- The result of each collection's last check (lifecycle/resolve.py). The documents stay in their tiers.
+CREATE TABLE IF NOT EXISTS tiering.conflict_check (
+    dataset        text        PRIMARY KEY,
+    conflict_count bigint      NOT NULL,
+    checked_at     timestamptz NOT NULL
+);
+
+-- Hashes of the moved versions that the owner allows a hot document to replace, until it has.
+CREATE TABLE IF NOT EXISTS tiering.conflict_resolution (
+    dataset text  NOT NULL,
+    digest  bytea NOT NULL,
+    PRIMARY KEY (dataset, digest)
+);
+GRANT SELECT ON tiering.conflict_check, tiering.conflict_resolution TO PUBLIC;   -- every reader warns of conflicts

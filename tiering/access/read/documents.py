@@ -6,6 +6,7 @@ the filter in every tier: the lake's documents are sent to it (docs/decisions/00
 
 from __future__ import annotations
 
+import logging
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -15,19 +16,26 @@ from functools import partial
 from typing import Any
 
 from tiering.access.blocking import StoreThreads, Wait
-from tiering.access.directory import DatasetDirectory, unit_at
+from tiering.access.directory import DatasetDirectory, UnitLocation, unit_at
 from tiering.access.read.fields import Document, path_of, top_fields, value_at
 from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, cold_unit_error, kept_changing_error
 from tiering.access.stores.driver_values import sort_key
-from tiering.access.stores.mongo import AsyncMongoDatabase, unpack_documents
+from tiering.access.stores.mongo import AsyncMongoDatabase, Collation, pack_documents, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
+from tiering.model.conflicts import conflict_warning
 from tiering.model.document_time import instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
 from tiering.query.stored import read_lake_documents
+from tiering.stores.bson.versions import is_conflict
 from tiering.stores.opening import Stores
+
+log = logging.getLogger(__name__)
 
 IDS_AT_ONCE, BYTES_AT_ONCE = 20_000, 4 << 20
 """Keep a MongoDB command below its 16 MiB limit."""
+
+LATE_IDS_MAX = 1000
+"""Bounds a read's search for conflicts. Those beyond it are reported after the collection's next check."""
 
 _OBJECT_ID = re.compile(r"[0-9a-f]{24}")
 
@@ -54,6 +62,8 @@ class _DocumentRead:
     Attributes:
         found: the matching documents by the sort key of their `_id`.
         replaced: the `_id`s of matching documents that have a hot version which was not found.
+        corrected: the `_id`s of hot documents that hide, or may hide, a moved one in the range, by their sort key.
+        collation: the hot collection's default, which the other tiers lack.
     """
 
     dataset: Dataset
@@ -61,6 +71,8 @@ class _DocumentRead:
     seconds: float
     found: dict[Any, Document] = field(default_factory=dict)
     replaced: list[Any] = field(default_factory=list)
+    corrected: dict[Any, Any] = field(default_factory=dict)
+    collation: Collation = None
 
     def time_of(self, document: Document) -> datetime:
         """Return a document's time; the earliest one if it has none."""
@@ -105,6 +117,8 @@ class DocumentReader:
                 raise cold_unit_error(dataset.name)
             where = documents_where(dataset, request)
             read.add(await self._find(read, Tier.HOT, where))
+            if units and request.where:
+                read.collation = await self._hot.collation(dataset.hot_collection, seconds=seconds)
             # The warm collection also has documents of a cold unit if they changed while the unit was exported.
             for begin, end in merge_ranges((unit.begin, unit.end) for unit in units):
                 read.add(await self._find(read, Tier.WARM, {"$and": [where, time_filter(dataset, begin, end)]}))
@@ -114,8 +128,46 @@ class DocumentReader:
             for ids in _batch_ids(read.replaced):
                 read.add(await self._find(read, Tier.HOT, {"$and": [where, {"_id": {"$in": ids}}]}))
             if await self._directory.is_range_unchanged(dataset.name, span, units, position, seconds):
+                if dataset.late != "replace" and (count := await self._count_conflicts(read, units)):
+                    log.warning(conflict_warning(dataset.name, count))
                 return [read.found[key] for key in read.sorted_keys()]
         raise kept_changing_error(dataset.name)
+
+    async def _count_conflicts(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> int:
+        """Count the dataset's known conflicts, or else those that this read has met."""
+        if count := await self._directory.conflict_count(read.dataset.name, read.seconds):
+            return count
+        if not units:
+            return 0
+        await self._add_late_ids(read, units)
+        is_cold = any(unit.tier is Tier.COLD for unit in units)
+        if read.corrected and (is_cold or await self._has_warm_conflict(read)):
+            return await self._threads.read(lambda stores, _: _count_open_conflicts(stores, read))
+        return 0
+
+    async def _add_late_ids(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
+        """Note late and undated documents. A filter can match their combination with a moved one, and neither alone."""
+        dataset = read.dataset
+        filters = [time_filter(dataset, *span) for span in merge_ranges((unit.begin, unit.end) for unit in units)]
+        if read.request.where and dataset.time_format is not TimeFormat.ISO:  # no index finds undated text
+            filters.append(time_field(dataset).undated_filter())
+        for where in filters:
+            documents = await self._hot.find(
+                dataset.hot_collection, where, seconds=read.seconds, limit=LATE_IDS_MAX, fields=["_id"]
+            )
+            read.corrected |= {sort_key(doc["_id"]): doc["_id"] for doc in documents}
+
+    async def _has_warm_conflict(self, read: _DocumentRead) -> bool:
+        """Compare hot and warm versions, so that an ordinary correction does not make a read wait for a thread."""
+        for ids in _batch_ids(list(read.corrected.values())):
+            versions = []
+            for store, collection in (self._collection_for(read.dataset, tier) for tier in (Tier.WARM, Tier.HOT)):
+                documents = await store.find(collection, {"_id": {"$in": ids}}, seconds=read.seconds)
+                versions.append({sort_key(doc["_id"]): pack_documents([doc]) for doc in documents})
+            warm, hot = versions
+            if any(is_conflict(read.dataset.late, hot[key], warm[key]) for key in hot.keys() & warm.keys()):
+                return True
+        return False
 
     async def _find(self, read: _DocumentRead, tier: Tier, where: dict[str, Any]) -> list[Document]:
         """Read the visible documents of a tier. With a limit, read until the limit and all its ties are covered.
@@ -128,7 +180,7 @@ class DocumentReader:
         options: dict[str, Any] = {"seconds": read.seconds, "fields": top_fields(dataset, request.columns)}
         options["sort"] = [(time_field(dataset).name, -1 if request.newest_first else 1)] if size else ()
         while True:
-            documents = await store.find(collection, where, limit=size, **options)
+            documents = await store.find(collection, where, limit=size, collation=read.collation, **options)
             visible = documents if tier is Tier.HOT else await self._drop_if_in_hot(read, documents)
             if not size or len(documents) < size:
                 return visible
@@ -151,6 +203,7 @@ class DocumentReader:
     async def _drop_if_in_hot(self, read: _DocumentRead, documents: Sequence[Document]) -> list[Document]:
         """Drop the documents that have a hot version, whether or not that version matches the query."""
         newer_ids = {sort_key(doc["_id"]): doc["_id"] for doc in await self._find_versions(read, Tier.HOT, documents)}
+        read.corrected |= newer_ids
         read.replaced += [doc_id for key, doc_id in newer_ids.items() if key not in read.found]
         return [doc for doc in documents if sort_key(doc["_id"]) not in newer_ids] if newer_ids else list(documents)
 
@@ -166,18 +219,28 @@ class DocumentReader:
     def _add_cold(self, read: _DocumentRead, stores: Stores, wait: Wait) -> None:
         """Add the lake's matching documents, batch by batch. Runs in a thread."""
         dataset, request = read.dataset, read.request
-        texts, conditions = _declared_texts(dataset, request), conditions_of(dataset, request)
+        texts = {} if read.collation else _declared_texts(dataset, request)
+        conditions = conditions_of(dataset, request)
+        match = partial(self._hot.match, dataset.name, seconds=read.seconds, collation=read.collation)
         fields, span = top_fields(dataset, request.columns), (request.begin, request.end)
         with closing(read_lake_documents(stores, dataset, span, texts, datetime.now(UTC))) as batches:
             for equal, unknown in batches:
                 is_decided = len(texts) == len(conditions)
                 documents = unpack_documents(b"".join(equal)) if is_decided else []
                 for part in _batch_by_size(unknown if is_decided else equal + unknown):
-                    documents += wait(self._hot.match(dataset.name, part, {"$and": conditions}, seconds=read.seconds))
+                    documents += wait(match(part, {"$and": conditions}))
                 if fields:
                     documents = [{name: doc[name] for name in fields if name in doc} for doc in documents]
                 if documents:
                     read.add(wait(self._drop_if_in_warm(read, wait(self._drop_if_in_hot(read, documents)))))
+
+
+def _count_open_conflicts(stores: Stores, read: _DocumentRead) -> int:
+    from tiering.deletion.stores.mongo import raw_id
+    from tiering.lifecycle.documents.conflicts import ConflictFinder  # deferred: it loads the BSON kernels
+
+    finder = ConflictFinder(stores, read.dataset, [(read.request.begin, read.request.end)])
+    return len(finder.conflicting_keys(list(map(raw_id, read.corrected.values()))))
 
 
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:

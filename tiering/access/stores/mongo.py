@@ -27,6 +27,8 @@ from tiering.stores.mongo.errors import (
 )
 
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
+Collation = dict[str, Any] | None
+
 _HINT = "Check the server with `tiering stack status`."
 
 
@@ -93,6 +95,7 @@ class AsyncMongoDatabase:
         sort: Sequence[tuple[str, int]] = (),
         limit: int = 0,
         fields: Sequence[str] = (),
+        collation: Collation = None,
     ) -> list[dict[str, Any]]:
         """Read documents.
 
@@ -102,15 +105,26 @@ class AsyncMongoDatabase:
         """
 
         async def read() -> list[dict[str, Any]]:
-            cursor = self._collection(collection).find(where, dict.fromkeys(fields, 1) or None)
+            cursor = self._collection(collection).find(where, dict.fromkeys(fields, 1) or None, collation=collation)
             if sort:
                 cursor = cursor.sort(list(sort))
             return list(await cursor.limit(limit).to_list())
 
         return list(await self._run(read, seconds, "read", collection))
 
+    async def collation(self, collection: str, *, seconds: float) -> Collation:
+        """Return a collection's default collation, for use on any server."""
+        options = await self._run(lambda: self._collection(collection).options(), seconds, "read", collection)
+        return {name: value for name, value in options.get("collation", {}).items() if name != "version"} or None
+
     async def match(
-        self, dataset: str, documents: Sequence[bytes], where: Mapping[str, Any], *, seconds: float
+        self,
+        dataset: str,
+        documents: Sequence[bytes],
+        where: Mapping[str, Any],
+        *,
+        seconds: float,
+        collation: Collation = None,
     ) -> list[dict[str, Any]]:
         """Have the server filter BSON documents that it does not store. Together they must be below 16 MiB.
 
@@ -119,7 +133,9 @@ class AsyncMongoDatabase:
         pipeline = [{"$documents": {"$literal": list(map(RawBSONDocument, documents))}}, {"$match": where}]
 
         async def read() -> list[dict[str, Any]]:
-            cursor = await self._collection(dataset).database.aggregate(pipeline, batchSize=len(documents) + 1)
+            cursor = await self._collection(dataset).database.aggregate(
+                pipeline, batchSize=len(documents) + 1, collation=collation
+            )
             return list(await cursor.to_list())
 
         return list(await self._run(read, seconds, "read", dataset))

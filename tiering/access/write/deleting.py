@@ -64,7 +64,7 @@ class Deleter:
             ).result()
 
         def run_delete(stores: Stores) -> Deleted:
-            selection, now = api.select_rows(stores, dataset, find), datetime.now(UTC)
+            selection, now = api.select_rows(stores, dataset, find, (begin, end)), datetime.now(UTC)
             if dry_run:
                 api.require_unprotected(stores, selection, now)
                 return selection.summary()

@@ -124,6 +124,8 @@ def _run_dataset(
     unusual_expiry.record_retention(stores, dataset)
     install.prepare_units(stores, dataset, now)
     lifecycle.finish_interrupted_moves(stores, dataset, now, actor())
+    if warning := lifecycle.check_conflicts(stores, dataset, now, actor(), is_forced=transition is Transition.MERGE):
+        output.note(warning)
     lanes = load_settings().fan_out if dataset.table else 1  # a seal by rows keeps only one server process busy
     for transitions in plan_rounds(dataset, [transition]):
         plan = lifecycle.plan_dataset(stores, dataset, now, transitions)

@@ -8,10 +8,12 @@ import bson
 from bson.binary import UuidRepresentation
 from bson.codec_options import CodecOptions
 
+from tiering.stores.bson.keys import id_key
+
 _CODEC: CodecOptions[dict[str, Any]] = CodecOptions(uuid_representation=UuidRepresentation.STANDARD)
 
 
 def raw_id(value: Any) -> bytes:
-    """Encode an `_id` as `bson.batches.document_ids` returns it: the type byte and the value."""
+    """Encode an `_id` as `bson.batches.document_keys` returns it."""
     document = bson.encode({"": value}, codec_options=_CODEC)
-    return document[4:5] + document[6:-1]
+    return id_key(document[4:5] + document[6:-1])

@@ -23,6 +23,9 @@ import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
+from tiering.lifecycle.documents.lake_documents import as_raw_batch as as_raw_batch
+from tiering.lifecycle.documents.lake_documents import read_file_batches as read_file_batches
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.documents.locations import hot_collection as hot
 from tiering.lifecycle.documents.locations import warm_collection as warm
@@ -33,13 +36,19 @@ from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, copy_step_details, verify_copy
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Transition
 from tiering.model.text import plural
-from tiering.stores.bson.batches import RawBatch, document_digests, document_ids, hash_batches, sum_id_hashes
+from tiering.stores.bson.batches import (
+    RawBatch,
+    document_digests,
+    document_keys,
+    documents_by_key,
+    hash_batches,
+    sum_id_hashes,
+)
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.move_details import MoveDetails
-from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_from_json, fingerprint_to_json
+from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
 from tiering.stores.ledger.superseded import put_superseded
-from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
 from tiering.stores.pipe import map_in_background
 from tiering.stores.postgres import fingerprint as pghash
@@ -101,7 +110,7 @@ class DocumentTally:
     def add_batch(self, batch: RawBatch) -> None:
         """Add documents that are not in the tally yet."""
         self._prints.append(hash_batches([batch]))
-        self._ids += sum_id_hashes(document_ids(batch))
+        self._ids += sum_id_hashes(document_keys(batch))
         self.size_bytes += batch.size_bytes
 
     @property
@@ -131,14 +140,14 @@ def deduplicate_batches(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
     seen_ids: set[bytes] = set()
     for full_batch in batches:
         batch = without_ids(full_batch, seen_ids)
-        seen_ids.update(document_ids(batch))
+        seen_ids.update(document_keys(batch))
         yield batch
 
 
 def without_ids(batch: RawBatch, seen_ids: Set[bytes]) -> RawBatch:
     """Drop the documents whose `_id` is in `seen_ids`."""
     indexes = (
-        [index for index, identity in enumerate(document_ids(batch)) if identity not in seen_ids] if seen_ids else []
+        [index for index, identity in enumerate(document_keys(batch)) if identity not in seen_ids] if seen_ids else []
     )
     return batch if not seen_ids or len(indexes) == len(batch) else batch.take(indexes)
 
@@ -162,13 +171,6 @@ def copied_fingerprint(context: MoveContext) -> Fingerprint:
     return fingerprint
 
 
-def as_raw_batch(column: pa.Array) -> RawBatch:
-    """View a lake file's raw BSON column as a batch, without copying."""
-    _, offsets, data = column.buffers()
-    ends = np.frombuffer(offsets, np.int32)[column.offset : column.offset + len(column) + 1].astype(np.int64)
-    return RawBatch(memoryview(data), ends)
-
-
 def fingerprint_file(
     dataset: Dataset, batches: Iterable[pa.RecordBatch], columns: tuple[Column, ...], version: int = FINGERPRINT_VERSION
 ) -> Fingerprint:
@@ -176,14 +178,6 @@ def fingerprint_file(
     if dataset.form is Form.DOCUMENTS:
         return hash_batches(as_raw_batch(batch.column(RAW_COLUMN)) for batch in batches)
     return pghash.fingerprint_batches(batches, columns, dataset.key, version)
-
-
-def read_file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterator[RawBatch]:
-    """Verify a lake file's hash and read its documents as raw BSON."""
-    columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
-    with lake_file.open_lake_file(stores, record) as file:
-        for batch in parquet.read_parquet_batches(file, columns):
-            yield as_raw_batch(batch.column(RAW_COLUMN))
 
 
 def write_documents(context: MoveContext, target: DatasetCollection, batch: RawBatch) -> RawBatch:
@@ -200,14 +194,14 @@ def write_documents(context: MoveContext, target: DatasetCollection, batch: RawB
     with hold_lease(context):
         if target.documents.insert_missing(target.collection, batch) == len(batch):
             return batch
-        other_versions = differing_documents(target.documents.find(target.collection, document_ids(batch)), batch)
+        other_versions = differing_documents(target.documents.find(target.collection, document_keys(batch)), batch)
         if not len(other_versions):
             return batch
         # Read the source only now: what it still has is newer than what the target had before.
         source = hot_collection(context)
-        source_versions = source.documents.find(source.collection, document_ids(other_versions))
-        outdated_ids = {*document_ids(other_versions)} - {*document_ids(source_versions)} | {
-            *document_ids(differing_documents(source_versions, batch))
+        source_versions = source.documents.find(source.collection, document_keys(other_versions))
+        outdated_ids = {*document_keys(other_versions)} - {*document_keys(source_versions)} | {
+            *document_keys(differing_documents(source_versions, batch))
         }
         batch = without_ids(batch, outdated_ids)
         move_to_trash(context, target, without_ids(other_versions, outdated_ids))
@@ -235,7 +229,7 @@ def move_to_trash(context: MoveContext, place: DatasetCollection, old_versions: 
     trash = trash_collection(context)
     trash.documents.insert_missing(trash.collection, old_versions)
     place.documents.remove_unchanged(place.collection, old_versions, place.time_field)
-    if len(place.documents.find(place.collection, document_ids(old_versions))):
+    if len(place.documents.find(place.collection, document_keys(old_versions))):
         raise errors.CommitConflict(
             "supersede", str(context.unit), "another transaction has locked the superseded documents", "Run it again."
         )
@@ -308,7 +302,7 @@ def read_file_ids(context: MoveContext) -> set[bytes]:
     return {
         identity
         for batch in read_file_batches(context.stores, context.dataset, record)
-        for identity in document_ids(batch)
+        for identity in document_keys(batch)
     }
 
 
@@ -392,12 +386,19 @@ def _record_superseded(context: MoveContext) -> None:
 
 
 def find_moved_ids(context: MoveContext, batch: RawBatch) -> list[bytes]:
-    """Return the `_id`s of a file's documents that the hot or warm collection has with a time outside the unit."""
-    batches = (
-        place.documents.find(place.collection, document_ids(batch))
+    """Return the `_id`s of a file's documents that the hot or warm collection has with a time outside the unit.
+
+    A document that is in conflict with the hot one is not superseded by it.
+    """
+    hot_batch, warm_batch = (
+        place.documents.find(place.collection, document_keys(batch))
         for place in (hot_collection(context), warm_collection(context))
     )
-    return [key for documents in batches for key in _keys_outside_unit(context, documents)]
+    if keys := _keys_outside_unit(context, hot_batch):
+        finder = ConflictFinder(context.stores, context.dataset)
+        newer, older = documents_by_key(hot_batch), documents_by_key(batch)
+        keys = [key for key in keys if key in older and not finder.is_open(VersionPair(key, newer[key], older[key]))]
+    return keys + _keys_outside_unit(context, warm_batch)
 
 
 def _keys_outside_unit(context: MoveContext, documents: RawBatch) -> list[bytes]:
@@ -408,7 +409,7 @@ def _keys_outside_unit(context: MoveContext, documents: RawBatch) -> list[bytes]
         context.unit,
         to_lake_batch(documents, context.dataset)[0].column(context.dataset.time_column).to_pylist(),
     )
-    id_times = zip(document_ids(documents), times, strict=True)
+    id_times = zip(document_keys(documents), times, strict=True)
     return [key for key, at in id_times if at is None or not unit.begin <= at.replace(tzinfo=UTC) < unit.end]
 
 
@@ -419,7 +420,7 @@ def _read_removable_documents(context: MoveContext, place: DatasetCollection) ->
         return
     present_ids = place.read_ids(context.unit)
     for batch in _read_copy_batches(context) if present_ids else ():
-        indexes = [index for index, identity in enumerate(document_ids(batch)) if identity in present_ids]
+        indexes = [index for index, identity in enumerate(document_keys(batch)) if identity in present_ids]
         if indexes:
             yield batch.take(indexes)
 

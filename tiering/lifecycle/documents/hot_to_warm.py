@@ -10,6 +10,7 @@ from contextlib import closing
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointFailed, CheckpointReport
 from tiering.lifecycle.documents import collections
+from tiering.lifecycle.documents.guard import ReplacementGuard
 from tiering.lifecycle.documents.trash import record_source, trash_location
 from tiering.lifecycle.documents.validate import DocumentValidator
 from tiering.lifecycle.effects import SinglePassTransitionEffects
@@ -93,10 +94,11 @@ def _copy_documents(context: MoveContext, validator: DocumentValidator | None) -
     if context.record.target or _has_undone_copy(context):
         # An earlier attempt wrote here, and the documents it copied may have been changed or deleted since.
         _remove_copy(context)
+    guard = ReplacementGuard(context)
     copy_context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
     tally, state = collections.DocumentTally(), State.SEALED if validator else State.COPIED
     with closing(read_ahead(source.read(unit))) as batches:
-        unique_batches = collections.deduplicate_batches(batches)
+        unique_batches = guard.check_batches(collections.deduplicate_batches(batches))
         checked_batches = validator.validate_batches(unique_batches) if validator else unique_batches
         for batch in map_in_background(
             lambda part: collections.write_documents(copy_context, target, part), checked_batches

@@ -1,4 +1,7 @@
-"""MERGE for documents: apply those inserted or changed after their unit left the hot tier. The newer version wins."""
+"""MERGE for documents: apply those inserted or changed after their unit left the hot tier.
+
+The newer version wins, unless that would lose data of the older one (guard.py).
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ from collections.abc import Iterator
 from tiering import errors
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.documents import collections, locations, rehydrate, warm_to_cold
+from tiering.lifecycle.documents.guard import ReplacementGuard
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.trash import record_source
 from tiering.lifecycle.documents.validate import DocumentValidator
@@ -14,7 +18,7 @@ from tiering.lifecycle.effects import CheckedTransitionEffects
 from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext
 from tiering.model import State, Tier
-from tiering.stores.bson.batches import RawBatch, document_ids, hash_batches
+from tiering.stores.bson.batches import RawBatch, document_keys, hash_batches
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded
@@ -36,17 +40,23 @@ class DocumentMerge(CheckedTransitionEffects):
         for place in sources:
             for _ in validator.validate_batches(place.read(context.unit)):
                 pass
-        return validator.report
+        report = validator.report
+        if not report.passed and not (unit and readable.is_deep_archived(unit)):
+            ReplacementGuard(context)  # if fields are missing because of a conflict, that is the problem to report
+        return report
 
     def copy(self, context: MoveContext) -> MoveRecord:
         """Write the late documents over those of a warm or expired unit, or write the next file of a cold unit."""
         old_copy = context.unit_record()
         if old_copy.tier is Tier.COLD:
             readable.require_readable(context.stores, old_copy, context.now)
-            return warm_to_cold.write_file(context, _read_merged_documents(context, old_copy))
+            return warm_to_cold.write_file(
+                context, _read_merged_documents(context, old_copy, ReplacementGuard(context))
+            )
+        guard = ReplacementGuard(context)
         source, target = collections.hot_collection(context), collections.warm_collection(context)
         context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
-        for batch in source.read(context.unit):
+        for batch in guard.check_batches(source.read(context.unit)):
             _verify_batch(context, target, collections.write_documents(context, target, batch))
         return context.advance_and_commit(State.COPIED)
 
@@ -94,7 +104,7 @@ class DocumentMerge(CheckedTransitionEffects):
             )
 
 
-def _read_merged_documents(context: MoveContext, old_copy: UnitRecord) -> Iterator[RawBatch]:
+def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: ReplacementGuard) -> Iterator[RawBatch]:
     """Yield each document of a cold unit once, preferring the hot version, then the warm one, then the old file's.
 
     Documents of the old file that have moved to another unit are omitted. A document that is both hot and warm is
@@ -102,14 +112,14 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord) -> Iterat
     """
     seen_ids: set[bytes] = set()
     hot, warm = collections.hot_collection(context), collections.warm_collection(context)
-    for batch in hot.read(context.unit):
+    for batch in guard.check_batches(hot.read(context.unit)):
         yield collections.without_ids(batch, seen_ids)
-        seen_ids.update(document_ids(batch))
+        seen_ids.update(document_keys(batch))
         with collections.hold_lease(context):  # in any unit, because its time may have changed
-            collections.move_to_trash(context, warm, warm.documents.find(warm.collection, document_ids(batch)))
+            collections.move_to_trash(context, warm, warm.documents.find(warm.collection, document_keys(batch)))
     for batch in warm.read(context.unit):
         yield collections.without_ids(batch, seen_ids)
-        seen_ids.update(document_ids(batch))
+        seen_ids.update(document_keys(batch))
     with context.stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:
         seen_ids |= {entry.key for entry in list_superseded(connection, context.dataset.name, context.unit.begin)}
     for batch in collections.read_file_batches(context.stores, context.dataset, old_copy):
@@ -118,7 +128,7 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord) -> Iterat
 
 def _verify_batch(context: MoveContext, target: locations.DatasetCollection, batch: RawBatch) -> None:
     """Read back a batch that was just written. The source may change, so it cannot be compared later."""
-    stored_batch = target.documents.find(target.collection, document_ids(batch))
+    stored_batch = target.documents.find(target.collection, document_keys(batch))
     if hash_batches([stored_batch]) != hash_batches([batch]):
         raise errors.FingerprintMismatch(
             "merge", str(context.unit), "the warm collection did not store the documents unchanged", "Run it again."

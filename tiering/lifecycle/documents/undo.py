@@ -20,7 +20,7 @@ from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, Tier, Transition, Unit
 from tiering.model.text import plural
-from tiering.stores.bson.batches import RawBatch, document_ids
+from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.takeover import recount_unit
@@ -84,7 +84,7 @@ class DocumentUndo:
             batches = (collections.without_ids(batch, excluded_ids) for batch in _read_trash(context, item))
             if is_updatable:
                 batches = (
-                    collections.without_ids(b, {*document_ids(warm.documents.find(warm.collection, document_ids(b)))})
+                    collections.without_ids(b, {*document_keys(warm.documents.find(warm.collection, document_keys(b)))})
                     for b in batches
                 )
             _insert_missing(hot if item.location.startswith("hot:") else warm, batches)
@@ -165,19 +165,19 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
     for place in filter(None, (trash.open_trash(context.stores, context.dataset, item) for item in by_delete.values())):
         for start in range(0, len(wanted_ids), IDS_AT_ONCE):
             deleted_ids.update(
-                document_ids(place.documents.find(place.collection, wanted_ids[start : start + IDS_AT_ONCE]))
+                document_keys(place.documents.find(place.collection, wanted_ids[start : start + IDS_AT_ONCE]))
             )
     return deleted_ids
 
 
 def _late_ids(context: MoveContext, plan: UndoPlan) -> set[bytes]:
-    return {key for item in plan.late for batch in _read_trash(context, item) for key in document_ids(batch)}
+    return {key for item in plan.late for batch in _read_trash(context, item) for key in document_keys(batch)}
 
 
 def _read_merged_documents(context: MoveContext, late_ids: Set[bytes]) -> Iterator[RawBatch]:
     """Read the unit's warm documents that have these `_id`s."""
     return (
-        collections.without_ids(batch, {*document_ids(batch)} - late_ids)
+        collections.without_ids(batch, {*document_keys(batch)} - late_ids)
         for batch in collections.warm_collection(context).read(context.unit)
     )
 
@@ -191,9 +191,9 @@ def record_moved_documents(context: MoveContext, connection: Connection, plan: U
     if plan.present.tier is Tier.COLD and not plan.is_missing and not is_deep_archived(plan.present):
         with suppress(errors.NotFound, errors.CorruptCopy):
             batches = collections.read_file_batches(context.stores, context.dataset, plan.present)
-            kept_ids = {key for batch in batches for key in document_ids(batch)}
+            kept_ids = {key for batch in batches for key in document_keys(batch)}
     for batch in collections.read_file_batches(context.stores, context.dataset, record):
-        omitted_ids = set() if kept_ids is None else {*document_ids(batch)} - kept_ids
+        omitted_ids = set() if kept_ids is None else {*document_keys(batch)} - kept_ids
         put_superseded(connection, record.unit, omitted_ids.union(collections.find_moved_ids(context, batch)))
 
 
@@ -205,7 +205,7 @@ def record_deleted_documents(
     for item in items:
         if item.move_id in deletes and has_deleted_rows(item.location):
             put_superseded(
-                connection, context.unit, (key for batch in _read_trash(context, item) for key in document_ids(batch))
+                connection, context.unit, (key for batch in _read_trash(context, item) for key in document_keys(batch))
             )
 
 
@@ -218,6 +218,6 @@ def _insert_missing(place: DatasetCollection, batches: Iterable[RawBatch]) -> No
     """Insert the documents whose `_id` the collection lacks, and check that it then has them all."""
     for batch in batches:
         place.documents.insert_missing(place.collection, batch)
-        if len(place.documents.find(place.collection, document_ids(batch))) < len(batch):
+        if len(place.documents.find(place.collection, document_keys(batch))) < len(batch):
             cause = "documents were deleted while they were copied back"
             raise errors.CommitConflict("undo", place.collection, cause, "Run it again.")

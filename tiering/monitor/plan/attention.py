@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import groupby
 
 from tiering.model.backup import BackupState
+from tiering.model.conflicts import conflict_hint
 from tiering.model.text import plural
 from tiering.monitor.plan.alerts import BY_NAME, AlertSeverity, firing_keys, series_of
 from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage
@@ -71,12 +72,15 @@ def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
 
 
 def data_issues(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
-    """Report quarantined units, and datasets that could not be read."""
+    """Report conflicts, quarantined units, and datasets that could not be read."""
     for problem in dict.fromkeys(data_map.problem for data_map in maps if data_map.problem):
         names = [data_map.dataset.name for data_map in maps if data_map.problem == problem]
         subject = plural(len(names), "dataset") if names[1:] else names[0]
         yield AttentionItem(CRITICAL, f"The hot tier of {subject} cannot be read", problem, CHECK_SERVERS)
     for data_map in maps:
+        if data_map.conflict_count:
+            title, name = f"{plural(data_map.conflict_count, 'document')} in conflict", data_map.dataset.name
+            yield AttentionItem(WARNING, title, name, conflict_hint(name))
         if data_map.quarantined:
             title, name = plural(len(data_map.quarantined), "quarantined unit"), data_map.dataset.name
             remedy = "Correct the rows or the suite, then run `tiering release UNIT`."

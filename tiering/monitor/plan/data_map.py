@@ -84,6 +84,7 @@ class DatasetMap:
         when_hot: the size that some recently moved units had in the hot tier.
         kept: the ranges that `tiering untier` keeps hot.
         problem: why its hot tier could not be read. `units` then has only what the ledger knows.
+        conflict_count: its hot documents that must not replace their moved version, at the last check.
     """
 
     dataset: Dataset
@@ -94,6 +95,7 @@ class DatasetMap:
     when_hot: UnitTotal = UnitTotal()
     kept: Sequence[tuple[datetime, datetime]] = ()
     problem: str = ""
+    conflict_count: int = 0
 
     @cached_property
     def totals(self) -> dict[Tier, UnitTotal]:

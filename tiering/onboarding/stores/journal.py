@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 from typing import Any
 
 from bson.raw_bson import RawBSONDocument
@@ -10,7 +11,8 @@ from pymongo.client_session import ClientSession
 
 from tiering import errors
 from tiering.model import Unit
-from tiering.stores.bson.batches import RawBatch, document_ids
+from tiering.stores.bson.batches import RawBatch, document_ids, documents_by_key
+from tiering.stores.bson.keys import id_key
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
@@ -24,9 +26,20 @@ class InsertJournal:
 
     A batch and its entry are one transaction. A standalone server has none, so a crash there can repeat one batch.
     Entries have hashes, because an `_id` may be personal data.
+
+    Attributes:
+        conflicting_keys: of the documents that stay behind, because `is_conflict(key, hot version, document)`.
     """
 
-    def __init__(self, server: MongoDatabase, collection: str, unit: Unit, history: int) -> None:
+    def __init__(
+        self,
+        server: MongoDatabase,
+        collection: str,
+        unit: Unit,
+        history: int,
+        is_conflict: Callable[[bytes, bytes, bytes], bool],
+    ) -> None:
+        self._is_conflict, self.conflicting_keys = is_conflict, set[bytes]()
         self._server, self._target, self._entries = server, server.database[collection], server.database[COLLECTION]
         self._bypasses_validator = server.bypasses_validator(collection)
         self._of: dict[str, Any] = {"unit": unit.name, "history": history}
@@ -53,21 +66,26 @@ class InsertJournal:
 
     def _insert_missing(self, session: ClientSession, documents: dict[bytes, bytes]) -> None:
         stored_documents = self._find_by_ids(session, list(documents))
-        if missing := {key: body for key, body in documents.items() if key not in stored_documents}:
+        if missing := {key: body for key, body in documents.items() if id_key(key) not in stored_documents}:
             self._target.insert_many(
                 map(RawBSONDocument, missing.values()),
                 session=session,
                 bypass_document_validation=self._bypasses_validator,
             )
-            if session.in_transaction and self._find_by_ids(session, list(missing)) != missing:
+            expected = {id_key(key): body for key, body in missing.items()}
+            if session.in_transaction and self._find_by_ids(session, list(missing)) != expected:
                 cause = "the server did not store the documents unchanged"
                 raise errors.FingerprintMismatch("untier", self._of["unit"], cause, "The unit keeps its copy.")
-        self._entries.insert_one({**self._of, "ids": list(map(_id_digest, documents))}, session=session)
+        for key, body in zip(map(id_key, documents), documents.values(), strict=True):
+            if key in stored_documents and self._is_conflict(key, stored_documents[key], body):
+                self.conflicting_keys.add(key)
+        digests = [_id_digest(key) for key in documents if id_key(key) not in self.conflicting_keys]
+        self._entries.insert_one({**self._of, "ids": digests}, session=session)
 
     def _find_by_ids(self, session: ClientSession, keys: list[bytes]) -> dict[bytes, bytes]:
         cursors = (self._target.find_raw_batches(ids_filter(group), session=session) for group in id_groups(keys))
         batch = RawBatch.from_bytes(b"".join(data for cursor in cursors for data in iter_raw_batches(cursor)))
-        return dict(zip(document_ids(batch), batch.documents(), strict=True))
+        return documents_by_key(batch)
 
 
 def forget_journal(server: MongoDatabase, unit: Unit | None = None) -> None:

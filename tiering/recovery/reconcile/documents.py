@@ -32,7 +32,7 @@ from tiering.recovery.plan.reconcile import LakeObject
 from tiering.recovery.reconcile import missing, untiered
 from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import ReconcileRun
-from tiering.stores.bson.batches import RawBatch, document_ids
+from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
@@ -260,7 +260,7 @@ class _UnitRepair:
             return
         is_cold = record is not None and record.tier is Tier.COLD and not is_short
         in_file = (
-            {key for batch in self._read_lake_file(record) for key in document_ids(batch)}
+            {key for batch in self._read_lake_file(record) for key in document_keys(batch)}
             if record and is_cold
             else set()
         )
@@ -284,10 +284,10 @@ class _UnitRepair:
         count = 0
         for full_batch in batches:
             batch = collections.without_ids(collections.without_ids(full_batch, seen_ids), in_file)
-            seen_ids.update(document_ids(batch))
+            seen_ids.update(document_keys(batch))
             for place in (self.hot, self.warm):
                 batch = collections.without_ids(
-                    batch, {*document_ids(place.documents.find(place.collection, document_ids(batch)))}
+                    batch, {*document_keys(place.documents.find(place.collection, document_keys(batch)))}
                 )
             if len(batch) and not self.run.dry_run:
                 self.warm.documents.insert_missing(self.warm.collection, batch)
@@ -363,9 +363,9 @@ class _UnitRepair:
         count = 0
         for batch in collections.deduplicate_batches(batch for source in sources for batch in source):
             older = collections.differing_documents(
-                self.warm.documents.find(self.warm.collection, document_ids(batch)), batch
+                self.warm.documents.find(self.warm.collection, document_keys(batch)), batch
             )
-            later = collections.without_ids(batch, {*document_ids(batch)} - {*document_ids(older)})
+            later = collections.without_ids(batch, {*document_keys(batch)} - {*document_keys(older)})
             if len(later) and not self.run.dry_run:
                 self.hot.documents.insert_missing(self.hot.collection, later)
             count += len(later)

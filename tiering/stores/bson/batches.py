@@ -17,6 +17,7 @@ from tiering.errors import CorruptCopy
 from tiering.model import ColumnPrint, Fingerprint
 from tiering.model.text import plural
 from tiering.stores.bson.edit import join_fields
+from tiering.stores.bson.keys import RESPELLED_TYPES, id_key
 
 Array = np.ndarray[Any, np.dtype[Any]]
 DIGEST_BYTES = 16
@@ -186,6 +187,16 @@ def document_ids(batch: RawBatch) -> list[bytes]:
     data, kinds = bytes(batch.data), cells.kinds[0].tobytes()
     starts, ends = cells.starts[0].tolist(), (cells.starts[0] + cells.lengths[0]).tolist()
     return [kinds[i : i + 1] + data[a:b] for i, (a, b) in enumerate(zip(starts, ends, strict=True))]
+
+
+def document_keys(batch: RawBatch) -> list[bytes]:
+    """Like `document_ids`, but `_id`s that MongoDB takes for equal are equal (keys.py). Use it across collections."""
+    return [id_key(element) if element[0] in RESPELLED_TYPES else element for element in document_ids(batch)]
+
+
+def documents_by_key(batch: RawBatch) -> dict[bytes, bytes]:
+    """Return a copy of every document under its key."""
+    return dict(zip(document_keys(batch), batch.documents(), strict=True))
 
 
 def id_only_batch(keys: Sequence[bytes]) -> RawBatch:

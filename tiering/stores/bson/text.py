@@ -13,7 +13,9 @@ from bson.codec_options import CodecOptions, DatetimeConversion
 from bson.decimal128 import Decimal128
 from bson.errors import BSONError
 
-from tiering.stores.bson.edit import join_fields
+from tiering.errors import CorruptCopy
+from tiering.stores.bson.edit import join_fields, split_fields
+from tiering.stores.bson.keys import id_key
 
 _OBJECT_ID, _STRING = 7, 2
 _HEX24 = re.compile(r"[0-9a-fA-F]{24}")
@@ -87,3 +89,14 @@ def parse_id(text: str) -> bytes:
     value = json_util.loads(text, json_options=_CANONICAL) if text.startswith(_JSON_STARTS) else text
     document = bson.encode({"": value}, codec_options=_CODEC)
     return document[4:5] + document[6:-1]
+
+
+def parse_key(text: str) -> bytes:
+    """Parse an `_id` that a person wrote into its key (keys.py); ValueError if it is not one BSON value."""
+    try:
+        element = parse_id(text)
+        if split_fields(join_fields({b"": element})) == {b"": element}:
+            return id_key(element)
+    except (BSONError, CorruptCopy, TypeError, LookupError, ArithmeticError, AttributeError, RecursionError) as exc:
+        raise ValueError(text) from exc
+    raise ValueError(text)

@@ -13,12 +13,13 @@ from psycopg2.extensions import connection as Connection
 from psycopg2.extras import execute_values
 
 from tiering.model import Unit
+from tiering.stores.bson.keys import id_key
 from tiering.stores.postgres.connection import execute, fetch
 
 
 @dataclass(frozen=True, slots=True)
 class SupersededDocument:
-    """One row of tiering.superseded: a unit's time range, and an `_id` in the format of `bson.batches.document_ids`."""
+    """One row of tiering.superseded: a unit's time range, and the key of an `_id` (bson/keys.py)."""
 
     begin: datetime
     end: datetime
@@ -41,7 +42,7 @@ def list_superseded(connection: Connection, dataset: str, begin: datetime | None
              AND (%(begin)s::timestamptz IS NULL OR begin_at = %(begin)s) ORDER BY begin_at""",
         {"dataset": dataset, "begin": begin},
     )
-    return [SupersededDocument(first, last, bytes(key)) for first, last, key in rows]
+    return [SupersededDocument(first, last, id_key(bytes(key))) for first, last, key in rows]
 
 
 def clear_superseded(connection: Connection, unit: Unit) -> None:

@@ -300,11 +300,11 @@ class MongoDatabase:
         return self.read_matching(collection, time_field.filter(begin, end), time_field.name, batch_bytes=batch_bytes)
 
     def read_ids(self, collection: str, time_field: TimeField, begin: datetime, end: datetime) -> Iterator[list[bytes]]:
-        """Read the `_id`s of the documents of `[begin, end)`, each as type byte and value."""
-        from tiering.stores.bson.batches import document_ids
+        """Read the `_id`s of the documents of `[begin, end)`, as `document_keys` returns them."""
+        from tiering.stores.bson.batches import document_keys
 
         query, fields = time_field.filter(begin, end), list(time_field.projection)
-        return map(document_ids, self.read_matching(collection, query, time_field.name, fields))
+        return map(document_keys, self.read_matching(collection, query, time_field.name, fields))
 
     def read_matching(
         self,

@@ -18,6 +18,7 @@ from pymongo.read_concern import ReadConcern
 from tiering.errors import CommitConflict
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, document_ids, locate_values
+from tiering.stores.bson.keys import has_text
 
 _DOCUMENTS_MAX, _BYTES_MAX = 500, 8 << 20
 _IDS_MAX, _IDS_BYTES_MAX = 1000, 4 << 20
@@ -155,8 +156,8 @@ class ConditionalRemoval:
         removed = 0
         for part in batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
             deletes = [
-                DeleteOne(_same_document_filter(*pair))
-                for pair in zip(document_ids(part), part.documents(), strict=True)
+                DeleteOne(same_document_filter(key, document), collation=binary_collation(key))
+                for key, document in zip(document_ids(part), part.documents(), strict=True)
             ]
             removed += self._collection.bulk_write(deletes, ordered=False).deleted_count
         return removed
@@ -192,7 +193,13 @@ def id_groups(keys: Sequence[bytes]) -> Iterator[list[bytes]]:
         yield group
 
 
-def _same_document_filter(key: bytes, document: bytes) -> dict[str, Any]:
+def binary_collation(key: bytes) -> dict[str, str] | None:
+    """Return the collation under which a change of case is a change, unless the `_id` index needs the default one."""
+    return None if has_text(key) else {"locale": "simple"}
+
+
+def same_document_filter(key: bytes, document: bytes) -> dict[str, Any]:
+    """Return a filter that matches a document only while it has these values and this size."""
     same_size = {"$eq": [{"$bsonSize": "$$ROOT"}, len(document)]}
     same_value = {"$eq": ["$$ROOT", {"$literal": RawBSONDocument(document)}]}
     return {"$and": [ids_filter([key]), {"$expr": {"$and": [same_size, same_value]}}]}

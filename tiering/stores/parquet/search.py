@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import IO
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from tiering.errors import CorruptCopy
 from tiering.stores.arrow.pages import open_parquet
@@ -39,11 +38,13 @@ def candidate_row_groups(bounds: Sequence[Bounds], values: Sequence[str]) -> lis
     return [group for group, span in enumerate(bounds) if span is None or may_contain(*span)]
 
 
-def find_values(file: IO[bytes], column: str, groups: Sequence[int], wanted: pa.Array) -> list[str]:
-    """Return those of the values that these row groups have. Raises CorruptCopy."""
+def find_values(
+    file: IO[bytes], column: str, groups: Sequence[int], is_wanted: Callable[[pa.Array], pa.Array]
+) -> list[str]:
+    """Return the wanted values of these row groups. Raises CorruptCopy."""
     try:
         with open_parquet(file) as parquet:
-            columns = (parquet.read_row_group(group, [column]).column(0) for group in groups)
-            return [value for values in columns for value in values.filter(pc.is_in(values, wanted)).to_pylist()]
+            columns = (parquet.read_row_group(group, [column]).column(0).combine_chunks() for group in groups)
+            return [value for values in columns for value in values.filter(is_wanted(values)).to_pylist()]
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc

@@ -1,0 +1,169 @@
+"""Find the hot documents that must not replace their moved version. Read-only.
+
+An upsert with operators does not see a document that has moved, and inserts one with only the updated fields. Such a
+*conflict* is found by comparing the two. The moved version stays in its tier, where erasure, retention and holds reach
+it. guard.py stops the moves that would drop it, and lifecycle/resolve.py ends the conflict.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from functools import cached_property
+
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.documents.lake_documents import read_file_batches, search_files
+from tiering.model import Dataset, Tier, Unit
+from tiering.policy.spans import overlaps_any
+from tiering.stores.bson.batches import DIGEST_BYTES, RawBatch, document_keys, documents_by_key
+from tiering.stores.bson.columns import ID_COLUMN
+from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.bson.versions import is_conflict
+from tiering.stores.ledger.conflicts import list_resolutions
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.superseded import list_superseded
+from tiering.stores.mongo.remove import id_groups, ids_filter
+from tiering.stores.mongo.versions import may_have_any
+from tiering.stores.opening import Stores
+
+MovedVersions = dict[bytes, tuple[bytes, Unit | None]]
+"""A document and its unit, by key."""
+
+KEYS_PER_PASS = 500_000
+"""How many hot `_id`s are held in memory for one pass over the lake's files."""
+
+
+@dataclass(frozen=True, slots=True)
+class VersionPair:
+    """A hot document and the moved version that it hides. `unit` is the latter's; None if it is undated."""
+
+    key: bytes
+    hot: bytes
+    moved: bytes
+    unit: Unit | None = None
+
+    @property
+    def moved_digest(self) -> bytes:
+        """As a resolution, allows any hot version to replace the moved one."""
+        return digest_of(self.moved)
+
+    @property
+    def pair_digest(self) -> bytes:
+        """As a resolution, allows only this hot version."""
+        return digest_of(self.moved + self.hot)
+
+
+class ConflictFinder:
+    """Compares hot documents with the units that have moved when it is first used.
+
+    Args:
+        ranges: only the lake files that overlap one of these are searched; None for all.
+        required: a unit whose file must be readable.
+    """
+
+    def __init__(
+        self,
+        stores: Stores,
+        dataset: Dataset,
+        ranges: Sequence[tuple[datetime, datetime]] | None = None,
+        required: Unit | None = None,
+    ) -> None:
+        self._stores, self._dataset, self._ranges, self._required = stores, dataset, ranges, required
+        self._hot, self._warm = locations.hot_collection(stores, dataset), locations.warm_collection(stores, dataset)
+
+    @cached_property
+    def resolutions(self) -> set[bytes]:
+        """The digests of the conflicts that the owner has resolved."""
+        with self._stores.warm.transaction("list resolutions of", self._dataset.name, read_only=True) as connection:
+            return list_resolutions(connection, self._dataset.name)
+
+    @cached_property
+    def records(self) -> list[UnitRecord]:
+        """The warm and cold units; none if the policy allows every replacement."""
+        if self._dataset.late == "replace":
+            return []
+        records = self._stores.ledger.units(self._dataset.name, fingerprints=False)
+        return [record for record in records if record.tier in (Tier.WARM, Tier.COLD)]
+
+    def is_open(self, pair: VersionPair) -> bool:
+        """Return whether two versions are in a conflict that has not been resolved."""
+        if not is_conflict(self._dataset.late, pair.hot, pair.moved):
+            return False
+        return self.resolutions.isdisjoint((pair.moved_digest, pair.pair_digest))
+
+    def conflicting_keys(self, keys: Collection[bytes]) -> set[bytes]:
+        """Return those of the keys that have an open conflict."""
+        return {pair.key for pair in self.find_pairs(keys) if self.is_open(pair)}
+
+    def find_all_pairs(self) -> Iterator[VersionPair]:
+        """Yield every hot document that hides a moved version."""
+        if not self.records:
+            return
+        keys: list[bytes] = []
+        for batch in self._hot.documents.read_matching(self._hot.collection, {}, ID_COLUMN, [ID_COLUMN]):
+            keys += document_keys(batch)
+            if len(keys) >= KEYS_PER_PASS:
+                yield from self.find_pairs(keys)
+                keys = []
+        yield from self.find_pairs(keys)
+
+    def find_pairs(self, keys: Collection[bytes]) -> Iterator[VersionPair]:
+        """Yield the hot documents with these keys that hide a moved version."""
+        for versions in self.find_moved(keys):
+            yield from self.pair_with_hot(versions)
+
+    def pair_with_hot(self, versions: MovedVersions) -> Iterator[VersionPair]:
+        """Yield the hot documents that hide these versions."""
+        for batch in _read_by_keys(self._hot, versions):
+            for key, document in documents_by_key(batch).items():
+                if key in versions:  # a collation finds other spellings too
+                    yield VersionPair(key, document, *versions[key])
+
+    def find_moved(self, keys: Collection[bytes]) -> Iterator[MovedVersions]:
+        """Yield the newest moved version of each key and its unit, in batches."""
+        if not (keys and self.records):
+            return
+        remaining_keys = set(keys)
+        for batch in _read_by_keys(self._warm, keys):
+            versions = {}
+            times = document_times(self._dataset, batch)
+            for (key, document), at in zip(documents_by_key(batch).items(), times, strict=True):
+                unit = self._unit_at(at) if at else None
+                if unit or not at:  # otherwise it is trash, or the copy of an open move
+                    versions[key] = document, unit
+            remaining_keys.difference_update(versions)
+            yield versions
+        cold = [record for record in self.records if record.tier is Tier.COLD and self._is_in_ranges(record.unit)]
+        for record, found_keys in search_files(self._stores, cold, remaining_keys, self._required):
+            with self._stores.warm.transaction("list superseded of", record.unit.name, read_only=True) as connection:
+                superseded = list_superseded(connection, self._dataset.name, record.unit.begin)
+            if wanted_keys := set(found_keys) - {entry.key for entry in superseded}:
+                for batch in read_file_batches(self._stores, self._dataset, record):
+                    rows = ((row, key) for row, key in enumerate(document_keys(batch)) if key in wanted_keys)
+                    yield {key: (batch.document(row), record.unit) for row, key in rows}
+
+    def _unit_at(self, at: datetime) -> Unit | None:
+        index = bisect_right(self.records, at, key=lambda record: record.unit.begin) - 1
+        return self.records[index].unit if index >= 0 and at < self.records[index].unit.end else None
+
+    def _is_in_ranges(self, unit: Unit) -> bool:
+        return self._ranges is None or overlaps_any(unit.begin, unit.end, self._ranges)
+
+
+def digest_of(document: bytes) -> bytes:
+    """Hash a document."""
+    return hashlib.blake2b(document, digest_size=DIGEST_BYTES).digest()
+
+
+def document_times(dataset: Dataset, batch: RawBatch) -> list[datetime | None]:
+    """Return the time of each document; None for an undated one."""
+    return list(to_lake_batch(batch, dataset)[0].column(dataset.time_column).to_pylist())
+
+
+def _read_by_keys(place: locations.DatasetCollection, keys: Iterable[bytes]) -> Iterator[RawBatch]:
+    for group in id_groups(sorted(keys)):
+        if may_have_any(place.documents, place.collection, group):
+            yield from place.documents.read_matching(place.collection, ids_filter(group))

@@ -1,0 +1,84 @@
+"""Stop a move before a hot document replaces a version that it is in conflict with (conflicts.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from tiering import errors
+from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair, digest_of
+from tiering.lifecycle.documents.locations import hot_collection
+from tiering.lifecycle.move_context import MoveContext
+from tiering.model import Dataset
+from tiering.model.conflicts import conflict_cause, conflict_hint
+from tiering.stores.bson.batches import RawBatch, document_keys
+from tiering.stores.bson.keys import has_text
+from tiering.stores.ledger.conflicts import put_conflict_count
+from tiering.stores.mongo.versions import read_collation
+from tiering.stores.opening import Stores
+
+
+class ReplacementGuard:
+    """Checks a unit's hot documents before anything is written, and again those that change until they are copied.
+
+    Raises:
+        DocumentConflict: the unit is quarantined, and every version is kept.
+    """
+
+    def __init__(self, context: MoveContext) -> None:
+        _require_comparable(context)
+        self._context = context
+        self._finder = ConflictFinder(context.stores, context.dataset, required=context.unit)
+        hot = hot_collection(context.stores, context.dataset)
+        keys = hot.read_ids(context.unit) if self._finder.records else set()
+        self._new_keys = set(keys)
+        self._checked_digests: set[bytes] = set()
+        self._check_pairs(self._pair_with_hot(keys))
+
+    def check_batches(self, batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
+        """Yield each batch once none of its documents is in conflict."""
+        for batch in batches:
+            if self._finder.records:
+                rows = ((row, key) for row, key in enumerate(document_keys(batch)) if key not in self._new_keys)
+                documents = ((key, batch.document(row)) for row, key in rows)
+                changed = {key: hot for key, hot in documents if digest_of(hot) not in self._checked_digests}
+                for versions in self._finder.find_moved(changed):
+                    self._check_pairs(VersionPair(key, changed[key], *moved) for key, moved in versions.items())
+            yield batch
+
+    def _pair_with_hot(self, keys: set[bytes]) -> Iterator[VersionPair]:
+        for versions in self._finder.find_moved(keys):
+            self._new_keys.difference_update(versions)
+            yield from self._finder.pair_with_hot(versions)
+
+    def _check_pairs(self, pairs: Iterable[VersionPair]) -> None:
+        context, count = self._context, 0
+        for pair in pairs:
+            count += self._finder.is_open(pair)
+            self._checked_digests.add(digest_of(pair.hot))
+        if count:
+            raise record_conflicts(context.stores, context.dataset, "move", context.unit.name, count)
+
+
+def record_conflicts(
+    stores: Stores, dataset: Dataset, operation: str, subject: str, count: int
+) -> errors.DocumentConflict:
+    """Make conflicts known to readers and the overview, and return the error of the operation that they stop."""
+    with stores.warm.transaction("count conflicts of", dataset.name) as connection:
+        put_conflict_count(connection, dataset.name, count, is_partial=True)
+    return errors.DocumentConflict(operation, subject, conflict_cause(count), conflict_hint(dataset.name))
+
+
+def _require_comparable(context: MoveContext) -> None:
+    """Refuse `_id`s and subjects that the default collation makes equal to other strings. The lake compares bytes."""
+    dataset, hot = context.dataset, hot_collection(context.stores, context.dataset)
+    collation = {} if context.record.forced_because else read_collation(hot.documents, hot.collection)
+    if collation.get("strength", 3) < 3 or collation.get("numericOrdering") or collation.get("alternate") == "shifted":
+        fields = ["_id"] if any(map(has_text, hot.read_ids(context.unit))) else []
+        fields += [dataset.subject] if dataset.subject else []
+        if fields:
+            cause = (
+                f"the default collation of {hot.collection} takes different spellings of {' and '.join(fields)} "
+                "for equal, and the other tiers cannot"
+            )
+            hint = f"Only if each value has one spelling, run `tiering release {context.unit.name} --force --reason …`."
+            raise errors.DocumentConflict("move", context.unit.name, cause, hint)

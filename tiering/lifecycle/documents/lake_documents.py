@@ -1,0 +1,86 @@
+"""Read the documents of lake files, and search them for `_id`s.
+
+The lake has no index on `_id`, so each file's statistics decide whether its `_id` column is read. ObjectIds grow with
+time and rule out nearly every file; random `_id`s rule out none.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterator, Sequence
+from functools import lru_cache, partial
+
+import numpy as np
+import pyarrow as pa
+
+from tiering import errors
+from tiering.lifecycle.lake import lake_file
+from tiering.model import Dataset, Unit
+from tiering.stores.bson.batches import RawBatch
+from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
+from tiering.stores.bson.id_texts import comparable_bounds, comparable_texts, is_among
+from tiering.stores.bson.keys import id_key
+from tiering.stores.bson.text import format_id, parse_id
+from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.opening import Stores
+from tiering.stores.parquet import file as parquet
+from tiering.stores.parquet import search
+
+log = logging.getLogger(__name__)
+
+
+def as_raw_batch(column: pa.Array) -> RawBatch:
+    """View a lake file's raw BSON column as a batch, without copying."""
+    _, offsets, data = column.buffers()
+    ends = np.frombuffer(offsets, np.int32)[column.offset : column.offset + len(column) + 1].astype(np.int64)
+    return RawBatch(memoryview(data), ends)
+
+
+def read_file_batches(stores: Stores, dataset: Dataset, record: UnitRecord) -> Iterator[RawBatch]:
+    """Verify a lake file's hash and read its documents as raw BSON."""
+    columns = tuple(c for c in document_columns(dataset) if c.name == RAW_COLUMN)
+    with lake_file.open_lake_file(stores, record) as file:
+        for batch in parquet.read_parquet_batches(file, columns):
+            yield as_raw_batch(batch.column(RAW_COLUMN))
+
+
+def search_files(
+    stores: Stores, records: Sequence[UnitRecord], keys: Collection[bytes], required: Unit | None = None
+) -> Iterator[tuple[UnitRecord, list[bytes]]]:
+    """Yield the cold units whose files have some of the keys, with those keys.
+
+    A file that cannot be read must not stop every other move, so it is skipped, unless it is the `required` unit's.
+    """
+    if not (records and keys):
+        return
+    wanted = comparable_texts(pa.array(map(format_id, keys), pa.string())).sort()
+    sorted_texts = wanted.to_pylist()
+    for record in records:
+        try:
+            texts = _search_file(stores, record, sorted_texts, wanted)
+        except (errors.NotFound, errors.CorruptCopy, errors.InDeepArchive) as exc:
+            if required and required.begin == record.unit.begin:
+                raise
+            level = logging.DEBUG if isinstance(exc, errors.InDeepArchive) else logging.WARNING
+            message = "older versions of documents were not searched for unit=%s cause=%s"
+            log.log(level, message, record.unit.name, exc.cause)
+            continue
+        if texts:
+            yield record, [id_key(parse_id(text)) for text in texts]
+
+
+@lru_cache(maxsize=16_384)
+def _cached_bounds(location: str) -> list[list[search.Bounds]]:
+    """Return the place where a file's bounds are kept once read. A file is named by its content."""
+    return []
+
+
+def _search_file(stores: Stores, record: UnitRecord, sorted_texts: Sequence[str], wanted: pa.Array) -> list[str]:
+    key, bounds = stores.key(record.location), _cached_bounds(record.location)
+    if not bounds:
+        with stores.objects.open(key) as file:
+            bounds.append([span and comparable_bounds(*span) for span in search.read_bounds(file, ID_COLUMN)])
+    if not (groups := search.candidate_row_groups(bounds[0], sorted_texts)):
+        return []
+    with stores.objects.open(key) as file:
+        return search.find_values(file, ID_COLUMN, groups, partial(is_among, wanted=wanted))

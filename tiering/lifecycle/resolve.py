@@ -1,0 +1,172 @@
+"""Check a whole collection for conflicts (documents/conflicts.py), and resolve them.
+
+A resolution removes nothing. It allows the hot document to replace the moved version, which the next merge or untier
+then puts in the trash, as after any correction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+
+from tiering import errors
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair, document_times
+from tiering.lifecycle.documents.locations import hot_collection
+from tiering.lifecycle.integrity import marks
+from tiering.model import Dataset, State
+from tiering.model.conflicts import CONFLICTS_COMMAND
+from tiering.policy.spans import add_span
+from tiering.stores.bson.batches import RawBatch
+from tiering.stores.bson.text import format_id, parse_key
+from tiering.stores.bson.versions import combine_versions, has_path
+from tiering.stores.ledger import conflicts as ledger
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.mongo.versions import replace_unchanged
+from tiering.stores.opening import Stores
+
+CHECK_INTERVAL = timedelta(hours=20)
+"""Scheduled runs check a collection without conflicts about once a day, because that reads all its hot `_id`s."""
+
+OPERATION = "resolve conflicts of"
+
+
+@dataclass(frozen=True, slots=True)
+class Combination:
+    """How to apply a hot version to the moved one. The paths are as for `combine_versions`."""
+
+    added: Collection[str] = ()
+    kept: Collection[str] = ()
+
+    def apply(self, pair: VersionPair) -> bytes:
+        """Return the combined document. Raises BadArgument if values cannot be added."""
+        try:
+            return combine_versions(pair.hot, pair.moved, self.added, self.kept)
+        except ValueError as exc:
+            hint = "Resolve it by itself, with --id."
+            raise errors.BadArgument("combine", f"the document {format_id(pair.key)}", str(exc), hint) from None
+
+
+def list_conflicts(stores: Stores, dataset: Dataset, id_texts: Collection[str] = ()) -> Iterator[VersionPair]:
+    """Yield the open conflicts: all, or those of some `_id`s, written as a query shows them. Read-only."""
+    if dataset.hot != "mongodb" or not dataset.is_tiered:
+        hint = "For tables, see docs/runbooks/late-rows.md."
+        raise errors.BadArgument("list conflicts of", dataset.name, "it is not a tiered collection", hint)
+    require_definition(stores, dataset, is_untier=True)
+    finder = ConflictFinder(stores, dataset)
+    pairs = finder.find_pairs(set(map(_parse_key, id_texts))) if id_texts else finder.find_all_pairs()
+    return filter(finder.is_open, pairs)
+
+
+def resolve_conflicts(
+    stores: Stores, dataset: Dataset, id_texts: Collection[str], combination: Combination | None, actor: str
+) -> int:
+    """Let the hot versions win, after a `combination` if there is one. Can be killed and repeated.
+
+    Returns:
+        How many were resolved. A document that is written meanwhile stays in conflict.
+
+    Raises:
+        BadArgument: the request does not fit the conflicts. Nothing was changed.
+    """
+    keys = _validate_request(stores, dataset, id_texts, combination)
+    marks.require_reconciled(stores, OPERATION, marks.stores_of(stores, dataset))
+    with stores.warm.lock_operation(f"{OPERATION} {dataset.name}", "in the ledger", "Wait until it has finished."):
+        finder = ConflictFinder(stores, dataset)
+        pairs = filter(finder.is_open, finder.find_pairs(keys))
+        return sum(_resolve_pair(stores, dataset, pair, combination, actor) for pair in pairs)
+
+
+def check_if_due(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, is_forced: bool) -> int:
+    """Check a collection before its moves are planned, and return the number of its conflicts."""
+    with stores.warm.transaction("count conflicts of", dataset.name, read_only=True) as connection:
+        if not is_forced and ledger.has_clean_check(connection, dataset.name, CHECK_INTERVAL):
+            return 0
+    return check_collection(stores, dataset, actor, lambda pair: _delays_expiry(stores, dataset, pair, now))
+
+
+def check_collection(
+    stores: Stores, dataset: Dataset, actor: str, must_combine: Callable[[VersionPair], bool] = lambda pair: False
+) -> int:
+    """Count and record the open conflicts, and release the units that none holds up any more."""
+    finder, open_keys = ConflictFinder(stores, dataset), set()
+    unused_digests = set(finder.resolutions)
+    for pair in finder.find_all_pairs():
+        unused_digests -= {pair.moved_digest, pair.pair_digest}
+        if not finder.is_open(pair):
+            continue
+        if not (must_combine(pair) and _resolve_pair(stores, dataset, pair, Combination(), actor)):
+            open_keys.add(pair.key)
+    with stores.warm.transaction("count conflicts of", dataset.name) as connection:
+        ledger.put_conflict_count(connection, dataset.name, len(open_keys))
+        ledger.forget_resolutions(connection, dataset.name, unused_digests)
+    hot = hot_collection(stores, dataset)
+    for move in stores.ledger.moves(dataset.name, [State.QUARANTINED]):
+        if CONFLICTS_COMMAND in move.problem and open_keys.isdisjoint(hot.read_ids(move.unit)):
+            with suppress(errors.NotFound):  # another run has released it
+                stores.ledger.release(move.unit.name, dataset.name, move.unit.begin, actor, move.forced_because)
+    return len(open_keys)
+
+
+def _delays_expiry(stores: Stores, dataset: Dataset, pair: VersionPair, now: datetime) -> bool:
+    """Return whether both versions are in a unit past its retention, which has to be merged before it can expire."""
+    unit, retention, hot = pair.unit, dataset.policy.retention, hot_collection(stores, dataset)
+    if unit is None or retention is None or (expires_at := add_span(unit.end, retention)) > now:
+        return False
+    (at,) = document_times(dataset, RawBatch.from_documents([pair.hot]))
+    if at is None or not unit.begin <= at < unit.end:
+        return False
+    if any(hold.begin in (None, unit.begin) for hold in stores.ledger.holds(dataset.name)):
+        return False
+    marks.require_reconciled(stores, OPERATION, marks.stores_of(stores, dataset))
+    newest_moved_at, _ = stores.ledger.unit_bounds(dataset.name)[-1]  # ages count from the newest document
+    return expires_at <= max(newest_moved_at, hot.documents.newest_time(hot.collection, hot.time_field) or at)
+
+
+def _validate_request(
+    stores: Stores, dataset: Dataset, id_texts: Collection[str], combination: Combination | None
+) -> set[bytes]:
+    """Return the keys of the chosen conflicts. A misspelt path would let the hot value win, so it is refused."""
+    keys, unknown_paths = set(), {*combination.added, *combination.kept} if combination else set()
+    for pair in list_conflicts(stores, dataset, id_texts):
+        keys.add(pair.key)
+        unknown_paths = {path for path in unknown_paths if not (has_path(pair.hot, path) or has_path(pair.moved, path))}
+        if combination:
+            combination.apply(pair)
+    hint = f"Nothing was changed. `{CONFLICTS_COMMAND} {dataset.name} --json` shows the documents."
+    if unknown_ids := [text for text in id_texts if _parse_key(text) not in keys]:
+        raise errors.BadArgument(OPERATION, dataset.name, f"the _id {unknown_ids[0]} has no conflict", hint)
+    if keys and unknown_paths:
+        raise errors.BadArgument(OPERATION, dataset.name, f"none of them has the field {min(unknown_paths)}", hint)
+    return keys
+
+
+def _resolve_pair(
+    stores: Stores, dataset: Dataset, pair: VersionPair, combination: Combination | None, actor: str
+) -> bool:
+    if combination:
+        combined = replace(pair, hot=combination.apply(pair))
+        # Allowed before it is written, so that a run after a crash cannot add the same values again.
+        with stores.warm.transaction(OPERATION, dataset.name) as connection:
+            ledger.put_resolutions(connection, dataset.name, [combined.pair_digest])
+        if not replace_unchanged(stores.hot_documents, dataset.hot_collection, pair.key, pair.hot, combined.hot):
+            return False
+    with stores.warm.transaction(OPERATION, dataset.name) as connection:
+        # A combined document is complete. Were it allowed to lack fields, a restore of MongoDB could lose them.
+        if not combination or dataset.late == "refuse":
+            ledger.put_resolutions(connection, dataset.name, [pair.moved_digest])
+        details = {"resolution": "combine" if combination else "replace"}
+        append_audit(
+            connection, actor, "resolve-conflict", dataset.name, pair.unit.begin if pair.unit else None, details
+        )
+    return True
+
+
+def _parse_key(text: str) -> bytes:
+    try:
+        return parse_key(text)
+    except ValueError:
+        hint = f"Write it as `{CONFLICTS_COMMAND}` lists it."
+        raise errors.BadArgument("read", f"the _id {text}", "it is not valid Extended JSON", hint) from None

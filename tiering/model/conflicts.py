@@ -1,0 +1,22 @@
+"""How readers, moves and the overview report conflicts between hot and moved documents."""
+
+from __future__ import annotations
+
+from tiering.model.text import plural
+
+CONFLICTS_COMMAND = "tiering conflicts"
+
+
+def conflict_cause(count: int) -> str:
+    """Describe conflicts without their `_id`s, which may be personal data."""
+    return f"{plural(count, 'hot document')} would replace a moved version and lose its data, as after an upsert"
+
+
+def conflict_hint(dataset: str) -> str:
+    """Name the remedy."""
+    return f"Both versions are kept. List and resolve them with `{CONFLICTS_COMMAND} {dataset}`."
+
+
+def conflict_warning(dataset: str, count: int) -> str:
+    """Return a reader's warning."""
+    return f"{dataset}: {conflict_cause(count)}. Reads see only the hot version. {conflict_hint(dataset)}"

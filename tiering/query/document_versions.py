@@ -1,0 +1,83 @@
+"""Find the older versions of documents in a query, by MongoDB's equality of `_id`s.
+
+The view hides a version whose `_id` has the same text as a newer one's. Here those with another number type are hidden.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from tiering.query.engine import ColumnDefaults, DatasetScan, quote_identifier, quote_literal, read_parquet_call
+from tiering.query.stores import duck
+from tiering.stores.bson.id_texts import HAS_NUMBER, comparable_texts, is_among
+
+IDS_AT_ONCE = 500_000
+
+_HAS_NUMBER = f"starts_with(_id, '{{') AND regexp_matches(_id, {quote_literal(HAS_NUMBER)})"
+
+
+def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequence[str]) -> pa.Table | None:
+    """Hide the versions that a number's type tells from a newer one. Call it before `define_view`.
+
+    Returns:
+        The `_id` and time of the moved documents with a number in their `_id` that a hot one hides; or None.
+    """
+    late, sealed, superseded = (_table(scan, place) for place in ("late", "sealed", "superseded"))
+    time = quote_identifier(scan.dataset.time_column)
+    with duck.map_errors("read", scan.dataset.name):
+        newer = engine.execute(
+            f"""FROM (SELECT _id, true AS is_hot, '-infinity'::TIMESTAMPTZ AS begins, 'infinity'::TIMESTAMPTZ AS ends
+                      FROM {late} UNION ALL SELECT _id, false, '-infinity', 'infinity' FROM {sealed}
+                      UNION ALL SELECT _id, false, begins, ends FROM {superseded}) WHERE {_HAS_NUMBER}"""
+        ).to_arrow_table()
+        if not newer.num_rows:
+            return None
+        newer = _with_keys(newer)
+        hot_keys = newer.filter(newer["is_hot"])["key"].combine_chunks()
+        warm = _select_matching(engine, f"SELECT _id, {time} AS instant FROM {sealed}", hot_keys)
+        cold = _select_matching(engine, _select_cold(scan, files), newer["key"].combine_chunks())
+        tables = {"newer versions": newer, "warm versions": warm, "cold versions": _with_keys(cold)}
+        for name, table in tables.items():
+            engine.register(name, table)
+        engine.execute(
+            f"""INSERT INTO {superseded} SELECT c._id, n.begins, n.ends
+                FROM "cold versions" AS c JOIN "newer versions" AS n USING (key) WHERE c._id <> n._id"""
+        )
+        if warm.num_rows:
+            engine.execute(
+                f'CREATE OR REPLACE TEMP TABLE {sealed} AS FROM {sealed} ANTI JOIN "warm versions" USING (_id)'
+            )
+        for name in tables:
+            engine.unregister(name)
+    return pa.concat_tables([warm, cold.filter(is_among(cold["_id"].combine_chunks(), hot_keys))])
+
+
+def find_hidden_versions(engine: duck.Connection, scan: DatasetScan, files: Sequence[str]) -> pa.Table:
+    """Return the `_id` and time of the other moved documents that a hot one hides."""
+    time = quote_identifier(scan.dataset.time_column)
+    moved = f"SELECT _id, {time} AS instant FROM {_table(scan, 'sealed')} UNION ALL {_select_cold(scan, files)}"
+    hot = f"SELECT _id FROM {_table(scan, 'late')} WHERE NOT ({_HAS_NUMBER})"
+    with duck.map_errors("read", scan.dataset.name):
+        return engine.execute(f"FROM ({moved}) WHERE _id IN ({hot})").to_arrow_table()
+
+
+def _table(scan: DatasetScan, place: str) -> str:
+    return quote_identifier(f"{scan.dataset.name} {place}")
+
+
+def _select_cold(scan: DatasetScan, files: Sequence[str]) -> str:
+    """Select from the lake. The table `warm` has the documents of files that lack a declared field."""
+    sources = [_table(scan, "warm"), *([read_parquet_call(scan, files, ColumnDefaults())] if files else [])]
+    time = quote_identifier(scan.dataset.time_column)
+    return " UNION ALL ".join(f"SELECT _id, {time} AS instant FROM {source}" for source in sources)
+
+
+def _select_matching(engine: duck.Connection, select: str, keys: pa.Array) -> pa.Table:
+    reader = engine.execute(f"FROM ({select}) WHERE starts_with(_id, '{{')").to_arrow_reader(IDS_AT_ONCE)
+    return pa.Table.from_batches([batch.filter(is_among(batch["_id"], keys)) for batch in reader], reader.schema)
+
+
+def _with_keys(table: pa.Table) -> pa.Table:
+    return table.append_column("key", comparable_texts(table["_id"].combine_chunks()))
