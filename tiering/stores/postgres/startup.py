@@ -13,6 +13,7 @@ from typing import Any
 
 import psycopg2
 from psycopg2.extensions import connection as Connection
+from psycopg2.extensions import make_dsn
 
 from tiering.errors import SettingsError
 from tiering.stores.postgres.urls import format_options, parse_options
@@ -103,11 +104,11 @@ def require_session_pooler(parameters: Mapping[str, Any]) -> None:
 
 def _connect(parameters: Mapping[str, Any]) -> SessionConnection:
     try:
-        return psycopg2.connect(connection_factory=SessionConnection, **parameters)
+        return SessionConnection(make_dsn(**parameters))
     except psycopg2.OperationalError as exc:
         if REJECTED_OPTIONS not in str(exc):
             raise
-    return psycopg2.connect(connection_factory=SessionConnection, **{**parameters, "options": ""})
+    return SessionConnection(make_dsn(**{**parameters, "options": ""}))
 
 
 def _select(connection: Connection, expressions: str, *arguments: object) -> tuple[Any, ...]:
