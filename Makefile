@@ -187,6 +187,10 @@ $(ENGINES)/kube-apiserver: | $(ENGINES)/etcd
 	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/kubernetes" --channel conda-forge --no-deps kubernetes-server=1.34
 	ln -sf kubernetes/bin/kube-apiserver $(ENGINES)
 
+$(ENGINES)/minio: | $(ENGINES)/etcd
+	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/s3" --channel conda-forge minio-server=2025.01.20 garage=2.2
+	ln -sf s3/bin/{garage,minio} $(ENGINES)
+
 # Taken from PATH or extracted from Debian's package. Installing that package would start a server.
 $(ENGINES)/promtool:
 	@mkdir -p $(ENGINES)/lists/partial && cd $(ENGINES)
@@ -208,11 +212,11 @@ $(ENGINES)/pgbouncer:
 	chmod +x pgbouncer
 
 engines: $(ENGINES)/pgbouncer
-engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool ## run the tests that need Valkey, Patroni, Kubernetes or Prometheus; downloads them to build/
+engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool $(ENGINES)/minio ## run the tests that need Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
-	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
+	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 installed: $(TEST_STAMP) ## build and install the wheel, and run the steps in docs/getting-started/installed.md

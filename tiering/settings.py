@@ -20,6 +20,7 @@ from tiering import prefect_api
 from tiering.env_file import EnvFile, shared_env_file
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
+from tiering.model.buckets import check_endpoint, normalize_location
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
 from tiering.model.secret import LiveSecret
 
@@ -30,6 +31,8 @@ OfRedis = Annotated[str, AfterValidator(lambda text: text and parse_operator(tex
 OptionalUrl = Annotated[SecretStr | None, BeforeValidator(lambda url: url or None)]
 """An empty variable means that there is no such server, and overrides a line of `.env`."""
 
+S3Url = Annotated[str, AfterValidator(check_endpoint)]
+BucketLocation = Annotated[str, AfterValidator(normalize_location)]
 AwsAccount = Annotated[str, Field(pattern=r"^([0-9]{12})?$")]
 DatabaseKinds = Annotated[str, Field(pattern=r"^((postgresql|mongodb)(, ?(postgresql|mongodb))?)?$")]
 
@@ -40,11 +43,11 @@ class BackupLocation(BaseSettings):
     model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True)
 
     backup_dir: Path | None = Field(default=None, description="a mounted directory for backups, instead of a bucket")
-    backup_s3_url: str | None = Field(default=None, description="the backup bucket's endpoint; default: the lake's")
+    backup_s3_url: S3Url | None = Field(default=None, description="the backup bucket's endpoint; default: the lake's")
     backup_s3_access_key: SecretStr = SecretStr("")
     backup_s3_secret_key: SecretStr = SecretStr("")
     backup_s3_region: str | None = None
-    backup_bucket: str = "tiering-backup"
+    backup_bucket: BucketLocation = "tiering-backup"
     s3_owner: AwsAccount = Field(default="", description="the AWS account that must own the region's buckets")
     backup_s3_owner: AwsAccount = Field(default="", description="same, for the backup bucket")
 
@@ -100,15 +103,15 @@ class Settings(BackupLocation, WatchdogSettings):
     lake_service_tls_file: Path | None = Field(default=None, description="PEM certificate and key; default: generated")
     lake_service_readers: int = Field(default=4, ge=1, description="queries that read cold rows at once")
     lake_service_reader_bytes: int = Field(default=256 << 20, ge=32 << 20, description="the memory of each")
-    s3_url: str = Field(description="http(s)://host:port of the object store, without credentials")
+    s3_url: S3Url = Field(description="http(s)://host:port of the object store, without credentials")
     s3_access_key: SecretStr = Field(default=SecretStr(""), description="default: AWS's variables, profile or role")
     s3_secret_key: SecretStr = SecretStr("")
     s3_region: str = "us-east-1"
-    lake_bucket: str = "tiering-lake"
+    lake_bucket: BucketLocation = "tiering-lake"
     backup_key: SecretStr | None = Field(
         default=None, description="the backup encryption key, 32 bytes in base64; older keys follow, comma-separated"
     )
-    files_bucket: str = "tiering-files"
+    files_bucket: BucketLocation = "tiering-files"
     notify_urls: OptionalUrl = Field(
         default=None,
         description="space-separated Apprise URLs (json://, mailto://, slack://) to notify of drills and alerts",
@@ -143,7 +146,9 @@ class Settings(BackupLocation, WatchdogSettings):
     )
     region: str | None = Field(default=None, description="this region's name in `regions:`; default: the primary")
     regions_dir: Path = Field(default=Path("."), description="the directory of the other regions' `.env.<region>`")
-    witness_bucket: str = Field(default="tiering-witness", description="the bucket that records the primary region")
+    witness_bucket: BucketLocation = Field(
+        default="tiering-witness", description="the bucket that records the primary region"
+    )
     hot_patroni_url: OptionalUrl = Field(default=None, description="http://user:password@host:8008, for failovers")
     warm_patroni_url: OptionalUrl = Field(default=None, description="same, where warm tables have their own server")
     hot_pg_operator: OfPostgres | None = Field(default=None, description="the CloudNativePG or Aurora that runs it")
@@ -181,7 +186,7 @@ class RecoverySettings(BackupLocation):
 
     model_config = SettingsConfigDict(env_prefix="TIERING_", env_file=".env", extra="ignore", frozen=True)
 
-    s3_url: str = Field(default="", description="the lake's endpoint, if it also holds the backups")
+    s3_url: S3Url = Field(default="", description="the lake's endpoint, if it also holds the backups")
     s3_access_key: SecretStr = Field(default=SecretStr(""), description="default: AWS's variables, profile or role")
     s3_secret_key: SecretStr = SecretStr("")
     s3_region: str = "us-east-1"
@@ -214,13 +219,13 @@ class RegionSettings(BackupLocation):
     hot_mongo_url: OptionalUrl = None
     warm_mongo_url: OptionalUrl = None
     redis_url: OptionalUrl = None
-    s3_url: str | None = None
+    s3_url: S3Url | None = None
     s3_access_key: SecretStr = SecretStr("")
     s3_secret_key: SecretStr = SecretStr("")
     s3_region: str = "us-east-1"
-    lake_bucket: str = "tiering-lake"
-    files_bucket: str = "tiering-files"
-    witness_bucket: str = "tiering-witness"
+    lake_bucket: BucketLocation = "tiering-lake"
+    files_bucket: BucketLocation = "tiering-files"
+    witness_bucket: BucketLocation = "tiering-witness"
 
     @classmethod
     def settings_customise_sources(
@@ -416,6 +421,11 @@ def _validate(kind: type[BaseSettings], lines: EnvFile, **blocks: Any) -> BaseSe
 
 def _exported_variables() -> dict[str, str]:
     return {name.upper(): os.environ[name] for name in os.environ if name.upper().startswith(("TIERING_", "PREFECT_"))}
+
+
+def read_ca_bundle() -> str:
+    """Return the file of CA certificates that botocore takes from the environment; empty if there is none."""
+    return os.environ.get("AWS_CA_BUNDLE") or os.environ.get("REQUESTS_CA_BUNDLE", "")
 
 
 def read_variables(env_file: Path | None = None) -> tuple[dict[str, str], dict[str, str]]:

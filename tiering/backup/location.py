@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, cast
 from urllib.parse import urlsplit
 
-from tiering.errors import AlreadyExists, BadArgument, NotFound, TieringError, Unsupported
+from tiering.errors import AlreadyExists, BadArgument, NotFound, TieringError
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.epochs import LEASES
 from tiering.stores.objects.backups import BackupObjects, is_same_location, open_backup_location
@@ -53,9 +53,8 @@ def initialize_location(objects: BackupObjects) -> None:
     try:
         objects.require_bucket()
     except NotFound:
-        objects.ensure_bucket()
-        with suppress(Unsupported):
-            objects.ensure_bucket(versioned=True)  # keeps a backup that another client overwrites
+        # Versioning keeps a backup that another client overwrites, but ends create-only writes at OSS and COS.
+        objects.ensure_bucket(versioned=not objects.endpoint.has_own_header)
 
 
 def create_bucket(settings: Settings) -> None:

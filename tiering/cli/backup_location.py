@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -23,11 +24,17 @@ def init(as_json: Json = False) -> None:
         tiering backups init
     """
     from tiering.backup.location import initialize_location
+    from tiering.onboarding.buckets import probe_store
     from tiering.settings import load_recovery_settings
     from tiering.stores.objects.backups import open_backup_location
+    from tiering.stores.objects.s3 import S3Objects
+    from tiering.stores.owner.plan import VAULT
 
     objects = open_backup_location(load_recovery_settings())
     initialize_location(objects)
+    if isinstance(objects, S3Objects):
+        with suppress(errors.AccessDenied):  # the credentials may be unable to delete
+            probe_store(VAULT, objects)
     document = {"location": objects.location("")}
     output.emit(document, as_json, output.record_table("ready for backups", document))
 

@@ -27,12 +27,13 @@ from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.fsck import REMEDIES, FindingCode
 from tiering.lifecycle.plan.marks import REMEDY
-from tiering.lifecycle.schema.creation import locked_datasets
+from tiering.lifecycle.schema.creation import has_file_datasets, locked_datasets
 from tiering.lifecycle.schema.hot_table import find_problems, missing_tables_remedy
 from tiering.lifecycle.schema.table_layout import table_layout_of
 from tiering.model import Column, Dataset, Form, Policies
 from tiering.model.backup import PLATFORM, StoreName
 from tiering.model.servers import BucketFacts
+from tiering.monitor.buckets import check_capabilities
 from tiering.monitor.ownership import check_only_copy, check_owner
 from tiering.monitor.plan.doctor import (
     DoctorRemark,
@@ -80,15 +81,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
                 remark for remark in remarks if store in backed_up or remark.topic not in ("backups", "programs")
             )
     with open_stores(settings, policies, migrates=False) as stores:
-        uses = {"lake": settings.lake_bucket, "files": settings.files_bucket}
-        locked = locked_datasets(policies)
-        for use, bucket in uses.items():
-            yield from _run_check(
-                f"s3/{bucket}", partial(_inspect_bucket, use, replace(stores.objects, bucket=bucket), locked)
-            )
-        if backed_up:
-            name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
-            yield from _run_check(name, partial(_check_backup_location, name, settings, stack_dir))
+        yield from (buckets := list(_check_buckets(settings, stores, stack_dir)))
         yield from (ledger := _run_check("ledger", partial(_check_ledger_version, settings.warm_pg_url)))
         datasets = [dataset for dataset in policies.datasets if dataset.is_tiered and dataset.form is Form.TABLE]
         yield from (hot_tables := _run_check("hot tables", partial(_check_hot_tables, stores, datasets)))
@@ -107,6 +100,9 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
         yield from (owner := _run_check("ledger", partial(check_owner, stores)))
         if not any(remark.topic == "owner" and remark.verdict is DoctorVerdict.PROBLEM for remark in owner):
             yield from _run_check("ledger", partial(_check_divergences, stores))
+        if all(remark.verdict is DoctorVerdict.OK for remark in owner):
+            unreachable = {remark.server for remark in buckets if remark.topic == "answer"}
+            yield from _run_check("s3", partial(check_capabilities, settings, stores, unreachable))
         yield from _run_check(str(stack_dir), partial(check_only_copy, settings, stores, stack_dir))
         is_installed = all(remark.verdict is DoctorVerdict.OK for remark in ledger)
         yield from _run_check("policy", partial(check_probes, settings, stores, is_installed=is_installed))
@@ -167,10 +163,25 @@ def _check_postgres_server(name: str, url: SecretStr) -> Iterable[DoctorRemark]:
     )
 
 
-def _inspect_bucket(use: str, bucket: S3Objects, locked: Sequence[str] = ()) -> Iterable[DoctorRemark]:
+def _check_buckets(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:
+    locked = locked_datasets(stores.policies)
+    yield from _run_check(f"s3/{settings.lake_bucket}", partial(_inspect_bucket, "lake", stores.objects, locked))
+    needs_versions = has_file_datasets(stores.policies)
+    inspect_files = partial(_inspect_bucket, "files", stores.files, needs_versions=needs_versions)
+    yield from _run_check(f"s3/{settings.files_bucket}", inspect_files)
+    if backed_up_stores(settings):
+        name = str(settings.backup_dir or f"s3/{settings.backup_bucket}")
+        yield from _run_check(name, partial(_check_backup_location, name, settings, stack_dir))
+
+
+def _inspect_bucket(
+    use: str, bucket: S3Objects, locked: Sequence[str] = (), *, needs_versions: bool = True
+) -> Iterable[DoctorRemark]:
     facts = BucketFacts(*bucket.describe_bucket())
     is_lockable = use == "lake" and facts.exists and bucket.is_lockable()
-    return check_bucket(bucket.bucket, use, replace(facts, is_lockable=is_lockable), locked)
+    return check_bucket(
+        bucket.bucket, use, replace(facts, is_lockable=is_lockable), locked, needs_versions=needs_versions
+    )
 
 
 def _check_backup_location(name: str, settings: Settings, stack_dir: Path) -> Iterator[DoctorRemark]:

@@ -164,9 +164,7 @@ class RegionLease:
                 self.witness.put(_PROBE, secrets.token_hex(8).encode())
         except AlreadyExists:
             return
-        except StoreUnavailable as exc:
-            if not exc.cause.startswith("501"):
-                raise
+        except Unsupported as exc:
             cause = f"it does not implement conditional writes ({exc.cause})"
         raise Unsupported("use", "the witness", cause, "Move the witness bucket to a store that enforces them.")
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 from tiering import errors
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.settings import RecoverySettings, Settings
-from tiering.stores.objects.backups import open_backup_location
+from tiering.stores.objects.backups import open_backup_location, require_backup_capability
 from tiering.stores.objects.s3 import S3Objects
-from tiering.stores.owner.guard import recovery_kit_guard, standalone_guard
+from tiering.stores.owner.guard import WriteGuard, recovery_kit_guard, standalone_guard
 from tiering.stores.owner.plan import FILES, LAKE, VAULT
 
 
@@ -21,7 +21,14 @@ def open_vault(settings: Settings | RecoverySettings) -> Vault:
     keys = Keyring(settings.backup_key)
     keys.newest_key()
     guard = standalone_guard(settings, VAULT) if isinstance(settings, Settings) else recovery_kit_guard(settings)
-    return Vault(replace(open_backup_location(settings), guard=guard), keys)
+    location = open_backup_location(settings)
+    capability_guard = WriteGuard(lambda: require_backup_capability(location))
+
+    def before_write(is_deletion: bool) -> None:
+        capability_guard(is_deletion)
+        guard(is_deletion)
+
+    return Vault(replace(location, guard=before_write), keys)
 
 
 def open_bucket(settings: Settings | RecoverySettings, name: str) -> S3Objects:

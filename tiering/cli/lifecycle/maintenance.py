@@ -51,6 +51,7 @@ def install(
     from tiering.lifecycle.compliance import erased, holds
     from tiering.lifecycle.retention import unusual_expiry
     from tiering.lifecycle.schema import creation
+    from tiering.onboarding.buckets import require_capable_buckets, used_buckets
     from tiering.settings import load_settings
 
     now = parse_time_option(at)
@@ -58,12 +59,17 @@ def install(
         moving = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
         datasets = select_datasets(stores.policies, data_class=data_class) if data_class else moving
         creation.require_sources(stores, datasets)
+        settings = load_settings()
+        buckets = used_buckets(settings, stores)
+        if not stores.ownership.survey(buckets).refusal:  # only the owner may probe, and it does so before it claims
+            buckets = require_capable_buckets(buckets, stores.ownership.installation_id())
         creation.require_own_stores(stores)
         install.install_tables(stores, allowed_publications or ())
         creation.create_buckets(stores, enables_lock=enables_lock)
-        if backed_up_stores(settings := load_settings()):
+        if backed_up_stores(settings):
             location.create_bucket(settings)
         creation.require_own_stores(stores)  # claims the new buckets
+        require_capable_buckets(buckets, stores.ownership.installation_id())
         holds.reapply_holds(stores, actor())
         erased.synchronize_records(stores)
         rows = []

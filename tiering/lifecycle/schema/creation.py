@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from tiering import errors
 from tiering.lifecycle.schema.hot_table import missing_tables_remedy
 from tiering.model import Dataset, Form, Policies, Tier
+from tiering.model.buckets import IF_NONE_MATCH
 from tiering.model.text import plural
 from tiering.schemas import read_schema
 from tiering.stores.mongo.errors import missing_url_error
@@ -45,13 +46,18 @@ def require_sources(stores: Stores, datasets: Sequence[Dataset]) -> None:
             raise errors.NotFound("install", subject, "no such table", missing_tables_remedy(connection, missing))
 
 
+def has_file_datasets(policies: Policies) -> bool:
+    """Return whether the policy tiers objects of the files bucket."""
+    return any(dataset.form is Form.FILES for dataset in policies.datasets)
+
+
 def require_own_stores(stores: Stores) -> None:
     """Check that the database owns the reachable stores that the policy uses, and claim those without an owner.
 
     Raises:
         NotOwner: the database is a copy, or a store belongs to another installation.
     """
-    has_files = any(dataset.form is Form.FILES for dataset in stores.policies.datasets)
+    has_files = has_file_datasets(stores.policies)
     stores.ownership.require("install", [name for name in stores.ownership.holders if has_files or name != FILES])
 
 
@@ -102,7 +108,10 @@ def create_buckets(stores: Stores, *, enables_lock: bool = False) -> None:
                 text = plural(count, "unit")
                 log.warning("bucket %s is missing, but has %s in the ledger: restore it", bucket.bucket, text)
             elif not exists or not (is_lake or is_versioned):
-                bucket.ensure_bucket(versioned=True, lockable=is_lake and bool(locked_names))
+                # Elsewhere, versioning ends create-only writes (OSS, COS) or cannot be listed (Google).
+                is_standard = bucket.endpoint.create_only == IF_NONE_MATCH
+                versioned = is_standard or (not is_lake and has_file_datasets(stores.policies))
+                bucket.ensure_bucket(versioned=versioned, lockable=is_lake and bool(locked_names))
             elif is_lake and locked_names and not enables_lock and not bucket.is_lockable():
                 text = "bucket %s has no Object Lock, which %s needs: run `tiering install --enable-object-lock`"
                 log.warning(text, bucket.bucket, ", ".join(locked_names))

@@ -192,7 +192,9 @@ def check_redis(server: str, facts: RedisFacts) -> Iterator[DoctorRemark]:
         yield DoctorRemark(server, "backups", DoctorVerdict.OK, "snapshots")
 
 
-def check_bucket(bucket: str, use: str, facts: BucketFacts, locked: Sequence[str] = ()) -> Iterator[DoctorRemark]:
+def check_bucket(
+    bucket: str, use: str, facts: BucketFacts, locked: Sequence[str] = (), *, needs_versions: bool = True
+) -> Iterator[DoctorRemark]:
     """Check a bucket for its use: `lake`, `backup` or `files`. `locked` are the datasets with `lock: true`."""
     server = f"s3/{bucket}"
     if not facts.exists:
@@ -211,8 +213,8 @@ def check_bucket(bucket: str, use: str, facts: BucketFacts, locked: Sequence[str
         text = f"Object Lock retains every object for {facts.lock}, including lease renewals and merged WAL ranges"
         remedy = "No action is needed: they use space until they can be deleted."
         yield DoctorRemark(server, use, DoctorVerdict.LIMIT, text, remedy)
-    elif use == "files" and not facts.is_versioned:
-        remedy = "Enable versioning, for example with `tiering install`."
+    elif use == "files" and needs_versions and not facts.is_versioned:
+        remedy = "Enable versioning. `tiering install` does so if the store has it, and the location has no prefix."
         yield DoctorRemark(
             server, use, DoctorVerdict.PROBLEM, "it is not versioned, so an overwritten file is lost", remedy
         )

@@ -19,6 +19,8 @@ from urllib.parse import urlsplit
 import duckdb
 
 from tiering import errors
+from tiering.settings import read_ca_bundle
+from tiering.stores.objects.client import S3Credentials
 from tiering.stores.objects.s3 import S3Objects
 
 Connection = duckdb.DuckDBPyConnection
@@ -32,6 +34,8 @@ OFFLINE_CONFIG: dict[str, str | bool | int | float | list[str]] = {
 }
 
 _FILE_ERROR = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
+
+_BUCKET_FILES_ERROR = re.compile(r"^[\w :]*ConnectionError: (HTTP request for .*)")
 
 _ERROR_CLASSES: tuple[tuple[type[duckdb.Error], type[errors.TieringError]], ...] = (
     (duckdb.HTTPException, errors.StoreUnavailable),
@@ -93,12 +97,18 @@ def connect_to_lake(
     with map_errors("open", "DuckDB"):
         if connection.execute("SELECT getvariable('has_lake')").fetchall()[0][0]:
             return
-        _check_signatures(tuple(extensions))
-        _load_extensions(connection, extensions)
-        # httpfs copies these from AWS_*. Our own key is a DuckDB secret, which no SELECT can reveal.
-        for name in ("s3_access_key_id", "s3_secret_access_key", "s3_session_token"):
-            connection.execute(f"SET {name} = ''")
-        _create_secret(connection, objects)
+        keys = objects.credentials()
+        if keys.is_renewable and extensions == FILE_EXTENSIONS:
+            from tiering.query.stores.bucket_files import BucketFiles  # deferred: fixed keys need no fsspec
+
+            connection.register_filesystem(BucketFiles(objects))
+        else:
+            _check_signatures(tuple(extensions))
+            _load_extensions(connection, extensions)
+            # httpfs copies these from AWS_*. Our own key is a DuckDB secret, which no SELECT can reveal.
+            for name in ("s3_access_key_id", "s3_secret_access_key", "s3_session_token"):
+                connection.execute(f"SET {name} = ''")
+            _create_secret(connection, objects, keys)
         connection.execute("SET VARIABLE has_lake = true")
 
 
@@ -155,6 +165,12 @@ def hash_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> d
     return {name: hashlib.sha256(content).hexdigest() for name, content in contents}
 
 
+def hash_object(objects: S3Objects, key: str) -> str:
+    """Return the SHA-256 of a small object, read as a query would read it."""
+    with duckdb_connection(objects, threads=1, extensions=FILE_EXTENSIONS) as connection:
+        return hash_files(connection, [objects.location(key)]).get(objects.location(key), "")
+
+
 def lock_down(connection: duckdb.DuckDBPyConnection) -> None:
     """Permanently block access to files, hosts, extensions and settings. Spilling to disk still works.
 
@@ -165,29 +181,33 @@ def lock_down(connection: duckdb.DuckDBPyConnection) -> None:
         connection.execute("SET lock_configuration = true")
 
 
-def _create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects) -> None:
+def _create_secret(connection: duckdb.DuckDBPyConnection, objects: S3Objects, keys: S3Credentials) -> None:
     """Give DuckDB the object store's address and credentials, in memory only.
 
     Values go through variables: CREATE SECRET takes no parameters, and a key in the SQL could leak into an error.
     """
-    address, keys = urlsplit(objects.endpoint_url), objects.credentials()
+    endpoint = objects.endpoint
+    address = urlsplit(endpoint.url)
     values = {
         "key": keys.access_key,
         "secret": keys.secret_key,
         "token": keys.token or "",
-        "endpoint": address.netloc,
+        "endpoint": address.netloc + address.path,
+        "style": "vhost" if endpoint.addressing == "virtual" else "path",
         "region": objects.region,
-        "scope": f"s3://{objects.bucket}",
+        "scope": objects.location(""),
     }
     with map_errors("give credentials to", "DuckDB"):
         connection.execute("SET allow_persistent_secrets = false")
+        if address.scheme == "https" and (ca_file := endpoint.ca_file or read_ca_bundle()):
+            connection.execute("SET GLOBAL ca_cert_file = $1", [ca_file])
         for name, value in values.items():
             connection.execute(f"SET VARIABLE tiering_{name} = $1", [value])
         try:
             connection.execute(
-                f"""CREATE OR REPLACE SECRET tiering (TYPE s3, URL_STYLE 'path', USE_SSL {address.scheme == "https"},
+                f"""CREATE OR REPLACE SECRET tiering (TYPE s3, USE_SSL {address.scheme == "https"},
                     KEY_ID getvariable('tiering_key'), SECRET getvariable('tiering_secret'),
-                    SESSION_TOKEN getvariable('tiering_token'),
+                    SESSION_TOKEN getvariable('tiering_token'), URL_STYLE getvariable('tiering_style'),
                     ENDPOINT getvariable('tiering_endpoint'), REGION getvariable('tiering_region'),
                     SCOPE getvariable('tiering_scope'))"""
             )
@@ -202,6 +222,8 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
     try:
         yield
     except duckdb.Error as exc:
+        if failed_request := _BUCKET_FILES_ERROR.match(str(exc)):
+            raise errors.StoreUnavailable(operation, subject, failed_request[1]) from None
         family = next(error_class for duckdb_class, error_class in _ERROR_CLASSES if isinstance(exc, duckdb_class))
         raise family(operation, subject, " ".join(str(exc).split())) from exc
 

@@ -62,7 +62,7 @@ def _published_files(run: ReconcileRun) -> set[str] | None:
     stores, name = run.stores, run.dataset.name
     if not stores.lake.exists(name):
         return set()
-    if not stores.lake.metadata_location(name).startswith(stores.location("")):
+    if not stores.lake.metadata_location(name).startswith(stores.location(stores.lake.metadata_prefix(name))):
         return None  # it is in the bucket of another region
     with suppress(errors.NotFound):
         metadata_files = {stores.lake.metadata_location(name)}

@@ -74,11 +74,11 @@ def unreported_audit_rows(connection: Connection, dataset: str, action: str) -> 
 
 
 def lake_buckets(connection: Connection) -> set[str]:
-    """Return the names of the buckets in which the ledger expects lake objects."""
-    statement = """SELECT DISTINCT split_part(location, '/', 3) FROM
+    """Return the buckets, with their prefixes, in which the ledger expects lake objects."""
+    statement = """SELECT DISTINCT substring(location FROM '^s3://(.+)/lake/[^/]+/(?:year=|joined/[^/]+$)') FROM
                      (SELECT location FROM tiering.unit UNION ALL SELECT location FROM tiering.trash) AS known
-                   WHERE location LIKE 's3://%/lake/%.parquet' AND split_part(location, '/', 4) = 'lake'"""
-    return {bucket for (bucket,) in fetch(connection, statement)}
+                   WHERE location LIKE 's3://%/lake/%.parquet'"""
+    return {bucket for (bucket,) in fetch(connection, statement) if bucket}
 
 
 def trash_tables(connection: Connection) -> set[str]:

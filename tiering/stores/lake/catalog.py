@@ -269,8 +269,10 @@ class ObjectFiles(FileIO):
     guard: BeforeWrite | None = None
 
     def _open_bucket(self, location: str) -> S3Objects:
-        bucket = location.removeprefix("s3://").split("/", 1)[0]
         properties = self.properties
+        bucket = properties["warehouse"].removeprefix("s3://").removesuffix("/iceberg")
+        if not location.startswith(f"s3://{bucket}/"):  # where the lake was before it moved
+            bucket = location.removeprefix("s3://").split("/", 1)[0]
         keys = SecretStr(properties["s3.access-key-id"]), SecretStr(properties["s3.secret-access-key"])
         return S3Objects(properties["s3.endpoint"], bucket, *keys, properties["s3.region"], guard=self.guard)
 
@@ -280,11 +282,11 @@ class ObjectFiles(FileIO):
 
     def new_output(self, location: str) -> OutputFile:
         """Return an object to write. The guard covers only the configured bucket, so any other is refused."""
-        objects, configured = self._open_bucket(location), self._open_bucket(self.properties["warehouse"])
-        if objects.bucket != configured.bucket:
+        configured = self._open_bucket(self.properties["warehouse"])
+        if not location.startswith(configured.location("iceberg/")):
             hint = "Correct TIERING_LAKE_BUCKET. If you have moved the lake to that bucket, run `tiering reconcile`."
             raise NotReconciled("write", location, f"it is not in the configured bucket {configured.bucket}", hint)
-        return _File(location, objects)
+        return _File(location, configured)
 
     def delete(self, location: str | InputFile | OutputFile) -> None:
         """Do nothing. pyiceberg calls this after a failed commit, but only `lifecycle/sweep/` deletes data."""

@@ -15,7 +15,7 @@ from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.postgres.connection import execute, fetch, fetch_value
 
 _LIVE_OBJECTS = """(SELECT dataset, begin_at, end_at, generation, location, size_bytes, sha256, changed_at
-            FROM tiering.unit WHERE tier = 'cold' AND location ~ '^s3://[^/]+/lake/.+[.]parquet$'
+            FROM tiering.unit WHERE tier = 'cold' AND location ~ '^s3://.+/lake/.+[.]parquet$'
             UNION ALL
             SELECT dataset, begin_at, end_at, NULL, location, size_bytes, sha256, NULL FROM tiering.joined) AS live"""
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tiering.errors import SettingsError
+from tiering.errors import SettingsError, Unsupported
+from tiering.model.buckets import REFERENCE, is_nested
 from tiering.settings import RecoverySettings, RegionSettings, Settings
 from tiering.stores.objects.client import TIMEOUT_SECONDS, is_aws
 from tiering.stores.objects.directory import BackupDirectory
@@ -35,11 +36,23 @@ def open_backup_location(
     return S3Objects(url, settings.backup_bucket, *keys, region or "us-east-1", timeout_seconds, owner=owner)
 
 
+def require_backup_capability(location: BackupObjects) -> None:
+    """Raise Unsupported unless one of two writers wins there. Backups hold their leases while the ledger is down."""
+    if isinstance(location, S3Objects) and not location.has_create_only():
+        cause = "backups need create-only writes, which this store lacks"
+        hint = f"Keep the backups elsewhere, with TIERING_BACKUP_DIR or TIERING_BACKUP_S3_URL ({REFERENCE})."
+        if location.endpoint.has_own_header:
+            cause += " in a versioned bucket"
+            hint = "Set TIERING_BACKUP_BUCKET to a bucket that has never had versioning."
+        raise Unsupported("use", location.location(""), cause, hint)
+
+
 def is_same_location(left: BackupObjects, right: BackupObjects) -> bool:
-    """Return whether two locations are the same bucket, or directories of which one contains the other."""
+    """Return whether two locations are the same, or one contains the other."""
     if isinstance(left, BackupDirectory) and isinstance(right, BackupDirectory):
         roots = left.root.resolve(), right.root.resolve()
         return roots[0].is_relative_to(roots[1]) or roots[1].is_relative_to(roots[0])
     if isinstance(left, S3Objects) and isinstance(right, S3Objects):
-        return (left.endpoint_url.rstrip("/"), left.bucket) == (right.endpoint_url.rstrip("/"), right.bucket)
+        overlaps = left.bucket == right.bucket or is_nested(left.bucket, right.bucket)
+        return overlaps and left.endpoint.url == right.endpoint.url
     return False

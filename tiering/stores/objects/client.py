@@ -4,19 +4,33 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import hashlib
+import io
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Self
+from typing import IO, Any, Self
 from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 
-from tiering.errors import AccessDenied, AlreadyExists, NotFound, TieringError
+from tiering.errors import (
+    AccessDenied,
+    AlreadyExists,
+    CorruptCopy,
+    NotFound,
+    PermanentError,
+    SettingsError,
+    Unsupported,
+)
+from tiering.model.buckets import S3Endpoint, parse_endpoint, split_location
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.ports import BeforeWrite, ObjectStat
 
 TIMEOUT_SECONDS = 30
+
+TEMPORARY = ".tiering-temporary-"
+"""The start of keys that exist for a moment. Only a listing of that prefix shows them, so nothing copies them."""
 
 _client_lock = threading.Lock()
 
@@ -26,6 +40,11 @@ def is_aws(endpoint_url: str) -> bool:
     return (urlsplit(endpoint_url).hostname or "").endswith((".amazonaws.com", ".amazonaws.com.cn"))
 
 
+def is_listed(key: str, prefix: str) -> bool:
+    """Return whether the listing of a prefix shows one of its keys."""
+    return not key.startswith(TEMPORARY) or prefix.startswith(TEMPORARY)
+
+
 @dataclass(frozen=True, repr=False)
 class S3Credentials:
     """The credentials of a request."""
@@ -33,6 +52,7 @@ class S3Credentials:
     access_key: str
     secret_key: str
     token: str | None
+    is_renewable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +73,8 @@ class S3Bucket:
     """The address and credentials of a bucket. Cheap to create: the client is shared within the process.
 
     Attributes:
+        endpoint_url: the store's URL with its options.
+        bucket: a bucket's name, or `bucket/prefix`. All keys are relative to that prefix.
         timeout_seconds: read timeout. Requests get three attempts, or one if this is below the default.
         owner: an AWS account. S3 then refuses every request unless that account owns the bucket.
         guard: runs before every request that changes the bucket.
@@ -68,10 +90,27 @@ class S3Bucket:
     guard: BeforeWrite | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     @property
+    def endpoint(self) -> S3Endpoint:
+        """The store's address and options; SettingsError if they are malformed."""
+        try:
+            return parse_endpoint(self.endpoint_url)
+        except ValueError as exc:
+            raise SettingsError("read", "the object store's URL", str(exc), "Correct it.") from None
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether only a prefix of the bucket is ours, so that its configuration is not."""
+        return "/" in self.bucket
+
+    @property
+    def _name(self) -> str:
+        return split_location(self.bucket)[0]
+
+    @property
     def _client(self) -> Any:
         from tiering.stores.objects.connection import make_client
 
-        endpoint = self.endpoint_url, self.access_key, self.secret_key, self.region
+        endpoint = self.endpoint, self.access_key, self.secret_key, self.region
         attempts = 3 if self.timeout_seconds >= TIMEOUT_SECONDS else 1
         with _client_lock:
             client = make_client(*endpoint, self.timeout_seconds, attempts, self.owner)
@@ -83,9 +122,10 @@ class S3Bucket:
             return S3Credentials(access_key, self.secret_key.get_secret_value(), None)
         from tiering.stores.objects.connection import find_credentials
 
-        with _client_lock:
-            frozen_keys = find_credentials(self.access_key, self.secret_key).get_frozen_credentials()
-        return S3Credentials(frozen_keys.access_key, frozen_keys.secret_key, frozen_keys.token)
+        with _client_lock, map_errors("find credentials for", "object store"):
+            credentials = find_credentials(self.access_key, self.secret_key)
+            keys = credentials.get_frozen_credentials()
+        return S3Credentials(keys.access_key, keys.secret_key, keys.token, hasattr(credentials, "refresh_needed"))
 
     def with_timeout(self, seconds: int) -> Self:
         """Return the same bucket with another read timeout."""
@@ -103,20 +143,20 @@ class S3Bucket:
         return location.removeprefix(prefix)
 
     def ensure_bucket(self, *, versioned: bool = False, lockable: bool = False) -> None:
-        """Create the bucket if it does not exist. Idempotent, and safe to call concurrently.
+        """Create the bucket if it does not exist, without the options that the store lacks. Safe to call concurrently.
 
         Args:
-            versioned: enable versioning, also on an existing bucket.
+            versioned: enable versioning, also on an existing bucket unless it is shared.
             lockable: enable Object Lock, which implies versioning. Only applied to a new bucket.
         """
+        is_new = False
         try:
             self.require_bucket()
         except NotFound:
-            self._create_bucket(lockable)
-        if versioned:
-            with map_errors("enable versioning on", self.bucket):
-                configuration = {"Status": "Enabled"}
-                self._client.put_bucket_versioning(Bucket=self.bucket, VersioningConfiguration=configuration)
+            is_new = self._create_bucket(lockable)
+        if versioned and (is_new or not self.is_shared):
+            with contextlib.suppress(Unsupported), map_errors("enable versioning on", self._name):
+                self._client.put_bucket_versioning(Bucket=self._name, VersioningConfiguration={"Status": "Enabled"})
 
     def enable_object_lock(self) -> None:
         """Enable versioning and Object Lock on a bucket that has no Object Lock. Neither can be disabled afterwards."""
@@ -129,50 +169,97 @@ class S3Bucket:
     def is_in_account(self) -> bool | None:
         """Return whether the account of the credentials has this bucket; None if they may not list its buckets."""
         with contextlib.suppress(AccessDenied), map_errors("find the owner of", self.bucket):
-            return any(bucket["Name"] == self.bucket for bucket in self._client.list_buckets()["Buckets"])
+            return any(bucket["Name"] == self._name for bucket in self._client.list_buckets()["Buckets"])
         return None
 
     def require_bucket(self) -> None:
         """Raise NotFound if the bucket does not exist."""
+        if not self.is_shared:  # HeadBucket needs the right to list the whole bucket
+            with contextlib.suppress(AccessDenied), map_errors("inspect bucket", self.bucket):
+                self._client.head_bucket(Bucket=self.bucket)
+                return
+        # Unlike a refused HEAD, a refused listing has a body with the store's reason.
         with map_errors("inspect bucket", self.bucket):
-            self._client.head_bucket(Bucket=self.bucket)
+            self._client.list_objects_v2(Bucket=self.bucket, Prefix=TEMPORARY, MaxKeys=1)
 
     def describe_bucket(self) -> tuple[bool, bool, str]:
         """Return whether the bucket exists, whether it is versioned, and its default Object Lock retention."""
         try:
-            with map_errors("inspect bucket", self.bucket):
-                self._client.head_bucket(Bucket=self.bucket)
-                versioning = self._client.get_bucket_versioning(Bucket=self.bucket).get("Status")
+            self.require_bucket()
         except NotFound:
             return False, False, ""
+        return True, self._versioning_status() == "Enabled", self.default_retention()
+
+    def default_retention(self) -> str:
+        """Return how long Object Lock retains every new object; empty if it does not, or if that cannot be read."""
         rule: dict[str, Any] = {}
-        with contextlib.suppress(TieringError), map_errors("inspect bucket", self.bucket):
+        with contextlib.suppress(PermanentError), map_errors("inspect bucket", self.bucket):
             lock = self._client.get_object_lock_configuration(Bucket=self.bucket)["ObjectLockConfiguration"]
             rule = lock.get("Rule", {}).get("DefaultRetention", {})
-        retention = next((f"{rule[unit]} {unit.lower()}" for unit in ("Days", "Years") if rule.get(unit)), "")
-        return True, versioning == "Enabled", retention
+        return next((f"{rule[unit]} {unit.lower()}" for unit in ("Days", "Years") if rule.get(unit)), "")
 
-    def _create_bucket(self, lockable: bool) -> None:
+    def expiry_rules(self, prefixes: Sequence[str]) -> list[str]:
+        """Name the lifecycle rules that delete current, untagged objects under these prefixes, if they can be read."""
+        rules, names = [], []
+        with contextlib.suppress(PermanentError), map_errors("inspect bucket", self.bucket):
+            rules = self._client.get_bucket_lifecycle_configuration(Bucket=self.bucket).get("Rules", [])
+        paths = [split_location(self.bucket)[1] + prefix for prefix in prefixes]
+        for rule in rules:
+            scope = rule.get("Filter", {}).get("And") or rule.get("Filter") or rule
+            expiration, rule_path = rule.get("Expiration", {}), scope.get("Prefix", "")
+            deletes = rule.get("Status") == "Enabled" and (expiration.get("Days") or expiration.get("Date"))
+            overlaps = any(path.startswith(rule_path) or rule_path.startswith(path) for path in paths)
+            if deletes and overlaps and not (scope.get("Tag") or scope.get("Tags")):
+                names.append(rule.get("ID") or "without an ID")
+        return names
+
+    def _versioning_status(self) -> str:
+        with contextlib.suppress(Unsupported), map_errors("inspect", self.bucket):
+            return str(self._client.get_bucket_versioning(Bucket=self.bucket).get("Status", ""))
+        return ""
+
+    def _create_bucket(self, lockable: bool) -> bool:
+        """Return False if somebody else was first."""
         options: dict[str, Any] = {"ObjectLockEnabledForBucket": True} if lockable else {}
         if self.region != "us-east-1":
             options["CreateBucketConfiguration"] = {"LocationConstraint": self.region}
         try:
-            with map_errors("create bucket", self.bucket):
-                self._client.create_bucket(Bucket=self.bucket, **options)
+            with map_errors("create bucket", self._name):
+                self._client.create_bucket(Bucket=self._name, **options)
         except AlreadyExists:
-            return
+            return False
+        except Unsupported:
+            if not lockable:
+                raise
+            return self._create_bucket(lockable=False)
+        return True
 
     def _put(self, key: str, body: Any, sha256: str, **options: Any) -> None:
-        """Upload an object and its checksum in one request."""
+        """Upload an object and its checksum in one request. A bucket with default retention requires a checksum."""
+        if self.endpoint.checksum == "md5":
+            options["ContentMD5"] = self._verified_md5(
+                key, io.BytesIO(body) if isinstance(body, bytes) else body, sha256
+            )
+        else:
+            options |= {
+                "ChecksumAlgorithm": "SHA256",
+                "ChecksumSHA256": base64.b64encode(bytes.fromhex(sha256)).decode(),
+            }
         with map_errors("put", self.location(key)):
             self._client.put_object(
-                Bucket=self.bucket,
-                Key=key,
-                Body=body,
-                ChecksumAlgorithm="SHA256",  # a bucket with default retention requires this too
-                ChecksumSHA256=base64.b64encode(bytes.fromhex(sha256)).decode(),
-                **{"Metadata": {"sha256": sha256}} | options,
+                Bucket=self.bucket, Key=key, Body=body, **{"Metadata": {"sha256": sha256}} | options
             )
+
+    def _verified_md5(self, key: str, file: IO[bytes], sha256: str) -> str:
+        """Return a file's Content-MD5, and check its SHA-256, since the store will not."""
+        md5, digest = hashlib.md5(usedforsecurity=False), hashlib.sha256()
+        while block := file.read(1 << 20):
+            md5.update(block)
+            digest.update(block)
+        if digest.hexdigest() != sha256:
+            raise CorruptCopy("put", self.location(key), "the file does not have the given hash")
+        file.seek(0)
+        return base64.b64encode(md5.digest()).decode()
 
     def _list_pages(self, operation: str, request: str, prefix: str, **options: Any) -> Iterator[Any]:
         """Yield the pages of a listing, requesting each one on demand."""

@@ -15,9 +15,12 @@ from botocore.utils import determine_content_length
 from pydantic import SecretStr
 
 from tiering.errors import AccessDenied
+from tiering.model.buckets import S3Endpoint
+from tiering.stores.objects.dialects import install_dialect
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.headers import reject_truncated_headers
 from tiering.stores.objects.listing import install_parser, parse_time
+from tiering.stores.objects.prefixes import install_prefixes
 
 _SMALL_BYTES_MAX = 1 << 20
 
@@ -75,7 +78,7 @@ class _Provider:
 
 @functools.lru_cache(maxsize=16)
 def make_client(
-    endpoint_url: str,
+    endpoint: S3Endpoint,
     access_key: SecretStr,
     secret_key: SecretStr,
     region: str,
@@ -88,14 +91,15 @@ def make_client(
     Three attempts with short timeouts cover outages of seconds (a lost packet, a restarting gateway). Prefect's retries
     cover minutes, and need to see a failure in time to report it.
     """
-    with map_errors("open object store", endpoint_url):
+    with map_errors("open object store", endpoint.url):
         session = botocore.session.get_session()
         session.register_component("data_loader", load_models())
         session.get_component("response_parser_factory").set_parser_defaults(timestamp_parser=parse_time)
         session.register_component("credential_provider", _Provider(find_credentials(access_key, secret_key)))
         client = session.create_client(
             "s3",
-            endpoint_url=endpoint_url,
+            endpoint_url=endpoint.url,
+            verify=endpoint.ca_file or None,
             region_name=region,
             config=Config(
                 connect_timeout=min(5, timeout_seconds),
@@ -106,7 +110,7 @@ def make_client(
                 # We send and verify SHA-256 ourselves; botocore's CRC would be a second pass over every byte.
                 request_checksum_calculation="when_required",
                 response_checksum_validation="when_required",
-                s3={"addressing_style": "path"},
+                s3={"addressing_style": endpoint.addressing},
             ),
         )
         client.meta.events.register_last("before-call.s3", _send_small_bodies_at_once)
@@ -114,6 +118,8 @@ def make_client(
             client.meta.events.register("provide-client-params.s3", functools.partial(_expect_owner, owner))
         reject_truncated_headers(client)
         install_parser(client)
+        install_prefixes(client)
+        install_dialect(client, endpoint, attempts)
         return client
 
 

@@ -9,6 +9,7 @@ from botocore import exceptions
 
 from tiering import errors
 from tiering.errors import TieringError
+from tiering.model.buckets import REFERENCE
 from tiering.stores.activity import record_store_call
 
 _FULL_WORDS = ("no writable volumes", "no space left", "no free volumes", "not enough space", "disk full")
@@ -32,6 +33,9 @@ _BY_CODE: dict[str, type[TieringError]] = {
     "QuotaExceeded": errors.StoreFull,
     "XMinioStorageFull": errors.StoreFull,
     "InvalidStorageClass": errors.Unsupported,
+    "NotImplemented": errors.Unsupported,
+    "SecondLevelDomainForbidden": errors.Unsupported,
+    "PathStyleDomainForbidden": errors.Unsupported,
     "InvalidObjectState": errors.InDeepArchive,
     "ObjectNotInActiveTierError": errors.InDeepArchive,
 }
@@ -43,6 +47,7 @@ _BY_STATUS: dict[int, type[TieringError]] = {
     409: errors.AlreadyExists,
     412: errors.AlreadyExists,
     429: errors.Throttled,
+    501: errors.Unsupported,
     503: errors.Throttled,
     507: errors.StoreFull,
 }
@@ -75,11 +80,18 @@ _HINTS: dict[type[TieringError], str] = {
     # SeaweedFS 4.48 reports a full disk as a plain "500 InternalError", like any other failure.
     errors.StoreUnavailable: "Check TIERING_S3_URL, and that the store is up and not full. It will be retried.",
     errors.Throttled: "The object store is throttling requests; lower TIERING_FAN_OUT if this persists.",
-    errors.Unsupported: "The store lacks this storage class: remove `storage` from the dataset in the policy file.",
+    errors.Unsupported: f"`tiering doctor` names what the store lacks, and {REFERENCE} has the options of its URL.",
     errors.StoreFull: "Free or add space in the object store, then run again.",
     errors.SettingsError: "Check TIERING_S3_URL, TIERING_S3_REGION and the bucket's name.",
     errors.InDeepArchive: "Request a restore with `tiering objects restore` (it takes hours), then run this again.",
     errors.CorruptCopy: "The bytes changed in transit; keep the source and check the network and the disk.",
+}
+
+_HINTS_BY_CAUSE = {
+    "NoSuchBucket": "Create it, or correct TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET or TIERING_FILES_BUCKET.",
+    "InvalidStorageClass": "The store lacks this storage class: remove `storage` from the dataset in the policy file.",
+    "DomainForbidden": "The store needs virtual-host addressing: add `?addressing=virtual` to its URL.",
+    "CERTIFICATE_VERIFY_FAILED": "If the store has a private CA, add `?ca_file=/path/to/ca.pem` to its URL.",
 }
 
 
@@ -108,8 +120,7 @@ def translate_error(exc: Exception, operation: str, subject: str) -> TieringErro
         hint += " A separate backup endpoint has TIERING_BACKUP_S3_* instead."
     if isinstance(exc, exceptions.EndpointConnectionError | exceptions.ConnectTimeoutError):
         return errors.store_down("S3", operation, subject, cause, hint)
-    if "NoSuchBucket" in cause:
-        hint = "Create it, or correct TIERING_LAKE_BUCKET, TIERING_BACKUP_BUCKET or TIERING_FILES_BUCKET."
+    hint = next((text for word, text in _HINTS_BY_CAUSE.items() if word in cause), hint)
     return family(operation, subject, cause, hint)
 
 
@@ -118,6 +129,10 @@ def _classify_response(exc: exceptions.ClientError) -> tuple[type[TieringError],
     code, message = str(response.get("Code", "")), str(response.get("Message", ""))
     status = int(exc.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     cause = f"{status} {code}: {message}"
+    if details := response.get("Details"):  # Google Cloud Storage has the reason here
+        cause += f" {details}"
+    if retry_after := exc.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("retry-after"):
+        cause += f" (Retry-After: {retry_after})"
     if any(word in message.lower() for word in _FULL_WORDS):
         return errors.StoreFull, cause
     if code in _BY_CODE:

@@ -20,9 +20,18 @@ from typing import IO, Any, BinaryIO, cast
 
 from typing_extensions import override
 
-from tiering.errors import CorruptCopy, InDeepArchive, NotFound, PermanentError, StoreUnavailable, Unsupported
+from tiering.errors import (
+    AlreadyExists,
+    CorruptCopy,
+    InDeepArchive,
+    NotFound,
+    PermanentError,
+    StoreUnavailable,
+    Unsupported,
+)
 from tiering.stores.objects.classes import COPIED_FROM, HEADERS, ClassedBucket
-from tiering.stores.objects.client import stat_from_head
+from tiering.stores.objects.client import is_listed, stat_from_head
+from tiering.stores.objects.dialects import content_md5
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.objects.listing import STATS
 from tiering.stores.ports import ObjectStat, ObjectStore, RestoreState
@@ -79,7 +88,11 @@ class S3Objects(ClassedBucket):
     def put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, *, locked_until: datetime | None = None
     ) -> None:
-        """`locked_until` requires a bucket with Object Lock enabled."""
+        """`locked_until` requires a bucket with Object Lock enabled.
+
+        Without `has_create_only`, two concurrent writers may both succeed. That is harmless if the key is random or
+        names its content. Any other caller must check for the capability.
+        """
         lock: dict[str, Any] = {}
         if locked_until:
             lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": locked_until}
@@ -211,6 +224,10 @@ class S3Objects(ClassedBucket):
     def _put_new(
         self, key: str, file: IO[bytes], size: int, sha256: str, attributes: dict[str, Any], condition: dict[str, str]
     ) -> None:
+        if condition and not self.has_create_only():
+            with suppress(NotFound):
+                self._head(key)
+                raise AlreadyExists("put", self.location(key), "the object exists")
         file.seek(0)
         if size > self.whole_bytes_max:
             self._put_parts(key, file, size, sha256, attributes, condition)
@@ -221,6 +238,12 @@ class S3Objects(ClassedBucket):
     def open(self, key: str) -> BinaryIO:
         reader = _RangedReader(self, key, self.stat(key).size)
         return cast(BinaryIO, io.BufferedReader(reader, _READ_AHEAD_BYTES))
+
+    def read_range(self, key: str, begin: int, end: int) -> bytes:
+        """Read `[begin, end)`, which must lie within the object."""
+        reader = _RangedReader(self, key, end)
+        reader.seek(begin)
+        return reader.readall()
 
     @override
     def fetch(self, key: str, file: IO[bytes], version_id: str = "") -> None:
@@ -258,7 +281,7 @@ class S3Objects(ClassedBucket):
             if STATS not in page:
                 hint = "Check that TIERING_S3_URL points to an object store. It will be retried."
                 raise StoreUnavailable("list", self.location(prefix), "the response is not a listing", hint)
-            yield from page[STATS]
+            yield from (stat for stat in page[STATS] if is_listed(stat.key, prefix))
 
     @override
     def drop_unfinished(self, older_than: datetime, *, prefix: str = "") -> int:
@@ -299,10 +322,11 @@ class S3Objects(ClassedBucket):
     ) -> None:
         """Upload parts in parallel. The write-once condition is on the completion, which makes the object visible."""
         address = {"Bucket": self.bucket, "Key": key}
+        options = {"ChecksumAlgorithm": "SHA256"} if self.endpoint.checksum == "sha256" else {}
+        if self.endpoint.has_own_header:  # OSS and COS want it at both ends
+            options |= condition
         with map_errors("put", self.location(key)):
-            upload = self._client.create_multipart_upload(**address, ChecksumAlgorithm="SHA256", **attributes)[
-                "UploadId"
-            ]
+            upload = self._client.create_multipart_upload(**address, **options, **attributes)["UploadId"]
         try:
             with map_errors("put", self.location(key)):
                 parts, read_sha256, read_size = self._send_parts(address | {"UploadId": upload}, file, size)
@@ -343,6 +367,9 @@ class S3Objects(ClassedBucket):
         return sorted(parts, key=lambda part: int(part["PartNumber"])), digest.hexdigest(), bytes_read
 
     def _send_part(self, upload: dict[str, str], number: int, data: bytes) -> dict[str, Any]:
+        if self.endpoint.checksum == "md5":
+            response = self._client.upload_part(**upload, PartNumber=number, Body=data, ContentMD5=content_md5(data))
+            return {"PartNumber": number, "ETag": response["ETag"]}
         checksum = base64.b64encode(hashlib.sha256(data).digest()).decode()
         response = self._client.upload_part(**upload, PartNumber=number, Body=data, ChecksumSHA256=checksum)
         return {"PartNumber": number, "ETag": response["ETag"], "ChecksumSHA256": checksum}

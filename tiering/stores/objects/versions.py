@@ -5,19 +5,27 @@ from __future__ import annotations
 import hashlib
 import itertools
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
 from botocore.exceptions import ClientError
 from typing_extensions import override
 
-from tiering.errors import AccessDenied, ObjectLocked, PermanentError
-from tiering.stores.objects.client import S3Bucket, stat_from_head
+from tiering.errors import AccessDenied, NotFound, ObjectLocked, PermanentError, Unsupported
+from tiering.model.buckets import IF_NONE_MATCH, REFERENCE
+from tiering.stores.objects.client import S3Bucket, is_listed, stat_from_head
 from tiering.stores.objects.errors import map_errors
 from tiering.stores.ports import ObjectStore, ObjectVersion
 
 _DELETE_BATCH = 1000  # S3's limit
-_NO_LOCKS = ("ObjectLockConfigurationNotFoundError", "NoSuchObjectLockConfiguration", "NotImplemented")
+_NO_LOCKS = (
+    "ObjectLockConfigurationNotFoundError",
+    "NoSuchObjectLockConfiguration",
+    "NotImplemented",
+    "501",
+    "ObjectLockConfigurationNotFound",
+)
 _FOREVER = datetime.max.replace(tzinfo=UTC)
 _DENIED = ("AccessDenied", "403")
 
@@ -31,9 +39,13 @@ class VersionedBucket(S3Bucket, ObjectStore):
     @override
     def is_versioned(self) -> bool:
         """Also true when versioning is suspended: the bucket still holds its earlier versions."""
-        with map_errors("inspect", self.bucket):
-            response = self._client.get_bucket_versioning(Bucket=self.bucket)
-        return bool(response.get("Status"))
+        return bool(self._versioning_status())
+
+    def has_create_only(self) -> bool:
+        """Return whether the store itself refuses a write to an existing key, so that one of two writers wins."""
+        if self.endpoint.has_own_header:
+            return not self.is_versioned()
+        return self.endpoint.create_only == IF_NONE_MATCH
 
     def is_lockable(self) -> bool:
         """Return whether Object Lock is enabled on the bucket."""
@@ -48,7 +60,23 @@ class VersionedBucket(S3Bucket, ObjectStore):
 
     @override
     def versions(self, prefix: str = "") -> Iterator[ObjectVersion]:
+        """Where the store has no versions, each object is its only one, with an empty ID."""
+        # Google Cloud Storage answers in a format of its own instead of refusing, so a dialect is asked first.
+        if self.endpoint.create_only == IF_NONE_MATCH or self.is_versioned():
+            try:
+                yield from (version for version in self._list_versions(prefix) if is_listed(version.key, prefix))
+                return
+            except Unsupported:
+                if self.is_versioned():  # a plain listing would hide old versions from an erasure
+                    raise
+        for stat in self.list(prefix):
+            yield ObjectVersion(stat.key, "", stat.size, True, False, stat.modified_at, stat.etag)
+
+    def _list_versions(self, prefix: str) -> Iterator[ObjectVersion]:
         for page in self._list_pages("list versions", "list_object_versions", prefix):
+            if any("VersionId" not in entry for entry in page.get("Versions", ())):
+                hint = f"Use a bucket without versioning at this store ({REFERENCE})."
+                raise Unsupported("list versions", self.location(prefix), "the versions have no IDs", hint)
             versions = [_parse_version(entry, False) for entry in page.get("Versions", ())]
             versions += [_parse_version(entry, True) for entry in page.get("DeleteMarkers", ())]
             # A page lists versions and delete markers separately, each in order. The sort is stable.
@@ -150,19 +178,34 @@ class VersionedBucket(S3Bucket, ObjectStore):
 
     def _try_delete_versions(self, versions: list[tuple[str, str]]) -> list[tuple[str, str]]:
         """Delete the versions and return those that the server refused to delete."""
-        refusals = []
+        refusals: list[tuple[str, str]] = []
         for start in range(0, len(versions), _DELETE_BATCH):
             batch = [
                 {"Key": k, "VersionId": v} if v else {"Key": k} for k, v in versions[start : start + _DELETE_BATCH]
             ]
-            with map_errors("delete", self.location(batch[0]["Key"])):
-                response = self._client.delete_objects(Bucket=self.bucket, Delete={"Objects": batch, "Quiet": True})
-                for failure in response.get("Errors", ()):
-                    # MinIO reports a lock as "Object is WORM protected and cannot be overwritten".
-                    if failure.get("Code") != "AccessDenied" and "WORM" not in failure.get("Message", ""):
-                        raise ClientError({"Error": failure}, "DeleteObjects")
-                    refusals.append((failure["Key"], failure.get("VersionId", "")))
+            try:
+                refusals += self._delete_batch(batch)
+            except Unsupported:
+                refusals += self._delete_each(batch)
         return refusals
+
+    def _delete_batch(self, batch: list[dict[str, str]]) -> Iterator[tuple[str, str]]:
+        with map_errors("delete", self.location(batch[0]["Key"])):
+            response = self._client.delete_objects(Bucket=self.bucket, Delete={"Objects": batch, "Quiet": True})
+            for failure in response.get("Errors", ()):
+                # MinIO reports a lock as "Object is WORM protected and cannot be overwritten".
+                if failure.get("Code") == "AccessDenied" or "WORM" in failure.get("Message", ""):
+                    yield failure["Key"], failure.get("VersionId", "")
+                elif failure.get("Code") not in ("NoSuchKey", "NoSuchVersion"):
+                    raise ClientError({"Error": failure}, "DeleteObjects")
+
+    def _delete_each(self, batch: list[dict[str, str]]) -> Iterator[tuple[str, str]]:
+        for entry in batch:
+            try:
+                with suppress(NotFound), map_errors("delete", self.location(entry["Key"])):
+                    self._client.delete_object(Bucket=self.bucket, **entry)
+            except AccessDenied:
+                yield entry["Key"], entry.get("VersionId", "")
 
     def _refusal_error(self, operation: str, key: str, version_id: str) -> ObjectLocked | AccessDenied:
         """Distinguish a lock from missing permissions; the server returns AccessDenied for both."""

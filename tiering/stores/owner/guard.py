@@ -172,6 +172,10 @@ class Ownership:
             claim = self._new_claim(facts, str(uuid.uuid4()), 1, "the installation")
         named_stores = [store for store in survey.stores if store.name in (LAKE, *names)]
         own_stores = [store for store in named_stores if plan.find_refusal(facts, claim, [store]) is None]
+        for store in own_stores:
+            holder = self.holders[store.name]
+            if store.name == LAKE and str(store) not in claim.locations and isinstance(holder, BucketClaims):
+                holder.probe(store)  # the lake was copied to a store that `tiering install` has not seen
         claim = claim.with_current_identity(
             facts.database, {str(store): str(Path.cwd()) for store in own_stores if store.exists}
         )

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import hashlib
 import io
+import itertools
+import random
 import re
-from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import dataclass, field
+import secrets
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from typing import TYPE_CHECKING, Protocol
 
 from pydantic import SecretStr
@@ -16,7 +21,8 @@ from tiering import errors
 from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.objects.backups import BackupObjects, open_backup_location
-from tiering.stores.objects.client import TIMEOUT_SECONDS
+from tiering.stores.objects.client import TEMPORARY, TIMEOUT_SECONDS
+from tiering.stores.objects.probe import probe_existing_object
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, PREFIX, VAULT, WARM_MONGO, OwnerClaim, StoreFacts
 
@@ -30,6 +36,10 @@ WAIT_SECONDS = 5
 
 _KEY = re.compile(re.escape(PREFIX) + r"(\d{10})\.json")
 _BYTES_MAX = 1 << 20
+_LOCK_PREFIX = f"{TEMPORARY}claim-"
+_LOCK_TTL = timedelta(minutes=5)
+"""Longer than the requests under the lock can take, with their retries."""
+_NESTED_KEYS_MAX = 10_000
 _HISTORY = {LAKE: ("_marks/0", "compliance/"), VAULT: ("compliance/",)}
 """Where an installation from before claims has left records that another one would take for its own.
 
@@ -63,7 +73,7 @@ class BucketClaims:
     def location(self) -> str:
         """The endpoint and the bucket, or the directory."""
         if isinstance(self.objects, S3Objects):
-            return f"{self.objects.endpoint_url.rstrip('/')}/{self.objects.bucket}"
+            return f"{self.objects.endpoint.url}/{self.objects.bucket}"
         return str(self.objects.root)
 
     def read(self, *, is_needed: bool) -> StoreFacts:
@@ -79,7 +89,7 @@ class BucketClaims:
         if entries:
             number, stat = entries[-1]
             if (claim := self._parsed.get((stat.key, stat.etag))) is None:
-                claim = OwnerClaim.from_json(fetch_bytes(objects, stat.key, _BYTES_MAX), objects.location(stat.key))
+                claim = _read_claim(objects, stat.key)
                 self._parsed[stat.key, stat.etag] = claim
         prefixes = () if claim else _HISTORY.get(self.name, ())
         if self.name == LAKE and (claim is None or claim.is_ended):
@@ -91,10 +101,75 @@ class BucketClaims:
         """Create the next object. Of concurrent writers, one succeeds."""
         data, key = claim.to_json().encode(), f"{PREFIX}{max(claim.epoch, facts.number + 1):010d}.json"
         try:
-            self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
+            with _lock_claims(self.objects):
+                self.objects.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
         except (errors.AlreadyExists, errors.CommitConflict):
             return False
         return True
+
+    def probe(self, facts: StoreFacts) -> None:
+        """Raise Unsupported if a bucket that has a claim lacks a capability. Other failures show in its next use."""
+        if isinstance(self.objects, S3Objects) and facts.claim:
+            with suppress(errors.TransientError, errors.AccessDenied, errors.StoreFull):
+                probe_existing_object(self.objects.with_timeout(WAIT_SECONDS), f"{PREFIX}{facts.number:010d}.json")
+
+
+@contextmanager
+def _lock_claims(objects: BackupObjects) -> Iterator[None]:
+    """Exclude other writers of claims where the store cannot. A ledger's lock would not: a rival has another ledger.
+
+    Each writer adds an object and then lists them, so at least one of two sees the other, and raises CommitConflict.
+    """
+    if not isinstance(objects, S3Objects) or objects.has_create_only():
+        yield
+        return
+    key = _LOCK_PREFIX + secrets.token_hex(8)
+    objects.put_new(key, io.BytesIO(), 0, hashlib.sha256().hexdigest())
+    expired_keys: list[str] = []
+    try:
+        cutoff = objects.stat(key).modified_at - _LOCK_TTL
+        rivals = [stat for stat in objects.list(_LOCK_PREFIX) if stat.key != key]
+        expired_keys = [stat.key for stat in rivals if stat.modified_at < cutoff]
+        if len(rivals) == len(expired_keys):
+            yield
+            return
+    finally:
+        with suppress(errors.ObjectLocked):
+            objects.delete([key, *expired_keys])
+    time.sleep(random.uniform(0, 0.5))
+    raise errors.CommitConflict("claim", objects.location(""), "another process is claiming it")
+
+
+def find_nested_installation(bucket: S3Objects, installation_id: str) -> str:
+    """Return another installation's location around or inside an unclaimed one; empty if none is found.
+
+    Outside the prefix nothing is listed: claims are requested by name, and the store may deny that.
+    """
+    if any(bucket.list(PREFIX)):
+        return ""
+    segments = bucket.bucket.split("/")
+    outer_locations = ["/".join(segments[:length]) for length in range(1, len(segments))]
+    claims = {location: _read_claim_by_name(replace(bucket, bucket=location)) for location in outer_locations}
+    for stat in itertools.islice(bucket.list(), _NESTED_KEYS_MAX):
+        folder, _, name = stat.key.rpartition(f"/{PREFIX}")
+        if folder and _KEY.fullmatch(PREFIX + name):
+            claims[f"{bucket.bucket}/{folder}"] = _read_claim(bucket, stat.key)
+    for location, claim in claims.items():
+        if claim and not claim.is_ended and claim.installation_id != installation_id:
+            return location
+    return ""
+
+
+def _read_claim_by_name(bucket: S3Objects) -> OwnerClaim | None:
+    claim = None
+    with suppress(errors.NotFound, errors.AccessDenied):
+        for number in itertools.count(1):
+            claim = _read_claim(bucket, f"{PREFIX}{number:010d}.json")
+    return claim
+
+
+def _read_claim(objects: BackupObjects, key: str) -> OwnerClaim:
+    return OwnerClaim.from_json(fetch_bytes(objects, key, _BYTES_MAX), objects.location(key))
 
 
 @dataclass(frozen=True, slots=True)

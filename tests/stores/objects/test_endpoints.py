@@ -1,0 +1,148 @@
+"""One URL configures every S3 client: its options, a path, credentials that expire, and `Retry-After`."""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+import secrets
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from urllib.parse import quote
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import SecretStr, ValidationError
+
+from tests.stores.objects.buckets import made, on_seaweed
+from tests.stores.objects.contract_objects import put
+from tests.stores.objects.tutorial import Tutorial
+from tests.support.servers.http_proxy import http_proxy
+from tests.support.servers.s3_providers import error, forward_signed
+from tiering import errors
+from tiering.model.buckets import S3Endpoint, normalize_location, parse_endpoint, split_location
+from tiering.query.stores import duck
+from tiering.settings import RegionSettings
+from tiering.stores.objects.dialects import parse_retry_after
+
+NOW = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        *(("lake_bucket", text) for text in ("s3://a/b", "/a", "a//b", "a/../b", "a/year=1", "a/*", "a/b c")),
+        *(("s3_url", f"https://s3.test?{text}") for text in ("x=1", "checksum", "checksum=md5&checksum=md5")),
+        ("s3_url", "http://s3.test?ca_file=/ca.pem"),
+        ("s3_url", "https://127.0.0.1?addressing=virtual"),
+        ("backup_s3_url", "https://s3.test/path?addressing=virtual"),
+    ],
+)
+def test_malformed_setting_is_refused(setting, value):
+    with pytest.raises(ValidationError, match=setting):
+        RegionSettings(_env_file=None, **{setting: value})
+
+
+def test_host_implies_options_that_the_url_overrides():
+    url = "https://cos.ap-beijing.myqcloud.com"  # only parsed
+    assert parse_endpoint(f"{url}/?addressing=path") == S3Endpoint(url, "path", "x-cos-forbid-overwrite", "md5")
+    assert parse_endpoint("https://notmyqcloud.com").addressing == "path"
+
+
+@given(st.text() | st.text("ab./=&?"))
+def test_any_text_is_parsed_exactly_or_refused(text):
+    assert parse_endpoint(f"https://s3.test?ca_file=/{quote(text)}").ca_file == f"/{text}"
+    assert (parse_retry_after(text, NOW) or 0) >= 0
+    with suppress(ValueError):
+        name, prefix = split_location(normalize_location(text))
+        assert f"{name}/{prefix}" in (text, f"{text}/")
+        assert not {"", ".", ".."} & set(prefix.split("/")[:-1])
+
+
+def test_retry_after_is_seconds_or_a_date():
+    assert [parse_retry_after(text, NOW) for text in ("7", "Thu, 01 Jan 2026 00:00:09 GMT", "-1")] == [7, 9, None]
+
+
+@pytest.mark.parametrize(
+    ("status", "seconds", "attempts", "family"),
+    [(429, "0", 3, errors.Throttled), (503, "600", 1, errors.Throttled), (501, "0", 1, errors.Unsupported)],
+)
+def test_request_is_repeated_only_as_the_store_says(settings, status, seconds, attempts, family):
+    requests, answer = [], error(status, "Busy", "its own reason", **{"Retry-After": seconds})
+    with (
+        http_proxy(settings.s3_url, lambda request: requests.append(request) or answer) as url,
+        pytest.raises(family, match=f"its own reason .Retry-After: {seconds}"),
+    ):
+        put(replace(on_seaweed(settings), endpoint_url=url), "key", b"data")
+    assert len(requests) == attempts
+
+
+@pytest.mark.slow
+def test_endpoint_with_a_path(fresh_settings, tmp_path):
+    def answer(request):
+        if not request.path.startswith("/storage/s3/"):
+            return error(400, "WrongPath")
+        return forward_signed(replace(request, path=request.path.removeprefix("/storage/s3")), fresh_settings)
+
+    with http_proxy(fresh_settings.s3_url, answer) as url:
+        Tutorial(fresh_settings, tmp_path, s3_url=f"{url}/storage/s3/").tier()
+
+
+@pytest.fixture
+def expiring_url(settings, tmp_path, monkeypatch):
+    """A store whose keys expire after 12 requests, and a profile that gets a new one after 6."""
+    file, uses = tmp_path / "credentials.json", {}
+
+    def issue():
+        key, expires_at = secrets.token_hex(8), datetime.now(UTC) + timedelta(minutes=9)  # due for renewal at once
+        keys = {"AccessKeyId": key, "SecretAccessKey": key, "SessionToken": key}
+        (tmp_path / key).write_text(json.dumps({"Version": 1, "Expiration": expires_at.isoformat(), **keys}))
+        (tmp_path / key).replace(file)
+
+    def answer(request):
+        key = re.search(r"Credential=(\w+)", request.headers["authorization"])[1]
+        count = uses[key] = uses.get(key, 0) + 1
+        if count == 6:
+            issue()
+        return error(400, "ExpiredToken") if count > 12 else forward_signed(request, settings)
+
+    issue()
+    (tmp_path / "config").write_text(f"[profile expiring]\ncredential_process = cat {file}\n")
+    variables = {"CONFIG_FILE": tmp_path / "config", "SHARED_CREDENTIALS_FILE": tmp_path / "none", "ACCESS_KEY_ID": ""}
+    for name, value in (variables | {"PROFILE": "expiring", "EC2_METADATA_DISABLED": "true"}).items():
+        monkeypatch.setenv(f"AWS_{name}", str(value))
+    with http_proxy(settings.s3_url, answer) as url:
+        yield url
+
+
+def chain_keys():
+    """Return keys that select the credential chain. A process caches its result by the secret."""
+    return {"access_key": SecretStr(""), "secret_key": SecretStr(secrets.token_hex(8))}
+
+
+@pytest.mark.slow
+def test_one_statement_outlives_its_credentials(settings, expiring_url):
+    bucket, file, count = made(on_seaweed(settings)), io.BytesIO(), 400_000
+    pq.write_table(pa.table({"n": range(count)}), file, row_group_size=10_000)
+    put(bucket, "rows.parquet", file.getvalue())
+    files = [bucket.location("rows.parquet"), bucket.location("gone.parquet")]
+    with duck.duckdb_connection(None) as engine:
+        duck.connect_to_files(engine, replace(bucket, endpoint_url=expiring_url, **chain_keys()), files)
+        duck.allow_files(engine, files)
+        duck.lock_down(engine)
+        statement = "SELECT sum(n) FROM read_parquet($1)"
+        assert engine.execute(statement, files[:1]).fetchall() == [(sum(range(count)),)]
+        with pytest.raises(errors.StoreUnavailable, match="404"), duck.map_errors("read", "rows"):
+            engine.execute(statement, files[1:])
+        with pytest.raises(errors.PermanentError, match="Permission"), duck.map_errors("read", "rows"):
+            engine.execute(statement, [bucket.location("other.parquet")])
+
+
+@pytest.mark.slow
+def test_tutorial_with_credentials_that_expire(fresh_settings, tmp_path, expiring_url):
+    keys = {f"s3_{name}": key for name, key in chain_keys().items()}
+    Tutorial(fresh_settings, tmp_path / "site", s3_url=expiring_url, **keys).tier()

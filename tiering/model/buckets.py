@@ -1,0 +1,106 @@
+"""The address of an object store with the options in its URL, and locations of the form `bucket/prefix`."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from functools import lru_cache
+from urllib.parse import unquote, urlsplit
+
+REFERENCE = "docs/reference/object-stores.md"
+
+IF_NONE_MATCH, NO_CREATE_ONLY = "if-none-match", "none"
+_OSS_HEADER, _COS_HEADER = "x-oss-forbid-overwrite", "x-cos-forbid-overwrite"
+
+_CHOICES = {
+    "addressing": ("path", "virtual"),
+    "create_only": (IF_NONE_MATCH, _OSS_HEADER, _COS_HEADER, NO_CREATE_ONLY),
+    "checksum": ("sha256", "md5"),
+}
+PROVIDER_OPTIONS = {
+    "aliyuncs.com": {"addressing": "virtual", "create_only": _OSS_HEADER, "checksum": "md5"},
+    "myqcloud.com": {"addressing": "virtual", "create_only": _COS_HEADER, "checksum": "md5"},
+    "backblazeb2.com": {"create_only": NO_CREATE_ONLY, "checksum": "md5"},
+    "r2.cloudflarestorage.com": {"checksum": "md5"},
+    "storage.googleapis.com": {"create_only": NO_CREATE_ONLY, "checksum": "md5"},
+}
+"""The defaults for the hosts of a domain. The probe confirms them."""
+
+# Engines read `=` in a path as a Hive partition, and `*`, `?` and `[` as patterns.
+_SEGMENT = re.compile(r"[A-Za-z0-9._-]+")
+
+
+@dataclass(frozen=True, slots=True)
+class S3Endpoint:
+    """How to reach an object store. botocore, DuckDB and PyIceberg are all configured from this.
+
+    Attributes:
+        url: without options and a final slash; it identifies the store.
+        addressing: whether the bucket is in the `path`, or in the host name (`virtual`).
+        create_only: the header that makes a write fail if its key exists, or `none`.
+        checksum: what the store verifies an upload with.
+        ca_file: the certificates of a private CA.
+    """
+
+    url: str
+    addressing: str = "path"
+    create_only: str = IF_NONE_MATCH
+    checksum: str = "sha256"
+    ca_file: str = ""
+
+    @property
+    def has_own_header(self) -> bool:
+        """Whether create-only writes use the header of OSS or COS, which a versioned bucket ignores."""
+        return self.create_only in (_OSS_HEADER, _COS_HEADER)
+
+
+@lru_cache(maxsize=64)
+def parse_endpoint(text: str) -> S3Endpoint:
+    """Parse `https://host:port/path?option=value&…`.
+
+    Raises:
+        ValueError: an option is unknown, repeated or impossible. The message repeats nothing of the URL.
+    """
+    url, _, query = text.partition("?")
+    address = urlsplit(url.rstrip("/"))
+    host = address.hostname or ""
+    options: dict[str, str] = {}
+    for option in filter(None, query.split("&")):
+        name, _, value = option.partition("=")
+        if name in options or name not in (*_CHOICES, "ca_file"):
+            raise ValueError(f"its options are {', '.join(_CHOICES)} and ca_file, each at most once")
+        if name in _CHOICES and value not in _CHOICES[name]:
+            raise ValueError(f"{name} is one of {', '.join(_CHOICES[name])}")
+        options[name] = unquote(value)
+    if "ca_file" in options and not (address.scheme == "https" and options["ca_file"].startswith("/")):
+        raise ValueError("ca_file needs https and an absolute path")
+    defaults = next((values for domain, values in PROVIDER_OPTIONS.items() if f".{host}".endswith(f".{domain}")), {})
+    endpoint = S3Endpoint(url.rstrip("/"), **defaults | options)
+    if endpoint.addressing == "virtual" and (address.path or re.fullmatch(r"[\d.]*|.*:.*", host)):
+        raise ValueError("virtual addressing needs a host name, and no path")
+    return endpoint
+
+
+def check_endpoint(text: str) -> str:
+    """Return a URL that `parse_endpoint` accepts, or raise its ValueError."""
+    parse_endpoint(text)
+    return text
+
+
+def normalize_location(text: str) -> str:
+    """Return `bucket` or `bucket/prefix` without a final slash; ValueError if it is neither."""
+    location = text.removesuffix("/")
+    if text and not all(_SEGMENT.fullmatch(segment) and segment.strip(".") for segment in location.split("/")):
+        raise ValueError("write bucket or bucket/prefix, with only letters, digits, dots, hyphens and underscores")
+    return location
+
+
+def split_location(location: str) -> tuple[str, str]:
+    """Return the bucket's name and the start of all keys, which is empty or ends with a slash."""
+    name, _, prefix = location.partition("/")
+    return name, prefix and f"{prefix}/"
+
+
+def is_nested(left: str, right: str) -> bool:
+    """Return whether one of two different locations is inside the other."""
+    return left.startswith(f"{right}/") or right.startswith(f"{left}/")

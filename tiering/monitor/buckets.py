@@ -1,0 +1,44 @@
+"""What `tiering doctor` finds out by probing the buckets."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+
+from tiering import errors
+from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
+from tiering.onboarding.buckets import EXPIRY_HINT, describe_expiry, probe_store, used_buckets
+from tiering.settings import Settings
+from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.opening import Stores
+from tiering.stores.owner.plan import LAKE
+
+
+def check_capabilities(settings: Settings, stores: Stores, unreachable: Collection[str]) -> Iterator[DoctorRemark]:
+    """Probe each bucket that the policy uses, except the servers that were `unreachable`. Only an owner calls this."""
+    for name, bucket in used_buckets(settings, stores).items():
+        if (server := f"s3/{bucket.bucket}") in unreachable:
+            continue
+        try:
+            yield from _probe(server, name, bucket)
+        except errors.NotFound:  # reported with the bucket's configuration
+            continue
+        except (errors.AccessDenied, errors.ObjectLocked) as exc:  # these may be a reader's credentials
+            text = f"not completed, because `{exc.operation}` failed: {exc.cause}"
+            yield DoctorRemark(server, "probe", DoctorVerdict.LIMIT, text, exc.hint)
+        except errors.TieringError as exc:
+            yield DoctorRemark(server, "probe", DoctorVerdict.PROBLEM, exc.cause, exc.hint)
+
+
+def _probe(server: str, name: str, bucket: S3Objects) -> Iterator[DoctorRemark]:
+    bucket.require_bucket()  # some stores would create it for a write
+    if expiry := describe_expiry(name, bucket):
+        verdict = DoctorVerdict.PROBLEM if name == LAKE else DoctorVerdict.LIMIT
+        yield DoctorRemark(server, "lifecycle", verdict, expiry, EXPIRY_HINT)
+    if not probe_store(name, bucket):
+        text = "not probed, because Object Lock would retain the test object"
+        yield DoctorRemark(server, "probe", DoctorVerdict.LIMIT, text, "Run `tiering install`.")
+    elif bucket.has_create_only():
+        yield DoctorRemark(server, "probe", DoctorVerdict.OK, "passed")
+    else:
+        text = "passed without create-only writes, which backups and a failover's lease need"
+        yield DoctorRemark(server, "probe", DoctorVerdict.LIMIT, text, "Keep those in another store.")

@@ -1,0 +1,96 @@
+"""Decide whether the configured buckets can keep our guarantees, for `install`, `backups init` and `doctor`."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import combinations
+
+from tiering import errors
+from tiering.backup.api import backed_up_stores
+from tiering.lifecycle.schema.creation import has_file_datasets
+from tiering.model.buckets import is_nested
+from tiering.query.stores.duck import hash_object
+from tiering.settings import Settings
+from tiering.stores.objects.backups import open_backup_location, require_backup_capability
+from tiering.stores.objects.probe import probe_bucket, probe_existing_object
+from tiering.stores.objects.s3 import S3Objects
+from tiering.stores.opening import Stores
+from tiering.stores.owner.holders import find_nested_installation
+from tiering.stores.owner.plan import FILES, LAKE, PREFIX, SETTINGS, VAULT
+
+log = logging.getLogger(__name__)
+
+EXPIRY_HINT = "Limit that rule to other prefixes, or choose another location."
+_SIDE_BY_SIDE_HINT = "Use prefixes side by side, such as `company/tiering/lake` and `company/tiering/backups`."
+
+
+def used_buckets(settings: Settings, stores: Stores) -> dict[str, S3Objects]:
+    """Return the buckets that the policy writes to, by store name.
+
+    Raises:
+        SettingsError: one location is inside another, so a backup or a mirror of the outer one would include it.
+    """
+    buckets = {LAKE: stores.objects, FILES: stores.files}
+    if backed_up_stores(settings):
+        with suppress(errors.SettingsError):  # reported where the location is used
+            if isinstance(location := open_backup_location(settings), S3Objects):
+                buckets[VAULT] = location
+    for (name, bucket), (other_name, other) in combinations(buckets.items(), 2):
+        if bucket.endpoint.url == other.endpoint.url and is_nested(bucket.bucket, other.bucket):
+            cause = f"the {name} {bucket.bucket} and the {other_name} {other.bucket} overlap"
+            raise errors.SettingsError("use", SETTINGS[other_name], cause, _SIDE_BY_SIDE_HINT)
+    return {name: bucket for name, bucket in buckets.items() if name != FILES or has_file_datasets(stores.policies)}
+
+
+def require_capable_buckets(buckets: Mapping[str, S3Objects], installation_id: str) -> dict[str, S3Objects]:
+    """Check and probe buckets; return those that must first be created or claimed.
+
+    An outage or a denied request is only logged, because the hot and warm tiers work without a bucket.
+
+    Raises:
+        Unsupported: a bucket lacks a capability, or a lifecycle rule of a shared bucket would delete the lake.
+        NotOwner: a new location is inside that of another installation, or contains one.
+    """
+    postponed = {}
+    for name, bucket in buckets.items():
+        try:
+            if other := find_nested_installation(bucket, installation_id):
+                cause = f"it overlaps {other}, which belongs to another installation"
+                raise errors.NotOwner("use", bucket.location(""), cause, _SIDE_BY_SIDE_HINT)
+            if expiry := describe_expiry(name, bucket):
+                if name == LAKE and bucket.is_shared:
+                    raise errors.Unsupported("use", bucket.location(""), expiry, EXPIRY_HINT)
+                log.warning("bucket %s: %s. %s", bucket.bucket, expiry, EXPIRY_HINT)
+            if not probe_store(name, bucket):
+                postponed[name] = bucket
+        except errors.NotFound:
+            postponed[name] = bucket
+        except (errors.TransientError, errors.PermanentError) as exc:
+            if isinstance(exc, errors.Unsupported | errors.NotOwner):
+                raise
+            log.warning("bucket %s was not probed, so run `tiering doctor` later: %s", bucket.bucket, exc)
+            if isinstance(exc, errors.TransientError):
+                break
+    return postponed
+
+
+def probe_store(name: str, bucket: S3Objects) -> bool:
+    """Probe an existing bucket for its use; raises as `probe_bucket`. Return False if it must be claimed first."""
+    engine_read = hash_object if name == LAKE else None
+    if name == VAULT:
+        require_backup_capability(bucket)
+    if not bucket.default_retention():
+        probe_bucket(bucket, engine_read)
+    elif claim := next(bucket.list(PREFIX), None):  # a new object could not be deleted
+        probe_existing_object(bucket, claim.key, engine_read)
+    else:
+        return False
+    return True
+
+
+def describe_expiry(name: str, bucket: S3Objects) -> str:
+    """Describe the lifecycle rules that would delete our objects; empty if there is none. Files are their writer's."""
+    rules = [] if name == FILES else bucket.expiry_rules(("lake/", "iceberg/") if name == LAKE else ("",))
+    return f"the bucket's lifecycle rule {', '.join(rules)} deletes objects of the {name}" if rules else ""

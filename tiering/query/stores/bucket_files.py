@@ -1,0 +1,81 @@
+"""A file system through which DuckDB reads the lake with botocore, for credentials that expire.
+
+httpfs keeps the credentials with which a statement began, so a long query would outlive them.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from functools import cache
+from typing import Any
+
+from fsspec import AbstractFileSystem
+
+from tiering import errors
+from tiering.stores.objects.s3 import S3Objects
+
+
+@contextmanager
+def _as_connection_error(path: str) -> Iterator[None]:
+    """DuckDB keeps only an exception's text, by which `duck.map_errors` knows this one."""
+    try:
+        yield
+    except errors.TieringError as exc:
+        raise ConnectionError(f"HTTP request for '{path}': {exc.cause}") from exc
+
+
+class BucketFiles(AbstractFileSystem):  # type: ignore[misc]
+    """The objects of one bucket, read-only. They never change, so each one's size is requested once."""
+
+    protocol = "s3"
+    cachable = False
+
+    def __init__(self, objects: S3Objects) -> None:
+        super().__init__()
+        self._objects, self._stat = objects, cache(objects.stat)
+
+    def glob(self, path: str, **_: Any) -> list[str]:
+        """Return the path itself: queries name each file."""
+        return [path]
+
+    def info(self, path: str, **_: Any) -> dict[str, Any]:
+        """Return an object's size and time."""
+        with _as_connection_error(path):
+            stat = self._stat(self._objects.key(path))
+        return {"name": path, "type": "file", "size": stat.size, "modified": stat.modified_at}
+
+    def modified(self, path: str) -> datetime:
+        """Return when an object was written."""
+        modified_at: datetime = self.info(path)["modified"]
+        return modified_at
+
+    def open(self, path: str, *_: Any, **__: Any) -> _OpenObject:
+        """Open an object for reading."""
+        return _OpenObject(self._objects, path, self.info(path)["size"])
+
+
+class _OpenObject:
+    """Has a position per thread, because DuckDB's threads may share a handle, and each seeks before it reads."""
+
+    def __init__(self, objects: S3Objects, path: str, size: int) -> None:
+        self._objects, self._path, self._size = objects, path, size
+        self._positions: dict[int, int] = {}
+
+    def seek(self, position: int) -> None:
+        self._positions[threading.get_ident()] = position
+
+    def tell(self) -> int:
+        return self._positions.get(threading.get_ident(), 0)
+
+    def read(self, length: int) -> bytes:
+        begin = self.tell()
+        with _as_connection_error(self._path):
+            data = self._objects.read_range(self._objects.key(self._path), begin, min(begin + length, self._size))
+        self.seek(begin + len(data))
+        return data
+
+    def close(self) -> None:
+        self._positions.clear()

@@ -1,0 +1,69 @@
+"""Adapt a botocore client to stores other than Amazon's: their create-only headers, Content-MD5 and `Retry-After`."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+from contextlib import suppress
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from functools import partial
+from typing import Any
+
+from tiering.model.buckets import IF_NONE_MATCH, S3Endpoint
+
+RETRY_AFTER_SECONDS_MAX = 30
+"""A request that is told to wait longer fails, and is left to its task's retries."""
+
+_CREATE_ONLY = "tiering_create_only"
+
+
+def install_dialect(client: Any, endpoint: S3Endpoint, attempts_max: int) -> None:
+    """Register the handlers. Callers write `IfNoneMatch="*"` for every store."""
+    events = client.meta.events
+    events.register("before-call.s3.DeleteObjects", _replace_crc_with_md5)
+    events.register_first("needs-retry.s3", partial(_delay_as_told, attempts_max))
+    if endpoint.create_only != IF_NONE_MATCH:
+        events.register("provide-client-params.s3", _remove_conditions)
+    if endpoint.has_own_header:
+        events.register("before-call.s3", partial(_add_create_only_header, endpoint.create_only))
+
+
+def content_md5(data: bytes) -> str:
+    """Return the value of Content-MD5 for a body."""
+    return base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
+
+
+def parse_retry_after(text: str, now: datetime) -> float | None:
+    """Return the seconds to wait, from a number or an HTTP date; None if it is neither."""
+    if text.isascii() and text.isdigit():
+        return float(text)
+    with suppress(ValueError, TypeError, OverflowError):
+        return max(0.0, (parsedate_to_datetime(text) - now).total_seconds())
+    return None
+
+
+def _replace_crc_with_md5(params: dict[str, Any], **_: Any) -> None:
+    """Every store accepts Content-MD5 here. Some require it, and some refuse a second checksum."""
+    params["context"].get("checksum", {}).pop("request_algorithm", None)
+    params["headers"]["Content-MD5"] = content_md5(params["body"])
+
+
+def _remove_conditions(params: dict[str, Any], context: dict[str, Any], **_: Any) -> None:
+    context[_CREATE_ONLY] = params.pop("IfNoneMatch", None)
+    params.pop("IfMatch", None)  # a change of class also finds a concurrent write among the versions
+
+
+def _add_create_only_header(header: str, params: dict[str, Any], context: dict[str, Any], **_: Any) -> None:
+    if context.get(_CREATE_ONLY):
+        params["headers"][header] = "true"
+
+
+def _delay_as_told(attempts_max: int, response: Any, attempts: int, **_: Any) -> float | bool | None:
+    """Return the seconds before the next attempt, False for no attempt, or None to let botocore decide."""
+    if response is None or response[0].status_code not in (429, 503):
+        return None
+    seconds = parse_retry_after(response[0].headers.get("Retry-After", ""), datetime.now(UTC))
+    if seconds is None:
+        return None
+    return seconds if attempts < attempts_max and seconds <= RETRY_AFTER_SECONDS_MAX else False

@@ -1,0 +1,109 @@
+"""Try the requests that our guarantees rest on, because "S3-compatible" stores refuse or silently ignore some."""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import secrets
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+from tiering import errors
+from tiering.model.buckets import REFERENCE
+from tiering.stores.limits import fetch_bytes
+from tiering.stores.objects.client import TEMPORARY
+from tiering.stores.objects.s3 import S3Objects
+
+EngineRead = Callable[[S3Objects, str], str]
+"""Reads a key as a query would, and returns its SHA-256."""
+
+_PREFIX = f"{TEMPORARY}probe-"
+_DATA = b"Tiering tests this bucket. This object may be deleted.\n"
+_ABANDONED_AFTER = timedelta(minutes=30)
+_BYTES_MAX = 1 << 20
+
+_HINT = f"See {REFERENCE} for the options of the store's URL, and for the stores that work."
+_CREATE_ONLY_HINT = (
+    "Add `?create_only=none` to the store's URL: it can then hold the lake and files, but not backups or a "
+    f"failover's lease ({REFERENCE})."
+)
+
+
+def probe_bucket(bucket: S3Objects, engine_read: EngineRead | None = None) -> None:
+    """Write an object twice, list it and its versions, read it and delete it. No other listing shows it.
+
+    Raises:
+        Unsupported: a capability is missing; the cause names it.
+        TieringError: the store is unreachable, or denies a request.
+    """
+    bucket, key = replace(bucket, guard=None), _PREFIX + secrets.token_hex(8)
+    cutoff = datetime.now(UTC) - _ABANDONED_AFTER
+    with _capability(bucket, "listings"):  # first, so that credentials that cannot delete pile nothing up
+        bucket.delete([stat.key for stat in bucket.list(_PREFIX) if stat.modified_at < cutoff])
+    try:
+        with _capability(bucket, "uploads"):
+            try:
+                _create(bucket, key, _DATA)
+            except errors.Unsupported as exc:  # find out whether the condition is at fault
+                bucket.put_intact(key, io.BytesIO(_DATA), len(_DATA), hashlib.sha256(_DATA).hexdigest(), None)
+                raise _missing(bucket, "create-only writes", exc.cause, _CREATE_ONLY_HINT) from exc
+        _probe_object(bucket, key, _DATA, engine_read)
+    except errors.TieringError as exc:
+        if not (isinstance(exc, errors.StoreUnavailable) and exc.store):
+            with suppress(errors.TieringError):
+                bucket.delete([key])
+        raise
+    with _capability(bucket, "deletes"):
+        bucket.delete([key])
+        if any(bucket.versions_of(key)):
+            raise _missing(bucket, "deletes", "a deleted object is still listed")
+
+
+def probe_existing_object(bucket: S3Objects, key: str, engine_read: EngineRead | None = None) -> None:
+    """Like `probe_bucket`, but nothing is added or deleted: the object is offered its own bytes again."""
+    _probe_object(replace(bucket, guard=None), key, fetch_bytes(bucket, key, _BYTES_MAX), engine_read)
+
+
+def _probe_object(bucket: S3Objects, key: str, data: bytes, engine_read: EngineRead | None) -> None:
+    with _capability(bucket, "create-only writes", _CREATE_ONLY_HINT):
+        if _create(bucket, key, data):
+            cause = f"it ignored {bucket.endpoint.create_only} and overwrote an object"
+            raise _missing(bucket, "create-only writes", cause, _CREATE_ONLY_HINT)
+    with _capability(bucket, "consistent listings"):
+        if key not in (stat.key for stat in bucket.list(key)):
+            raise _missing(bucket, "consistent listings", "a new object is not listed")
+    with _capability(bucket, "listings of versions"):
+        if not any(bucket.versions_of(key)):
+            raise _missing(bucket, "listings of versions", "a new object's version is not listed")
+    if engine_read:
+        try:
+            sha256 = engine_read(bucket, key)
+        except errors.TieringError as exc:
+            bucket.stat(key)  # an outage or a missing permission is not DuckDB's fault
+            raise _missing(bucket, "reads through DuckDB", exc.cause, exc.hint or _HINT) from exc
+        if sha256 != hashlib.sha256(data).hexdigest():
+            raise _missing(bucket, "reads through DuckDB", "it returned other bytes")
+
+
+def _create(bucket: S3Objects, key: str, data: bytes) -> bool:
+    with suppress(errors.AlreadyExists):
+        bucket.put_new(key, io.BytesIO(data), len(data), hashlib.sha256(data).hexdigest())
+        return True
+    return False
+
+
+@contextmanager
+def _capability(bucket: S3Objects, name: str, hint: str = _HINT) -> Iterator[None]:
+    """Report a request that the store does not understand as a missing capability."""
+    try:
+        yield
+    except errors.PermanentError as exc:
+        if exc.operation == "probe" or type(exc) not in (errors.PermanentError, errors.Unsupported):
+            raise
+        raise _missing(bucket, name, exc.cause, hint) from exc
+
+
+def _missing(bucket: S3Objects, capability: str, reason: str, hint: str = _HINT) -> errors.Unsupported:
+    return errors.Unsupported("probe", bucket.location(""), f"{capability} do not work: {reason}", hint)
