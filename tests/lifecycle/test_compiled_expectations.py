@@ -141,3 +141,19 @@ def test_random_units_get_the_results_of_great_expectations(connection, oracle, 
             if operation in (CheckOperation.UNIQUE, CheckOperation.REGEX)
         }
         assert {one for one in expected - set(totals) if one[0] == "SQL" or one[1] not in sql_only} == set()
+
+
+@pytest.mark.slow
+def test_a_real_is_compared_with_a_set_as_great_expectations_does(connection, oracle, tmp_path):
+    suite = [
+        {"type": f"expect_column_values_to_{verb}_in_set", "kwargs": {"column": "single", "value_set": values}}
+        for verb in ("be", "not_be")
+        for values in ([-0.01], [-0.01, None], [-0.01, 5])
+    ]
+    (file := tmp_path / "suite.json").write_text(json.dumps({"name": "drawn", "expectations": suite}))
+    drawn = dataset(name="drawn", key=("id", "ts"), suite=file.name, suite_file=str(file))
+    with connection, connection.cursor() as cursor:
+        cursor.execute("INSERT INTO public.drawn (id, ts, single) VALUES (1, %s, -0.01)", (FRIDAY.begin,))
+    columns = plan_columns(partitions.described_columns(connection, "public.drawn"))
+    results = run_checkpoint(connection, TABLE, drawn, FRIDAY, columns, None, False, "sealed").validation["results"]
+    assert [result["success"] for result in results[-len(suite) :]] == [result.success for result in oracle(suite)]

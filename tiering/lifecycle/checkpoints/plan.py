@@ -291,7 +291,11 @@ def _take_arguments(
         _require_compilable(all(value != (math.inf if ">" in sign else -math.inf) for sign, value in bounds))
         return {"bounds": bounds}
     if operation is CheckOperation.IN_SET:
-        return {"operand": _parse_value_set(kwargs.pop("value_set", None), columns[0])}
+        value_set = kwargs.pop("value_set", None)
+        values = _parse_value_set(value_set, columns[0])
+        # PostgreSQL rounds a list to `real`, but not a single value, and Great Expectations keeps this list's null.
+        is_rounded = columns[0].kind is Kind.FLOAT4 and name.endswith("not_be_in_set") and None in value_set
+        return {"operand": (*values, values[0]) if is_rounded else values}
     if operation in (CheckOperation.REGEX, CheckOperation.LIKE):
         pattern = kwargs.pop("regex" if operation is CheckOperation.REGEX else "like_pattern", None)
         _require_compilable(columns[0].kind is Kind.TEXT and isinstance(pattern, str))
