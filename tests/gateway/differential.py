@@ -35,8 +35,8 @@ from tiering.originals.store import Originals
 from tiering.stubs.plan.comparison import MARKERS
 
 SHARES = 16
-COMMANDS_PER_TRIM, TRIMS_PER_KILL = 100, 5
-COMMANDS_PER_INCIDENT, COMMANDS_DURING_INCIDENT, COMMANDS_ALSO_DIRECT = 250, 25, 200
+COMMANDS_PER_TRIM, TRIMS_PER_KILL = 150, 5
+COMMANDS_PER_INCIDENT, COMMANDS_DURING_INCIDENT, COMMANDS_ALSO_DIRECT = 625, 40, 200
 
 
 class Incidents:
@@ -112,7 +112,7 @@ def compare(world: GatewayWithTwin, commands: int, seed: int, incidents: Inciden
     world.trim()
     drawn = incidents.draw(chance) if incidents else None
     period = min(COMMANDS_PER_INCIDENT, max(commands // 6, 60) if incidents else commands)
-    happens_at = period - COMMANDS_DURING_INCIDENT if incidents else period
+    happens_at = period - min(COMMANDS_DURING_INCIDENT, period // 3) if incidents else period
     for begin in range(0, commands, period):
         if incidents and begin < commands * 9 // 10 + 1 <= begin + period:
             cool(world.stores)
