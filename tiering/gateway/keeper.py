@@ -180,7 +180,9 @@ class StubKeeper:
             if self._is_lost:
                 raise _keeper_lost_error()
             self.guard.prepare_change(namespace)
-            stubs = list(self.state.find(id_filter(part), "state", "ids", "refs", "manifest", "first", "is_dated"))
+            stubs = list(
+                self.state.find(id_filter(part), "state", "count", "ids", "refs", "manifest", "first", "is_dated")
+            )
             if any(stub["state"] in (PROPOSED, TRIMMING) for stub in stubs):  # not ours: a trim ends under this lock
                 self._is_lost = True
                 raise _keeper_lost_error()
