@@ -211,12 +211,17 @@ $(ENGINES)/pgbouncer:
 	printf '#!/bin/sh\nLD_LIBRARY_PATH="%s" exec "%s" "$$@"\n' "$$PWD"/debian/usr/{lib/*-linux-gnu,sbin/pgbouncer} > pgbouncer
 	chmod +x pgbouncer
 
-engines: $(ENGINES)/pgbouncer
+$(ENGINES)/postgres-14: | $(ENGINES)/etcd
+	@micromamba create --quiet --yes --prefix "$$PWD/$(ENGINES)/postgresql" --channel conda-forge postgresql=14
+	ln -sf postgresql/bin/postgres $@
+
+engines: $(ENGINES)/pgbouncer $(ENGINES)/postgres-14
 engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/promtool $(ENGINES)/minio ## run the tests that need Valkey, Patroni, Kubernetes, Prometheus, MinIO or Garage; downloads them to build/
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" PATH="$$PWD/$(ENGINES):$$PATH"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m pip install --quiet -c constraints.txt -r <($(PY) infra/requirements.py ha,operators)
 	$(PY) -m pytest -q -n 2 tests/regions/test_patroni.py tests/stores/objects/test_real_stores.py tests/monitor/plan/test_rules.py tests/stores/postgres/test_provider_urls.py \
+	  tests/recovery/test_logical_backups.py::test_a_lost_server_is_drilled_and_recovered_with_every_row \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
 installed: $(TEST_STAMP) ## build and install the wheel, and run the steps in docs/getting-started/installed.md

@@ -84,7 +84,7 @@ def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
     _, catalogue = api.open_configured_catalogue()
     backup = catalogue.entry(backup_id).backup
     try:
-        api.backups_of(catalogue, backup.store, backup.source).verify(backup, now)
+        api.backups_with(catalogue, backup).verify(backup, now)
     except (LeaseHeld, Unsupported) as exc:
         return mark_skipped(_log_skip_reason(exc), None)
     return backup_id
@@ -101,7 +101,7 @@ def test_restore(source: str, backup_id: str | None, now: datetime) -> Catalogue
     settings, catalogue = api.open_configured_catalogue()
     backup = catalogue.entry(backup_id).backup
     try:
-        api.backups_of(catalogue, backup.store, backup.source, settings.scratch_dir).prove(backup, now)
+        api.backups_with(catalogue, backup, settings.scratch_dir).prove(backup, now)
     except (LeaseHeld, Unsupported) as exc:
         return mark_skipped(_log_skip_reason(exc), None)
     return catalogue.entry(backup_id)

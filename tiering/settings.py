@@ -122,6 +122,7 @@ class Settings(BackupLocation, WatchdogSettings):
     policies: Path = Path("deployments/policies.yaml")
     app_data_dir: Path | None = Field(default=None, description="a directory of application files to back up")
     scratch_dir: Path | None = Field(default=None, description="for temporary files; default: the system's")
+    scratch_pg_url: OptionalUrl = None
     journal_dir: Path = Field(
         default=Path(".tiering-journal"),
         description="where an access client journals write-behind writes until they are flushed; must be durable",
@@ -194,6 +195,7 @@ class RecoverySettings(BackupLocation):
     evidence_key: SecretStr | None = None
     notify_urls: OptionalUrl = None
     scratch_dir: Path | None = None
+    scratch_pg_url: OptionalUrl = None
 
     @field_validator("s3_url")
     @classmethod

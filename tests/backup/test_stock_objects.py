@@ -166,7 +166,9 @@ def test_a_postgresql_role_needs_only_what_doctor_names():
         own_buckets = "".join(f"TIERING_{use.upper()}_BUCKET=ops-{use}\n" for use in ("lake", "backup", "files"))
         env.write_text(env.read_text().replace("/trading'", "/trading_warm'") + own_buckets)
         site.ok("install", "--class", "audit_logs")
+        site.set_policy(("  postgresql:\n    full", "  postgresql:\n    method: physical\n    full"))
         assert site.tiering("backup", "postgresql").code == 1
+        site.set_policy()
         for remedy in remedies(site, "postgresql"):
             if remedy.startswith("host "):
                 hba.write_text(f"{remedy}\n{hba.read_text()}")

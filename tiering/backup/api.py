@@ -15,10 +15,20 @@ from tiering.backup import retention
 from tiering.backup.catalogue import Catalogue, Progress, mirror_to_postgres, no_progress, open_catalogue
 from tiering.backup.interface import StoreBackups
 from tiering.backup.plan.clusters import ArchivedClusters
+from tiering.backup.plan.method import find_physical_obstacle
 from tiering.backup.plan.timelines import Timelines
-from tiering.backup.sources import sources_of, sources_to_back_up
+from tiering.backup.sources import POSTGRES_SCHEMES, sources_of, sources_to_back_up
 from tiering.context import load_policies
-from tiering.model.backup import Backup, BackupKind, BackupState, BackupStrategy, CatalogueEntry, StoreName
+from tiering.model.backup import (
+    LOGICAL_SUFFIX,
+    Backup,
+    BackupKind,
+    BackupMethod,
+    BackupState,
+    BackupStrategy,
+    CatalogueEntry,
+    StoreName,
+)
 from tiering.policy.backups import KINDS, parse_strategy
 from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.ledger.catalogue import newest_backup_times
@@ -55,9 +65,21 @@ class ArchiveState:
     clusters: ArchivedClusters | None = None
 
 
-def backups_of(catalogue: Catalogue, store: StoreName, source: str, scratch_dir: Path | None = None) -> StoreBackups:
-    """Return the backups of one source. Only the modules of that store are imported."""
+def backups_of(
+    catalogue: Catalogue, store: StoreName, source: str, scratch_dir: Path | None = None,
+    *, is_logical: bool | None = None,
+) -> StoreBackups:  # fmt: skip
+    """Return the backups of one source. Only the modules of that store are imported.
+
+    PostgreSQL may have physical and logical backups. The default is the method of the newest usable one.
+    """
+    if store is StoreName.POSTGRESQL and is_logical is None:
+        is_logical = _is_newest_logical(catalogue, source)
     match store:
+        case StoreName.POSTGRESQL if is_logical:
+            from tiering.backup.postgres.logical.backups import LogicalBackups
+
+            return LogicalBackups(catalogue, source, scratch_dir)
         case StoreName.POSTGRESQL:
             from tiering.backup.postgres.backups import PostgresBackups
 
@@ -79,6 +101,47 @@ def backups_of(catalogue: Catalogue, store: StoreName, source: str, scratch_dir:
 
             files = ConfigurationBackups if store is StoreName.CONFIGURATION else ApplicationDataBackups
             return files(catalogue, source, scratch_dir)
+
+
+def backups_with(catalogue: Catalogue, backup: Backup, scratch_dir: Path | None = None) -> StoreBackups:
+    """Return the backups that one belongs to, which can verify it."""
+    return backups_of(catalogue, backup.store, backup.source, scratch_dir, is_logical=backup.is_logical)
+
+
+def backups_for_destination(backups: StoreBackups, place: str) -> StoreBackups:
+    """Return PostgreSQL's logical backups for a URL, and its physical ones, if it has any, for a directory."""
+    is_url, source_key = place.startswith(POSTGRES_SCHEMES), (backups.store, backups.source)
+    if backups.store is not StoreName.POSTGRESQL or is_url == backups.is_logical:
+        return backups
+    is_logical = is_url or all(backup.is_logical for backup in backups.catalogue.backups(*source_key))
+    chosen = backups_of(backups.catalogue, *source_key, backups.scratch_dir, is_logical=is_logical)
+    return replace(chosen, timeline=backups.timeline, cluster=backups.cluster)
+
+
+def backups_to_take(settings: Settings, catalogue: Catalogue, store: StoreName, source: str) -> StoreBackups:
+    """Return the backups that a new one joins. PostgreSQL's method is the policy's, or else what the server allows."""
+    if store is not StoreName.POSTGRESQL:
+        return backups_of(catalogue, store, source)
+    from tiering.backup.stores.postgres.facts import postgres_facts
+
+    try:
+        rules = read_strategy(settings).of(store)
+        method = rules.method if rules else BackupMethod.AUTO
+    except errors.PolicyError:  # which must not stop backups
+        method = BackupMethod.LOGICAL if _is_newest_logical(catalogue, source) else BackupMethod.AUTO
+    is_logical = method is BackupMethod.LOGICAL
+    if method is BackupMethod.AUTO:
+        facts = postgres_facts(sources_of(settings, store)[source], f"{store}/{source}")
+        is_logical = bool(find_physical_obstacle(facts))
+    return backups_of(catalogue, store, source, is_logical=is_logical)
+
+
+def _is_newest_logical(catalogue: Catalogue, source: str) -> bool:
+    listing = [listed for listed in catalogue.list_backups(StoreName.POSTGRESQL, source) if listed.exists]
+    methods = {listed.backup_id.endswith(LOGICAL_SUFFIX) for listed in listing}
+    if len(methods) < 2:
+        return any(methods)
+    return any(backup.is_logical for backup in catalogue.backups(StoreName.POSTGRESQL, source)[-1:])
 
 
 def is_configured_server(store: StoreName, place: str) -> bool:
@@ -146,7 +209,7 @@ def take_backup(
     if source not in sources:
         choices = ", ".join(sources) or f"none, because {store} is not configured"
         raise errors.NotFound("back up", f"{store}/{source}", "no such source", f"Sources: {choices}.")
-    return backups_of(catalogue, store, source).take(settings, sources[source], kind, now, progress)
+    return backups_to_take(settings, catalogue, store, source).take(settings, sources[source], kind, now, progress)
 
 
 def first_backup_to_prove(
@@ -219,7 +282,8 @@ def describe_archives(
         try:
             clusters = backups.clusters()
             timelines = backups.timelines()
-            timelines.choose(None)
+            if not backups.is_logical:
+                timelines.choose(None)
             latest_at = backups.window().ends
         except (errors.PermanentError, errors.VerificationError) as exc:
             problem = exc.cause
@@ -253,7 +317,7 @@ def check_archives(settings: Settings, catalogue: Catalogue, now: datetime, max_
 
     def problems(store: StoreName, source: str, url: SecretStr) -> list[str]:
         if entries := catalogue.readable_entries(store, source):
-            return backups_of(catalogue, store, source).check_archive(entries[-1].backup, url, now, max_lag)
+            return backups_with(catalogue, entries[-1].backup).check_archive(entries[-1].backup, url, now, max_lag)
         if began_at := _newest_in_mirror(settings).get((str(store), source)):
             return [f"the bucket has no backup of it any more, but PostgreSQL lists one from {began_at:%F %TZ}"]
         return []

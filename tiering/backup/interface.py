@@ -43,7 +43,7 @@ class RestoreRequest:
 
     Attributes:
         to: `latest`, a timestamp with time zone, or a target specific to the store, such as an LSN.
-        into: a directory for PostgreSQL, files and the configuration; a URL for MongoDB, Redis and the lake.
+        into: a directory for PostgreSQL, files and the configuration; a URL for a dump and the other stores.
         is_approved: existing data at the destination may be replaced.
         backup_id: the backup to start from; by default the newest one that can reach the target.
         is_side_copy: the restored server will run beside the primary, and must not be archived in its place.
@@ -93,6 +93,7 @@ class RestoredStore:
         url: the scratch server. For PostgreSQL and MongoDB, choose the database with `with_database`.
         directory: the restored files; None for servers.
         facts: further values that checks and probes need.
+        databases: the URLs for `hot_pg` and `warm_pg`, if they were restored under other names.
     """
 
     store: StoreName
@@ -102,6 +103,7 @@ class RestoredStore:
     directory: Path | None
     backup_id: str
     facts: Mapping[str, object] = field(default_factory=dict)
+    databases: Mapping[str, SecretStr] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -115,6 +117,7 @@ class StoreBackups(ABC):
     """
 
     store: ClassVar[StoreName]
+    is_logical: ClassVar[bool] = False
     catalogue: Catalogue
     source: str = "main"
     scratch_dir: Path | None = None

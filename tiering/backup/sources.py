@@ -12,6 +12,7 @@ from tiering.model.backup import PLATFORM, StoreName
 from tiering.settings import Settings
 
 MAIN = "main"
+POSTGRES_SCHEMES = ("postgresql://", "postgres://")
 NO_URL = SecretStr("")
 """The URL of a source that is not a server."""
 

@@ -192,12 +192,12 @@ def backup(
     settings, catalogue = api.open_configured_catalogue()
     entries = []
     for source_name in [source] if source else list(sources_to_back_up(settings, store)) or [MAIN]:
-        backups = api.backups_of(catalogue, store, source_name, settings.scratch_dir)
         if is_primary and (url := sources_to_back_up(settings, store).get(source_name)):
             standalone_guard(settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
-            backups.make_primary(url)
+            api.backups_to_take(settings, catalogue, store, source_name).make_primary(url)
         with output.progress(f"backing up {store}/{source_name}") as advance:
             new_backup = api.take_backup(settings, catalogue, store, kind, source_name, datetime.now(UTC), advance)
+        backups = api.backups_with(catalogue, new_backup, settings.scratch_dir)
         with output.progress(f"verifying {new_backup.backup_id}") as advance:
             backups.verify(new_backup, datetime.now(UTC), advance)
         if proof:
@@ -242,7 +242,7 @@ def verify(
         raise errors.NotFound("verify", str(store or "backups"), "no backup exists", "Run `tiering backup STORE`.")
     problems: list[errors.TieringError] = []
     for entry in entries:
-        backups = api.backups_of(catalogue, entry.backup.store, entry.backup.source, settings.scratch_dir)
+        backups = api.backups_with(catalogue, entry.backup, settings.scratch_dir)
         with output.progress(f"verifying {entry.backup.backup_id}") as advance:
             try:
                 backups.verify(entry.backup, datetime.now(UTC), advance)
@@ -314,6 +314,7 @@ def restore(
             to, destination, datetime.now(UTC), overwrite, backup_id, advance, is_side_copy, holds_ttl
         )
         backups = api.backups_of(catalogue, store, source, settings.scratch_dir)
+        backups = api.backups_for_destination(backups, destination)
         summary = str(replace(backups, timeline=timeline, cluster=cluster).restore(request))
     table = output.record_table("restored", {"store": store, "result": summary})
     output.emit({"restored": store, "source": source, "to": to, "what": summary}, as_json, table)

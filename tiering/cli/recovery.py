@@ -121,8 +121,9 @@ def recover(
     written unless you pass --approve, and --confirm with the phrase from the plan.
 
     A destination is a directory for postgresql, application_data and configuration, and the URL of a running server
-    or env:NAME for mongodb, redis and lake. `lake=in-place` repairs the configured buckets. If the destinations are the
-    configured stores, it starts the embedded PostgreSQL and ends by reconciling. See docs/runbooks/restore.md.
+    or env:NAME for mongodb, redis and lake. A logical backup of postgresql needs the URL of an empty database.
+    `lake=in-place` repairs the configured buckets. If the destinations are the configured stores, it starts the
+    embedded PostgreSQL and ends by reconciling. See docs/runbooks/restore.md.
 
     Examples:
         tiering recover --to latest \

@@ -32,7 +32,7 @@ from tiering.lifecycle.plan.marks import ledger_may_be_restored
 from tiering.lifecycle.plan.undo import has_deleted_rows
 from tiering.lifecycle.schema.columns import read_layout, recorded_fingerprint
 from tiering.lifecycle.sweep import unused_stage_tables
-from tiering.lifecycle.sweep.restore_window import restorable_until
+from tiering.lifecycle.sweep.restore_window import find_needed_by_dumps, restorable_until
 from tiering.model import Dataset, Fingerprint, Form, State, Tier
 from tiering.model.text import plural
 from tiering.policy.spans import subtract_span
@@ -311,9 +311,10 @@ class _DatasetCheck:
         unretired_ids = {
             move.move_id for move in moves if move.details.has_unretired_source
         }  # their trash is still to be made
+        needed_by_dumps = find_needed_by_dumps(stores, [item for item in items if item.trashed_at < cutoff])
         for item in items:
             kept_until = max(restorable_until(stores.policies, item), item.keep_until or item.trashed_at)
-            is_kept = kept_until > subtract_span(self.now, stores.policies.grace)
+            is_kept = item in needed_by_dumps or kept_until > subtract_span(self.now, stores.policies.grace)
             if item.trashed_at < cutoff and not is_kept and not self._is_object_locked(item):
                 text = f"superseded at {item.trashed_at:%Y-%m-%d %H:%M}Z and not swept yet, {item.size_bytes} bytes"
                 yield FsckFinding(FindingCode.OVERDUE_TRASH, item.location, text)

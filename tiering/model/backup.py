@@ -35,6 +35,18 @@ class BackupKind(StrEnum):
     AOF = "aof"
 
 
+class BackupMethod(StrEnum):
+    """How PostgreSQL is backed up. AUTO is physical where the server allows that."""
+
+    AUTO = "auto"
+    PHYSICAL = "physical"
+    LOGICAL = "logical"
+
+
+LOGICAL_SUFFIX = "-logical"
+"""Ends the ID of a logical backup, so that a listing shows the method without the key."""
+
+
 class BackupState(StrEnum):
     """How far a backup has been verified. Each state is recorded once, and only FAILED overrides an earlier one."""
 
@@ -101,6 +113,11 @@ class Backup:
     def sort_key(self) -> tuple[str, datetime, str]:
         """Orders backups by age. An ID has only whole seconds, so the exact start decides within one."""
         return self.backup_id.partition("-")[0], self.began_at, self.backup_id
+
+    @property
+    def is_logical(self) -> bool:
+        """Whether it is a dump of PostgreSQL. That has no incarnation or positions, and `began_at` is its snapshot."""
+        return self.backup_id.endswith(LOGICAL_SUFFIX)
 
     def is_dated_after(self, now: datetime) -> bool:
         """Return whether it is dated so far in the future that a clock was wrong."""
@@ -190,6 +207,7 @@ class StoreStrategy:
     schedules: tuple[BackupSchedule, ...]
     retention: Mapping[BackupKind, timedelta]
     log_window: timedelta | None = None
+    method: BackupMethod = BackupMethod.AUTO
 
 
 @dataclass(frozen=True, slots=True)

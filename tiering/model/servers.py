@@ -24,6 +24,7 @@ class PostgresFacts:
         replication: why the server refuses our replication connection; empty if it accepts it.
         client: our address as the server sees it; empty on a Unix socket.
         has_slot: whether the archiver's replication slot exists, or there is room for it.
+        is_pooled: our URL names a session pooler.
     """
 
     version: int
@@ -44,6 +45,7 @@ class PostgresFacts:
     replication: str = ""
     client: str = ""
     has_slot: bool = True
+    is_pooled: bool = False
 
 
 @dataclass(frozen=True, slots=True)

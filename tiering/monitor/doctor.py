@@ -15,7 +15,6 @@ from tiering import errors, suite_files
 from tiering.backup.api import backed_up_stores
 from tiering.backup.location import SHARED_DISK_HINT, shared_disk_warning
 from tiering.backup.sources import sources_to_back_up
-from tiering.backup.stores.postgres.programs import find_programs, major_version
 from tiering.context import lint_policies
 from tiering.embedded.binaries import find_mongod, find_postgres_bin, find_redis_server
 from tiering.embedded.errors import StackError
@@ -40,14 +39,14 @@ from tiering.monitor.plan.doctor import (
     DoctorVerdict,
     check_bucket,
     check_mongo,
-    check_postgres,
     check_redis,
     summarize_faults,
 )
+from tiering.monitor.postgres_server import check_postgres_server
 from tiering.monitor.readers import check_readers
 from tiering.monitor.recovery import check_aof, check_mongo_recovery, check_probes, check_slots
 from tiering.monitor.replication import check_replication
-from tiering.monitor.stores.facts import mongo_facts, postgres_facts, redis_facts
+from tiering.monitor.stores.facts import mongo_facts, redis_facts
 from tiering.policy.lint import LintSeverity
 from tiering.policy.usage import MONGODB, REDIS, keys_by_store
 from tiering.settings import Settings, read_policies
@@ -67,7 +66,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
     """Check the policy, servers, buckets and hot tables in turn. An unreachable one is reported as a finding."""
     yield from _run_check("policy", partial(_check_policy, settings))
     kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[DoctorRemark]], Callable[[], object]], ...] = (
-        (StoreName.POSTGRESQL, _check_postgres_server, find_postgres_bin),
+        (StoreName.POSTGRESQL, partial(check_postgres_server, settings), find_postgres_bin),
         (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
         (StoreName.REDIS, lambda name, url: check_redis(name, redis_facts(url)), find_redis_server),
     )
@@ -151,16 +150,6 @@ def _missing_program(server: str, find: Callable[[], object]) -> Iterator[Doctor
     except StackError as exc:
         text = f"backups cannot be verified, restored or drilled on this machine: {exc.subject}: {exc.cause}"
         yield DoctorRemark(server, "programs", DoctorVerdict.LIMIT, text, exc.hint)
-
-
-def _check_postgres_server(name: str, url: SecretStr) -> Iterable[DoctorRemark]:
-    facts = postgres_facts(url, name)
-    major, bin_dir = facts.version // 10_000, None
-    with suppress(StackError):  # reported by _missing_program
-        bin_dir = find_postgres_bin()
-    return check_postgres(
-        name, replace(facts, programs=major if find_programs(major, bin_dir) else major_version(bin_dir))
-    )
 
 
 def _check_buckets(settings: Settings, stores: Stores, stack_dir: Path) -> Iterator[DoctorRemark]:

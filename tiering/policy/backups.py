@@ -7,11 +7,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta
 
-from tiering.model.backup import BackupKind, BackupSchedule, BackupStrategy, StoreName, StoreStrategy
+from tiering.model.backup import BackupKind, BackupMethod, BackupSchedule, BackupStrategy, StoreName, StoreStrategy
 from tiering.policy.reader import PolicyKey, read_sections
 
 SECTION = "backup_strategy"
 LOG = "log"
+METHOD = "method"
 CONTINUOUS = "continuous"
 ON_CHANGE = "on change"
 RETENTION = "retention"
@@ -80,14 +81,16 @@ def read_backup_window(document: Mapping[str, object], at: PolicyKey) -> timedel
     if database is None:
         return timedelta()
     oldest_backup = database.retention[BackupKind.FULL]
-    if lake is None or lake.retention[BackupKind.FULL] < oldest_backup:
+    if database.method is BackupMethod.LOGICAL or lake is None or lake.retention[BackupKind.FULL] < oldest_backup:
         return oldest_backup
     return max(database.log_window or timedelta(), longest_backup_gap(lake))
 
 
 def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> StoreStrategy:
     kinds = KINDS[store]
-    fields = at.read_mapping(body, [*kinds, RETENTION, *([LOG] if store in LOG_STORES else [])])
+    keys = [*kinds, RETENTION, *([LOG] if store in LOG_STORES else [])]
+    fields = at.read_mapping(body, [*keys, METHOD] if store is StoreName.POSTGRESQL else keys)
+    method = _read_method(fields, at)
     if BackupKind.FULL not in fields:
         raise (at / BackupKind.FULL).error("missing: every store needs full backups", _SCHEDULE_HINT)
     if fields.get(LOG, CONTINUOUS) != CONTINUOUS:
@@ -98,8 +101,19 @@ def _read_store_strategy(store: StoreName, body: object, at: PolicyKey) -> Store
     retention = _read_retention(fields.get(RETENTION), used_kinds, at / RETENTION)
     _check_retention(schedules, retention, at / RETENTION)
     return StoreStrategy(
-        store, schedules, {BackupKind(k): retention[k] for k in retention if k != LOG}, retention.get(LOG)
+        store, schedules, {BackupKind(k): retention[k] for k in retention if k != LOG}, retention.get(LOG), method
     )
+
+
+def _read_method(fields: Mapping[str, object], at: PolicyKey) -> BackupMethod:
+    method = fields.get(METHOD, BackupMethod.AUTO)
+    if method not in list(BackupMethod):
+        raise (at / METHOD).error(f"unknown value {method!r}", f"Write one of {', '.join(BackupMethod)}.")
+    for key in (LOG, BackupKind.INCREMENTAL):
+        if method == BackupMethod.LOGICAL and key in fields:
+            hint = f"Remove {key}, also under {RETENTION}, and schedule full backups as often as the RPO needs."
+            raise (at / key).error("needs physical backups, and the method is logical", hint)
+    return BackupMethod(str(method))
 
 
 def _read_schedule(kind: BackupKind, body: object, at: PolicyKey) -> BackupSchedule:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from tiering.model import Policies
-from tiering.model.backup import BackupStrategy, StoreName
+from tiering.model.backup import BackupMethod, BackupStrategy, StoreName
 from tiering.model.recovery import Component, Objective, Objectives
 from tiering.policy import backups, recovery
 from tiering.policy.kinds import rules_of
@@ -54,7 +54,8 @@ def _find_unmet_needs(tier: Objective, strategy: BackupStrategy) -> Iterator[Mis
             yield key, "not_backed_up", text, f"Add {store} to backup_strategy, or take them out of the tier."
         elif store not in (*strategy.archived, *_WITHOUT_RPO) and backups.longest_backup_gap(rules) > tier.rpo:
             text = f"backups of {store} are further apart than the RPO, so drills of {users} can miss it"
-            advice = "Write `log: continuous`" if store in backups.LOG_STORES else "Back it up more often"
+            may_archive = store in backups.LOG_STORES and rules.method is not BackupMethod.LOGICAL
+            advice = "Write `log: continuous`" if may_archive else "Back it up more often"
             yield f"{key}.rpo", "rpo_too_short", text, f"{advice}, or choose a longer RPO."
 
 

@@ -142,7 +142,7 @@ def _try_update_baseline(*, recount: bool = False) -> None:
 
 
 def _finds_no_rows(vault: Vault, statement: str, restored: RestoredStore) -> bool:
-    url = with_database(restored.url, baseline.read_newest(vault).site["hot_pg"])
+    url = restored.databases.get("hot_pg") or with_database(restored.url, baseline.read_newest(vault).site["hot_pg"])
     with (
         closing(Postgres(url, "restored PostgreSQL")) as database,
         database.transaction("check", "restored PostgreSQL", read_only=True) as connection,

@@ -48,6 +48,8 @@ def find_last_good(
     Raises:
         TieringError: the latest recoverable time cannot be restored.
     """
+    if window.moments:
+        return _search_snapshots(backups, window, latest, check)
     with backups.restore_to_scratch(latest) as restored:
         beats = backups.heartbeats(restored, site) or []
         in_window = [beat for beat in beats if window.begins <= beat.at <= latest][-CANDIDATES_MAX:]
@@ -74,6 +76,24 @@ def find_last_good(
     if first_bad is not None:
         text += f"; corruption was assumed from heartbeat {first_bad.seq} on"
     return SearchResult(_time_before_next_beat(in_window, good_index), in_window[good_index + 1].at, text)
+
+
+def _search_snapshots(backups: StoreBackups, window: Window, latest: datetime, check: Check | None) -> SearchResult:
+    """Without PITR, the candidates are the backups. Between two of them, the time of the corruption is unknown."""
+    if check is None:
+        return SearchResult(latest, None, f"corruption was assumed after the newest backup of {backups.subject}")
+    times = sorted({max(moment, window.begins) for moment in window.moments if moment <= latest})
+    verdicts: dict[int, bool] = {}
+    while (index := next_candidate(len(times), verdicts)) is not None:
+        with backups.restore_to_scratch(times[index]) as restored:
+            verdicts[index] = check(restored)
+    good_index, candidates = last_good_index(verdicts), plural(len(times), "backup")
+    if good_index is None:
+        return SearchResult(None, times[0], f"no good recovery point among {candidates}")
+    if good_index == len(times) - 1:
+        return SearchResult(latest, None, "the latest recovery point is good: the data is not corrupt")
+    text = f"last good backup {good_index + 1} among {candidates}, found with {plural(len(verdicts), 'restore')}"
+    return SearchResult(times[good_index], times[good_index + 1], text)
 
 
 def _is_data_good(

@@ -287,7 +287,7 @@ def _find_windows(run: DrillRun) -> list[tuple[StoreBackups, Window]]:
         try:
             newest_at = backups.newest_entry().backup.began_at
             window = backups.window()
-            if backups.store in run.kit.unarchived:
+            if backups.store in run.kit.unarchived and not backups.is_logical:
                 run.ends[subject] = window.ends
                 window = Window(window.store, window.source, window.ends, window.ends, (window.ends,))
             # A drill compares its recovery points with each other, so they must be on one timeline.
@@ -312,7 +312,8 @@ def _find_last_good_time(
     run: DrillRun, pairs: Sequence[tuple[StoreBackups, Window]], latest: datetime, check: Check | None
 ) -> datetime:
     """Find the last recovery target before the corruption; if there is none, return the latest."""
-    search_window = drill.choose_search_window([window for _, window in pairs])
+    search_window = next((window for backups, window in pairs if backups.is_logical), None)
+    search_window = search_window or drill.choose_search_window([window for _, window in pairs])
     if search_window is None:
         run.add_defect("no_recovery_point", "data_corruption", "no store in scope supports point-in-time recovery")
         return latest

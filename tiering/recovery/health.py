@@ -20,8 +20,9 @@ def inspect_source(settings: Settings | None, backups: StoreBackups) -> SourceSt
     """Find the condition of a source. `settings` is None on a machine that has only the recovery kit."""
     store, source = backups.store, backups.source
     if settings is None or source not in sources_of(settings, store):
-        return SourceStatus(store, source, SourceHealth.UNCONFIGURED)
+        return SourceStatus(store, source, SourceHealth.UNCONFIGURED, is_logical=backups.is_logical)
     in_place = {
+        StoreName.POSTGRESQL: f"env:TIERING_{'WARM' if source == 'warm' else 'HOT'}_PG_URL",
         StoreName.MONGODB: f"env:TIERING_{'WARM' if source == 'warm' else 'HOT'}_MONGO_URL",
         StoreName.REDIS: "env:TIERING_REDIS_URL",
         StoreName.LAKE: IN_PLACE,
@@ -30,7 +31,7 @@ def inspect_source(settings: Settings | None, backups: StoreBackups) -> SourceSt
         health = SourceHealth.IN_SERVICE if _has_data(settings, backups) else SourceHealth.EMPTY
     except errors.TieringError:
         health = SourceHealth.UNREACHABLE
-    return SourceStatus(store, source, health, in_place.get(store, ""))
+    return SourceStatus(store, source, health, in_place.get(store, ""), backups.is_logical)
 
 
 def _has_data(settings: Settings, backups: StoreBackups) -> bool:

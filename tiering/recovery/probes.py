@@ -73,6 +73,9 @@ def open_restored_stores(site: Mapping[str, str], copies: Sequence[RestoredStore
         if url and site.get(f"{tier}_mongo"):
             values[f"{tier}_mongo_url"] = with_database(url, site[f"{tier}_mongo"])
     for copy in copies:
+        for tier in ("hot", "warm"):
+            if copy.databases and copy.source in ("main", tier):
+                values[f"{tier}_pg_url"] = copy.databases[f"{tier}_pg"]
         if copy.store is StoreName.LAKE:
             values |= {key: copy.facts[key] for key in ("s3_url", "s3_access_key", "s3_secret_key")}
     values |= {key: site[key] for key in ("lake_bucket", "files_bucket") if key in site}
@@ -174,7 +177,10 @@ def _probe_due_moves(platform: RestoredPlatform) -> str:
 
 def _probe_lake(platform: RestoredPlatform) -> str:
     report = fsck(platform.stores, platform.copies[StoreName.POSTGRESQL].at, deep=True)
-    expected = (FindingCode.DIVERGED, FindingCode.UNKNOWN_DOCUMENTS)  # of stores that were restored to different points
+    expected = [FindingCode.DIVERGED, FindingCode.UNKNOWN_DOCUMENTS]  # of stores that were restored to different points
+    if platform.copies[StoreName.POSTGRESQL].databases:
+        # A dump is older than the lake's backup, and the sweep keeps more for dumps than the policy shows.
+        expected += [FindingCode.UNKNOWN_OBJECT, FindingCode.OVERDUE_TRASH]
     if findings := [finding for finding in report.findings if not finding.is_note and finding.code not in expected]:
         raise errors.FingerprintMismatch(
             "check", findings[0].subject, f"{findings[0].text} ({plural(len(findings), 'finding')})"

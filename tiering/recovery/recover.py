@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 
 from tiering import errors
+from tiering.backup.api import backups_for_destination
 from tiering.backup.interface import RestoreRequest, StoreBackups
 from tiering.backup.lake.backups import IN_PLACE
 from tiering.backup.lease import hold_lease
@@ -150,7 +151,7 @@ def plan_recovery(
             backups.source,
             backups.redact(place),
             backups.describe_contents(place),
-            backups.newest_entry().backup.backup_id,
+            backups.newest_entry(at if backups.is_logical else None).backup.backup_id,
             cluster=backups.cluster,
         )
         for backups, place in pairs
@@ -222,6 +223,8 @@ class RecoveryRun:
             if self._live and self._live.stack and backups.store is StoreName.POSTGRESQL:
                 return_to_service.start_postgres(self._live.stack)
                 text = f"{replace(result, directory_to_start=None)}; the embedded server is running on it"
+            if backups.is_logical and not self._plan.is_side_copy and not (self._live and self._live.has_dump):
+                text += ". It is a copy until the PostgreSQL URLs name it and you run `tiering take-over`"
             is_good = True
         except errors.TieringError as exc:
             text, is_good = f"FAILED: {exc}", False
@@ -265,7 +268,8 @@ def open_recovery(
         except errors.LeaseHeld:
             raise
         except errors.TieringError as exc:  # a recovery kit may only be allowed to read
-            log.warning("make sure that no other recovery is running: its lease cannot be written: %s", exc.cause)
+            if not all(backups.is_logical for backups, _ in pairs):  # a dump overwrites nothing
+                log.warning("make sure that no other recovery is running: its lease cannot be written: %s", exc.cause)
         for backups, place in pairs:
             step = steps[backups.store, backups.source]
             contents = backups.describe_contents(place)
@@ -297,6 +301,10 @@ def _finish_recovery(
         )
     try:
         with return_to_service.open_configured_stores(live.settings) as stores:
+            if live.has_dump:
+                return_to_service.take_over_for_dump(stores, actor)
+                reconciled = return_to_service.resume_service(stores, datetime.now(UTC), actor, erase_again)
+                return RecoveryOutcome(results, reconciled, tuple(return_to_service.reinstall_tables(stores)))
             if is_braked:
                 return RecoveryOutcome(
                     results, return_to_service.resume_service(stores, datetime.now(UTC), actor, erase_again)
@@ -333,4 +341,4 @@ def _pair_with_destinations(
             raise errors.BadArgument("recover", name, "its destination is not a URL", hint)
     if len({by_name[name].subject for name in into}) < len(into):
         raise errors.BadArgument("recover", ", ".join(into), "a source has two destinations", "Name each source once.")
-    return [(by_name[name], place) for name, place in into.items()]
+    return [(backups_for_destination(by_name[name], place), place) for name, place in into.items()]

@@ -18,7 +18,7 @@ from pydantic import SecretStr
 from tiering import errors
 from tiering.backup.interface import StoreBackups
 from tiering.backup.lake.backups import IN_PLACE
-from tiering.backup.sources import sources_of
+from tiering.backup.sources import POSTGRES_SCHEMES, sources_of
 from tiering.backup.vault.opening import open_bucket
 from tiering.context import load_policies
 from tiering.embedded import Stack, restored
@@ -30,8 +30,11 @@ from tiering.model.reconcile import Reconciled
 from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter, open_beat_ledgers
 from tiering.recovery.stores import ledger
 from tiering.settings import Settings, load_settings
+from tiering.stores.ledger.columns import known_columns
 from tiering.stores.mongo.server.connection import url_addresses
 from tiering.stores.opening import Stores, open_stores
+from tiering.stores.owner.plan import LAKE
+from tiering.stores.owner.take_over import is_owner_gone, take_over
 
 log = logging.getLogger(__name__)
 
@@ -48,20 +51,27 @@ class LiveDestinations:
     Attributes:
         stack: the directory of the embedded stack whose PostgreSQL is restored, if the recovery can start that server.
         is_waiting: PostgreSQL is restored to a directory that the operator has to start, so no reconcile can run yet.
+        has_dump: a logical backup is restored into a configured database, which is empty until then.
     """
 
     settings: Settings
     stores: frozenset[StoreName]
     stack: Path | None
     is_waiting: bool
+    has_dump: bool = False
 
     def pause_lifecycle(self, reason: str) -> None:
         """Hold back sweep and expiry before a live store is written. Without the lake, the marks do that later."""
         if self.stores & set(RECONCILED_STORES):
             try:
                 marks.declare_in_bucket(open_bucket(self.settings, self.settings.lake_bucket), reason)
-            except errors.NotOwner:  # a copy must not overwrite the stores that it shares
-                raise
+            except errors.NotOwner as exc:  # a copy must not overwrite the stores that it shares
+                if not self.has_dump:
+                    raise
+                if self.stores != {StoreName.POSTGRESQL}:
+                    cause = "the configured database is empty, and does not own the other stores yet"
+                    hint = "Recover postgresql alone first, and then the other stores."
+                    raise errors.NotOwner("recover", "refused", cause, hint) from exc
             except errors.TieringError as exc:
                 log.warning("the recovery could not be recorded in the lake bucket: %s", exc)
 
@@ -82,16 +92,27 @@ def find_live_destinations(pairs: Sequence[tuple[StoreBackups, str]]) -> LiveDes
     stores = frozenset(
         backups.store for backups, place in pairs if _is_configured_store(settings, backups.store, place)
     )
-    directories = [Path(place).resolve() for backups, place in pairs if backups.store is StoreName.POSTGRESQL]
-    stack = directories[0].parent if StoreName.POSTGRESQL in stores and len(directories) == 1 else None
+    places = [place for backups, place in pairs if backups.store is StoreName.POSTGRESQL]
+    dumps = [place for place in places if _is_configured_database(settings, place)]
+    directories = [Path(place).resolve() for place in places if place not in dumps]
+    is_embedded = StoreName.POSTGRESQL in stores and len(places) == len(directories) == 1
+    stack = directories[0].parent if is_embedded else None
     if stack and (stack.parent.name == REGIONS or (stack / REGIONS).exists()):
         stack = None  # only the lease says whether this region may start as the primary
-    return LiveDestinations(settings, stores, stack, is_waiting=bool(directories) and stack is None)
+    return LiveDestinations(
+        settings, stores, stack, is_waiting=bool(directories) and stack is None, has_dump=bool(dumps)
+    )
+
+
+def _is_configured_database(settings: Settings, place: str) -> bool:
+    return SecretStr(place) in sources_of(settings, StoreName.POSTGRESQL).values()
 
 
 def _is_configured_store(settings: Settings, store: StoreName, place: str) -> bool:
     urls = sources_of(settings, store).values()
     match store:
+        case StoreName.POSTGRESQL if place.startswith(POSTGRES_SCHEMES):
+            return _is_configured_database(settings, place)
         case StoreName.POSTGRESQL:
             data = Path(place).resolve()
             port = StackState(data.parent).known_port("postgres") if data.name == "postgres" else None
@@ -114,6 +135,34 @@ def open_configured_stores(settings: Settings) -> Iterator[Stores]:
     """Open the configured stores with their policy file."""
     with open_stores(settings, load_policies(settings.policies)) as stores:
         yield stores
+
+
+def take_over_for_dump(stores: Stores, actor: str) -> None:
+    """Make a database that was recovered from a dump the owner of the stores, and require a reconcile.
+
+    Raises:
+        NotOwner: the previous owner may still be in use, so a person must decide.
+    """
+    survey = stores.ownership.survey(stores.ownership.holders, [LAKE])
+    if survey.refusal:
+        if not is_owner_gone(stores.ownership, survey):
+            raise survey.refusal.error("recover")
+        take_over(stores.ownership, actor, needs_every_store=False)
+    marks.declare_divergence(stores, "postgresql restored from a logical backup")
+
+
+def reinstall_tables(stores: Stores) -> Iterator[str]:
+    """Give the ledger and the live views the OIDs and attnums of a restored dump. Yield a note for each failure."""
+    from tiering.lifecycle.install import install_dataset  # deferred, as the reconcile is
+
+    for dataset in stores.policies.datasets:
+        with stores.warm.transaction("read columns of", dataset.name, read_only=True) as connection:
+            recorded_table, _ = known_columns(connection, dataset.name)
+        try:
+            if recorded_table and dataset.is_tiered:
+                install_dataset(stores, dataset)
+        except errors.TieringError as exc:
+            yield f"{dataset.name} still needs `tiering install`: {exc}"
 
 
 def resume_service(stores: Stores, now: datetime, actor: str, erase_again: EraseAgain) -> Reconciled:

@@ -6,7 +6,7 @@ import pytest
 
 from tiering.errors import BadArgument
 from tiering.model.backup import StoreName
-from tiering.model.recovery import Incident
+from tiering.model.recovery import Incident, Recovery
 from tiering.policy.recovery import RECOVERIES
 from tiering.recovery.plan.destinations import STOP_WRITERS, SourceHealth, SourceStatus, choose_destinations
 
@@ -58,3 +58,13 @@ def test_the_plan_says_what_is_left_out_and_what_is_overwritten():
 def test_a_store_without_a_usable_server_is_refused(incident, arguments):
     with pytest.raises(BadArgument, match="Start an empty server"):
         choose(incident, **arguments)
+
+
+def test_a_logical_backup_goes_only_to_an_empty_configured_database():
+    def choose_for(health):
+        status = SourceStatus(StoreName.POSTGRESQL, "main", health, "env:URL", is_logical=True)
+        return choose_destinations([status], Incident.DATA_CORRUPTION, Recovery.FULL, (), {}, "/new")
+
+    assert choose_for(SourceHealth.EMPTY).into == {"postgresql/main": "env:URL"}
+    with pytest.raises(BadArgument, match="empty database"):
+        choose_for(SourceHealth.IN_SERVICE)

@@ -14,6 +14,7 @@ from psycopg2.extensions import parse_dsn
 from pydantic import SecretStr
 
 from tests.support.servers.pgbouncer import run_pgbouncer
+from tests.support.setups.installation import Installation
 from tests.support.setups.table_dataset import days_ago, open_world
 from tests.support.wait import wait_until
 from tiering import errors
@@ -164,3 +165,14 @@ def test_rows_reach_the_lake_through_a_session_pooler(pgbouncer, fresh_settings)
                 assert connection.get_backend_pid() == fetch_value(connection, "SELECT pg_backend_pid()")
                 shown = "SELECT current_setting('transaction_read_only'), current_setting('row_security')"
                 assert fetch_one(connect(), shown) == ("on", "off")
+
+
+@pytest.mark.slow
+def test_a_session_pooler_gets_a_proven_logical_backup(pgbouncer, fresh_settings, tmp_path):
+    with pgbouncer(pool_mode="session") as pooled_url:
+        url = SecretStr(pooled_url(parse_dsn(fresh_settings.hot_pg_url.get_secret_value())["dbname"]))
+        urls = {"hot_pg_url": url, "warm_pg_url": url, "scratch_pg_url": fresh_settings.hot_pg_url}
+        site = Installation.configured(fresh_settings.model_copy(update=urls), tmp_path)
+        site.ok("install")
+        [backup] = site.ok("backup", "postgresql", "--json").json["backups"]
+    assert (backup["state"], backup["backup_id"].rpartition("-")[2]) == ("PROVEN", "logical")

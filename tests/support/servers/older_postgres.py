@@ -22,9 +22,11 @@ OPTIONS = ("--username", "tiering", "--auth", "trust", "--no-sync", "--encoding"
 
 
 @contextlib.contextmanager
-def older_postgres(major: int, parent: Path | None = None, *options: str) -> Iterator[Callable[[str], str]]:
+def older_postgres(
+    major: int, parent: Path | None = None, *options: str, programs: Path | None = None
+) -> Iterator[Callable[[str], str]]:
     """Start a server; yield a function that gives the URL of a database, which it makes if it is not there."""
-    programs = find_programs(major)
+    programs = programs or find_programs(major)
     if programs is None:
         pytest.skip(f"PostgreSQL {major} is not installed here")
     directory = Path(tempfile.mkdtemp(prefix="tiering-old-", dir=parent))

@@ -267,7 +267,8 @@ class _WindowBases:
         ]
         self._usable: dict[str, list[CatalogueEntry]] = defaultdict(list)
         for entry in restorable_entries(entries) if self.has_window else ():
-            self._usable[entry.backup.incarnation].append(entry)
+            if not entry.backup.is_logical:
+                self._usable[entry.backup.incarnation].append(entry)
         self.chosen = [pair for incarnation in list(self._usable) for pair in self._choose_bases(incarnation)]
 
     def first_needed_position(self, incarnation: str) -> str | None:

@@ -98,6 +98,27 @@ class LocalScratchPostgres(ScratchPostgres):
             finally:
                 _shut_down(process)
 
+    @contextlib.contextmanager
+    def start_empty(self, initdb: str) -> Iterator[ScratchServer]:
+        """Create a cluster with this `initdb`, and start a server on it."""
+        with self.directory() as directory:
+            data, superuser = directory / "data", "tiering_scratch"
+            arguments: list[str | Path] = [
+                initdb,
+                "-D",
+                data,
+                "-U",
+                superuser,
+                "--no-sync",
+                "--no-locale",
+                "-E",
+                "UTF8",
+            ]
+            environment = bare_environment(directory)
+            run_tool(ServerCommand("initdb", arguments, directory / "log", environment, directory, unprivileged=True))
+            with self.start(data, superuser) as server:
+                yield server
+
     def _spawn(self, directory: Path, private_dir: Path, port: int) -> tuple[ProcessIdentity, Path]:
         hba, log = private_dir / "pg_hba.conf", private_dir / "log"
         write_private(hba, HBA)

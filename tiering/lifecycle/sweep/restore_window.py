@@ -5,11 +5,12 @@ Superseded tables need no such care: they are in the same backup as the ledger.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from datetime import datetime, timedelta
 
 from tiering import errors
 from tiering.model import Policies
-from tiering.model.backup import StoreName
+from tiering.model.backup import CLOCK_AHEAD_MAX, LOGICAL_SUFFIX, StoreName
 from tiering.policy.spans import LATEST, add_span
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.objects.client import TIMEOUT_SECONDS
@@ -33,3 +34,28 @@ def has_database_backups(stores: Stores) -> bool:
         return vault is None or any(vault[0].list(f"catalogue/{StoreName.POSTGRESQL}/"))
     except errors.TieringError:
         return True
+
+
+def find_needed_by_dumps(stores: Stores, items: Sequence[TrashRecord]) -> dict[TrashRecord, str]:
+    """Return the lake objects that were superseded after a logical backup that still exists, each with the reason.
+
+    No window covers these. No WAL carries a dump forward, and retention keeps the last ones however old they are.
+    """
+    objects = [item for item in items if item.store == "lake"]
+    if not objects or not stores.policies.backup_window:
+        return {}
+    try:
+        vault = stores.open_backups(TIMEOUT_SECONDS)
+        keys = [stat.key for stat in vault[0].list(f"catalogue/{StoreName.POSTGRESQL}/")] if vault else []
+    except errors.TransientError:
+        return dict.fromkeys(objects, "until the backups can be listed, because a logical backup may need it")
+    except errors.TieringError:  # this process has no access to backups, so only the policy's window applies
+        return {}
+    backup_ids = [key.split("/")[3] for key in keys if key.endswith(f"{LOGICAL_SUFFIX}/UPLOADED")]
+    if not backup_ids:
+        return {}
+    oldest_id = min(backup_ids)
+    began_at = datetime.fromisoformat(oldest_id.partition("-")[0])
+    reason = f"while a logical backup may need it, such as {oldest_id}"
+    # An item has the time of its run, which may have begun before the backup and committed after it.
+    return {item: reason for item in objects if item.trashed_at >= began_at - CLOCK_AHEAD_MAX}

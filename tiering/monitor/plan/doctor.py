@@ -7,15 +7,19 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from tiering.backup.plan.method import PHYSICAL_VERSION_MIN, find_physical_obstacle
+from tiering.model.backup import BackupMethod, StoreStrategy
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
 from tiering.model.text import plural
+from tiering.policy.backups import longest_backup_gap
 
-POSTGRES_MIN, POSTGRES_BACKUP_MIN, POSTGRES_INCREMENTAL_MIN = 14, 15, 17
+POSTGRES_MIN, POSTGRES_INCREMENTAL_MIN = 14, 17
 MONGO_MIN = 6
 REDIS_MIN = (7, 0)
+LOGICAL_REMEDY = "In backup_strategy.postgresql, write `method: logical`, and remove `log` and `incremental`."
 
 
 class DoctorVerdict(StrEnum):
@@ -52,7 +56,7 @@ def summarize_faults(
     ]
 
 
-def check_postgres(server: str, facts: PostgresFacts) -> Iterator[DoctorRemark]:
+def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | None = None) -> Iterator[DoctorRemark]:
     """Check a PostgreSQL server's version, and whether it supports moves and backups."""
     major = facts.version // 10_000
     name = f"PostgreSQL {major}" + (f" with TimescaleDB {facts.timescaledb}" if facts.timescaledb else "")
@@ -68,9 +72,24 @@ def check_postgres(server: str, facts: PostgresFacts) -> Iterator[DoctorRemark]:
         yield DoctorRemark(
             server, "text", DoctorVerdict.LIMIT, text, "Dump it and restore into a database with ENCODING 'UTF8'."
         )
+    if rules and takes_logical_backups(facts, rules):
+        hours = longest_backup_gap(replace(rules, schedules=rules.schedules[:1])).total_seconds() / 3600
+        cause = "the policy says so" if rules.method is BackupMethod.LOGICAL else find_physical_obstacle(facts)
+        text = f"logical, because {cause}: no PITR, and a recovery loses up to {hours:g} h of writes"
+        if rules.log_window is None and len(rules.schedules) == 1:
+            yield DoctorRemark(server, "backups", DoctorVerdict.OK, text)
+            return
+        yield DoctorRemark(server, "backup method", DoctorVerdict.LIMIT, text, LOGICAL_REMEDY)
     yield from summarize_faults(
         server, "backups", DoctorVerdict.LIMIT, _backup_limits(facts, major), "full, incremental and PITR"
     )
+
+
+def takes_logical_backups(facts: PostgresFacts, rules: StoreStrategy) -> bool:
+    """Return whether the next backup of a server will be a logical one."""
+    if rules.method is BackupMethod.AUTO:
+        return bool(find_physical_obstacle(facts))
+    return rules.method is BackupMethod.LOGICAL
 
 
 def _move_problems(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
@@ -87,12 +106,15 @@ def _move_problems(facts: PostgresFacts) -> Iterator[tuple[str, str]]:
 
 
 def _backup_limits(facts: PostgresFacts, major: int) -> Iterator[tuple[str, str]]:
-    removal_hint = "Remove `postgresql` from the policy file's backup strategy."
-    if facts.provider:
-        yield f"{facts.provider} does not give access to the WAL", f"Use its snapshots. {removal_hint}"
+    obstacle = find_physical_obstacle(facts)
+    if facts.provider and obstacle:
+        yield obstacle, f"Use its snapshots for PITR. {LOGICAL_REMEDY}"
         return
-    if major < POSTGRES_BACKUP_MIN:
-        yield f"backups need PostgreSQL {POSTGRES_BACKUP_MIN}", f"Upgrade, or use pg_basebackup. {removal_hint}"
+    if major < PHYSICAL_VERSION_MIN:
+        yield obstacle, f"Upgrade for PITR. Until then: {LOGICAL_REMEDY}"
+        return
+    if facts.is_pooled:
+        yield obstacle, f"Connect to the server itself for PITR. Until then: {LOGICAL_REMEDY}"
         return
     yield from _backup_rights(facts)
     if facts.wal_level == "minimal":

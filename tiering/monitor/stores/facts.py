@@ -11,82 +11,13 @@ from pymongo.errors import PyMongoError
 from redis.exceptions import NoPermissionError, ResponseError
 
 from tiering import errors
-from tiering.backup.postgres.wal.stream import SLOT
-from tiering.backup.stores.postgres.wal import connect_replication
-from tiering.model.servers import MongoFacts, PostgresFacts, RedisFacts
+from tiering.model.servers import MongoFacts, RedisFacts
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
-from tiering.stores.postgres.connection import SESSION_SETTINGS, Postgres, fetch, fetch_one
 from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.snapshot import count_field_expiry
 
-_PROVIDERS = {
-    "rds_superuser": "Amazon RDS",
-    "cloudsqlsuperuser": "Google Cloud SQL",
-    "azure_pg_admin": "Azure Database",
-    "supabase_admin": "Supabase",
-    "neon_superuser": "Neon",
-}
-"""Roles that identify a managed service."""
-
-_POSTGRES = """
-    SELECT current_setting('server_version_num')::integer, current_setting('server_encoding'), pg_is_in_recovery(),
-           has_database_privilege(current_database(), 'CREATE'),
-           (SELECT rolsuper OR rolreplication FROM pg_roles WHERE rolname = current_user),
-           current_setting('wal_level'), coalesce(current_setting('summarize_wal', true), 'off'),
-           current_setting('max_slot_wal_keep_size', true),
-           array(SELECT spcname::text FROM pg_tablespace WHERE oid NOT IN (1663, 1664) ORDER BY 1),
-           coalesce((SELECT extversion FROM pg_extension WHERE extname = 'timescaledb'), '')
-"""
-_BACKUP_RIGHTS = """
-    SELECT quote_ident(session_user), coalesce(inet_client_addr()::text, ''),
-           array(SELECT 'pg_read_all_settings' WHERE NOT pg_has_role('pg_read_all_settings', 'USAGE')
-                 UNION ALL SELECT 'EXECUTE ON FUNCTION ' || oid::regprocedure::text FROM pg_proc
-                 WHERE proname = ANY(%s) AND NOT has_function_privilege(oid, 'EXECUTE')),
-           (SELECT count(*) FROM pg_replication_slots WHERE slot_name <> %s)
-               < current_setting('max_replication_slots')::integer
-"""
-_BACKUP_FUNCTIONS = [
-    "pg_available_wal_summaries",
-    "pg_create_physical_replication_slot",
-    "pg_current_wal_flush_lsn",
-    "pg_drop_replication_slot",
-    "pg_logical_emit_message",
-    "pg_wal_summary_contents",
-]
-"""Every role may call these, unless that was revoked."""
-
 _COMMANDS = ("psync", "config", "migrate")
-_PINNED = ("TimeZone", "DateStyle", "extra_float_digits", "statement_timeout", "row_security")
-"""Session settings that reveal a connection pooler that drops them."""
-
-
-def postgres_facts(url: SecretStr, name: str) -> PostgresFacts:
-    """Inspect a PostgreSQL server."""
-    database = Postgres(url, name)
-    with closing(database), database.transaction("inspect", name, read_only=True) as connection:
-        row = fetch_one(connection, _POSTGRES)
-        assert row is not None
-        version, encoding, is_standby, may_create, may_replicate, level, summaries, wal_keep, spaces, timescale = row
-        roles = fetch(connection, "SELECT rolname::text FROM pg_roles WHERE rolname = ANY(%s)", (list(_PROVIDERS),))
-        settings = fetch(connection, "SELECT name, current_setting(name) FROM unnest(%s) name", (list(_PINNED),))
-        [(user, client, grants, has_slot)] = fetch(connection, _BACKUP_RIGHTS, (_BACKUP_FUNCTIONS, SLOT))
-    provider = next((_PROVIDERS[role] for (role,) in roles), "")
-    lost_settings = tuple(key for key, value in settings if value != SESSION_SETTINGS[key])
-    return PostgresFacts(
-        version, encoding, is_standby, may_create, may_replicate, provider, level, summaries, wal_keep, tuple(spaces),
-        lost_settings, timescale, role=user, grants=tuple(grants), client=client, has_slot=has_slot,
-        replication="" if provider or lost_settings else _try_replication(url),
-    )  # fmt: skip
-
-
-def _try_replication(url: SecretStr) -> str:
-    """Return why a replication connection is refused. Only an attempt shows what pg_hba.conf allows."""
-    try:
-        connect_replication(url, "tiering doctor").close()
-    except errors.TieringError as exc:
-        return exc.cause.rpartition("FATAL: ")[2]
-    return ""
 
 
 def mongo_facts(url: SecretStr, name: str) -> MongoFacts:

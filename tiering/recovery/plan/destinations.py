@@ -36,6 +36,7 @@ class SourceStatus:
     source: str
     health: SourceHealth
     in_place: str = ""
+    is_logical: bool = False
 
     @property
     def subject(self) -> str:
@@ -77,7 +78,11 @@ def choose_destinations(
             continue
         if not (is_named or is_full or status.health in (SourceHealth.EMPTY, SourceHealth.UNREACHABLE)):
             continue
-        if status.store in DIRECTORY_STORES:
+        if status.is_logical and (is_side_copy or status.health is not SourceHealth.EMPTY):
+            cause = "a logical backup is restored only into an empty database"
+            hint = f"Create one, and give its URL in `into` as {status.subject}."
+            raise errors.BadArgument("recover", status.subject, cause, hint)
+        if status.store in DIRECTORY_STORES and not status.is_logical:
             destinations[status.subject] = f"{directory}/{status.store}-{status.source}"
         elif is_side_copy or status.health in (SourceHealth.UNREACHABLE, SourceHealth.UNCONFIGURED):
             cause = "a read copy needs a server of its own" if is_side_copy else status.health

@@ -76,6 +76,8 @@ def choose_points(windows: Sequence[Window], seed: int) -> tuple[RecoveryPoint, 
     if not pitr_windows:
         return ()
     begins, ends = earliest_common_time(windows), min(window.ends for window in pitr_windows)
+    if any(window.moments and window.store is StoreName.POSTGRESQL for window in pitr_windows):
+        ends = max(window.ends for window in windows)  # any earlier time would pass over some store's newest snapshot
     while hole := find_hole(windows, begins):
         begins = hole[1]
     while hole := find_hole(windows, ends):

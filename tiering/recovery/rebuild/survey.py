@@ -179,6 +179,9 @@ def _choose_postgres(machine: RebuildMachine, target: datetime | None) -> Rebuil
     if sources != ["main"]:
         cause = "the backups are of two servers, and the embedded stack has one"
         raise errors.Unsupported("rebuild", "PostgreSQL", cause, _OWN_SERVERS)
+    if machine.backups(StoreName.POSTGRESQL).is_logical:
+        hint = "Restore into an empty database with `tiering recover` (docs/runbooks/managed-postgresql.md)."
+        raise errors.Unsupported("rebuild", "PostgreSQL", "its backups are logical", hint)
     state = StackState(machine.directory)  # the other programs are downloaded once it is known that they are needed
     program = choose_program(state, "postgres", machine.report, may_download=True, unused=OPTIONAL_SERVICES)
     backups = machine.backups(StoreName.POSTGRESQL)

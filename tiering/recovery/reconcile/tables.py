@@ -32,7 +32,7 @@ from tiering.recovery.reconcile.lake import DatasetObjects
 from tiering.recovery.reconcile.run import LOCK_WAIT_MS, RETURNED_ROWS_ACTION, ReconcileRun
 from tiering.recovery.stores import ledger
 from tiering.stores.arrow.types import read_file_fields
-from tiering.stores.ledger.columns import known_columns, put_columns
+from tiering.stores.ledger.columns import column_history, known_columns, put_columns
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.takeover import cancel_move
 from tiering.stores.ledger.units import append_audit
@@ -112,9 +112,14 @@ class TableReconcileRun(ReconcileRun):
     def reserve_columns(self, lake_object: LakeObject, file: IO[bytes]) -> None:
         """Record the columns that only the object has as dropped."""
         ids = {column.name: column.field_id for column in self.stored_columns()}
-        if moved := find_renumbered_column(
-            {number: field.name for number, field in read_file_fields(file).items()}, ids
-        ):
+        with self.stores.warm.transaction("read columns of", self.dataset.name, read_only=True) as connection:
+            history = column_history(connection, self.dataset.name)
+        unrecorded_names = {  # a file keeps the name from before a rename, which a later column may have
+            number: field.name
+            for number, field in read_file_fields(file).items()
+            if not any(number == field_id and text.startswith(f"{field.name} ") for field_id, text in history)
+        }
+        if moved := find_renumbered_column(unrecorded_names, ids):
             raise errors.SchemaMismatch(
                 "read", lake_object.location, f"the table has column {moved} under another field id"
             )

@@ -429,10 +429,15 @@ def _metadata_for_file(table: Table, location: str) -> TableMetadata:
     """
     metadata = table.metadata
     variants = {(f.field_id, (f.name, f.field_type)) for schema in metadata.schemas for f in schema.fields}
-    if len(variants) == len(dict(variants)):
+    is_unchanged = len(variants) == len(dict(variants))
+    if is_unchanged and metadata.snapshots:  # a table that a reconcile has just rebuilt lacks its earlier schemas
         return metadata
     with table.io.new_input(location).open() as file:
         file_fields = read_file_fields(file)  # type: ignore[arg-type]
+    if is_unchanged and all(
+        file_fields[number].name == name for number, (name, _) in variants if number in file_fields
+    ):
+        return metadata
     fields = []
     for field in (field for field in table.schema().fields if field.field_id in file_fields):
         name, kind = file_fields[field.field_id].name, file_fields[field.field_id].type

@@ -86,14 +86,19 @@ def were_columns_renamed(connection: Connection, dataset: str, names: Mapping[in
     """
     if fetch(connection, "SELECT 1 WHERE NOT has_column_privilege('tiering.audit', 'details', 'SELECT')"):
         return True  # an application's role may read only some columns of the audit trail
-    statement = """SELECT DISTINCT c.key::integer, c.value FROM tiering.audit, jsonb_each_text(details -> 'field_ids') c
-                   WHERE action = 'columns' AND dataset = %s"""
-    history = fetch(connection, statement, (dataset,))
+    history = column_history(connection, dataset)
     return any(
         (field_id == old_id) != text.startswith(f"{name} ")
         for field_id, name in names.items()
         for old_id, text in history
     )
+
+
+def column_history(connection: Connection, dataset: str) -> list[tuple[int, str]]:
+    """List each field id with every `name type` that the ledger has recorded for it."""
+    statement = """SELECT DISTINCT c.key::integer, c.value FROM tiering.audit, jsonb_each_text(details -> 'field_ids') c
+                   WHERE action = 'columns' AND dataset = %s"""
+    return fetch(connection, statement, (dataset,))
 
 
 def put_columns(connection: Connection, dataset: str, source: str, columns: Sequence[LakeColumn]) -> None:

@@ -14,7 +14,7 @@ from psycopg2.extensions import parse_dsn
 
 from tiering.stores.owner.plan import DatabaseIdentity, LedgerFacts, OwnerClaim
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres, execute, fetch, fetch_value
-from tiering.stores.postgres.restore_settings import RECOVERY_ID, SIDE_COPY, STACK_FOLDER
+from tiering.stores.postgres.restore_settings import RECOVERY_ID, SIDE_COPY, STACK_FOLDER, UNFINISHED_SCHEMA
 
 _LOOPBACK = ("", "localhost", "127.0.0.1", "::1")
 _PROBE_SECONDS = 2
@@ -23,7 +23,8 @@ _TABLE = "(SELECT oid FROM pg_class WHERE relname = '{}' AND relnamespace = to_r
 _MAY_READ = f"has_schema_privilege(to_regnamespace('tiering'), 'USAGE') AND has_table_privilege({_TABLE}, 'SELECT')"
 _FACTS = f"""
     SELECT datname, oid, extract(epoch FROM pg_postmaster_start_time())::text, pg_is_in_recovery(),
-           current_setting('{SIDE_COPY}', true), current_setting('{RECOVERY_ID}', true),
+           CASE WHEN to_regnamespace('{UNFINISHED_SCHEMA}') IS NULL THEN current_setting('{SIDE_COPY}', true)
+                ELSE 'on' END, current_setting('{RECOVERY_ID}', true),
            current_setting('{STACK_FOLDER}', true), has_function_privilege('pg_control_system()', 'EXECUTE'),
            {_MAY_READ.format("installation")}, current_setting('transaction_read_only') = 'off'
                AND has_table_privilege({_TABLE.format("installation")}, 'UPDATE')
@@ -108,6 +109,12 @@ def url_matches_database(warm: Postgres, database: DatabaseIdentity) -> bool:
         return False
     address = canonical_address(parameters.get("host", ""), parameters.get("port", ""))
     return address in database.addresses and parameters.get("dbname", database.name) == database.name
+
+
+def database_exists(warm: Postgres, name: str) -> bool:
+    """Return whether the ledger's server has a database of this name."""
+    with warm.transaction("identify", warm.name) as connection:
+        return bool(fetch(connection, "SELECT FROM pg_database WHERE datname = %s", (name,)))
 
 
 def is_listening(address: str) -> bool:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 
 from tiering import errors
 from tiering.stores.ledger.units import append_audit
-from tiering.stores.owner import plan
+from tiering.stores.owner import ledger, plan
 from tiering.stores.owner.guard import Ownership, OwnerSurvey
 from tiering.stores.owner.holders import BucketClaims
 from tiering.stores.owner.plan import LAKE, StoreFacts
@@ -84,6 +84,19 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
                 )
     ownership.require(OPERATION, [store.name for store in survey.stores], needs)
     return take_over_plan
+
+
+def is_owner_gone(ownership: Ownership, survey: OwnerSurvey) -> bool:
+    """Return whether no database that the claims name can be in use: not on this server, nor on one that answers."""
+    claims = [claim for claim in (survey.ledger.claim, *(store.claim for store in survey.stores)) if claim]
+    epoch, this_database = max((claim.epoch for claim in claims), default=0), survey.ledger.database
+    for owner in {claim.database for claim in claims if claim.epoch == epoch}:
+        if set(owner.addresses).isdisjoint(this_database.addresses):
+            if any(map(ledger.is_listening, owner.addresses)):
+                return False
+        elif owner.name != this_database.name and ledger.database_exists(ownership.warm, owner.name):
+            return False
+    return True
 
 
 def end_installation(ownership: Ownership, actor: str) -> None:

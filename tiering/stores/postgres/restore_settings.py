@@ -15,6 +15,9 @@ from pathlib import Path
 SIDE_COPY = "tiering.side_copy"
 """A custom setting that is `on` in a side copy: a server that was restored to run beside the primary."""
 
+UNFINISHED_SCHEMA = "tiering_unfinished_restore"
+"""An empty schema that exists until the restore of a dump is verified. Meanwhile the database is a side copy."""
+
 RECOVERY_ID = "tiering.recovery_id"
 """A custom setting with a random value for each recovery that replaces the primary (stores/owner/plan.py)."""
 

@@ -1,0 +1,164 @@
+"""The manifest of a logical backup, and which entries of its pg_dump archives a restore runs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from pydantic import TypeAdapter, ValidationError
+
+from tiering.errors import CorruptCopy, Unsupported
+
+FORMAT_VERSION = 1
+TIMESCALE = "timescaledb"
+
+_ENTRY = re.compile(r"(\d+); (\d+) (\d+) (.*)")
+_DEPENDS_ON = ";\tdepends on:"
+_OUTWARD_KINDS = ("USER MAPPING ", "EVENT TRIGGER ", "PUBLICATION ")
+"""With these, a database logs in to other servers, or acts for them."""
+_OPTIONAL_KINDS = (*_OUTWARD_KINDS, "ACL ", "DEFAULT ACL ", "SECURITY LABEL ", "MATERIALIZED VIEW DATA ")
+"""These hold no original rows, and may need rights that a provider keeps to itself."""
+
+
+class DumpUse(Enum):
+    """What a dump is restored for."""
+
+    SCRATCH = auto()
+    SIDE_COPY = auto()
+    PRIMARY = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class DumpedExtension:
+    """An extension of a dumped database.
+
+    Attributes:
+        is_used: an object outside it depends on it.
+        relations: its own tables, views and sequences, as `schema name`.
+    """
+
+    name: str
+    version: str
+    schema: str
+    is_used: bool
+    relations: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class DumpedDatabase:
+    """What was true of a database in the snapshot of its dump. Names of tables and objects are quoted for SQL.
+
+    Attributes:
+        tables: the row count and hash of each table.
+        omitted: the relations that are not in the dump, because our role cannot read them or what they depend on.
+        omitted_keys: the OIDs of the catalog and of each foreign key that references one of those.
+        roles: the roles that own something, have a privilege, or are named by a policy.
+        owners: the kind, name and owner of each object.
+        settings: the role, or "" for all roles, and the `name=value` of each setting in this database.
+    """
+
+    name: str
+    major_version: int
+    encoding: str
+    collation: str
+    ctype: str
+    extensions: list[DumpedExtension]
+    tables: dict[str, tuple[int, str]]
+    omitted: list[str]
+    omitted_keys: list[tuple[int, int]]
+    roles: list[str]
+    owners: list[tuple[str, str, str]]
+    settings: list[tuple[str, str]]
+
+    @property
+    def has_timescale(self) -> bool:
+        """Whether it has TimescaleDB, which is restored only with the same version and its own procedure."""
+        return any(extension.name == TIMESCALE for extension in self.extensions)
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveEntry:
+    """A line of `pg_restore --list`. `text` has the kind, schema, name and owner, none of them quoted."""
+
+    number: int
+    object_id: tuple[int, int]
+    text: str
+    depends_on: tuple[int, ...] = ()
+
+
+def manifest_to_json(databases: list[DumpedDatabase]) -> bytes:
+    """Serialise the manifest of a backup."""
+    return TypeAdapter(list[DumpedDatabase]).dump_json(databases)
+
+
+def parse_dump_manifest(data: bytes, version: object, backup_id: str) -> list[DumpedDatabase]:
+    """Parse a manifest; raise Unsupported if it has another format version, and CorruptCopy if it is malformed."""
+    if version != FORMAT_VERSION:
+        raise Unsupported("read", backup_id, f"its format has version {version}", "Upgrade tiering on this machine.")
+    try:
+        return TypeAdapter(list[DumpedDatabase]).validate_json(data)
+    except ValidationError:  # its message quotes the input, in which a setting may be a secret
+        raise CorruptCopy("read", backup_id, "its manifest is malformed", "Choose another backup.") from None
+
+
+def parse_archive_listing(listing: str) -> list[ArchiveEntry]:
+    """Parse the output of `pg_restore --list --verbose`, which writes line breaks in names as spaces."""
+    entries: list[ArchiveEntry] = []
+    for line in listing.split("\n"):
+        if match := _ENTRY.fullmatch(line):
+            entries.append(ArchiveEntry(int(match[1]), (int(match[2]), int(match[3])), match[4]))
+        elif line.startswith(_DEPENDS_ON) and entries:
+            entries[-1] = replace(entries[-1], depends_on=tuple(map(int, line.removeprefix(_DEPENDS_ON).split())))
+    return entries
+
+
+def select_entries(
+    entries: Sequence[ArchiveEntry], dumped: DumpedDatabase, use: DumpUse, absent_extensions: Collection[str]
+) -> tuple[list[int], list[int]]:
+    """Return the numbers of the entries that must succeed, and of those whose failure is only reported.
+
+    The extensions and their schemas have been created before, as the schema `public` has.
+    """
+    schemas = {"public", *(extension.schema for extension in dumped.extensions)}
+    existing = ("EXTENSION ", *(f"SCHEMA - {schema} " for schema in schemas))
+    absent_relations = [
+        relation
+        for extension in dumped.extensions
+        if extension.name in absent_extensions
+        for relation in extension.relations
+    ]
+    left_out = tuple(
+        f"{kind} {relation} "
+        for relation in absent_relations
+        for kind in ("TABLE DATA", "SEQUENCE SET", "POLICY", "ROW SECURITY")
+    )
+    left_out += () if use is DumpUse.PRIMARY else _OUTWARD_KINDS
+    required, optional = list[int](), list[int]()
+    groups: dict[int, list[int]] = {}
+    for entry in entries:
+        if entry.text.startswith(existing + left_out) or entry.object_id in dumped.omitted_keys:
+            group = []
+        elif entry.text.startswith(_OPTIONAL_KINDS):
+            group = optional
+        elif entry.text.startswith("COMMENT ") and entry.depends_on:
+            group = groups.get(entry.depends_on[0], optional)
+        else:
+            group = required
+        group.append(entry.number)
+        groups[entry.number] = group
+    return required, optional
+
+
+def compare_tables(expected: Mapping[str, tuple[int, str]], restored: Mapping[str, tuple[int, str]]) -> list[str]:
+    """Describe each table that a restore lacks, or has with other rows than the snapshot."""
+    differences = []
+    for table, (row_count, digest) in expected.items():
+        if table not in restored:
+            differences.append(f"{table} is missing")
+        elif restored[table][0] != row_count:
+            differences.append(f"the row count of {table} is {restored[table][0]:,} instead of {row_count:,}")
+        elif restored[table][1] != digest:
+            differences.append(f"{table} has other values than in the snapshot")
+    return differences

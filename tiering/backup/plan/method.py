@@ -1,0 +1,27 @@
+"""Decide whether a PostgreSQL server allows physical backups. Backups and `tiering doctor` share this decision."""
+
+from __future__ import annotations
+
+from tiering.model.servers import PostgresFacts
+
+PHYSICAL_VERSION_MIN = 15
+
+
+def find_physical_obstacle(facts: PostgresFacts) -> str:
+    """Return why physical backups are impossible, or "". What may pass, such as a lack of WAL senders, is no reason."""
+    # Neon has no data directory to copy, whatever the role may do. A self-hosted Supabase has one.
+    if facts.provider == "Neon" or (facts.provider and (facts.replication or not facts.may_replicate)):
+        return f"{facts.provider} does not give access to the WAL"
+    if facts.version // 10_000 < PHYSICAL_VERSION_MIN:
+        return f"physical backups need PostgreSQL {PHYSICAL_VERSION_MIN}"
+    if facts.is_pooled:
+        return "the URL names a connection pooler"
+    if not facts.may_replicate:
+        return "our role cannot stream the WAL"
+    if "pg_hba.conf" in facts.replication:
+        return "pg_hba.conf does not allow our replication connections"
+    if facts.wal_level == "minimal":
+        return "wal_level is minimal"
+    if facts.tablespaces:
+        return "it has additional tablespaces"
+    return ""

@@ -1,0 +1,197 @@
+"""Logical PostgreSQL backups: each is one snapshot, and is restored into empty databases of a running server."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from functools import partial
+
+from pydantic import SecretStr
+from typing_extensions import override
+
+from tiering import errors
+from tiering.backup.catalogue import Progress, no_progress
+from tiering.backup.interface import LATEST, Details, RestoredStore, RestoreRequest, RestoreResult, StoreBackups
+from tiering.backup.plan.dumps import DumpedDatabase, DumpUse, parse_dump_manifest
+from tiering.backup.postgres.logical.take import database_urls, describe_omitted, find_dump_tools, take_dump
+from tiering.backup.sources import POSTGRES_SCHEMES
+from tiering.backup.stores.postgres.dump_programs import DumpArchive
+from tiering.backup.stores.postgres.dump_restore import SCRATCH_HINT, require_destination, restore_dump
+from tiering.backup.stores.postgres.programs import find_programs
+from tiering.backup.stores.postgres.scratch_databases import create_scratch_database, url_of_database
+from tiering.embedded.errors import StackError
+from tiering.embedded.scratch.postgres import LocalScratchPostgres
+from tiering.model.backup import Backup, BackupKind, BackupState, CatalogueEntry, StoreName
+from tiering.model.recovery import Defect
+from tiering.model.text import plural
+from tiering.policy.instants import EXAMPLE, parse_instant
+from tiering.settings import Settings, load_recovery_settings, load_settings
+from tiering.stores.postgres.urls import parse_url
+
+log = logging.getLogger(__name__)
+
+_LIST_HINT = "`tiering backups` lists the backups."
+_REMARKS_MAX = 20
+
+
+class LogicalBackups(StoreBackups):
+    """The logical backups of one PostgreSQL server. Destinations are the URLs of empty databases."""
+
+    store = StoreName.POSTGRESQL
+    is_logical = True
+
+    @override
+    def take(self, settings: Settings, url: SecretStr, kind: BackupKind, now: datetime, progress: Progress) -> Backup:
+        if kind is not BackupKind.FULL:
+            hint = f"Remove `{kind}` from the policy file, and schedule `full` as often as the RPO needs."
+            raise errors.Unsupported("back up", self.subject, "its backups are logical, and so always full", hint)
+        return take_dump(self.catalogue, settings, self.source, now, progress)
+
+    @override
+    def prove(self, backup: Backup, now: datetime, progress: Progress = no_progress) -> Details:
+        """Restore into scratch databases, which builds every index and constraint, and compare every table."""
+        with self.catalogue.record_check(backup, BackupState.PROVEN, now) as details:
+            manifest = self._read_manifest(backup)
+            with self._open_scratch(manifest) as urls:
+                remarks = self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH)
+            row_counts = _row_counts(manifest)
+            details.update(databases=len(manifest), relations=len(row_counts), rows=sum(row_counts), remarks=remarks)
+        return details
+
+    @override
+    def restore(self, request: RestoreRequest) -> RestoreResult:
+        backup = self._choose_backup(request)
+        manifest = self._read_manifest(backup)
+        urls = self._require_destinations(request.into, manifest)
+        use = DumpUse.SIDE_COPY if request.is_side_copy else DumpUse.PRIMARY
+        remarks, row_counts = self._restore_databases(backup, manifest, urls, use), _row_counts(manifest)
+        summary = f"{plural(sum(row_counts), 'row')} in {plural(len(row_counts), 'table')}, verified"
+        summary += f", as of {backup.began_at:%Y-%m-%d %H:%M:%S}Z, from backup {backup.backup_id}"
+        omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
+        return RestoreResult("; ".join(filter(None, [summary, omissions, *remarks])))
+
+    @override
+    def describe_contents(self, place: str) -> str:
+        """A destination with data is refused here already, because no approval lets a dump overwrite it."""
+        self._require_destinations(place, self._read_manifest(self.newest_entry().backup))
+        return ""
+
+    @override
+    def check_recovery(self, at: datetime, place: str) -> list[str]:
+        """Warn of the writes that are lost."""
+        backup = self.newest_entry(at).backup
+        return [f"{self.subject} returns to {backup.began_at:%Y-%m-%d %H:%M:%S}Z: {backup.facts['consistency']}."]
+
+    @override
+    def redact(self, place: str) -> str:
+        return super().redact(place).partition("?")[0]  # a parameter may be the password
+
+    @override
+    @contextmanager
+    def restore_to_scratch(self, at: datetime) -> Iterator[RestoredStore]:
+        backup = self.newest_entry(at).backup
+        manifest = self._read_manifest(backup)
+        with self._open_scratch(manifest) as urls:
+            self._restore_databases(backup, manifest, urls, DumpUse.SCRATCH)
+            databases = {"hot_pg": urls[0], "warm_pg": urls[-1]}
+            yield RestoredStore(
+                self.store, self.source, backup.began_at, urls[0], None, backup.backup_id, {}, databases
+            )
+
+    @override
+    def check(self, restored: RestoredStore) -> Sequence[Defect]:
+        """The restore has compared every table with the snapshot already."""
+        return ()
+
+    @override
+    def snapshots(self) -> list[CatalogueEntry]:
+        entries = [entry for entry in self.catalogue.usable_entries(self.store, self.source) if entry.backup.is_logical]
+        if not entries:
+            hint = "A physical backup is restored into a directory, not a URL."
+            raise errors.NotFound("find", self.subject, "there is no usable logical backup", hint)
+        return [entry for entry in entries if not entry.backup.is_dated_after(datetime.now(UTC))] or entries
+
+    @override
+    def newest_entry(self, at: datetime | None = None) -> CatalogueEntry:
+        if self.timeline or self.cluster:
+            cause = "a logical backup has no timelines or clusters"
+            raise errors.BadArgument("restore", self.subject, cause, "Choose the backup by its time.")
+        if entries := [entry for entry in self.snapshots() if at is None or entry.backup.began_at <= at]:
+            return entries[-1]
+        raise errors.NotFound("find", self.subject, f"there is no logical backup from {at} or before", _LIST_HINT)
+
+    @override
+    def choose_cluster(self, at: datetime | None) -> str:
+        return self.cluster  # which `newest_entry` refuses
+
+    @override
+    def check_archive(self, newest: Backup, url: SecretStr, now: datetime, max_lag: timedelta) -> list[str]:
+        return ["the policy has `log: continuous`, but the backups are logical and have no PITR; run `tiering doctor`"]
+
+    def _choose_backup(self, request: RestoreRequest) -> Backup:
+        at = None if request.to == LATEST else parse_instant(request.to, f"Write {LATEST}, or {EXAMPLE}.")
+        if request.backup_id is None:
+            return self.newest_entry(at).backup
+        backup = self.catalogue.entry(request.backup_id).backup
+        if not backup.is_logical or backup.source != self.source or (at and at < backup.began_at):
+            cause = f"it is not a logical backup of {self.subject} from before the target"
+            raise errors.BadArgument("restore", backup.backup_id, cause, _LIST_HINT)
+        return backup
+
+    def _read_manifest(self, backup: Backup) -> list[DumpedDatabase]:
+        data = self.catalogue.vault.fetch(backup.objects[0])
+        return parse_dump_manifest(data, backup.facts.get("format_version"), backup.backup_id)
+
+    def _require_destinations(self, place: str, manifest: Sequence[DumpedDatabase]) -> list[SecretStr]:
+        """Return an empty database for each dumped one. The configured hot URL stands for the warm one too."""
+        if not place.startswith(POSTGRES_SCHEMES):
+            hint = "Name an empty database on a running server, as postgresql://… or env:NAME."
+            raise errors.BadArgument("restore", self.subject, "its backups are logical, and need a URL", hint)
+        url = SecretStr(place)
+        names = parse_url(url, "the destination").get("dbname", "").split(",")
+        urls = [url_of_database(url, name) for name in dict.fromkeys(names) if name]
+        with suppress(errors.SettingsError):  # there may be only the recovery kit
+            configured_urls = database_urls(load_settings(), self.source)
+            urls = configured_urls if configured_urls[0] == url else urls
+        if len(urls) != len(manifest):
+            cause = f"the backup has {plural(len(manifest), 'database')}, and the destination names {len(urls)}"
+            path = ",".join(f"new_{dumped.name}" for dumped in manifest)
+            raise errors.BadArgument("restore", self.subject, cause, f"Write postgresql://…/{path}.")
+        for database_url, dumped in zip(urls, manifest, strict=True):
+            require_destination(database_url, dumped)
+        return urls
+
+    def _restore_databases(
+        self, backup: Backup, manifest: Sequence[DumpedDatabase], urls: Sequence[SecretStr], use: DumpUse
+    ) -> list[str]:
+        tools, remarks = find_dump_tools(int(str(backup.facts["pg_dump_version"]))), list[str]()
+        for number, (dumped, url) in enumerate(zip(manifest, urls, strict=True)):
+            parts = [part for part in backup.objects if part.name.startswith(f"{backup.prefix}dump-{number}.")]
+            archive = DumpArchive(tools, backup.backup_id, partial(self.catalogue.vault.stream, parts))
+            remarks += restore_dump(archive, dumped, url, use)
+        if len(remarks) > _REMARKS_MAX:
+            log.warning("restore of %s: %s", backup.backup_id, "; ".join(remarks[_REMARKS_MAX:]))
+        return remarks[:_REMARKS_MAX]
+
+    @contextmanager
+    def _open_scratch(self, manifest: Sequence[DumpedDatabase]) -> Iterator[list[SecretStr]]:
+        with ExitStack() as cleanup:
+            server_url = load_recovery_settings().scratch_pg_url or self._start_local_server(manifest, cleanup)
+            yield [cleanup.enter_context(create_scratch_database(server_url, dumped)) for dumped in manifest]
+
+    def _start_local_server(self, manifest: Sequence[DumpedDatabase], cleanup: ExitStack) -> SecretStr:
+        if any(dumped.has_timescale for dumped in manifest):
+            raise errors.SettingsError("test-restore", self.subject, "it needs a server with TimescaleDB", SCRATCH_HINT)
+        initdb = find_dump_tools(manifest[0].major_version).program("initdb")
+        try:
+            return cleanup.enter_context(
+                LocalScratchPostgres(self.scratch_dir, find_programs).start_empty(initdb)
+            ).url()
+        except (StackError, errors.VerificationError) as exc:  # no fault of the backup
+            raise errors.SettingsError("start", "a scratch server", exc.cause, SCRATCH_HINT) from exc
+
+
+def _row_counts(manifest: Sequence[DumpedDatabase]) -> list[int]:
+    return [row_count for dumped in manifest for row_count, _ in dumped.tables.values()]

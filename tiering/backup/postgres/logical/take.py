@@ -1,0 +1,138 @@
+"""Stream a dump of each of a source's databases to the vault.
+
+backups/postgresql/<source>/<backup id>/manifest          a `DumpedDatabase` for each, the hot one first
+backups/postgresql/<source>/<backup id>/dump-<n>.<part>   its archive, in pg_dump's custom format
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import ExitStack, closing, suppress
+from datetime import datetime, timedelta
+from typing import cast
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup.catalogue import Catalogue, Progress, new_backup_id
+from tiering.backup.plan.dumps import FORMAT_VERSION, manifest_to_json
+from tiering.backup.sources import MAIN
+from tiering.backup.stores.postgres.dump_programs import open_dump
+from tiering.backup.stores.postgres.dump_snapshot import describe_database, hold_snapshots
+from tiering.backup.stores.postgres.programs import PgTools, find_programs, major_version
+from tiering.backup.vault.encrypted import ReadableStream
+from tiering.context import load_policies
+from tiering.embedded.binaries import find_postgres_bin
+from tiering.embedded.errors import StackError
+from tiering.model import Dataset
+from tiering.model.backup import LOGICAL_SUFFIX, Backup, BackupKind, StoredObject, StoreName
+from tiering.model.text import plural
+from tiering.settings import Settings
+from tiering.stores.activity import record_store_call
+from tiering.stores.opening import open_stores
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
+
+log = logging.getLogger(__name__)
+
+CONSISTENCY = "a logical backup of one snapshot. There is no PITR, so a recovery loses the writes since the last backup"
+_NAMES_MAX = 10
+
+
+def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: datetime, progress: Progress) -> Backup:
+    """Take and publish a logical backup.
+
+    Raises:
+        LeaseHeld: another backup of this source is running.
+        AccessDenied: our role cannot read a tiered table.
+        CommitConflict: moves or a migration prevented a snapshot. Retry.
+    """
+    backup_id, started_at = new_backup_id(BackupKind.FULL, now) + LOGICAL_SUFFIX, time.monotonic()
+    prefix, urls = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/", database_urls(settings, source)
+
+    def report_block(block: memoryview) -> memoryview:
+        progress(len(block), backup_id)
+        record_store_call()
+        return block
+
+    with catalogue.lease(StoreName.POSTGRESQL, source, "logical backup", now), ExitStack() as pools:
+        datasets = tiered_datasets(settings)
+        _record_migrations(settings, datasets)
+        databases = [pools.enter_context(closing(Postgres(url, f"{StoreName.POSTGRESQL}/{source}"))) for url in urls]
+        with hold_snapshots(databases) as snapshots:
+            snapshot_at = now + timedelta(seconds=time.monotonic() - started_at)
+            server_version = snapshots[0].server_version
+            tools = find_dump_tools(server_version // 10_000)
+            tables = [dataset.hot_table for dataset in datasets]
+            manifest = [describe_database(snapshot, tables) for snapshot in snapshots]
+            parts: list[StoredObject] = []
+            for number, (url, snapshot, dumped) in enumerate(zip(urls, snapshots, manifest, strict=True)):
+                with open_dump(tools, url, snapshot, dumped) as archive:
+                    stream = cast(ReadableStream, archive)
+                    parts += catalogue.vault.put_stream(f"{prefix}dump-{number}.", stream, report_block)
+        omissions = describe_omitted([relation for dumped in manifest for relation in dumped.omitted])
+        facts = {
+            "format_version": FORMAT_VERSION,
+            "server_version": server_version,
+            "pg_dump_version": major_version(tools.bin),
+            "consistency": CONSISTENCY + (f"; {omissions}" if omissions else ""),
+        }
+        objects = (catalogue.vault.put(f"{prefix}manifest", manifest_to_json(manifest)), *parts)
+        ended_at = now + timedelta(seconds=time.monotonic() - started_at)
+        new_backup = Backup(
+            backup_id, StoreName.POSTGRESQL, source, BackupKind.FULL, None, "", snapshot_at, ended_at, "", "", objects,
+            facts,
+        )  # fmt: skip
+        catalogue.publish(new_backup)
+    return new_backup
+
+
+def database_urls(settings: Settings, source: str) -> list[SecretStr]:
+    """Return the configured databases of a source, the hot one first."""
+    if source == MAIN and not settings.is_one_database:
+        return [settings.hot_pg_url, settings.warm_pg_url]
+    return [settings.warm_pg_url if source == "warm" else settings.hot_pg_url]
+
+
+def tiered_datasets(settings: Settings) -> list[Dataset]:
+    """List the datasets in PostgreSQL; none while the policy file is invalid, which must not stop backups."""
+    with suppress(errors.PolicyError):
+        return [dataset for dataset in load_policies(settings.policies).datasets if dataset.hot == StoreName.POSTGRESQL]
+    return []
+
+
+def describe_omitted(relations: list[str]) -> str:
+    """Say which relations a dump lacks; "" if none."""
+    names = ", ".join(relations[:_NAMES_MAX]) + (", …" if len(relations) > _NAMES_MAX else "")
+    return names and f"it lacks {plural(len(relations), 'relation')} that our role cannot read in full: {names}"
+
+
+def find_dump_tools(major: int) -> PgTools:
+    """Return the programs of a major version, or else of a later one; raise SettingsError if there are none."""
+    default_bin = None
+    with suppress(StackError):
+        default_bin = find_postgres_bin()
+    if directory := find_programs(major, default_bin):
+        return PgTools(directory)
+    if major_version(default_bin) > major:
+        return PgTools(default_bin)
+    hint = f"Run `tiering servers install`, or install PostgreSQL {major} on this machine."
+    raise errors.SettingsError("find", "pg_dump", f"the programs of PostgreSQL {major} or later are missing", hint)
+
+
+def _record_migrations(settings: Settings, datasets: list[Dataset]) -> None:
+    """Let the ledger see the latest migrations. A dump keeps no attnums, so a rename could not be traced afterwards."""
+    from tiering.lifecycle.definitions.check import require_definition
+    from tiering.lifecycle.schema.value_changes import record_changes  # deferred: restores need no lifecycle
+
+    with (
+        suppress(errors.PolicyError),
+        open_stores(settings, load_policies(settings.policies), migrates=False) as stores,
+    ):
+        for dataset in datasets:
+            try:
+                if stores.ledger.has_moves(dataset.name):
+                    require_definition(stores, dataset)
+                    record_changes(stores, dataset, LOCK_TIMEOUT_MS)
+            except errors.TieringError as exc:
+                log.info("migrations not recorded before the backup dataset=%s cause=%s", dataset.name, exc.cause)

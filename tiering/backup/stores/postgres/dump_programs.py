@@ -1,0 +1,196 @@
+"""Run pg_dump, pg_restore and psql on streams, so that a dump is never on a disk unencrypted."""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import shutil
+import subprocess
+import tempfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
+from typing import IO, BinaryIO
+
+from psycopg2.extensions import connection as Connection
+from psycopg2.extensions import make_dsn
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup.plan.dumps import DumpedDatabase
+from tiering.backup.stores.postgres.dump_snapshot import LOCK_WAIT_SECONDS
+from tiering.backup.stores.postgres.facts import is_behind_pooler
+from tiering.backup.stores.postgres.programs import PgTools
+from tiering.stores.activity import record_store_call
+from tiering.stores.postgres.connection import KEEPALIVES, fetch, fetch_value
+from tiering.stores.postgres.urls import parse_url
+
+_POLL_SECONDS = 5.0
+_MESSAGE_BYTES_MAX = 1 << 20
+_SERVER_ERROR = re.compile(r"^(?:psql:\S* )?[^\s:]+: +(?!00|01)([0-9A-Z]{5}): (.*)", re.MULTILINE)
+"""The SQLSTATE and the message. The lines after it may quote a row, or a user mapping with its password."""
+_IS_WORKING = """SELECT FROM pg_stat_activity WHERE application_name = %s AND state = 'active'
+                 AND coalesce(wait_event_type, '') NOT IN ('Lock', 'Client')"""
+
+
+@dataclass(frozen=True, slots=True)
+class _Child:
+    process: subprocess.Popen[bytes]
+    stdin: IO[bytes]
+    stdout: IO[bytes]
+    stderr: IO[bytes]
+
+    def finish(self) -> tuple[int, str]:
+        """Wait for the exit, and return its code and the messages."""
+        code = self.process.wait()
+        self.stderr.seek(0)
+        return code, self.stderr.read(_MESSAGE_BYTES_MAX).decode(errors="replace")
+
+
+@contextmanager
+def open_dump(tools: PgTools, url: SecretStr, snapshot: Connection, dumped: DumpedDatabase) -> Iterator[IO[bytes]]:
+    """Yield the archive of a database, in the snapshot of a connection to it. Read it to its end.
+
+    Raises:
+        AccessDenied, StoreUnavailable: pg_dump failed, and what was read is incomplete.
+    """
+    options = ["--format=custom", "--compress=0", "--no-subscriptions", f"--lock-wait-timeout={LOCK_WAIT_SECONDS}s"]
+    options.append(f"--snapshot={fetch_value(snapshot, 'SELECT pg_export_snapshot()')}")
+    options += [f"--exclude-table={relation}" for relation in dumped.omitted]
+    # TimescaleDB refuses even COPY TO on a chunk that is compressed and frozen. Only a superuser can turn that off.
+    startup_options = ""
+    if dumped.has_timescale and fetch_value(snapshot, "SHOW is_superuser") == "on" and not is_behind_pooler(snapshot):
+        startup_options = "-c timescaledb.restoring=on"
+    elif dumped.has_timescale:
+        options.append("--rows-per-insert=100")
+    login, environment = _login_options(url, "tiering backup", startup_options)
+    with _start([tools.program("pg_dump"), *options, *login], environment) as pg_dump:
+        yield pg_dump.stdout
+        code, messages = pg_dump.finish()
+    if code:
+        family = errors.AccessDenied if "permission denied" in messages else errors.StoreUnavailable
+        hint = "No backup was published. Remove the cause that pg_dump names, and repeat it."
+        raise family("dump", snapshot.info.dbname, _summarize(code, messages), hint)
+
+
+@dataclass(frozen=True)
+class DumpArchive:
+    """An archive of pg_dump. Each use reads it from its start, and only as far as it needs."""
+
+    tools: PgTools
+    name: str
+    open_stream: Callable[[], BinaryIO]
+
+    def read_listing(self) -> str:
+        """Return its table of contents, with dependencies. Raises CorruptCopy."""
+        with self._run_pg_restore(["--list", "--verbose"]) as output:
+            return output.read().decode(errors="replace")
+
+    def run_entries(
+        self, numbers: Sequence[int], url: SecretStr, observer: Connection, options: Sequence[str], *, is_strict: bool
+    ) -> list[tuple[str, str]]:
+        """Run entries in a database, and return the SQLSTATE and message of each error; if `is_strict`, stop at one.
+
+        `options` are pg_restore's. `observer` is another connection to the server, which reports to the watchdog.
+
+        Raises:
+            CorruptCopy: the archive is damaged.
+            StoreUnavailable: the connection failed.
+        """
+        if not numbers:
+            return []
+        session = f"tiering restore {secrets.token_hex(4)}"
+        login, environment = _login_options(url, session)
+        command = [self.tools.program("psql"), "--no-psqlrc", "--quiet", f"--output={os.devnull}", *login]
+        command += ["--set=VERBOSITY=verbose", f"--set=ON_ERROR_STOP={int(is_strict)}"]
+        with ThreadPoolExecutor(1, "restore") as pool, _start(command, environment) as psql:
+            future = pool.submit(self._send_script, numbers, options, psql, observer.server_version)
+            _await_session(future, observer, session)
+            code, messages = psql.finish()
+        failures = _SERVER_ERROR.findall(messages)
+        if code and not (is_strict and failures):
+            hint = "Check that the server is running, and repeat the restore."
+            raise errors.StoreUnavailable("restore", self.name, _summarize(code, messages), hint)
+        return failures[-1:] if code else [] if is_strict else failures
+
+    def _send_script(self, numbers: Sequence[int], options: Sequence[str], psql: _Child, server_version: int) -> None:
+        """pg_restore does not connect itself: from version 17 on, it begins with a setting that older servers lack."""
+        with tempfile.NamedTemporaryFile("w", prefix="tiering-entries-") as listing, suppress(BrokenPipeError):
+            listing.writelines(f"{number};\n" for number in numbers)
+            listing.flush()
+            with self._run_pg_restore([*options, "--no-tablespaces", "-L", listing.name, "--file=-"]) as script:
+                for line in script:
+                    if server_version >= 170_000 or not line.startswith(b"SET transaction_timeout"):
+                        psql.stdin.write(line)
+                    if line.startswith(b"SET row_security"):  # the last of the settings
+                        break
+                shutil.copyfileobj(script, psql.stdin)
+            psql.stdin.close()
+        psql.process.wait()
+
+    @contextmanager
+    def _run_pg_restore(self, options: Sequence[str]) -> Iterator[IO[bytes]]:
+        def feed(stdin: IO[bytes]) -> None:
+            with suppress(BrokenPipeError), stdin, closing(self.open_stream()) as archive:
+                shutil.copyfileobj(archive, stdin)
+
+        with (
+            ThreadPoolExecutor(1, "archive") as pool,
+            _start([self.tools.program("pg_restore"), *options], {}) as child,
+        ):
+            feeding = pool.submit(feed, child.stdin)
+            yield child.stdout
+            code, messages = child.finish()
+            feeding.result()
+        if code < 0:
+            raise errors.StoreUnavailable("read", self.name, f"pg_restore got signal {-code}", "Repeat the restore.")
+        if code:
+            raise errors.CorruptCopy("read", self.name, _summarize(code, messages), "Choose another backup.")
+
+
+def _await_session(future: Future[None], observer: Connection, session: str) -> None:
+    """An index can take hours to build, during which only the server knows that the restore is not hung."""
+    while not wait([future], _POLL_SECONDS).done:
+        if fetch(observer, _IS_WORKING, (session,)):
+            record_store_call()
+    future.result()
+
+
+@contextmanager
+def _start(command: Sequence[str], environment: Mapping[str, str]) -> Iterator[_Child]:
+    """Start a program, and kill it if it outlasts the block."""
+    with tempfile.TemporaryFile() as stderr:
+        variables = {"LC_ALL": "C", **environment}
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=stderr, env=variables)
+        assert process.stdin is not None
+        assert process.stdout is not None
+        try:
+            yield _Child(process, process.stdin, process.stdout, stderr)
+        finally:
+            process.kill()
+            process.wait()
+            process.stdout.close()
+            with suppress(BrokenPipeError):
+                process.stdin.close()
+
+
+def _login_options(url: SecretStr, application_name: str, options: str = "") -> tuple[list[str], dict[str, str]]:
+    """Return the options and the environment with which a program connects as our own sessions do."""
+    parameters = {"connect_timeout": 10, **KEEPALIVES, **parse_url(url, "PostgreSQL")}
+    parameters["application_name"] = application_name
+    if options:
+        parameters["options"] = f"{parameters.get('options', '')} {options}"
+    if "sslpassword" in parameters:
+        hint = "Put it into a connection service file, and name that service in the URL."
+        raise errors.SettingsError("connect to", "PostgreSQL", "sslpassword would show in the process list", hint)
+    environment = {name: value for name, value in os.environ.items() if name.startswith(("PG", "KRB5", "HOME"))}
+    if "password" in parameters:
+        environment["PGPASSWORD"] = str(parameters.pop("password"))
+    return ["--no-password", f"--dbname={make_dsn(None, **parameters)}"], environment
+
+
+def _summarize(code: int, messages: str) -> str:
+    lines = [line for line in messages.splitlines() if re.search(r"error:|from server:|FATAL:", line)]
+    return " ".join(" ".join(lines).split())[:800] or f"exit code {code}"

@@ -1,0 +1,193 @@
+"""Restore a dump into an empty database, and compare every table with the snapshot. Nothing is ever overwritten.
+
+Source for TimescaleDB: the functions in sql/restoring.sql of https://github.com/timescale/timescaledb
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import psycopg2
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup.plan import dumps
+from tiering.backup.plan.dumps import TIMESCALE, DumpedDatabase, DumpUse
+from tiering.backup.stores.postgres.dump_programs import DumpArchive
+from tiering.backup.stores.postgres.dump_snapshot import hash_tables, list_relations
+from tiering.model.text import plural
+from tiering.stores.postgres.connection import Postgres, classify_sqlstate, execute, fetch, fetch_value, map_errors
+from tiering.stores.postgres.restore_settings import UNFINISHED_SCHEMA
+
+SCRATCH_HINT = "Set TIERING_SCRATCH_PG_URL to a server like the original, with a role that may create its extensions."
+_PAUSE_JOBS = """SELECT {0}.alter_job(job_id, scheduled => false) FROM timescaledb_information.jobs
+                 WHERE pg_has_role(owner::oid, 'USAGE')"""
+_LOCKS_PER_TABLE = 20
+"""Generous, for a table with its type, indexes, constraints and TOAST table."""
+_LOCKS_MAX = "SELECT current_setting('max_locks_per_transaction')::int * current_setting('max_connections')::int"
+
+
+@contextmanager
+def connect_autocommit(url: SecretStr, name: str) -> Iterator[Connection]:
+    """Open a connection for the statements of a restore, whose errors name `name`."""
+    with closing(Postgres(url, name).connect("restore into")) as connection, map_errors("restore into", name):
+        connection.autocommit = True
+        yield connection
+
+
+def try_statement(connection: Connection, template: str, *parts: str | sql.Composable) -> str:
+    """Run DDL in which plain strings are identifiers. Return the server's reason if it refuses, and otherwise ""."""
+    sql_parts = [sql.Identifier(part) if isinstance(part, str) else part for part in parts]
+    try:
+        execute(connection, sql.SQL(template).format(*sql_parts))
+    except psycopg2.Error as exc:
+        if connection.closed:
+            raise
+        return str(exc.diag.message_primary)
+    return ""
+
+
+def require_destination(url: SecretStr, dumped: DumpedDatabase) -> None:
+    """Check, without writing, that a database can take a dump.
+
+    Raises:
+        AlreadyExists: it has tables.
+        SettingsError: it has an older major version, or another encoding.
+    """
+    with connect_autocommit(url, "the destination") as connection:
+        name, relations = connection.info.dbname, list_relations(connection)
+        is_unfinished = fetch_value(connection, "SELECT to_regnamespace(%s)", (UNFINISHED_SCHEMA,))
+        encoding, major = fetch_value(connection, "SHOW server_encoding"), connection.server_version // 10_000
+    if relations:
+        cause = f"it has {plural(len(relations), 'relation')}, such as {relations[0].name}"
+        cause += ", from a restore that did not finish" if is_unfinished else ""
+        hint = "A logical backup overwrites nothing. Create a new database for it: docs/runbooks/managed-postgresql.md."
+        raise errors.AlreadyExists("restore into", name, cause, hint)
+    if encoding != dumped.encoding or major < dumped.major_version:
+        hint = f"Use a database with the encoding {dumped.encoding}, on PostgreSQL {dumped.major_version} or later."
+        raise errors.SettingsError("restore into", name, f"it has {encoding} on PostgreSQL {major}", hint)
+
+
+def restore_dump(archive: DumpArchive, dumped: DumpedDatabase, url: SecretStr, use: DumpUse) -> list[str]:
+    """Restore and verify one database. Return what differs from the original, apart from its tables and rows.
+
+    Raises:
+        VerificationError: the archive is damaged, or does not give the rows of the snapshot.
+        SettingsError, AccessDenied: the server lacks an extension or a collation, or our role lacks a right.
+    """
+    entries = dumps.parse_archive_listing(archive.read_listing())
+    with connect_autocommit(url, f"the database for {dumped.name}") as connection:
+        absent_extensions = _create_extensions(connection, dumped, use)
+        remarks = [f"the extension {name} is missing: {reason}" for name, reason in absent_extensions.items()]
+        remarks += _create_roles(connection, dumped)
+        execute(connection, f"CREATE SCHEMA IF NOT EXISTS {UNFINISHED_SCHEMA}")
+        _run_timescale(connection, dumped, "SELECT {0}.timescaledb_pre_restore()")
+        required, optional = dumps.select_entries(entries, dumped, use, absent_extensions)
+        # In a scratch database we own everything, because the original owners lack their attributes there.
+        sets_owners = use is not DumpUse.SCRATCH and fetch_value(connection, "SHOW is_superuser") == "on"
+        options = [] if sets_owners else ["--no-owner"]
+        has_locks = len(dumped.tables) * _LOCKS_PER_TABLE < fetch_value(connection, _LOCKS_MAX)
+        strict_options = [*options, "--single-transaction"] if has_locks else options
+        if failures := archive.run_entries(required, url, connection, strict_options, is_strict=True):
+            is_same_version = connection.server_version // 10_000 == dumped.major_version
+            raise _restore_error(archive.name, *failures[0], use, is_like_original=is_same_version)
+        _verify_tables(url, dumped, archive.name)
+        if use is not DumpUse.PRIMARY:
+            _run_timescale(connection, dumped, _PAUSE_JOBS)
+        _run_timescale(connection, dumped, "SELECT {0}.timescaledb_post_restore()")
+        failures = archive.run_entries(optional, url, connection, options, is_strict=False)
+        remarks += [f"a privilege or another optional object is missing: {message}" for _, message in failures]
+        if use is not DumpUse.SCRATCH:
+            remarks += _restore_owners(connection, dumped, only_schemas=sets_owners)
+            for table in dumped.tables:  # not the partitioned ones, whose foreign partitions would be read
+                try_statement(connection, "ANALYZE {}", sql.SQL(table))
+        remarks += _restore_settings(connection, dumped, use)
+        execute(connection, f"DROP SCHEMA {UNFINISHED_SCHEMA}")
+    return list(dict.fromkeys(remarks))
+
+
+def _create_extensions(connection: Connection, dumped: DumpedDatabase, use: DumpUse) -> dict[str, str]:
+    """Create the extensions. Return the unused ones that fail, such as a provider's own, with the reason."""
+    absent = {}
+    for extension in dumped.extensions:
+        try_statement(connection, "CREATE SCHEMA IF NOT EXISTS {}", extension.schema)
+        template, names = "CREATE EXTENSION IF NOT EXISTS {} SCHEMA {}", (extension.name, extension.schema)
+        reason = try_statement(connection, template + " VERSION {}", *names, extension.version)
+        if extension.name != TIMESCALE:
+            reason = reason and try_statement(connection, template, *names)
+        elif not reason:
+            version = fetch_value(connection, "SELECT extversion FROM pg_extension WHERE extname = %s", (TIMESCALE,))
+            reason = "" if version == extension.version else f"the database has version {version}"
+        if reason and (extension.is_used or extension.name == TIMESCALE):
+            cause = f"it needs the extension {extension.name} {extension.version}: {reason}"
+            hint = f"Have an administrator create it in the schema {extension.schema} of the destination."
+            raise errors.SettingsError("restore", dumped.name, cause, SCRATCH_HINT if use is DumpUse.SCRATCH else hint)
+        if reason:
+            absent[extension.name] = reason
+    return absent
+
+
+def _create_roles(connection: Connection, dumped: DumpedDatabase) -> Iterator[str]:
+    existing = {role for (role,) in fetch(connection, "SELECT rolname FROM pg_roles")}
+    for role in (role for role in dumped.roles if role not in existing):
+        if reason := try_statement(connection, "CREATE ROLE {}", role):
+            yield f"the role {role} is missing: {reason}"
+        else:
+            yield f"the role {role} was created without a login, attributes or memberships"
+
+
+def _run_timescale(connection: Connection, dumped: DumpedDatabase, template: str) -> None:
+    for extension in (extension for extension in dumped.extensions if extension.name == TIMESCALE):
+        execute(connection, sql.SQL(template).format(sql.Identifier(extension.schema)))
+
+
+def _verify_tables(url: SecretStr, dumped: DumpedDatabase, subject: str) -> None:
+    with connect_autocommit(url, subject) as connection:
+        _run_timescale(connection, dumped, "SET timescaledb.restoring = off")  # its jobs, which delete rows, still wait
+        differences = dumps.compare_tables(dumped.tables, hash_tables(connection, dumped.tables))
+    if differences:
+        hint = "Do not use the restored database. Take a new backup, or restore an older one."
+        raise errors.FingerprintMismatch("restore", subject, "; ".join(differences[:5]), hint)
+
+
+def _restore_error(
+    subject: str, code: str, message: str, use: DumpUse, *, is_like_original: bool
+) -> errors.TieringError:
+    """Blame the backup only for what the destination cannot have caused: a FAILED backup is not restored by default."""
+    family, hint = classify_sqlstate(code)
+    if issubclass(family, errors.TransientError | errors.AccessDenied | errors.StoreFull):
+        return family("restore", subject, message, hint)
+    # A missing role or collation, an unknown locale, a feature that the server was built without.
+    if code in ("42704", "22023", "0A000") or not is_like_original:
+        hint = SCRATCH_HINT if use is DumpUse.SCRATCH else "Create what is missing, or use a server like the original."
+        return errors.SettingsError("restore", subject, message, hint)
+    hint = "Correct that object in the original database, and take a new backup."
+    return errors.VerificationError("restore", subject, message, hint)
+
+
+def _restore_owners(connection: Connection, dumped: DumpedDatabase, *, only_schemas: bool) -> Iterator[str]:
+    """This follows the grants: without a superuser, an object's new owner needs CREATE on its schema."""
+    user = fetch_value(connection, "SELECT current_user")
+    for kind, name, owner in dumped.owners:
+        if owner != user and (kind == "schema" or not only_schemas):
+            reason = try_statement(connection, "ALTER {} {} OWNER TO {}", sql.SQL(kind), sql.SQL(name), owner)
+            if reason:
+                yield f"objects of {owner} now belong to {user}: {reason}"
+
+
+def _restore_settings(connection: Connection, dumped: DumpedDatabase, use: DumpUse) -> Iterator[str]:
+    """Repeat ALTER DATABASE … SET. FROM CURRENT spares us the quoting rules of lists such as search_path."""
+    collation = fetch_value(connection, "SELECT datcollate FROM pg_database WHERE datname = current_database()")
+    if collation != dumped.collation:
+        yield f"the collation is {collation} instead of {dumped.collation}"
+    template = "SELECT pg_catalog.set_config({}, {}, true); ALTER {} DATABASE {} SET {} FROM CURRENT"
+    for role, setting in dumped.settings:
+        name, _, value = setting.partition("=")
+        if use is not DumpUse.SCRATCH or name == "search_path":
+            scope = sql.SQL("ROLE {} IN" if role else "").format(sql.Identifier(role))
+            parts = (sql.Literal(name), sql.Literal(value), scope, connection.info.dbname, name)
+            if reason := try_statement(connection, template, *parts):
+                yield f"the setting {name} of {role or 'the database'} is missing: {reason}"

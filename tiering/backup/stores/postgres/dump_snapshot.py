@@ -1,0 +1,194 @@
+"""Hold the snapshot that pg_dump reads, and describe the database as of that snapshot.
+
+pg_dump takes its snapshot before its locks, so a table that a move renames, attaches or truncates in between would be
+dumped wrongly. Here the tables are locked first, and pg_dump imports the snapshot.
+
+Source: https://www.postgresql.org/docs/18/mvcc-caveats.html
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.backup.plan.dumps import DumpedDatabase, DumpedExtension
+from tiering.stores.postgres.connection import Postgres, execute, fetch, fetch_value
+
+LOCK_WAIT_SECONDS = 60
+ATTEMPTS = 10
+_OWN_SCHEMAS = ("hot", "warm", "tiering", "tiering_stage", "tier_trash")
+
+_IS_USER_RELATION = """n.nspname !~ '^pg_' AND n.nspname <> 'information_schema' AND NOT EXISTS (
+    SELECT FROM pg_depend WHERE classid = 'pg_class'::regclass AND objid = c.oid AND deptype = 'e')"""
+_RELATIONS = f"""
+    SELECT c.oid, format('%I.%I', n.nspname, c.relname), c.relkind,
+           has_schema_privilege(n.oid, 'USAGE') AND (c.relkind NOT IN ('r', 'p', 'S')
+               OR has_table_privilege(c.oid, 'SELECT') AND NOT (c.relkind = 'r' AND row_security_active(c.oid)))
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.relkind IN ('r', 'p', 'S', 'v', 'm', 'f') AND {_IS_USER_RELATION} ORDER BY c.oid"""
+# The partitions, owned sequences and views of these relations, and the tables whose defaults use them.
+_WITH_DEPENDENTS = """
+    WITH RECURSIVE omitted (oid) AS (
+        SELECT unnest(%s::oid[])
+        UNION SELECT coalesce(r.ev_class, a.adrelid, d.objid)
+        FROM omitted JOIN pg_depend d ON d.refclassid = 'pg_class'::regclass AND d.refobjid = omitted.oid
+        LEFT JOIN pg_rewrite r ON (d.classid, d.objid) = (r.tableoid, r.oid)
+        LEFT JOIN pg_attrdef a ON (d.classid, d.objid) = (a.tableoid, a.oid)
+        WHERE d.classid = ANY ('{pg_class, pg_rewrite, pg_attrdef}'::regclass[]))
+    SELECT c.oid, format('%%I.%%I', n.nspname, c.relname),
+           n.nspname = ANY (%s) OR concat(root_schema.nspname, '.', root.relname) = ANY (%s)
+    FROM omitted JOIN pg_class c USING (oid) JOIN pg_namespace n ON n.oid = c.relnamespace
+    JOIN pg_class root ON root.oid = coalesce(pg_partition_root(c.oid), c.oid)
+    JOIN pg_namespace root_schema ON root_schema.oid = root.relnamespace
+    WHERE c.relkind IN ('r', 'p', 'S', 'v', 'm', 'f') ORDER BY 2"""
+# By name: a restore puts inherited columns first. It also computes generated columns again.
+_COLUMNS = """
+    SELECT name, (SELECT coalesce(string_agg(quote_ident(attname), ', ' ORDER BY attname), '') FROM pg_attribute
+                  WHERE attrelid = to_regclass(name) AND attnum > 0 AND NOT attisdropped AND attgenerated = '')
+    FROM unnest(%s::text[]) name WHERE to_regclass(name) IS NOT NULL"""
+_DATABASE = """SELECT datname, pg_encoding_to_char(encoding), datcollate, datctype
+               FROM pg_database WHERE datname = current_database()"""
+_EXTENSIONS = """
+    WITH RECURSIVE member (extension, classid, objid) AS (
+        SELECT oid, tableoid, oid FROM pg_extension
+        UNION SELECT extension, d.classid, d.objid FROM member m JOIN pg_depend d
+            ON (d.refclassid, d.refobjid) = (m.classid, m.objid) AND d.deptype IN ('e', 'i', 'a')
+    ), used AS (
+        SELECT extension, d.classid, d.objid FROM member m JOIN pg_depend d
+            ON (d.refclassid, d.refobjid) = (m.classid, m.objid) AND d.deptype = 'n'
+        EXCEPT TABLE member)
+    SELECT extname, extversion, nspname, e.oid IN (SELECT extension FROM used),
+           ARRAY(SELECT s.nspname || ' ' || relname
+                 FROM member JOIN pg_class c ON (classid, objid) = (c.tableoid, c.oid)
+                 JOIN pg_namespace s ON s.oid = relnamespace WHERE extension = e.oid AND relkind IN ('r', 'S'))
+    FROM pg_extension e JOIN pg_namespace n ON n.oid = extnamespace ORDER BY e.oid"""
+_THIS_DATABASE = "(SELECT oid FROM pg_database WHERE datname = current_database())"
+# The bootstrap superuser has the OID 10, and no rows in pg_shdepend.
+_ROLES = f"""SELECT rolname FROM pg_roles WHERE rolname !~ '^pg_'
+             AND (oid = 10 OR oid IN (SELECT refobjid FROM pg_shdepend WHERE dbid = {_THIS_DATABASE})) ORDER BY 1"""
+_OWNERS = f"""
+    SELECT replace(replace(o.type, 'statistics object', 'statistics'), '-', ' '), o.identity, pg_get_userbyid(refobjid)
+    FROM pg_shdepend s, pg_identify_object(classid, objid, 0) o
+    WHERE dbid = {_THIS_DATABASE} AND deptype = 'o' AND coalesce(o.schema, '') !~ '^pg_'
+      AND o.type NOT IN ('extension', 'default acl', 'user mapping', 'subscription', 'publication', 'event trigger')
+      AND NOT EXISTS (SELECT FROM pg_depend d WHERE (d.classid, d.objid) = (s.classid, s.objid)
+                      AND (d.deptype = 'e' OR o.type = 'sequence' AND d.deptype IN ('a', 'i')))
+    ORDER BY o.type <> 'schema', objid"""
+_SETTINGS = f"""SELECT coalesce(rolname, ''), unnest(setconfig) FROM pg_db_role_setting
+                LEFT JOIN pg_roles r ON r.oid = setrole WHERE setdatabase = {_THIS_DATABASE}"""
+_LEDGER_STATE = "SELECT (SELECT sum(xmin::text::bigint) FROM tiering.move), (SELECT count(*) FROM tiering.audit)"
+
+
+@dataclass(frozen=True, slots=True)
+class UserRelation:
+    """A table, view or sequence that belongs to no extension. Its name is quoted for SQL."""
+
+    oid: int
+    name: str
+    kind: str
+    is_readable: bool
+
+
+@contextmanager
+def hold_snapshots(databases: Sequence[Postgres]) -> Iterator[list[Connection]]:
+    """Lock the tables of each database against DDL, and yield a transaction with a snapshot of each.
+
+    Of two databases, the ledger's is the last. No move has advanced between their snapshots, so together they are what
+    a crash could have left.
+
+    Raises:
+        CommitConflict: tables or moves kept changing, or a table stayed locked.
+    """
+    for _ in range(ATTEMPTS):
+        with ExitStack() as transactions:
+            with databases[-1].transaction("back up", databases[-1].name, read_only=True) as connection:
+                ledger_state = _read_ledger_state(connection) if len(databases) > 1 else None
+            try:
+                connections = [transactions.enter_context(_lock_and_snapshot(database)) for database in databases]
+            except errors.NotFound:
+                continue
+            if ledger_state is None or ledger_state == _read_ledger_state(connections[-1]):
+                yield connections
+                return
+    cause = f"tables or moves changed during each of {ATTEMPTS} attempts to take a snapshot"
+    raise errors.CommitConflict("back up", databases[0].name, cause, "Repeat it when fewer moves are running.")
+
+
+def list_relations(connection: Connection) -> list[UserRelation]:
+    """List the relations of a database, in the order of their creation."""
+    return [UserRelation(*row) for row in fetch(connection, _RELATIONS)]
+
+
+def find_omitted(connection: Connection, tiered_tables: Collection[str]) -> dict[int, str]:
+    """Return the OID and name of each relation that our role cannot dump.
+
+    Raises:
+        AccessDenied: a tiered table or one of ours is among them.
+    """
+    unreadable = {relation.oid: relation.name for relation in list_relations(connection) if not relation.is_readable}
+    rows = fetch(connection, _WITH_DEPENDENTS, (list(unreadable), list(_OWN_SCHEMAS), list(tiered_tables)))
+    if needed := [name for _, name, is_needed in rows if is_needed]:
+        cause = f"our role cannot read every row of {needed[0]}, or a sequence that it uses"
+        hint = "Grant the role SELECT on them, or pg_read_all_data; under row-level security, also BYPASSRLS."
+        raise errors.AccessDenied("back up", connection.info.dbname, cause, hint)
+    return {oid: name for oid, name, _ in rows}
+
+
+def describe_database(connection: Connection, tiered_tables: Collection[str]) -> DumpedDatabase:
+    """Describe a database in the connection's snapshot. This reads every row. Raises as `find_omitted`."""
+    omitted = find_omitted(connection, tiered_tables)
+    relations = [relation for relation in list_relations(connection) if relation.oid not in omitted]
+    [(name, encoding, collation, ctype)] = fetch(connection, _DATABASE)
+    keys_query = "SELECT tableoid, oid FROM pg_constraint WHERE confrelid = ANY (%s::oid[])"
+    omitted_names = set(omitted.values())
+    return DumpedDatabase(
+        name=name,
+        major_version=connection.server_version // 10_000,
+        encoding=encoding,
+        collation=collation,
+        ctype=ctype,
+        extensions=[DumpedExtension(*row) for row in fetch(connection, _EXTENSIONS)],
+        tables=hash_tables(connection, [relation.name for relation in relations if relation.kind == "r"]),
+        omitted=sorted(omitted_names),
+        omitted_keys=fetch(connection, keys_query, (list(omitted),)),
+        roles=[role for (role,) in fetch(connection, _ROLES)],
+        owners=[row for row in fetch(connection, _OWNERS) if row[1] not in omitted_names],
+        settings=fetch(connection, _SETTINGS),
+    )
+
+
+def hash_tables(connection: Connection, tables: Collection[str]) -> dict[str, tuple[int, str]]:
+    """Return the row count, and a hash that ignores the order of the rows, of each of these tables that exists."""
+    execute(connection, "SET search_path = pg_catalog; SET lc_monetary = 'C'; SET statement_timeout = 0")
+    hashes = {}
+    for table, columns in fetch(connection, _COLUMNS, (list(tables),)):  # the server has quoted both
+        query = f'SELECT count(*), sum(hashtextextended(ROW({columns})::text COLLATE "C", 0)) FROM ONLY {table}'
+        [(row_count, digest)] = fetch(connection, query)
+        hashes[table] = row_count, str(digest or 0)
+    return hashes
+
+
+@contextmanager
+def _lock_and_snapshot(database: Postgres) -> Iterator[Connection]:
+    """Raise NotFound if a table was created, renamed or dropped meanwhile. SET and LOCK take no snapshot."""
+    with database.transaction("back up", database.name, read_only=True) as connection:
+        tables = _list_lockable(connection)
+    with database.snapshot("back up", database.name) as connection:
+        execute(connection, f"SET LOCAL lock_timeout = '{LOCK_WAIT_SECONDS}s'")
+        if tables:
+            execute(connection, f"LOCK TABLE {', '.join(f'ONLY {table}' for table in tables)} IN ACCESS SHARE MODE")
+        if _list_lockable(connection) != tables:
+            raise errors.NotFound("back up", database.name, "its tables have changed")
+        yield connection
+
+
+def _list_lockable(connection: Connection) -> list[str]:
+    return [relation.name for relation in list_relations(connection) if relation.is_readable and relation.kind in "rp"]
+
+
+def _read_ledger_state(connection: Connection) -> object:
+    return fetch_value(connection, "SELECT to_regclass('tiering.move')") and fetch(connection, _LEDGER_STATE)

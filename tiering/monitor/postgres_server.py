@@ -1,0 +1,71 @@
+"""The checks of `tiering doctor` for a PostgreSQL server, and for what its method of backup needs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from dataclasses import replace
+
+from pydantic import SecretStr
+
+from tiering import errors
+from tiering.backup.api import read_strategy
+from tiering.backup.plan.dumps import TIMESCALE
+from tiering.backup.postgres.logical.take import database_urls, describe_omitted, find_dump_tools, tiered_datasets
+from tiering.backup.postgres.wal.stream import SLOT
+from tiering.backup.stores.postgres.dump_restore import SCRATCH_HINT
+from tiering.backup.stores.postgres.dump_snapshot import find_omitted
+from tiering.backup.stores.postgres.facts import postgres_facts
+from tiering.backup.stores.postgres.programs import PgTools, find_programs, major_version
+from tiering.backup.stores.postgres.scratch_databases import require_scratch_server
+from tiering.embedded.binaries import find_postgres_bin
+from tiering.embedded.errors import StackError
+from tiering.model.backup import StoreName
+from tiering.monitor.plan.doctor import (
+    LOGICAL_REMEDY,
+    DoctorRemark,
+    DoctorVerdict,
+    check_postgres,
+    takes_logical_backups,
+)
+from tiering.settings import Settings
+from tiering.stores.postgres.connection import Postgres, fetch_value
+
+
+def check_postgres_server(settings: Settings, name: str, url: SecretStr) -> Iterator[DoctorRemark]:
+    """Check the server of the source `postgresql/<source>`. Read-only."""
+    facts = postgres_facts(url, name, SLOT)
+    major, bin_dir, rules = facts.version // 10_000, None, None
+    with suppress(StackError):  # other checks report these two
+        bin_dir = find_postgres_bin()
+    with suppress(errors.PolicyError):
+        rules = read_strategy(settings).of(StoreName.POSTGRESQL)
+    programs = find_programs(major, bin_dir)
+    yield from check_postgres(name, replace(facts, programs=major if programs else major_version(bin_dir)), rules)
+    if rules and takes_logical_backups(facts, rules):
+        try:
+            yield from _check_logical_backups(settings, name, major)
+        except errors.TieringError as exc:
+            yield DoctorRemark(name, "backups", DoctorVerdict.PROBLEM, f"{exc.subject}: {exc.cause}", exc.hint)
+    elif facts.timescaledb and not (programs and PgTools(programs).has_library(TIMESCALE)):
+        text = "physical backups cannot be verified or restored here: TimescaleDB is not installed"
+        remedy = f"Install it on this machine, or set TIERING_SCRATCH_PG_URL and do without PITR: {LOGICAL_REMEDY}"
+        yield DoctorRemark(name, "backups", DoctorVerdict.LIMIT, text, remedy)
+
+
+def _check_logical_backups(settings: Settings, name: str, major: int) -> Iterator[DoctorRemark]:
+    find_dump_tools(major)
+    tables = [dataset.hot_table for dataset in tiered_datasets(settings)]
+    for url in database_urls(settings, name.partition("/")[2]):
+        with closing(Postgres(url, name)) as database, database.snapshot("inspect", name) as connection:
+            omitted = find_omitted(connection, tables)
+            timescale = fetch_value(connection, "SELECT extversion FROM pg_extension WHERE extname = %s", (TIMESCALE,))
+        if omitted:
+            text = f"a logical backup is incomplete: {describe_omitted(list(omitted.values()))}"
+            remedy = "Grant our role pg_read_all_data and, under row-level security, BYPASSRLS."
+            yield DoctorRemark(name, "backups", DoctorVerdict.LIMIT, text, remedy)
+        if settings.scratch_pg_url:
+            require_scratch_server(settings.scratch_pg_url, major, timescale)
+        elif timescale:
+            text = "test restores and drills need a server with TimescaleDB"
+            yield DoctorRemark(name, "backups", DoctorVerdict.PROBLEM, text, SCRATCH_HINT)
