@@ -53,7 +53,10 @@ def draw_history(form, seed, reads):
         if isinstance(group[-1], op.Delete) and random.random() < 0.5:
             operations.append(op.UndoDelete())
     if form == "documents":
-        operations.append(op.Write("operators", 0, _draw_slots(random, 2, 6), _draw_seed(random)))
+        operations.append(op.Move("merge", 2))
+        operations.append(
+            op.Write("operators", random.choice((0, 1, 2)), _draw_slots(random, 4, 8), _draw_seed(random))
+        )
     return op.History(setup, (*operations, op.UntierAll()))
 
 

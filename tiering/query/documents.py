@@ -14,6 +14,7 @@ from itertools import chain
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from tiering.errors import NotFound
 from tiering.lifecycle.documents import locations, times
@@ -36,6 +37,7 @@ from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.bson.batches import RawBatch, id_only_batch
 from tiering.stores.bson.columns import ID_COLUMN, MD5_COLUMN
+from tiering.stores.bson.id_texts import comparable_texts, is_among
 from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
 from tiering.stores.bson.typed import to_lake_batch
@@ -214,6 +216,9 @@ def _read_hot_outside_bounds(
             f"SELECT _id FROM {quote_identifier(name)} EXCEPT SELECT _id FROM {quote_identifier(f'{name} late')}"
         )
         older_ids = engine.execute(statement).to_arrow_table()
+        late_ids = engine.execute(f"SELECT _id FROM {quote_identifier(f'{name} late')}").to_arrow_table()
+    is_loaded = is_among(older_ids[0].combine_chunks(), comparable_texts(late_ids[0].combine_chunks()))
+    older_ids = older_ids.filter(pc.invert(is_loaded))  # under another number type
     for batch in older_ids.to_batches(IDS_AT_ONCE):
         yield hot.documents.find(hot.collection, list(map(parse_id, batch[0].to_pylist())))
 

@@ -200,6 +200,8 @@ def test_equal_ids_of_two_number_types_are_one_document(site):
         for key, at in changes:
             document = {"_id": key, "at": at, "author": "new", "title": "new", "views": 1}
             site.both("replace_one", {"_id": key}, document, upsert=True)
+    site.both("insert_many", [{"_id": key, "at": NOW} for key in range(100, 120)])  # so that `_id`s are looked up
+    assert site.count("posts", f"\"at\" < '{days_ago(500)}'") == 1
     twins = site.database.twin.count_documents({})
     for transitions in ((), ("hot-to-warm", "warm-to-cold"), ("merge",)):
         site.move("posts", *transitions)
