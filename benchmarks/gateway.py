@@ -1,4 +1,4 @@
-"""The gateway with ten years of daily bars: what stays in MongoDB, what a read and a recall cost, and its memory."""
+"""The gateway with ten years of daily bars: the bytes of all stores, and what a round, a read and a recall cost."""
 
 from __future__ import annotations
 
@@ -6,22 +6,27 @@ import multiprocessing
 import random
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import timedelta
 from statistics import median
 
+from benchmarks.gateway_bytes import DATASETS, DAYS, fill_bars, mongo_mb, return_disk_space, settle_datasets, stores_mb
 from benchmarks.ground import BenchmarkContext, peak_mb
-from benchmarks.rows import Group, Row, alternate, at_most
-from tests.gateway.shapes import create_indexes, symbol_of
-from tests.support.move_units import cool
+from benchmarks.rows import WITH_MONGO, Group, Row, alternate, at_most, lower
+from tests.gateway.shapes import symbol_of
 from tests.support.servers.standalone_mongo import standalone_mongo
-from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, read_count, serve
+from tests.support.setups.gateway import APP, BARS, NOW, Call, Db, GatewayWithTwin, quiet, read_count, serve
 from tests.support.wait import wait_until
 from tiering.embedded.ports import is_port_open
+from tiering.ingest.platform import api as adopt
+from tiering.ingest.platform.stores.mongo import PlatformServer, platform_at
 
-KEPT, RANGE, NEWEST, RECALL, MEMORY = NAMES = tuple(
-    f"gateway.{name}" for name in ("kept_share", "hot_read_added_ms", "newest_bar_added_ms", "recall_s", "peak_mb")
+KEPT, BYTES, BYTES_LATER, IDLE, RANGE, NEWEST, RECALL, MEMORY = NAMES = (
+    *("gateway.kept_share", "gateway.total_mb", "gateway.total_mb_in_january", "gateway.idle_round_examined"),
+    *("gateway.hot_read_added_ms", "gateway.newest_bar_added_ms", "gateway.recall_s", "gateway.peak_mb"),
 )
-DAYS = [f"{day:%F}" for back in range(3653, 0, -1) if (day := NOW - timedelta(days=back)).weekday() < 5]
+ROWS_PER_SHARE = 6000
+"""Of `--rows`, whose default gives 20 shares."""
 READS, RECALLS = 2000, 5
 HOT_READS: dict[str, Call] = {
     RANGE: lambda db: list(db[BARS].find({"symbol": "600000", "trade_date": {"$gte": DAYS[-20]}}).sort("trade_date")),
@@ -30,12 +35,20 @@ HOT_READS: dict[str, Call] = {
 
 
 def run(ground: BenchmarkContext) -> Iterator[Row]:
-    """Fill a standalone server, trim it with the shipped policy, and move the originals to the lake."""
-    shares = ground.size(20, 500)
+    """Fill a standalone server, copy and trim it, and run the moves of the shipped policy."""
+    shares = ground.size(max(10, ground.rows // ROWS_PER_SHARE), 500)
     (home := ground.directory / "platform").mkdir()
-    with standalone_mongo(home) as url, GatewayWithTwin(ground.create("gateway"), url, ground.directory) as world:
+    with (
+        standalone_mongo(home) as url,
+        GatewayWithTwin(ground.create("gateway"), url, ground.directory, has_shipped_units=True) as world,
+    ):
         world.server.admin.command("setParameter", wiredTigerEngineRuntimeConfig="cache_size=2G")
-        total = _fill(world.direct, shares, random.Random(ground.seed))
+        total = fill_bars(world.direct, shares, random.Random(ground.seed))
+        alone_mb, platform = mongo_mb(world.direct), world.enter_context(closing(platform_at(url)))
+        ground.say(f"copying {total:,} bars")
+        adopt.install_targets(world.stores)
+        copied, _ = adopt.copy(world.stores, platform, quiet)
+        assert [result.written for result in copied if result.dataset in DATASETS] == [total, total]
         gateway = multiprocessing.get_context("spawn").Process(target=serve, args=(None, world.settings))
         gateway.start()
         world.callback(gateway.kill)
@@ -47,7 +60,8 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         each = world.stubs.database.command("collStats", "stubs")["size"] / world.trimmed()
         note = f"of {total:,} bars, with {stubs:,} stubs of {each:.0f} bytes per bar; the trim took {seconds:.0f} s"
         yield at_most(KEPT, "share", kept / total, 0.25, note, None, "")
-        cool(world.stores)
+        yield from _measure_bytes(world, alone_mb)
+        yield _measure_idle_round(world, platform)
         ground.settle()
         world.server.admin.command("fsync")
         for name, call in HOT_READS.items():
@@ -64,16 +78,24 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
         yield at_most(MEMORY, "MB", peak_mb(gateway.pid), 512, note, early, "after a tenth of the shares")
 
 
-def _fill(database: Db, shares: int, chance: random.Random) -> int:
-    for symbol in map(symbol_of, range(shares)):
-        same = {"symbol": symbol, "code": symbol, "full_symbol": f"{symbol}.SH", "market": "CN", "period": "daily"}
-        same |= {"data_source": "tushare", "created_at": NOW, "updated_at": NOW, "version": 1}
-        numbers = ("open", "high", "low", "close", "pre_close", "volume", "amount", "change", "pct_chg")
-        database[BARS].insert_many(
-            same | {"trade_date": day} | {name: int(chance.random() * 10_000) / 100 for name in numbers} for day in DAYS
-        )
-    create_indexes(database, (BARS,))
-    return shares * len(DAYS)
+def _measure_bytes(world: GatewayWithTwin, alone_mb: float) -> Iterator[Row]:
+    """Measure at the end of a year, when the hot units are fullest, and again once they have moved."""
+    uncompacted_mb = mongo_mb(world.direct)
+    return_disk_space(world)
+    for name, at, target in ((BYTES, NOW, 0.9), (BYTES_LATER, NOW + timedelta(days=7), None)):
+        settle_datasets(world.stores, at)
+        sizes = stores_mb(world)
+        note = "; ".join(f"{part} {size:.1f}" for part, size in sizes.items())
+        note += f"; MongoDB before compact and reIndex {uncompacted_mb:.1f}"
+        yield lower(name, "MB", [(sum(sizes.values()), alone_mb)], "MongoDB alone", target, note)
+
+
+def _measure_idle_round(world: GatewayWithTwin, platform: PlatformServer) -> Row:
+    adopt.follow_once(world.stores, platform, quiet)  # it follows the trim
+    began = time.process_time()
+    examined = world.count_examined(lambda: adopt.follow_once(world.stores, platform, quiet))
+    note = f"and {examined.total() - examined[BARS]:,} stubs and markers, in {time.process_time() - began:.1f} CPU s"
+    return lower(IDLE, "bars", [(examined[BARS], world.direct[BARS].count_documents({}))], "hot bars", 1.0, note)
 
 
 def _history(database: Db, share: int) -> None:
@@ -86,4 +108,4 @@ def _seconds(call: Call, database: Db) -> float:
     return time.perf_counter() - began
 
 
-GROUPS = (Group(NAMES, run),)
+GROUPS = (Group(NAMES, run, full_only=(BYTES,), services=WITH_MONGO),)

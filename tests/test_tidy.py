@@ -115,6 +115,7 @@ EXCEPTIONS = {
     ): "its own tables, locked and without rows",
     ("destroys", "tiering/cli/deletion.py", "delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/ingest/platform/rederive.py", "rederive"): "calls deletion, which keeps rows in the trash",
+    ("destroys", "tiering/originals/retention.py", "expire_superseded"): "calls deletion, which has a trash",
     ("destroys", "tiering/originals/retention.py", "discard_unused"): "unused for longer than any backup is kept",
     ("destroys", "tiering/access/client.py", "delete"): "calls deletion, which keeps the rows in the trash",
     ("destroys", "tiering/access/write/deleting.py", "run_delete"): "calls deletion, which keeps the rows in the trash",

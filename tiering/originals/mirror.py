@@ -7,15 +7,26 @@ documents before it changes their stub, and a trim needs the lock that the calle
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 from tiering import errors
 from tiering.lifecycle.compliance import erased
+from tiering.model.originals import VersionReference
 from tiering.originals import table
-from tiering.originals.plan import DELETED, WITHHELD, CollectionLayout, Original, batch_by_size, digest_of, size_of
+from tiering.originals.plan import (
+    DELETED,
+    WITHHELD,
+    CollectionLayout,
+    IdRange,
+    Original,
+    batch_by_size,
+    digest_of,
+    size_of,
+)
 from tiering.originals.store import Originals
 from tiering.originals.stores import ledger
 from tiering.originals.stores.documents import identity_of
@@ -26,6 +37,8 @@ from tiering.query.engine import BoundFilter
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
 from tiering.stubs.check import trimmed_refs
 from tiering.stubs.compare import list_trimmed, require_matching
+from tiering.stubs.plan.manifest import MICROSECOND, Manifest
+from tiering.stubs.resolve import StubResolver
 from tiering.stubs.stores.record import StubRecord
 
 CATALOG = "$catalog"
@@ -104,6 +117,7 @@ class OriginalsMirror:
         self.known = read_catalog(self.store, self.index, self.now)
         self.present = {shape.namespace: shape for shape in self.server.collection_shapes()}
         self._registry, self._counts = erased.read_registry(self.store.stores), MirrorCounts()
+        self._are_stubs_checked = False
 
     def namespaces(self) -> list[str]:
         """List the collections that the server's chosen databases have, or had at the last run."""
@@ -139,8 +153,7 @@ class OriginalsMirror:
             self._mirror_collection(namespace, request)
         counts, self._counts = self._counts, MirrorCounts()
         if not self.is_dry:
-            if not uuids_of(self.present.values()) <= uuids_of(self.server.collection_shapes()):
-                raise errors.StoreUnavailable("follow", self.server.name, "a collection was dropped meanwhile")
+            self._require_no_drop()
             for namespace in unfiltered:
                 if count := self._mark_deleted(namespace, requests[namespace].layout):
                     counts.deleted[split_namespace(namespace)[1]] += count
@@ -153,28 +166,78 @@ class OriginalsMirror:
             self._mark_deleted(CATALOG, CollectionLayout())
         return counts
 
+    def compare_range(self, namespace: str, layout: CollectionLayout, ids: IdRange) -> None:
+        """Do what `run` does for a range of one collection, before it. The index retains nothing."""
+        self._require_matching_stubs()
+        stores, bounds = self.store.stores, table.bounds_of_range(namespace, ids)
+        self.index.add_stored(table.read_refs(stores, self.store.dataset, bounds, self.now))
+        for resolved in StubResolver(stores, namespace, self.now).resolve(self._differing_stubs(namespace, ids)):
+            self.index.add_trimmed(namespace, (ref for ref in resolved.refs() if ids.includes(ref.id)))
+        self._save_collection(namespace, CollectionRequest(layout), self.server.documents_in(namespace, ids))
+        self._require_no_drop()
+        if count := self._mark_deleted(namespace, layout):
+            self._counts.deleted[split_namespace(namespace)[1]] += count
+        self.index.forget(namespace)
+
+    def retain_saved(self, namespace: str, since: int) -> None:
+        """Add to the index what was saved since a time, before `run`: documents, and marks for `retain_deleted`."""
+        read_refs = partial(table.read_refs, self.store.stores, self.store.dataset)
+        bounds = [
+            BoundFilter("namespace", "=", (namespace,)),
+            BoundFilter("saved_at", ">=", (EPOCH + since * MICROSECOND,)),
+        ]
+        for rows in batch_by_size(read_refs(bounds, self.now), lambda _: 0):
+            self.index.add_stored(rows)
+            if marks := [ref for _, ref, _ in rows if ref.version == DELETED]:
+                self.index.add_stored(
+                    read_refs(table.bounds_around(namespace, marks), self.now, [ref.id for ref in marks])
+                )
+        for documents in self._read_stored(namespace, self.index.unseen_refs(namespace)):
+            self.index.add_seen(namespace, documents)
+
     def retain_deleted(self, namespace: str, after: int) -> None:
         """Add to the index the last versions of the documents that were marked as deleted after a time."""
-        refs = (
-            ref for ref in self.index.deleted_refs(namespace, after) if not ref.vault or self.store.confidential.vault
-        )
-        for part in batch_by_size(refs, size_of):
-            originals = self.store.find(namespace, part, self.now)
-            self.index.add_deleted(namespace, {original.ref.id: original.document for original in originals})
+        for documents in self._read_stored(namespace, self.index.deleted_refs(namespace, after)):
+            self.index.add_deleted(namespace, documents)
+
+    def _read_stored(self, namespace: str, refs: Iterable[VersionReference]) -> Iterator[dict[str, bytes]]:
+        readable_refs = (ref for ref in refs if not ref.vault or self.store.confidential.vault)
+        for part in batch_by_size(readable_refs, size_of):
+            yield {original.ref.id: original.document for original in self.store.find(namespace, part, self.now)}
+
+    def _differing_stubs(self, namespace: str, ids: IdRange) -> Iterator[Manifest]:
+        """Yield the stubs that do not name the last versions. The documents of the others count as seen, unread."""
+        for manifest in self.server.manifests_around(namespace, ids):
+            members = [member for member in manifest.members if ids.includes(member.id)]
+            if self.index.are_latest(namespace, members):
+                self.index.add_seen(namespace, dict.fromkeys(member.id for member in members))
+            else:
+                yield manifest
+
+    def _require_no_drop(self) -> None:
+        if not uuids_of(self.present.values()) <= uuids_of(self.server.collection_shapes()):
+            raise errors.StoreUnavailable("follow", self.server.name, "a collection was dropped meanwhile")
 
     def _require_matching_stubs(self) -> None:
         """Refuse a collection whose stubs are lost or of another time: its trimmed documents would seem deleted."""
+        if self._are_stubs_checked:
+            return
         stubs, record = self.server.stubs, StubRecord(self.store.stores.warm)
         if ledger.has_trimmed(self.store.stores):
             self.server.require_stubs_readable()
         require_matching(stubs, record, "follow", list_trimmed(stubs, record, self.server.names), is_dry=self.is_dry)
+        self._are_stubs_checked = True
 
     def _mirror_collection(self, namespace: str, request: CollectionRequest) -> None:
         if namespace not in self.present or self.present[namespace].kind != "collection":
             return
         if not request.only:
             self.index.add_trimmed(namespace, trimmed_refs(self.store.stores, self.server.stubs, namespace, self.now))
-        for documents in batch_by_size(self.server.documents(namespace, request.only), len):
+        self._save_collection(namespace, request, self.server.documents(namespace, request.only))
+
+    def _save_collection(self, namespace: str, request: CollectionRequest, on_server: Iterable[bytes]) -> None:
+        """Save what differs of some documents of the server, and of the trimmed ones in the index."""
+        for documents in batch_by_size(on_server, len):
             self._save_changed(namespace, request, documents)
         for part in batch_by_size(self.index.unseen_trimmed(namespace), size_of):
             self._save_changed(

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from tiering.model.originals import DELETED as DELETED
 from tiering.model.originals import WITHHELD as WITHHELD
@@ -27,6 +27,7 @@ PART_DOCUMENTS, PART_BYTES = 20_000, 8 << 20
 TEXT_LENGTH_MAX = 200
 """Longer keys and `_id`s are hashed, because an index entry of PostgreSQL has at most 2,704 bytes."""
 
+_CONTAINERS = (dict, list)
 _SECRET = re.compile(r"(?i:passw|secret(?!ar)|api[_-]?key|private_?key|credential|jwt|(^|[_-])token$)|[a-z]Token$")
 
 
@@ -47,6 +48,17 @@ class CollectionLayout:
     subjects: tuple[str, ...] = ()
     aliases: Mapping[str, str] = field(default_factory=dict, hash=False)
     is_confidential: bool = False
+
+
+class IdRange(NamedTuple):
+    """A range of `_id`s as text. A bound is an ObjectId, or empty if there is none."""
+
+    begin: str
+    end: str
+
+    def includes(self, identity: str) -> bool:
+        """Return whether an `_id` is in the range."""
+        return self.begin <= identity and (not self.end or identity < self.end)
 
 
 def locate_document(
@@ -82,7 +94,9 @@ def has_secret(value: Any) -> bool:
         return any(map(has_secret, value))
     if isinstance(value, dict):
         for name, item in value.items():
-            if item and isinstance(item, str | bytes | dict | list) and (_is_secret(name) or has_secret(item)):
+            if _is_secret(name) and item and isinstance(item, str | bytes | dict | list):
+                return True
+            if isinstance(item, _CONTAINERS) and has_secret(item):
                 return True
     return False
 

@@ -11,6 +11,7 @@ from tiering.lifecycle.compliance import erased
 from tiering.originals import table
 from tiering.originals.mirror import CATALOG, load_index, read_catalog, uuids_of
 from tiering.originals.plan import DELETED, WITHHELD, batch_by_size, digest_of, size_of
+from tiering.originals.retention import require_unexpired
 from tiering.originals.store import Originals, lock_originals
 from tiering.originals.stores.index import VersionIndex
 from tiering.originals.stores.server import SourceServer
@@ -100,6 +101,7 @@ def _load_index_at(store: Originals, index: VersionIndex, at: datetime, now: dat
 
     Of current state only the last version is kept. It counts, and if it is a later deletion, as a missing document.
     """
+    require_unexpired(store, at)
     until, namespaces, is_kept = (at - EPOCH) // MICROSECOND, set[str](), False
     for namespace, ref, saved in table.read_refs(store.stores, store.dataset, [BoundFilter("ts", ">=", (EPOCH,))], now):
         is_kept |= saved <= until

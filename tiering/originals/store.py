@@ -2,6 +2,7 @@
 
 A version of a dated document is never overwritten, and a deletion is one more row. So a reference stays valid whatever
 happens to the document later, also if the server that holds the reference is restored to an earlier time.
+retention.py expires the superseded versions that no stub names.
 """
 
 from __future__ import annotations

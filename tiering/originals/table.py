@@ -12,10 +12,12 @@ from tiering.lifecycle import install
 from tiering.lifecycle.planning.survey import read_grid
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Dataset
-from tiering.originals.plan import DELETED, Original, VersionReference, digest_of
+from tiering.originals.plan import DELETED, IdRange, Original, VersionReference, digest_of
+from tiering.originals.stores import ledger
+from tiering.originals.stores.documents import OBJECT_ID_PATTERN
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import BoundFilter
-from tiering.query.originals import VALUES_LISTED_MAX, VERSION, select_rows
+from tiering.query.originals import VALUES_LISTED_MAX, VERSION, BytewiseBound, select_rows
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import execute, fetch_value, map_errors
@@ -63,6 +65,8 @@ def write(stores: Stores, dataset: Dataset, namespace: str, rows: Sequence[Origi
         write_rows(connection, "saved", columns, [batch])
         bypass_guard(connection)
         execute(connection, _UPSERT)
+        if keeps_older:
+            ledger.note_unconverted(stores, namespace, saved)
         connection.commit()
     return saved
 
@@ -75,6 +79,20 @@ def bounds_around(namespace: str, refs: Sequence[VersionReference]) -> list[Boun
         BoundFilter(name, "=", tuple(values)) for name, values in by_column.items() if len(values) <= VALUES_LISTED_MAX
     ]
     return [*bounds, BoundFilter("ts", ">=", (min(times),)), BoundFilter("ts", "<=", (max(times),))]
+
+
+def bounds_of_range(namespace: str, ids: IdRange) -> list[BoundFilter]:
+    """Return the bounds of exactly the rows in a range of `_id`s."""
+    bounds = [BoundFilter("namespace", "=", (namespace,)), BytewiseBound("id", ">=", (ids.begin,))]
+    return [*bounds, BytewiseBound("id", "<", (ids.end,))] if ids.end else bounds
+
+
+def find_later_id(stores: Stores, dataset: Dataset, namespace: str, ids: IdRange, count: int, now: datetime) -> str:
+    """Return the ObjectId that is `count` rows after the start of a range; empty if the range has fewer."""
+    bounds = [*bounds_of_range(namespace, ids), BytewiseBound("id", ">", (ids.begin,))]
+    clauses = f"AND regexp_full_match(id, '{OBJECT_ID_PATTERN}') ORDER BY id LIMIT 1 OFFSET {count - 1:d}"
+    rows = list(select_rows(stores, dataset, "id", bounds, now, clauses=clauses))
+    return str(rows[0][0]) if rows else ""
 
 
 def read_refs(

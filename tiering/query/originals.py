@@ -7,6 +7,7 @@ from datetime import datetime
 from typing import Any
 
 import pyarrow as pa
+from psycopg2 import sql
 
 from tiering.lifecycle.schema.columns import read_layout
 from tiering.model import Dataset
@@ -22,15 +23,27 @@ ROWS_AT_ONCE = 2048
 VERSION = "coalesce(digest, version)"
 
 
+class BytewiseBound(BoundFilter):
+    """A bound on text that PostgreSQL evaluates as DuckDB does, whatever the column's collation."""
+
+    def as_sql(self, collation: str = "C") -> sql.Composable:
+        """Return the condition for PostgreSQL."""
+        return super().as_sql(collation)
+
+
 def select_rows(
     stores: Stores,
     dataset: Dataset,
     select_list: str,
     bounds: Sequence[BoundFilter],
     now: datetime,
-    among: tuple[str, Sequence[str]],
+    among: tuple[str, Sequence[str]] = ("", ()),
+    clauses: str = "",
 ) -> Iterator[tuple[Any, ...]]:
-    """Select rows within bounds. `among` is an expression and the values that it may have, if there are any."""
+    """Select rows within bounds. `among` is an expression and the values that it may have, if there are any.
+
+    `clauses` is SQL that follows the last condition.
+    """
     columns = tuple(c for c in read_layout(stores, dataset).live if c.name != "document" or c.name in select_list)
     scan = TableScan(dataset, columns, tuple(bounds), wants_exact=False, now=now)
     # Literals, because binding thousands of parameters takes longer than the query.
@@ -44,7 +57,7 @@ def select_rows(
             engine.register("among", pa.table({"wanted": among[1]}))
             conditions.append(f"{among[0]} IN (FROM among)")
         result = engine.execute(
-            f"SELECT {select_list} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(conditions)}"
+            f"SELECT {select_list} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(conditions)} {clauses}"
         )
         while rows := result.fetchmany(ROWS_AT_ONCE):
             yield from rows

@@ -68,8 +68,7 @@ def trimmed_refs(
     """Yield the versions that are trimmed or about to be, except erased ones. One that is in no tier has no hash."""
     if namespace in stubs.namespaces([namespace.partition(".")[0]]):
         for resolved in StubResolver(stores, namespace, now).resolve(stubs.manifests(namespace, only)):
-            yield from (original.ref for original in resolved.found)
-            yield from (VersionReference(lost.key, lost.at, lost.id, "", 0, lost.subject) for lost in resolved.missing)
+            yield from resolved.refs()
 
 
 def check_stubs(stores: Stores, now: datetime) -> list[FsckFinding]:

@@ -30,6 +30,11 @@ class ResolvedStub:
     found: list[Original] = field(default_factory=list)
     missing: list[StubMember] = field(default_factory=list)
 
+    def refs(self) -> list[VersionReference]:
+        """List the versions of both kinds of members. One that is in no tier has no hash."""
+        lost_refs = [VersionReference(lost.key, lost.at, lost.id, "", 0, lost.subject) for lost in self.missing]
+        return [original.ref for original in self.found] + lost_refs
+
 
 class StubResolver:
     """Resolves the manifests of one collection. Without `has_documents`, it reads only their references."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
@@ -175,6 +176,20 @@ class GatewayWithTwin(ExitStack):
         ours, expected = outcome(call, self.through), outcome(call, self.twin)
         assert ours == expected, f"{str(ours)[:1000]} instead of {str(expected)[:1000]}"
         return before - self.trimmed()
+
+    def count_examined(self, work: Callable[[], object]) -> Counter[str]:
+        """Count the documents that the server examines during some work, by collection."""
+        databases, counts = (self.direct, self.server[STATE]), Counter[str]()
+        for database in databases:
+            database.create_collection("system.profile", capped=True, size=64 << 20)
+            database.command("profile", 2)
+        work()
+        for database in databases:
+            database.command("profile", 0)
+            for entry in database.system.profile.find():
+                counts[entry["ns"].partition(".")[2]] += entry.get("docsExamined", 0)
+            database.system.profile.drop()
+        return counts
 
     @contextmanager
     def hanging(self, fail_point: str, skip: int = 0) -> Iterator[Callable[[], object]]:

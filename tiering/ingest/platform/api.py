@@ -5,13 +5,14 @@ Only a restore writes to the platform's database. Every step can be killed and r
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 
 from tiering.context import backup_retention_days
-from tiering.errors import PermanentError, VerificationError
+from tiering.errors import PermanentError, TieringError, VerificationError
 from tiering.ingest.platform import state
 from tiering.ingest.platform.documents import NOT_SAME
 from tiering.ingest.platform.kept_originals import PassScope, open_mirror_pass
@@ -22,12 +23,13 @@ from tiering.ingest.platform.stores.ledger import SUBJECT, CutoverRecord
 from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, NOTHING, Filters, PlatformServer, Watermark
 from tiering.ingest.platform.sync import READ_ONLY, ComparisonResult, Result, sync
 from tiering.lifecycle import install
-from tiering.lifecycle.planning.survey import require_dataset
+from tiering.lifecycle.planning.survey import read_grid, require_dataset
 from tiering.model.originals import ORIGINALS
 from tiering.model.text import plural
 from tiering.originals import restore as originals_restore
 from tiering.originals.mirror import MirrorCounts
-from tiering.originals.retention import discard_unused
+from tiering.originals.retention import discard_unused, expire_superseded
+from tiering.originals.slices import SliceLimits
 from tiering.originals.store import Originals, has_originals
 from tiering.originals.stores.ledger import followed_until, put_followed_until
 from tiering.query.api import query
@@ -36,7 +38,10 @@ from tiering.schemas import require_trading_datasets
 from tiering.stores.ledger.compliance import server_time
 from tiering.stores.opening import Stores
 
+log = logging.getLogger(__name__)
+
 ROUNDS_PER_COMPARISON = 20
+SLICE_LIMITS = SliceLimits()
 UNUSED_DAYS = 30
 """How long superseded confidential documents are kept if the policy has no backups."""
 
@@ -137,13 +142,16 @@ def restore(
     )
 
 
-def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) -> FollowRound:
+def follow_once(
+    stores: Stores, platform: PlatformServer, progress: Progress, limits: SliceLimits = SLICE_LIMITS
+) -> FollowRound:
     """Copy what the platform has written since the last round. The first round copies everything that is missing.
 
     The source has no change streams, so inserts are found by `_id` and updates by the platform's timestamp fields.
     Both scans overlap the previous round, because writes arrive out of order and clocks differ. A collection that has
-    lost documents or gained old ones is read in full, and so is one dataset every `ROUNDS_PER_COMPARISON` rounds,
-    which finds updates without a timestamp. Deletions are marked but not applied.
+    lost documents or gained old ones is compared, and so is one dataset every `ROUNDS_PER_COMPARISON` rounds, which
+    finds updates without a timestamp. A large or trimmed collection is compared in slices, over several rounds if
+    need be. Deletions are marked but not applied.
 
     The watermarks are saved after the last write and writes are idempotent, so a killed round is simply repeated.
 
@@ -162,22 +170,36 @@ def follow_once(stores: Stores, platform: PlatformServer, progress: Progress) ->
         growth = {name: platform.growth(name, by_db) for name, by_db in previous.marks.items()}
         cycle, phase = divmod(previous.rounds, ROUNDS_PER_COMPARISON)
         full_dataset = DATASETS[cycle % len(DATASETS)] if cycle and not phase else None
-        filters = {
-            route.collection: changes[route.collection]
-            for route in ROUTES
-            if route.collection in previous.marks and route.dataset != full_dataset and not growth[route.collection]
-        }
-        with open_mirror_pass(stores, platform, progress, PassScope(filters, is_quick=bool(phase))) as (reader, mirror):
+        followed = [name for name in marks if name in previous.marks]
+        due = {name for name in followed if growth[name] or DATASET_OF[name] == full_dataset}
+        sliced = set[str]()
+        for name in due if has_originals(stores.policies) else ():
+            size = max(mark.total or 0 for mark in (*marks[name].values(), *previous.marks[name].values()))
+            if size > limits.documents or platform.has_stubs(name):
+                sliced.add(name)
+        filters = {name: changes[name] for name in followed if name not in due - sliced}
+        scope = PassScope(filters, is_quick=bool(phase), sliced=sliced, limits=limits)
+        with open_mirror_pass(stores, platform, progress, scope) as (reader, mirror):
             datasets, counts = sync(stores, reader, progress)
         ledger.put_progress(stores, platform.address, ledger.FollowProgress(previous.rounds + 1, marks))
         put_followed_until(stores, began)
         if mirror and not phase:
-            days = backup_retention_days(Path(stores.policies.file)) or UNUSED_DAYS
-            discard_unused(Originals(stores), timedelta(days=days), began)
+            _expire_originals(stores, platform, cycle, began)
     deletions = mirror.deleted if mirror else {name: -count for name, count in growth.items()}
     deleted = {name: deletions[name] for name in marks if deletions.get(name, 0) > 0}
     behind = sum(_count_behind(platform, name, marks[name], changes[name]) for name in marks)
     return FollowRound(previous.rounds + 1, datasets, counts, deleted, behind, mirror)
+
+
+def _expire_originals(stores: Stores, platform: PlatformServer, cycle: int, now: datetime) -> None:
+    """Delete unused confidential objects, and the superseded versions of the unit whose turn it is."""
+    store = Originals(stores)
+    discard_unused(store, timedelta(days=backup_retention_days(Path(stores.policies.file)) or UNUSED_DAYS), now)
+    units = sorted({*stores.ledger.unit_bounds(ORIGINALS), read_grid(stores, store.dataset).unit_at(now)})
+    try:
+        expire_superseded(store, platform.server, units[cycle % len(units)], now)
+    except TieringError as exc:  # such as a legal hold; the round itself is complete
+        log.warning("superseded originals stay for now: %s", exc)
 
 
 def _count_behind(platform: PlatformServer, collection: str, marks: Mapping[str, Watermark], changes: Filters) -> int:

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
+from tiering.ingest.files.plan.bar_units import needs_batch
+from tiering.ingest.platform.plan.bars import bars_in
 from tiering.ingest.platform.plan.layouts import HISTORY, layout_of
-from tiering.ingest.platform.plan.routes import DELETED_AT, is_volatile
+from tiering.ingest.platform.plan.routes import BARS, DELETED_AT, STATEMENTS, is_volatile
 from tiering.ingest.platform.reading import PlatformReader, Progress, open_reader
 from tiering.ingest.platform.stores.mongo import CollectionStats, Filters, PlatformServer, with_object_id
 from tiering.model.text import plural
 from tiering.originals.mirror import CollectionRequest, MirrorCounts, OriginalsMirror
+from tiering.originals.slices import SliceLimits, compare_slices
 from tiering.originals.store import HOW_TO_ADD, Originals, has_originals
 from tiering.originals.stores import ledger
 from tiering.originals.stores.documents import identity_of, try_decode
@@ -39,6 +42,7 @@ class PassScope:
         is_dry: only compare, and leave out what a running platform overwrites all the time.
         is_replaced: accept a database that has none of the collections that were followed.
         has_all_deleted: convert every deleted document, not only those whose rows are not yet marked.
+        sliced: collections with a filter whose comparison in slices is due.
     """
 
     filters: Mapping[str, Filters] | None = None
@@ -46,6 +50,8 @@ class PassScope:
     is_dry: bool = False
     is_replaced: bool = False
     has_all_deleted: bool = False
+    sliced: Collection[str] = ()
+    limits: SliceLimits = field(default_factory=SliceLimits)
 
 
 class KeptPlatform:
@@ -67,10 +73,9 @@ class KeptPlatform:
     def read(
         self, collection: str, fields: Mapping[str, Any] | None = None, filters: Filters | None = None
     ) -> Iterator[dict[str, Any]]:
-        """Yield the documents of the pass. The server answers for current state, and for what the pass left out."""
+        """Yield the documents of the pass. The server adds current state, and what the pass left out."""
         if collection not in HISTORY or self._filters.get(collection, filters) != filters:
             yield from self._platform.read(collection, fields, filters)
-            return
         for database in self.databases:
             for document, deleted in self._index.documents(f"{database}.{collection}"):
                 values = with_object_id(try_decode(document) or {"_id": identity_of(document)})
@@ -104,6 +109,11 @@ def open_mirror_pass(
             if all(mirror.is_same_collection(f"{database}.{name}") for database in platform.databases)
         }
         requests = dict(_collection_requests(platform, mirror, replace(scope, filters=filters)))
+        due = [namespace for namespace in mirror.namespaces() if split_namespace(namespace)[1] in scope.sliced]
+        compare_slices(mirror, requests, due, scope.limits)
+        for namespace, since in ledger.read_unconverted(stores).items():
+            if namespace in requests:
+                requests[namespace] = _retain_unconverted(mirror, namespace, requests[namespace], since)
         counts = mirror.run(requests)
         _warn_of_missing_originals(counts)
         marked_until = ledger.read_value(stores, ledger.ALL, "marked") or {}
@@ -114,6 +124,27 @@ def open_mirror_pass(
         yield reader, counts if mirror.known or not scope.is_dry else None
         if not scope.is_dry:
             ledger.put_value(stores, ledger.ALL, "marked", marked_until)
+            ledger.note_converted(stores, requests)
+
+
+def _retain_unconverted(
+    mirror: OriginalsMirror, namespace: str, request: CollectionRequest, since: int
+) -> CollectionRequest:
+    """Add to a pass what was saved outside one. Return a request that also reads what its conversion depends on."""
+    if not request.only:
+        return request
+    collection = split_namespace(namespace)[1]
+    mirror.retain_saved(namespace, since)
+    if collection != BARS:  # their rows have no mark
+        mirror.retain_deleted(namespace, since - 1)
+    codes = set[str]()
+    for document, deleted in mirror.index.documents(namespace):
+        values = try_decode(document) or {}
+        # A bar may take its units from others, and a statement's row may now belong to another document.
+        if (collection == BARS and any(map(needs_batch, bars_in([values])))) or (collection == STATEMENTS and deleted):
+            codes.update(values[key] for key in request.layout.keys if isinstance(values.get(key), str))
+    same_shares = [{key: {"$in": sorted(codes)}} for key in request.layout.keys]
+    return replace(request, only={"$or": [request.only, *same_shares]}) if codes else request
 
 
 def _collection_requests(

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
 from tiering.originals.plan import DELETED, VersionReference
+from tiering.stubs.plan.manifest import StubMember
 
 _REF = "key, at, id, version, size, subject, vault"
 _SCHEMA = f"""
@@ -62,6 +63,19 @@ class VersionIndex:
                     WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
         return dict(self._database.execute(select, (namespace, json.dumps(list(ids)))))
 
+    def are_latest(self, namespace: str, members: Sequence[StubMember]) -> bool:
+        """Return whether each of these members of a stub names the last version of a document that is not deleted."""
+        select = """SELECT id, saved, version FROM latest
+                    WHERE namespace = ? AND id IN (SELECT value FROM json_each(?)) AND deleted IS NULL"""
+        rows = self._database.execute(select, (namespace, json.dumps([member.id for member in members])))
+        names = {identity: (saved, version) for identity, saved, version in rows}
+        return all((member.version or member.saved) in names.get(member.id, ()) for member in members)
+
+    def forget(self, namespace: str) -> None:
+        """Remove all that was added of a collection."""
+        for table in ("stored", "trimmed", "seen"):
+            self._database.execute(f"DELETE FROM {table} WHERE namespace = ?", (namespace,))
+
     def unseen_refs(self, namespace: str) -> Iterator[VersionReference]:
         """Yield the last version of each document that is neither seen nor marked as deleted."""
         return self._select_refs("latest", "deleted IS NULL", namespace)
@@ -91,7 +105,7 @@ class VersionIndex:
             yield from self._database.execute(select.format(condition), (namespace,))
 
     def _select_refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
-        """Select in the order of the lake's yearly files. Sorting reads all rows first, so the caller may write."""
+        """Select year by year, so that a part needs few files. Sorting reads all rows first, so the caller may write."""
         select = f"""SELECT {_REF} FROM {table} r WHERE namespace = ? AND {condition} AND {_UNSEEN}
                      ORDER BY substr(at, 1, 4), key, at, id"""
         return map(_row_to_ref, self._database.execute(select, (namespace,)))

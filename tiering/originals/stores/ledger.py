@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from datetime import datetime
 from typing import Any
 
@@ -49,3 +50,20 @@ def note_trimming(stores: Stores) -> None:
 def has_trimmed(stores: Stores) -> bool:
     """Return whether the source may have stubs."""
     return bool(read_value(stores, ALL, "trimming"))
+
+
+def note_unconverted(stores: Stores, namespace: str, saved: int) -> None:
+    """Record a time of saving, in microseconds, unless the collection has earlier rows that no pass has converted."""
+    if namespace not in (times := read_unconverted(stores)):
+        put_value(stores, ALL, "unconverted", times | {namespace: saved})
+
+
+def read_unconverted(stores: Stores) -> dict[str, int]:
+    """Return since when each collection has rows that no pass has converted: of a slice, a trim or a killed pass."""
+    return read_value(stores, ALL, "unconverted") or {}
+
+
+def note_converted(stores: Stores, namespaces: Collection[str]) -> None:
+    """Record that a pass has converted all rows of these collections."""
+    if times := read_unconverted(stores):
+        put_value(stores, ALL, "unconverted", {name: saved for name, saved in times.items() if name not in namespaces})

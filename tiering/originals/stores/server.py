@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import asdict
 from typing import Any
 
@@ -12,13 +12,15 @@ import bson
 from pydantic import SecretStr
 from pymongo.errors import OperationFailure
 
-from tiering.errors import PermanentError
-from tiering.originals.stores.documents import split_documents
+from tiering.errors import AccessDenied, PermanentError
+from tiering.originals.plan import IdRange
+from tiering.originals.stores.documents import identity_of, split_documents
 from tiering.stores.mongo.client import mean_document_bytes
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.remove import iter_raw_batches
 from tiering.stores.mongo.server.connection import CODEC, RECOVERY_DATABASE, CollectionShape, MongoServer
 from tiering.stubs.plan.comparison import MARKERS
+from tiering.stubs.plan.manifest import Manifest
 from tiering.stubs.stores.server import STUBS, ServerStubs
 
 log = logging.getLogger(__name__)
@@ -56,8 +58,38 @@ class SourceServer(MongoServer):
                 for data in iter_raw_batches(cursor):
                     yield from split_documents(data)
 
+    def documents_in(self, namespace: str, ids: IdRange) -> Iterator[bytes]:
+        """Yield the raw documents in a range. A negated comparison also matches `_id`s of every other type."""
+        outside = (("$lt", ids.begin), ("$gte", ids.end))
+        tests = [{"_id": {"$not": {operator: bson.ObjectId(bound)}}} for operator, bound in outside if bound]
+        documents = self.documents(namespace, {"$and": tests} if tests else None)
+        return (document for document in documents if ids.includes(identity_of(document)))
+
+    def manifests_around(self, namespace: str, ids: IdRange) -> Iterator[Manifest]:
+        """Yield the manifests of at least those stubs that have a document in a range."""
+        if self.has_stubs(namespace):
+            bounds = {"$gte": bson.ObjectId(ids.begin or "0" * 24), "$lte": bson.ObjectId(ids.end or "f" * 24)}
+            other_types = [{f"summary.ids.{kind}": {"$exists": True}} for kind in ("text", "date", "integer")]
+            # Each bound may be met by another end of the stub's range.
+            yield from self.stubs.manifests(namespace, {"$or": [{"summary.ids.objectId": bounds}, *other_types]})
+
+    def find_later_id(self, namespace: str, after: str, count: int) -> str:
+        """Return the ObjectId that is `count` documents after another; empty if there are fewer."""
+        with map_errors("read", namespace):
+            query = {"_id": {"$gt": bson.ObjectId(after or "0" * 24)}}
+            document = self.collection(namespace).find_one(query, ["_id"], sort=[("_id", 1)], skip=count - 1)
+        return str(document["_id"]) if document else ""
+
+    def has_stubs(self, namespace: str) -> bool:
+        """Return whether a collection has stubs that the login may read. An index answers that."""
+        with suppress(AccessDenied), map_errors("read", STUBS):
+            return self.collection(STUBS).count_documents({"ns": namespace}, limit=1) > 0
+        return False
+
     def count_trimmed(self, namespace: str) -> int:
         """Count the trimmed documents."""
+        if not self.has_stubs(namespace):
+            return 0
         query = {"ns": namespace, "state": {"$in": ["trimming", "trimmed"]}}
         return sum(stub["count"] for stub in self._find_internal(STUBS, query, ["count"]))
 

@@ -94,7 +94,7 @@ def decide_batches(read: Callable[[], Iterable[BarSample]]) -> Batches:
 
     The bars are read twice, in any order. Daily syncs leave a batch for each bar, too many to keep them all in memory.
     """
-    newest: dict[Hashable, list[BarSample]] = {bar.batch: [] for bar in read() if _evident_units(bar) is None}
+    newest: dict[Hashable, list[BarSample]] = {bar.batch: [] for bar in read() if needs_batch(bar)}
     for bar in read() if newest else ():
         if bar.has_average and (samples := newest.get(bar.batch)) is not None:
             samples[:] = sorted((*samples, bar))[-NEWEST_BARS:]
@@ -109,6 +109,11 @@ def units_of(bar: BarSample, batches: Batches) -> BarUnits | None:
         return _evident_units(bar) or _decide_batch_units([bar])
     units = batches[bar.batch]
     return units if units and bar.fits_units(units, any_adjustment=True) else _evident_units(bar)
+
+
+def needs_batch(bar: BarSample) -> bool:
+    """Return whether a bar's units depend on the other bars of its batch."""
+    return _evident_units(bar) is None
 
 
 def source_of(bar: BarSample, units: BarUnits) -> str:

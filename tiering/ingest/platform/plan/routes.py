@@ -9,7 +9,7 @@ from datetime import timedelta
 from tiering.ingest.platform.plan import records, users
 from tiering.ingest.platform.plan.values import ConvertedDocument, Document
 
-BARS, NEWS = "stock_daily_quotes", "stock_news"
+BARS, NEWS, STATEMENTS = "stock_daily_quotes", "stock_news", "stock_financial_data"
 
 DELETED_AT = "source_deleted_at"
 """The field that a document gets before its conversion once the platform has deleted it."""
@@ -37,7 +37,7 @@ class CollectionRoute:
 
 ROUTES = (
     CollectionRoute(BARS, "index_bars"),
-    CollectionRoute("stock_financial_data", "financial_statements", records.convert_statement),
+    CollectionRoute(STATEMENTS, "financial_statements", records.convert_statement),
     CollectionRoute(NEWS, "news", records.convert_article),
     CollectionRoute("social_media_messages", "social_posts", records.convert_post),
     CollectionRoute("analysis_tasks", "analysis_sessions", records.convert_task),

@@ -217,8 +217,11 @@ class PlatformServer:
         totals = [self._count_total(name, collection, m) - m.total for name, m in marks.items() if m.total is not None]
         if not totals:
             return old_growth
-        has_stubs = any(self.server.count_trimmed(f"{name}.{collection}") for name in marks)
-        return sum(totals) if sum(totals) <= 0 or old_growth or has_stubs else 0
+        return sum(totals) if sum(totals) <= 0 or old_growth or self.has_stubs(collection) else 0
+
+    def has_stubs(self, collection: str) -> bool:
+        """Return whether a gateway has trimmed a collection."""
+        return any(self.server.has_stubs(f"{name}.{collection}") for name in self.databases)
 
     def _count_total(self, database: str, collection: str, mark: Watermark) -> int:
         return self.server.count_trimmed(f"{database}.{collection}") + self.count(
