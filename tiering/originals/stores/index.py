@@ -105,7 +105,7 @@ class VersionIndex:
             yield from self._database.execute(select.format(condition), (namespace,))
 
     def _select_refs(self, table: str, condition: str, namespace: str) -> Iterator[VersionReference]:
-        """Select year by year, so that a part needs few files. Sorting reads all rows first, so the caller may write."""
+        """Select by year, so that a part needs few files. Sorting reads all rows first, so the caller may write."""
         select = f"""SELECT {_REF} FROM {table} r WHERE namespace = ? AND {condition} AND {_UNSEEN}
                      ORDER BY substr(at, 1, 4), key, at, id"""
         return map(_row_to_ref, self._database.execute(select, (namespace,)))
