@@ -7,10 +7,12 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.setups.rented_postgres import POLICY, RentedShop, rented_server, run_sql
+from tests.support.servers.older_postgres import older_postgres
+from tests.support.setups.rented_postgres import POLICY, RentedServer, RentedShop, rented_server, run_sql
 from tiering.backup import api
 from tiering.backup.plan.dumps import manifest_to_json, parse_dump_manifest
 from tiering.backup.plan.retention import plan_retention
+from tiering.embedded.binaries import find_postgres_bin
 from tiering.model.backup import BackupKind, StoreName
 from tiering.policy.backups import parse_strategy
 from tiering.settings import load_settings
@@ -91,6 +93,7 @@ def test_a_restore_with_other_rows_fails_and_never_owns_the_stores(server, shop)
     url = server.url(server.create_database(name))
     assert "public.orders has other values" in restore(shop, url, "--backup", backup.backup_id).out
     assert "NotOwner" in shop.tiering("sweep", "--json").out
+    assert "did not finish" in shop.tiering("take-over", "--json").out
     assert "did not finish" in restore(shop, url, "--backup", backup.backup_id).out
 
 
@@ -169,3 +172,30 @@ def test_physical_backups_stay_usable_after_a_change_of_method(fresh_settings, s
     site.ok("backups", "retention")
     assert physical in restore(site, tmp_path / "data").json["what"]
     assert logical in restore(site, "env:TIERING_HOT_PG_URL").json["what"]
+
+
+@pytest.mark.slow
+def test_a_late_run_is_not_dated_before_the_writes_that_it_has(server, shop):
+    shop.back_up("--no-prove")
+    orders, target = shop.sql("TABLE orders"), datetime.now(UTC)
+    scheduled_at = target - timedelta(hours=3)
+    shop.sql("DELETE FROM orders")
+    with shop.entered():
+        api.take_backup(load_settings(), shop.catalogue(), StoreName.POSTGRESQL, BackupKind.FULL, "main", scheduled_at)
+    url = server.url(server.create_database())
+    assert "no logical backup from" in restore(shop, url, "--to", scheduled_at + timedelta(hours=1)).out
+    assert restore(shop, url, "--to", target).code == 0
+    assert run_sql(url, "TABLE orders") == orders
+
+
+@pytest.mark.slow
+def test_a_lost_privilege_changes_the_method_with_a_warning(fresh_settings, tmp_path, caplog):
+    with older_postgres(18, programs=find_postgres_bin()) as url:
+        server = RentedServer(url("postgres"))
+        shop = RentedShop.create(server, fresh_settings, tmp_path)
+        server.admin("ALTER ROLE owner SUPERUSER")
+        assert not shop.back_up("--no-prove")["backup_id"].endswith("-logical")
+        server.admin("ALTER ROLE owner NOSUPERUSER")
+        assert shop.back_up("--no-prove")["backup_id"].endswith("-logical")
+    assert "now gets logical ones" in caplog.text
+    assert "because our role cannot stream the WAL" in caplog.text

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
@@ -34,9 +35,15 @@ from tiering.settings import Settings, load_settings, read_policies
 from tiering.stores.ledger.catalogue import newest_backup_times
 from tiering.stores.postgres.connection import Postgres
 
+log = logging.getLogger(__name__)
+
 FILE_STORES = (StoreName.APPLICATION_DATA, StoreName.CONFIGURATION)
 PITR_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
 """The stores that have a WAL or an oplog, and therefore timelines."""
+_METHOD_CHANGED = (
+    "%s/%s had physical backups, and now gets logical ones, without PITR or its other databases, because %s. "
+    "Remove that cause, or write `method: logical` in backup_strategy.postgresql."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,15 +139,25 @@ def backups_to_take(settings: Settings, catalogue: Catalogue, store: StoreName, 
     is_logical = method is BackupMethod.LOGICAL
     if method is BackupMethod.AUTO:
         facts = postgres_facts(sources_of(settings, store)[source], f"{store}/{source}")
-        is_logical = bool(find_physical_obstacle(facts))
+        obstacle = find_physical_obstacle(facts)
+        is_logical = bool(obstacle)
+        if is_logical and BackupMethod.PHYSICAL in _list_methods(catalogue, source):
+            log.warning(_METHOD_CHANGED, store, source, obstacle)
     return backups_of(catalogue, store, source, is_logical=is_logical)
 
 
+def _list_methods(catalogue: Catalogue, source: str) -> set[BackupMethod]:
+    return {
+        BackupMethod.LOGICAL if listed.backup_id.endswith(LOGICAL_SUFFIX) else BackupMethod.PHYSICAL
+        for listed in catalogue.list_backups(StoreName.POSTGRESQL, source)
+        if listed.exists
+    }
+
+
 def _is_newest_logical(catalogue: Catalogue, source: str) -> bool:
-    listing = [listed for listed in catalogue.list_backups(StoreName.POSTGRESQL, source) if listed.exists]
-    methods = {listed.backup_id.endswith(LOGICAL_SUFFIX) for listed in listing}
+    methods = _list_methods(catalogue, source)
     if len(methods) < 2:
-        return any(methods)
+        return BackupMethod.LOGICAL in methods
     return any(backup.is_logical for backup in catalogue.backups(StoreName.POSTGRESQL, source)[-1:])
 
 

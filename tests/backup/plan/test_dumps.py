@@ -45,6 +45,8 @@ def test_a_manifest_of_a_later_format_is_not_called_corrupt():
 def test_a_passing_refusal_does_not_change_the_method():
     assert not find_physical_obstacle(PostgresFacts(170000, replication="… exceeds max_wal_senders"))
     assert not find_physical_obstacle(PostgresFacts(170000, provider="Supabase"))
+    assert not find_physical_obstacle(PostgresFacts(170000, provider="Supabase", replication="… is shutting down"))
+    assert find_physical_obstacle(PostgresFacts(170000, provider="Supabase", replication="no pg_hba.conf entry"))
     assert find_physical_obstacle(PostgresFacts(170000, replication="no pg_hba.conf entry"))
     assert find_physical_obstacle(PostgresFacts(140023))
 

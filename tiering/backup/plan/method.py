@@ -9,8 +9,9 @@ PHYSICAL_VERSION_MIN = 15
 
 def find_physical_obstacle(facts: PostgresFacts) -> str:
     """Return why physical backups are impossible, or "". What may pass, such as a lack of WAL senders, is no reason."""
+    is_denied = "pg_hba.conf" in facts.replication
     # Neon has no data directory to copy, whatever the role may do. A self-hosted Supabase has one.
-    if facts.provider == "Neon" or (facts.provider and (facts.replication or not facts.may_replicate)):
+    if facts.provider == "Neon" or (facts.provider and (is_denied or not facts.may_replicate)):
         return f"{facts.provider} does not give access to the WAL"
     if facts.version // 10_000 < PHYSICAL_VERSION_MIN:
         return f"physical backups need PostgreSQL {PHYSICAL_VERSION_MIN}"
@@ -18,7 +19,7 @@ def find_physical_obstacle(facts: PostgresFacts) -> str:
         return "the URL names a connection pooler"
     if not facts.may_replicate:
         return "our role cannot stream the WAL"
-    if "pg_hba.conf" in facts.replication:
+    if is_denied:
         return "pg_hba.conf does not allow our replication connections"
     if facts.wal_level == "minimal":
         return "wal_level is minimal"

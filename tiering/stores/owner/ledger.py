@@ -111,6 +111,12 @@ def url_matches_database(warm: Postgres, database: DatabaseIdentity) -> bool:
     return address in database.addresses and parameters.get("dbname", database.name) == database.name
 
 
+def has_unfinished_restore(database: Postgres) -> bool:
+    """Return whether the restore of a dump into a database is running, was killed, or has failed."""
+    with database.transaction("identify", database.name) as connection:
+        return bool(fetch_value(connection, "SELECT to_regnamespace(%s)", (UNFINISHED_SCHEMA,)))
+
+
 def database_exists(warm: Postgres, name: str) -> bool:
     """Return whether the ledger's server has a database of this name."""
     with warm.transaction("identify", warm.name) as connection:

@@ -58,7 +58,7 @@ def take_over(ownership: Ownership, actor: str, *, needs_every_store: bool = Tru
     Without `needs_every_store`, an unreachable store gets the claim before it is next written.
 
     Raises:
-        NotOwner: the database is a standby, or the ledger and the stores belong to different installations.
+        NotOwner: the database is a standby or an unfinished restore, or the stores belong to another installation.
         CommitConflict: another take-over was first.
     """
     needs = list(ownership.holders) if needs_every_store else []
@@ -115,6 +115,9 @@ def _plan_from_survey(ownership: Ownership, survey: OwnerSurvey) -> TakeOverPlan
     facts = survey.ledger
     if facts.is_standby:
         raise errors.NotOwner(OPERATION, "refused", f"the database {facts.database} is a standby", "Promote it first.")
+    if facts.database.is_side_copy and ledger.has_unfinished_restore(ownership.warm):
+        cause = f"the restore into the database {facts.database} did not finish, so it may lack rows"
+        raise errors.NotOwner(OPERATION, "refused", cause, "Repeat the recovery: docs/runbooks/managed-postgresql.md.")
     claims = [store.claim for store in survey.stores if store.claim]
     # A database that has never been used joins the installation of the stores.
     newest_claim = next((claim for claim in (facts.claim, *claims) if claim), None)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import ExitStack, closing, suppress
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import cast
 
 from pydantic import SecretStr
@@ -47,6 +47,8 @@ def take_dump(catalogue: Catalogue, settings: Settings, source: str, now: dateti
         AccessDenied: our role cannot read a tiered table.
         CommitConflict: moves or a migration prevented a snapshot. Retry.
     """
+    # A late or retried flow run passes its scheduled start. A recovery to that time must not get later writes.
+    now = max(now, datetime.now(UTC))
     backup_id, started_at = new_backup_id(BackupKind.FULL, now) + LOGICAL_SUFFIX, time.monotonic()
     prefix, urls = f"backups/{StoreName.POSTGRESQL}/{source}/{backup_id}/", database_urls(settings, source)
 
