@@ -190,3 +190,21 @@ def test_restore_that_runs_out_of_memory_puts_the_replaced_keys_back(single: Sec
     with pytest.raises(errors.StoreUnavailable, match="(?s)maxmemory.*earlier values again"):
         restore_redis.restore_keys(catalogue, backup, single, scratch_redis, is_approved=True)
     assert contents(client) == before
+
+
+@pytest.mark.slow
+def test_ctrl_c_puts_the_replaced_keys_back(single: SecretStr, catalogue: Catalogue) -> None:
+    client: Any = Redis.from_url(single.get_secret_value())
+    client.mset({"price:1": "older", "price:2": "older"})
+    backup = backup_redis.take_backup(catalogue, single, "main", datetime.now(UTC))
+    client.set("price:1", "newer")
+    client.delete("price:2")
+    before = contents(client)
+
+    def interrupt(*_: object) -> None:
+        assert contents(client) != before
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        restore_redis.restore_keys(catalogue, backup, single, scratch_redis, is_approved=True, progress=interrupt)
+    assert contents(client) == before

@@ -22,7 +22,8 @@ _HINT = "Recover into a new directory."
 def require_replaceable(directory: Path) -> None:
     """Raise HeldError if a directory cannot be renamed."""
     if os.path.ismount(directory):
-        raise HeldError("recover", str(directory), "it is a mount point, which cannot be moved aside", _HINT)
+        hint = "Recover into a new directory, which may be inside it."
+        raise HeldError("recover", str(directory), "it is a mount point, which cannot be moved aside", hint)
     if not os.access(directory.absolute().parent, os.W_OK):
         raise HeldError("recover", str(directory), "its parent is read-only, so it cannot be moved aside", _HINT)
 
@@ -40,6 +41,7 @@ def stage_beside(directory: Path) -> Iterator[Path]:
 
 def swap_in(staged: Path, directory: Path) -> Path:
     """Give a staged directory the name of another, and return where that one is now."""
+    os.sync()  # after a power cut, the name must not lead to files that were never written
     previous = _name_aside(directory)
     log.warning("moving %s to %s; to return to it, move it back", directory, previous)
     try:

@@ -24,6 +24,8 @@ OUT_OF_REACH = (
     "free space in pages and on disks, until it is overwritten",
     "the servers' own logs: PostgreSQL's if it logs every statement, and MongoDB's for slow operations",
     "the embedded stack's earlier data directories (mongo.secantusdb, mongo.before-sync-N), until they are deleted",
+    "the directories that a recovery has moved aside (DIR.before-TIME), until they are deleted",
+    "the collections of an unfinished restore of MongoDB (tiering_restore.*); erase again after it has ended",
     "the database that `tiering adopt` copies from, which is never changed and is not copied from again",
     "sample rows in the Prefect artifacts of earlier releases' quarantines, until their flow runs are deleted",
     "journals on the applications' machines (TIERING_JOURNAL_DIR), until they are flushed or deleted",

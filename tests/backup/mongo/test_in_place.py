@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from base64 import b64encode
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import datetime
@@ -30,6 +31,8 @@ from tiering.backup.interface import RestoreRequest
 from tiering.backup.mongo.backups import MongoBackups, abort_restore
 from tiering.backup.mongo.replacement import require_space
 from tiering.backup.mongo.take import take_backup
+from tiering.backup.stores.mongo.replay import CollectionContent
+from tiering.backup.stores.mongo.staging import StagedRestore
 from tiering.cli.commands import run
 from tiering.monitor.recovery import check_mongo_recovery
 from tiering.recovery.recover import plan_recovery
@@ -280,6 +283,29 @@ def test_restore_that_is_aborted_while_it_runs_replaces_nothing(site):
     before = read_server(site.client)
     with pytest.raises(errors.CommitConflict, match="taken the server over"):
         site.restore(taken.ends, progress=lambda _, what: what == "indexes" and abort_restore(site.url, now()))
+    assert read_server(site.client) == before
+
+
+@slow
+def test_step_that_an_aborted_restore_records_late_is_not_undone_by_the_next(site):
+    taken, before = site.back_up(), read_server(site.client)
+    with MongoServer(site.url) as server, ThreadPoolExecutor() as pool:
+        staged = StagedRestore(server, now())
+        staged.begin()
+        contents = {"shop.orders": CollectionContent(stored_as=staged.create_collection("shop.orders", {}))}
+        hold = partial(site.client.admin.command, "configureFailPoint", "hangDuringBatchInsert")
+        count = hold(mode="alwaysOn", data={"nss": "tiering_recovery.restore"})["count"]
+        try:
+            swap = pool.submit(staged.swap, [], contents)
+            site.client.admin.command(
+                "waitForFailPoint", "hangDuringBatchInsert", timesEntered=count + 1, maxTimeMS=60_000
+            )
+            abort_restore(site.url, now())
+        finally:
+            hold(mode="off")
+        assert isinstance(swap.exception(), errors.TieringError)
+    with site.failing(["createIndexes"], 0), pytest.raises(errors.StoreFull):
+        site.restore(taken.ends)
     assert read_server(site.client) == before
 
 

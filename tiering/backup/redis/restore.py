@@ -105,7 +105,7 @@ def restore_keys(
 ) -> int:
     """Copy every unexpired key of a backup into a running server or cluster, and return the resulting key count.
 
-    After an error, the destination's keys get their earlier values back. After a crash, it can be run
+    After an error or Ctrl-C, the destination's keys get their earlier values back. After a crash, it can be run
     again with `is_approved`.
 
     Raises:
@@ -135,12 +135,19 @@ def _undone_on_error(into: SecretStr, scratch: Path | None) -> Iterator[KeyUndoL
         try:
             yield undo_log
         except TieringError as exc:
-            outcome = "the keys that were written have their earlier values again"
-            try:
-                undo_log.undo()
-            except TieringError:
-                outcome = "the destination has some keys of the backup and some of its own: repeat the restore"
-            raise with_outcome(exc, outcome) from exc
+            raise with_outcome(exc, _undo_writes(undo_log)) from exc
+        except BaseException:
+            log.warning(_undo_writes(undo_log))
+            raise
+
+
+def _undo_writes(undo_log: KeyUndoLog) -> str:
+    """Put the replaced keys back, and say what the destination has."""
+    try:
+        undo_log.undo()
+    except TieringError:
+        return "the destination has some keys of the backup and some of its own: repeat the restore"
+    return "the keys that were written have their earlier values again"
 
 
 def _choose_sources(copy: LoadedRedisBackup, into: SecretStr) -> tuple[SecretStr, ...]:

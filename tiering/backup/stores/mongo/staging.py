@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 
 ABORT_COMMAND = "`tiering restore --store mongodb --into URL --abort`"
 _JOURNAL, _HEAD = f"{RECOVERY_DATABASE}.restore", {"_id": "current"}
-"""The journal has one head document, and one document for each step, with its number as `_id`."""
+"""The journal has one head document, and one for each step. A restore that was taken over may leave a step behind."""
 
 
 class RestorePhase(StrEnum):
@@ -124,9 +124,10 @@ class StagedRestore:
         """Set the old collections and views aside, and give the new ones their names."""
         self._update_head(phase=RestorePhase.SWAPPING.value)
         for number, step in enumerate(self._plan_swap(old_shapes, contents)):
-            self._update_head()
+            record = {"_id": {"token": self.token, "number": number}, **asdict(step)}
             with map_errors("record the restore of", step.namespace):
-                self.server.collection(_JOURNAL).insert_one({"_id": number, **asdict(step)})
+                self.server.collection(_JOURNAL).insert_one(record)
+            self._update_head()  # a process that takes over from now on finds this step
             if not step.is_old:
                 self._give_name(step)
             elif step.stored_as:
@@ -152,13 +153,13 @@ class StagedRestore:
         # New collections go first, so that a process that still runs cannot put one over a returned old one.
         databases = self.drop_collections("old" if is_committed else "new")
         with map_errors("end the restore of", self.server.name):
-            for record in list(journal.find({"_id": {"$gte": 0}}).sort("_id", -1)):
-                number, step = record.pop("_id"), _SwapStep(**record)
+            for record in list(journal.find({"_id.token": self.token}).sort("_id", -1)):
+                step_id, step = record.pop("_id"), _SwapStep(**record)
                 databases.add(split_namespace(step.namespace)[0])
                 if not is_committed:
                     self._update_head()
                     self._undo_step(step)
-                    journal.delete_one({"_id": number})
+                    journal.delete_one({"_id": step_id})
             for database in sorted(databases):
                 namespaces.drop_database_if_empty(self.server, database)
             if head.get("incarnation"):
