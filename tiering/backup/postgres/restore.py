@@ -217,9 +217,9 @@ def check_target_reached(restored: RestoredDirectory, server: ScratchServer) -> 
 def _write_base_backup(
     catalogue: Catalogue, links: tuple[Backup, ...], into: Path, tools: PgTools, progress: Progress
 ) -> None:
+    into.mkdir(mode=0o700, exist_ok=True)
+    into.chmod(0o700)
     if len(links) == 1:
-        into.mkdir(mode=0o700, exist_ok=True)
-        into.chmod(0o700)
         _unpack_backup(catalogue, links[0], into, progress)
         return
     with temporary_directory(".tiering-links-", into.parent) as temp_dir:
@@ -227,8 +227,10 @@ def _write_base_backup(
         for link, directory in zip(links, directories, strict=True):
             directory.mkdir(mode=0o700)
             _unpack_backup(catalogue, link, directory, progress)
-        tools.combine_backups(directories, into)
-        into.chmod(0o700)
+        combined = Path(temp_dir) / "combined"  # `into` may be a mount point, which hard links cannot enter
+        tools.combine_backups(directories, combined)
+        for entry in combined.iterdir():
+            shutil.move(entry, into)
         verify_directory(into, links[-1].backup_id)
         remove_visibility_maps(into)
 
@@ -270,7 +272,7 @@ def _check_disk_space(stop_point: ResolvedTarget, into: Path, scan: WalScan) -> 
     log_bytes = stop_point.stop - lsn_number(stop_point.links[-1].begins) + 2 * scan.archive.segment_bytes
     links = [link.size_bytes for link in stop_point.links]
     needed_bytes = sum(links) + sum(links[1:]) + 2 * log_bytes
-    free_bytes = shutil.disk_usage(into.parent).free
+    free_bytes = shutil.disk_usage(into if into.exists() else into.parent).free
     if free_bytes < needed_bytes:
         cause = f"it needs about {needed_bytes >> 20} MiB, but only {free_bytes >> 20} MiB are free"
         raise StoreFull("restore", str(into), cause, "Restore into another file system. Nothing was written.")

@@ -6,6 +6,7 @@ reads across timeline switches.
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -126,7 +127,7 @@ class WalScan:
         def write_segment(start: int) -> None:
             if archive is self.archive and not archive.has_timeline_switch(start):
                 name = segment_name(self._here[start], start, archive.segment_bytes)
-                self._segment_path(start).replace(directory / name)
+                shutil.move(self._segment_path(start), directory / name)
                 return
             for file_timeline, data in archive.read_segment(start).items():
                 write_private_file(directory / segment_name(file_timeline, start, archive.segment_bytes), data)
