@@ -8,6 +8,7 @@ import pyarrow as pa
 import pytest
 import yaml
 from pyiceberg.catalog.sql import SqlCatalog
+from sqlalchemy import make_url
 
 from tests.support.setups.installation import days_ago
 from tests.support.wait import run_program
@@ -44,7 +45,7 @@ def run_with_catalog(site, *words, code=0):
     with site.entered():
         result = run_program(command, site.directory, {**os.environ, "PYICEBERG_HOME": str(site.directory / "home")})
     assert result.returncode == code, result.stderr
-    return json.loads(result.stdout)
+    return result.stdout and json.loads(result.stdout)
 
 
 def test_sweep_refreshes_an_entry_whose_metadata_is_gone_until_it_is_unregistered(site, catalog):
@@ -72,3 +73,15 @@ def test_another_table_of_the_same_name_is_left_alone(site, catalog):
         [problem] = run_with_catalog(site, "lake", command, "theirs", code=1)["failed"]
         assert "another table" in problem
     assert catalog.load_table(TABLE).metadata_location == theirs.metadata_location
+    theirs.io.delete(theirs.metadata_location)  # as if it were on another machine
+    run_with_catalog(site, "lake", "unregister", "theirs", code=1)
+    assert catalog.list_tables("lake") == [TABLE]
+
+
+def test_the_lakes_own_catalog_is_refused(site, catalog):
+    uri = make_url(site.setting("warm_pg_url")).set(drivername="postgresql+psycopg2")
+    uri = uri.update_query_dict({"options": "-csearch_path=tiering"}).render_as_string(hide_password=False)
+    configuration = {"catalog": {"tiering": catalog.properties | {"uri": uri}}}
+    (site.directory / "home" / ".pyiceberg.yaml").write_text(yaml.safe_dump(configuration))
+    run_with_catalog(site, "lake", "unregister", "tiering", code=2)
+    assert site.sql("SELECT table_namespace, table_name FROM tiering.iceberg_tables") == [TABLE]

@@ -8,10 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
-from pyiceberg.catalog import load_catalog
+from pyiceberg.catalog import Catalog, load_catalog
+from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.exceptions import NoSuchNamespaceError, NoSuchTableError, NotInstalledError, TableAlreadyExistsError
+from sqlalchemy import inspect
 
 from tiering import errors
+from tiering.stores.lake.catalog import CATALOG, CATALOG_SCHEMA, NAMESPACE
 from tiering.stores.lake.tables import IcebergLake
 
 _HINT = "Configure the catalog for pyiceberg, with PYICEBERG_CATALOG__NAME__TYPE=glue or in ~/.pyiceberg.yaml."
@@ -21,7 +24,7 @@ class ExternalCatalog:
     """One namespace of a catalog in PyIceberg's configuration.
 
     Raises:
-        SettingsError: the catalog is not configured.
+        SettingsError: the catalog is not configured, or is the lake's own.
         StoreUnavailable: from any method: the catalog is unreachable or rejects the request.
         AlreadyExists: from any method: the name belongs to another table, which was left alone.
     """
@@ -33,6 +36,9 @@ class ExternalCatalog:
                 self._catalog = load_catalog(name)
             except (ValueError, ImportError, NotInstalledError) as exc:
                 raise errors.SettingsError("open catalog", name, " ".join(str(exc).split()), _HINT) from exc
+            if namespace == NAMESPACE and _is_own_catalog(self._catalog):
+                cause = "it is the lake's own catalog, which is always current"
+                raise errors.SettingsError("change catalog", name, cause, "Name another catalog.")
 
     def register(self, table: str) -> str:
         """Point a table's entry at its current metadata. Return "registered", "refreshed" or "unchanged"."""
@@ -66,15 +72,28 @@ class ExternalCatalog:
             entry = self._catalog.load_table((self._namespace, table))
         except (NoSuchTableError, NoSuchNamespaceError):
             return None
-        except FileNotFoundError:
+        except FileNotFoundError as exc:
+            names_file = ".metadata.json" in str(exc)  # that depends on the catalog's file system
+            if names_file and f"/{self._lake.metadata_prefix(table)}" not in str(exc):
+                raise self._foreign_table_error(table, f"which cannot be read: {exc}") from exc
             return ""
         if not self._lake.is_same_table(table, entry.metadata):
-            cause = f"the name belongs to another table, at {entry.metadata.location}"
-            raise errors.AlreadyExists("change", self._full_name(table), cause, "Use another --namespace.")
+            raise self._foreign_table_error(table, f"at {entry.metadata.location}")
         return entry.metadata_location
+
+    def _foreign_table_error(self, table: str, detail: str) -> errors.AlreadyExists:
+        cause = f"the name belongs to another table, {detail}"
+        return errors.AlreadyExists("change", self._full_name(table), cause, "Use another --namespace.")
 
     def _full_name(self, table: str) -> str:
         return f"{self._name}.{self._namespace}.{table}"
+
+
+def _is_own_catalog(catalog: Catalog) -> bool:
+    """Return whether this is a reader's configuration of our catalog, where an entry is a table's only pointer."""
+    if not isinstance(catalog, SqlCatalog) or catalog.name != CATALOG:
+        return False
+    return inspect(catalog.engine).default_schema_name == CATALOG_SCHEMA
 
 
 @contextmanager
