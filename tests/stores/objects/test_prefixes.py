@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from urllib.parse import unquote
+from urllib.parse import quote, unquote
 
 import pytest
 
@@ -113,6 +113,21 @@ def test_lake_moves_between_prefixes_and_is_repaired_there(fresh_settings, compa
     assert site.tiering("fsck").code == 3
     site.tiering("scrub")
     site.verify()
+
+
+@pytest.mark.slow
+def test_lake_is_restored_under_its_prefix_at_a_store_in_another_region(fresh_settings, company, tmp_path):
+    site, requests = Tutorial(fresh_settings, tmp_path, LAKE_BACKUPS, **under(f"{company.bucket}/restored")), []
+    site.tier()
+    site.ok("backup", "lake")
+    lake = inside(company, "restored/lake")
+    lake.delete(stat.key for stat in lake.list())
+    login = ":".join(quote(site.setting(name), safe="") for name in ("s3_access_key", "s3_secret_key"))
+    with http_proxy(company.endpoint_url, requests.append) as url:
+        into = f"{url.replace('//', f'//{login}@')}?region=eu-west-3&checksum=md5"
+        site.ok("restore", "--store", "lake", "--to", "latest", "--into", into, "--overwrite")
+    assert {request.headers["authorization"].split("/")[2] for request in requests} == {"eu-west-3"}
+    assert site.count("page_views", "path <> ''") == len(site.rows)
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 from datetime import datetime
 from functools import partial
 from typing import Any
-from urllib.parse import unquote, urlsplit
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from pydantic import SecretStr
 from typing_extensions import override
@@ -31,8 +31,8 @@ from tiering.stores.objects.s3 import S3Objects
 
 IN_PLACE = "in-place"
 REGION = "us-east-1"
-Endpoint = tuple[str, SecretStr, SecretStr]
-"""The URL, access key and secret key of an object store."""
+Endpoint = tuple[str, SecretStr, SecretStr, str]
+"""The URL, access key, secret key and region of an object store."""
 
 
 class LakeBackups(StoreBackups):
@@ -120,7 +120,7 @@ class LakeBackups(StoreBackups):
         backup = self.newest_entry(at).backup
         with scratch_objects(self.scratch_dir) as endpoint:
             result = upload_inventory(
-                self.catalogue.vault, backup, _open_recorded_buckets(backup, endpoint), with_attributes=False
+                self.catalogue.vault, backup, _open_recorded_buckets(backup, (*endpoint, REGION)), with_attributes=False
             )
             facts = {"objects": result.objects, "bytes": result.size_bytes, "uncopied": backup.facts["uncopied_count"]}
             facts.update(zip(("s3_url", "s3_access_key", "s3_secret_key"), endpoint, strict=True))
@@ -147,8 +147,8 @@ def _open_recorded_buckets(backup: Backup, endpoint: Endpoint) -> dict[str, S3Ob
     names: Any = backup.facts["buckets"]
     if not names:
         raise PermanentError("restore", backup.backup_id, "it does not record the names of its buckets")
-    url, access_key, secret_key = endpoint
-    return {role: S3Objects(url, name, access_key, secret_key, REGION) for role, name in names.items()}
+    url, access_key, secret_key, region = endpoint
+    return {role: S3Objects(url, name, access_key, secret_key, region) for role, name in names.items()}
 
 
 def _has_objects(bucket: S3Objects) -> bool:
@@ -163,5 +163,7 @@ def _parse_endpoint(url: str) -> Endpoint:
         hint = f"Use {IN_PLACE}, or http://access:secret@host:port (pass it as env:NAME)."
         raise BadArgument("restore", "lake", f"{url!r} is not the URL of an object store", hint)
     parts = urlsplit(url)
-    bare_url = parts._replace(netloc=parts.netloc.rpartition("@")[2]).geturl()
-    return bare_url, SecretStr(unquote(parts.username or "")), SecretStr(unquote(parts.password or ""))
+    region = dict(parse_qsl(parts.query)).get("region", REGION)
+    options = "&".join(option for option in parts.query.split("&") if not option.startswith("region="))
+    bare_url = parts._replace(netloc=parts.netloc.rpartition("@")[2], query=options).geturl()
+    return bare_url, SecretStr(unquote(parts.username or "")), SecretStr(unquote(parts.password or "")), region
