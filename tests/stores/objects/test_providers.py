@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import io
+import os
 import secrets
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from threading import Barrier
@@ -14,7 +16,8 @@ from tests.stores.objects.buckets import made, on_seaweed
 from tests.stores.objects.contract_objects import fetched, put
 from tests.stores.objects.tutorial import LAKE_BACKUPS, Tutorial, under
 from tests.support.servers.http_proxy import Answer, http_proxy
-from tests.support.servers.s3_providers import DOMAINS, error, stand_in
+from tests.support.servers.s3_providers import DOMAINS, error, forward_signed, stand_in
+from tests.support.wait import run_program
 from tiering import errors
 from tiering.query.stores.duck import hash_object
 from tiering.regions.stores.witness import PlainRecords
@@ -91,6 +94,28 @@ def test_no_row_moves_to_a_store_that_was_never_probed_and_refuses_writes(fresh_
         result = site.tiering("run", "warm-to-cold")
     assert (result.code, site.table()) == (1, site.rows)
     assert "501" in result.err + result.out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_new_bucket", [False, True])
+def test_no_row_moves_to_a_store_that_install_has_not_accepted(fresh_settings, location, tmp_path, is_new_bucket):
+    is_down = not is_new_bucket
+
+    def ignore_conditions(request):
+        request.headers.pop("if-none-match", None)
+        return error(500, "InternalError") if is_down else forward_signed(request, fresh_settings)
+
+    with http_proxy(fresh_settings.s3_url, ignore_conditions) as url:
+        prefix = f"new-{secrets.token_hex(4)}" if is_new_bucket else location.bucket
+        site = Tutorial(fresh_settings, tmp_path, s3_url=url, **under(prefix))
+        assert bool(site.tiering("install").code) == is_new_bucket
+        is_down = False
+        with site.entered():  # in a new process, because this one skips a lake that was just unreachable
+            result = run_program([sys.executable, "-m", "tiering.cli", "run", "warm-to-cold"], tmp_path, os.environ)
+        assert (result.returncode, site.table()) == (1, site.rows)
+        assert "create-only writes do not work" in " ".join(result.stderr.split())
+        site.configure(s3_url=f"{url}?create_only=none")
+        site.tier()
 
 
 def test_versioning_ends_create_only_writes_at_oss_and_listings_at_google(settings, monkeypatch):

@@ -68,8 +68,9 @@ def install(
         creation.create_buckets(stores, enables_lock=enables_lock)
         if backed_up_stores(settings):
             location.create_bucket(settings)
+        buckets = require_capable_buckets(buckets, stores.ownership.installation_id())
         creation.require_own_stores(stores)  # claims the new buckets
-        require_capable_buckets(buckets, stores.ownership.installation_id())
+        require_capable_buckets(buckets, stores.ownership.installation_id())  # those that are probed by their claim
         holds.reapply_holds(stores, actor())
         erased.synchronize_records(stores)
         rows = []

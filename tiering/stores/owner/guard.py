@@ -102,7 +102,7 @@ class Ownership:
                 raise survey.refusal.error(operation)
             if survey.recovered_from:
                 self.replace_claim(survey, survey.recovered_from.installation_id, "a recovery")
-            elif self._record_claim(survey, names, needs):
+            elif self._record_claim(operation, survey, names, needs):
                 return survey
         raise errors.CommitConflict(operation, "the stores", "their owner keeps changing", "Run it again.")
 
@@ -163,7 +163,9 @@ class Ownership:
                     raise
                 log.info("owner not checked store=%s cause=%s", name, exc.cause)
 
-    def _record_claim(self, survey: OwnerSurvey, names: Collection[str], needs: Collection[str]) -> bool:
+    def _record_claim(
+        self, operation: str, survey: OwnerSurvey, names: Collection[str], needs: Collection[str]
+    ) -> bool:
         """Bring the ledger, the lake and the named stores up to date. Return False if another process changed one."""
         facts, claim = survey.ledger, survey.claim
         if claim is None:
@@ -174,8 +176,10 @@ class Ownership:
         own_stores = [store for store in named_stores if plan.find_refusal(facts, claim, [store]) is None]
         for store in own_stores:
             holder = self.holders[store.name]
-            if store.name == LAKE and str(store) not in claim.locations and isinstance(holder, BucketClaims):
-                holder.probe(store)  # the lake was copied to a store that `tiering install` has not seen
+            # `install` probes a lake and then claims it, unless the store is down or is refused.
+            is_unprobed = str(store) not in claim.locations if store.claim else operation != "install"
+            if store.name == LAKE and is_unprobed and isinstance(holder, BucketClaims):
+                holder.probe(store)
         claim = claim.with_current_identity(
             facts.database, {str(store): str(Path.cwd()) for store in own_stores if store.exists}
         )

@@ -22,7 +22,7 @@ from tiering.settings import Settings
 from tiering.stores.limits import fetch_bytes
 from tiering.stores.objects.backups import BackupObjects, open_backup_location
 from tiering.stores.objects.client import TEMPORARY, TIMEOUT_SECONDS
-from tiering.stores.objects.probe import probe_existing_object
+from tiering.stores.objects.probe import probe_bucket, probe_existing_object
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.owner.plan import FILES, HOT_MONGO, LAKE, PREFIX, VAULT, WARM_MONGO, OwnerClaim, StoreFacts
 
@@ -108,10 +108,15 @@ class BucketClaims:
         return True
 
     def probe(self, facts: StoreFacts) -> None:
-        """Raise Unsupported if a bucket that has a claim lacks a capability. Other failures show in its next use."""
-        if isinstance(self.objects, S3Objects) and facts.claim:
-            with suppress(errors.TransientError, errors.AccessDenied, errors.StoreFull):
-                probe_existing_object(self.objects.with_timeout(WAIT_SECONDS), f"{PREFIX}{facts.number:010d}.json")
+        """Raise Unsupported if a bucket lacks a capability. Other failures show in its next use."""
+        if not isinstance(self.objects, S3Objects) or not facts.exists:
+            return
+        bucket = self.objects.with_timeout(WAIT_SECONDS)
+        with suppress(errors.TransientError, errors.AccessDenied, errors.StoreFull, errors.ObjectLocked):
+            if facts.claim:
+                probe_existing_object(bucket, f"{PREFIX}{facts.number:010d}.json")
+            elif not bucket.default_retention():  # which would keep the probe's object
+                probe_bucket(bucket)
 
 
 @contextmanager
