@@ -150,7 +150,7 @@ def test_sentiment_and_price_in_one_call(place: tuple[InstalledTable, Settings])
     with MongoClient[dict[str, Any]](settings.hot_mongo_url.get_secret_value()) as server:
         for collection in ("social_sentiment", "warm_social_sentiment"):
             told = server.get_default_database()[collection].find(documents_where(social, asked)).explain()
-            assert told["queryPlanner"]["winningPlan"]["inputStage"]["indexName"] == "tiering_symbol_ts"
+            assert told["queryPlanner"]["winningPlan"]["inputStage"]["indexName"] == "tiering_by_symbol_ts"
             assert told["executionStats"]["totalDocsExamined"] == told["executionStats"]["nReturned"]
 
 
