@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import Any
 
 from tiering.erasure import certificate, lake, regions, rounds, samples, search
+from tiering.erasure.effects import effects_of
 from tiering.erasure.plan import DataSubject, OutstandingPlace, refusal_error
 from tiering.erasure.rounds import ErasurePlan as ErasurePlan
 from tiering.erasure.rounds import plan_erasure as plan_erasure
@@ -57,6 +58,7 @@ def erase_person(
     Raises:
         NotReconciled: a store was restored, so the ledger may not know every copy. Nothing was changed.
         ErasureRefused: a hold or lock blocks the erasure. Nothing was changed.
+        DocumentConflict: an upsert has split one of the person's documents. Nothing was changed.
         InDeepArchive: archived objects must be restored before they can be searched. The restore was requested, nothing
             was changed, and the error says when to retry.
         LeaseHeld: a move or a round of `tiering adopt` did not finish in time, or another erasure is running. Retry.
@@ -67,6 +69,9 @@ def erase_person(
         plan = plan_erasure(stores, person)
         if plan.obstacles and not except_locked:
             raise refusal_error(plan.obstacles)
+        for dataset in subject_datasets(stores):
+            if any(item.dataset == dataset.name for item in plan.erasable):
+                effects_of(dataset).require_no_conflict(stores, dataset, person)
         erased.synchronize_records(stores)
         old_registry = erased.read_registry(stores, is_synchronized=True)
         certificate.restore_erasure_rows(stores, old_registry, actor)

@@ -10,15 +10,22 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 
+from tiering import errors
 from tiering.erasure.plan import DataSubject, PersonRows, SparedRanges
 from tiering.erasure.stores import ledger as erasure_ledger
 from tiering.erasure.stores import mongo as erasure_mongo
+from tiering.erasure.stores.lake import erasure_mask
 from tiering.erasure.stores.ledger import RunningErasure
+from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.ownership import read_ownership
 from tiering.lifecycle.plan.compliance import subject_path
 from tiering.model import Dataset, Tier, Unit
+from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.document_time import time_field
+from tiering.model.text import plural
 from tiering.policy.spans import unit_bounds
+from tiering.stores.bson.batches import RawBatch
+from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.takeover import recount_unit, reset_for_erasure
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.opening import Stores
@@ -37,6 +44,17 @@ class DocumentErasure:
                 if counts := Counter(unit_bounds(instant, dataset.unit)[0] if instant else None for instant in times):
                     places.append(PersonRows("documents", f"{store}:{collection}", dataset.name, dict(counts)))
         return places
+
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, person: DataSubject) -> None:
+        """Refuse if an upsert without the subject field has missed one of the person's moved documents."""
+        finder, count = ConflictFinder(stores, dataset), 0
+        for pair in filter(finder.is_open, finder.find_all_pairs({subject_path(dataset): {"$exists": False}})):
+            moved, _ = to_lake_batch(RawBatch.from_documents([pair.moved]), dataset)
+            count += erasure_mask(moved, dataset, person).true_count
+        if count:
+            cause = f"{plural(count, 'hot document')} of the person would stay, as an upsert left out {dataset.subject}"
+            hint = f"Nothing was erased. Combine the versions with `{CONFLICTS_COMMAND} {dataset.name}` first."
+            raise errors.DocumentConflict("erase from", dataset.name, cause, hint)
 
     def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
         """Yield the subject values of each collection of a dataset, with the earliest time of their documents."""

@@ -20,6 +20,9 @@ class ErasureEffects(Protocol):
     def find(self, stores: Stores, dataset: Dataset, person: DataSubject) -> list[PersonRows]:
         """Find the places that contain the person's rows, and count them per unit."""
 
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, person: DataSubject) -> None:
+        """Refuse if a part of one of the person's rows would stay, because it does not name them."""
+
     def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
         """Yield the subject values of each place, with the earliest time of their rows."""
 

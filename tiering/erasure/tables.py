@@ -66,6 +66,9 @@ class TableErasure:
                         places.append(PersonRows(store, table.name, dataset.name, counts))
         return places
 
+    def require_no_conflict(self, stores: Stores, dataset: Dataset, person: DataSubject) -> None:
+        """Do nothing: a late row is complete."""
+
     def subjects(self, stores: Stores, dataset: Dataset) -> Iterator[tuple[str, datetime | None]]:
         """Yield the subject values of each table of a dataset, with the earliest time of their rows."""
         for _, database in list_databases(stores):

@@ -1,6 +1,7 @@
 """Untier a collection's unit: insert its documents into the hot collection, byte for byte.
 
-A hot version wins, unless the two are in conflict. Then the other documents return, and the unit keeps its copy.
+A hot version wins, unless the two are in conflict. Then the whole unit stays: if the others returned while it kept its
+copy, their updates would look like upserts too.
 
 The application sees each batch at once, and may delete from it. A journal beside the collection therefore lists the
 documents that have returned, so that a repeated run leaves them out.
@@ -68,9 +69,12 @@ class DocumentUntier(UntierEffects):
             _last_hot_move_id(context),
             lambda key, hot, moved: finder.is_open(VersionPair(key, hot, moved)),
         )
+        batches = map(journal.without_returned, _read_returning(context, connection, old_copy))
+        if count := sum(len(finder.find_conflicts_with(batch)) for batch in batches):
+            raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, count)
         for batch in _read_returning(context, connection, old_copy):
             journal.insert_once(batch)
-        if journal.conflicting_keys:
+        if journal.conflicting_keys:  # written since the check
             raise record_conflicts(stores, dataset, "untier", old_copy.unit.name, len(journal.conflicting_keys))
         yield
 

@@ -7,6 +7,7 @@ from bson import Decimal128, Int64
 from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
 
+from tests.support import undone
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering import errors
 from tiering.access import Budgets, open_access
@@ -123,7 +124,7 @@ def test_an_undated_upsert_survives_an_export_and_stops_untier_and_deletes(site,
         site.client("delete", where={"author": "anna"})
     for _ in range(2):
         untier = site.tiering("untier", "posts")
-        assert (untier.code, REMEDY in untier.err, site.database.posts.count_documents({})) == (1, True, 9)
+        assert (untier.code, REMEDY in untier.err, site.database.posts.count_documents({})) == (1, True, 5)
     site.ok("conflicts", "posts", "--combine", "--add", "views")
     assert site.client("delete", where={"_id": COLD}).row_count == 1
     site.database.twin.delete_one({"_id": COLD})
@@ -181,8 +182,11 @@ def test_a_kept_version_obeys_erasure_holds_and_retention(site):
         site.count_view(key)
     assert site.conflict_count() == 2
     site.database.twin.drop()  # an erasure reports every collection that mentions the person
+    assert site.ok("erase", "--user", "ANNA", "--reason", "a request", "--json").json["complete"]
+    assert REMEDY in site.tiering("erase", "--user", "person-4711", "--reason", "a request").err
+    site.ok("conflicts", "posts", "--combine")
     assert site.ok("erase", "--user", "person-4711", "--reason", "a request", "--json").json["complete"]
-    assert site.conflict_count() == 0
+    assert (site.conflict_count(), site.database.posts.distinct("_id")) == (0, [HOT])
     site.count_view(COLD, at=TIMES[COLD])
     later = days_ago(-600)
     site.both("insert_one", {"_id": 99, "at": later})
@@ -191,6 +195,42 @@ def test_a_kept_version_obeys_erasure_holds_and_retention(site):
     site.ok("hold", "lift", "posts", "--reason", "settled")
     site.move("posts", "merge", "expire", at=later)
     assert (site.conflict_count(), site.count("posts", f"\"at\" < '{days_ago(300)}'")) == (0, 0)
+
+
+@pytest.mark.slow
+def test_an_undo_does_not_put_the_kept_version_in_the_trash(site):
+    site.fill().tier()
+    site.both("insert_many", [{"_id": first + 5, "at": TIMES[first], "views": 100} for first in (COLD, WARM)])
+    site.move("posts", "merge")
+    for first in (COLD, WARM):
+        site.count_view(first + 5)
+        unit = f"posts/{TIMES[first]:%Y-%m}-01"
+        undo = site.tiering("undo", unit)
+        assert (undo.code, REMEDY in undo.err, site.conflict_count()) == (1, True, 1)
+        site.ok("conflicts", "posts", "--combine", "--add", "views")
+        site.ok("undo", unit)
+    site.require_twin_after_untier()
+
+
+@pytest.mark.slow
+def test_a_stopped_untier_does_not_double_the_other_counters(site):
+    site.fill("late: refuse").tier()
+    site.count_view(WARM)
+    assert REMEDY in site.tiering("untier", "posts").err
+    site.count_view(WARM + 1)
+    site.ok("conflicts", "posts", "--combine", "--add", "views")
+    site.require_twin_after_untier()
+
+
+@pytest.mark.slow
+def test_a_kept_version_returns_from_the_trash_if_its_object_is_lost(site):
+    site.fill().move("posts", "hot-to-warm")
+    with undone.in_postgres(site), undone.in_lake(site):
+        site.move("posts", "warm-to-cold")
+    site.count_view(COLD)
+    site.ok("reconcile")
+    site.ok("conflicts", "posts", "--combine", "--add", "views")
+    site.require_twin_after_untier()
 
 
 def test_equal_ids_of_two_number_types_are_one_document(site):

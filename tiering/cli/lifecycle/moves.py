@@ -14,6 +14,7 @@ from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, parse_time_option, parse_unit
 from tiering.context import open_current_stores, select_datasets
 from tiering.model import State, Transition
+from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.text import format_bytes
 from tiering.policy.spans import add_span, parse_span
 
@@ -80,7 +81,9 @@ def run(
     for warning in warnings:
         output.note(f"WARNING: {warning}")
     for receipt in receipts:
-        if receipt.problem:
+        if CONFLICTS_COMMAND in receipt.problem:  # a release does not help
+            output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}")
+        elif receipt.problem:
             hint = f"HINT: `tiering release {receipt.unit.name}`."
             output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
     output.exit_on_problems(dict.fromkeys(map(str, problems)))  # a missing server is the same error for each dataset

@@ -17,6 +17,7 @@ from functools import cached_property
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.lake_documents import read_file_batches, search_files
 from tiering.model import Dataset, Tier, Unit
+from tiering.model.document_time import Filter
 from tiering.policy.spans import overlaps_any
 from tiering.stores.bson.batches import DIGEST_BYTES, RawBatch, document_keys, documents_by_key
 from tiering.stores.bson.columns import ID_COLUMN
@@ -98,12 +99,19 @@ class ConflictFinder:
         """Return those of the keys that have an open conflict."""
         return {pair.key for pair in self.find_pairs(keys) if self.is_open(pair)}
 
-    def find_all_pairs(self) -> Iterator[VersionPair]:
-        """Yield every hot document that hides a moved version."""
+    def find_conflicts_with(self, moved: RawBatch) -> set[bytes]:
+        """Return the keys of those documents that their hot version must not replace."""
+        if self._dataset.late == "replace":
+            return set()
+        versions: MovedVersions = {key: (document, None) for key, document in documents_by_key(moved).items()}
+        return {pair.key for pair in self.pair_with_hot(versions) if self.is_open(pair)}
+
+    def find_all_pairs(self, where: Filter | None = None) -> Iterator[VersionPair]:
+        """Yield every hot document that hides a moved version, or those that match a filter."""
         if not self.records:
             return
         keys: list[bytes] = []
-        for batch in self._hot.documents.read_matching(self._hot.collection, {}, ID_COLUMN, [ID_COLUMN]):
+        for batch in self._hot.documents.read_matching(self._hot.collection, where or {}, ID_COLUMN, [ID_COLUMN]):
             keys += document_keys(batch)
             if len(keys) >= KEYS_PER_PASS:
                 yield from self.find_pairs(keys)

@@ -13,12 +13,14 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.documents import collections, locations, trash
+from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
 from tiering.lifecycle.schema.columns import ColumnLayout
 from tiering.model import Dataset, Tier, Transition, Unit
+from tiering.model.conflicts import conflict_cause, conflict_hint
 from tiering.model.text import plural
 from tiering.stores.bson.batches import RawBatch, document_keys
 from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
@@ -49,7 +51,15 @@ class DocumentUndo:
             context.record_trash(connection, "documents", trash.trash_location(place, side))
 
     def require_complete(self, context: MoveContext, plan: UndoPlan) -> None:
-        """Raise CorruptCopy if the trash has fewer documents than the lake object that it is to replace."""
+        """Refuse an undo that would lose documents or their fields.
+
+        Raises:
+            CorruptCopy: the trash has fewer documents than the lake object that it is to replace.
+            DocumentConflict: a hot document is in the place of one that has to return, and must not replace it.
+        """
+        if count := _count_conflicts(context, plan):
+            hint = conflict_hint(context.dataset.name)
+            raise errors.DocumentConflict("undo", context.unit.name, conflict_cause(count), hint)
         if plan.copy and plan.move.transition is Transition.WARM_TO_COLD:
             place = trash.open_trash(context.stores, context.dataset, plan.copy)
             kept_ids = collections.warm_collection(context).read_ids(context.unit) | (
@@ -143,6 +153,19 @@ class DocumentUndo:
     def emptied_moves(self, stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:
         """Return none: documents are not sealed in a place of their own."""
         return []
+
+
+def _count_conflicts(context: MoveContext, plan: UndoPlan) -> int:
+    """Count the conflicts of the documents that the undo takes out of the unit."""
+    unit, keys, count = context.unit, _late_ids(context, plan), 0
+    if plan.tier is Tier.HOT:
+        keys |= collections.warm_collection(context).read_ids(unit)
+    finder = ConflictFinder(context.stores, context.dataset, [(unit.begin, unit.end)])
+    with suppress(errors.NotFound, errors.CorruptCopy):  # an undo is also the remedy for a damaged object
+        for pair in finder.find_pairs(keys):
+            if pair.unit and pair.unit.begin == unit.begin and finder.is_open(pair):
+                count += 1
+    return count
 
 
 def _superseded_ids(context: MoveContext, connection: Connection) -> set[bytes]:

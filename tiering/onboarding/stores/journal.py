@@ -47,6 +47,12 @@ class InsertJournal:
             self._entries.create_index("unit")
             self._returned = {digest for entry in self._entries.find(self._of) for digest in entry["ids"]}
 
+    def without_returned(self, batch: RawBatch) -> RawBatch:
+        """Leave out the documents that an earlier run has returned."""
+        if not self._returned:
+            return batch
+        return batch.take([row for row, key in enumerate(document_ids(batch)) if _id_digest(key) not in self._returned])
+
     def insert_once(self, batch: RawBatch) -> None:
         """Insert the documents that have not returned yet, and whose `_id` the collection lacks."""
         for part in batch.parts(DOCUMENTS_AT_ONCE, BYTES_AT_ONCE):

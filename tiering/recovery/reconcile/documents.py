@@ -17,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.lifecycle.definitions.check import require_free_names
 from tiering.lifecycle.documents import collections, locations, trash
+from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.lake import readable
@@ -280,15 +281,21 @@ class _UnitRepair:
             )
 
     def _insert_missing(self, batches: Iterable[RawBatch], seen_ids: set[bytes], in_file: set[bytes]) -> int:
-        """Insert into the warm collection the documents that no tier has; return how many."""
-        count = 0
+        """Insert into the warm collection the documents that no tier has; return how many.
+
+        A hot document does not stand for a moved version that it is in conflict with.
+        """
+        count, finder = 0, ConflictFinder(self.run.stores, self.run.dataset)
         for full_batch in batches:
             batch = collections.without_ids(collections.without_ids(full_batch, seen_ids), in_file)
             seen_ids.update(document_keys(batch))
-            for place in (self.hot, self.warm):
-                batch = collections.without_ids(
-                    batch, {*document_keys(place.documents.find(place.collection, document_keys(batch)))}
-                )
+            hot_keys, warm_keys = (
+                {*document_keys(place.documents.find(place.collection, document_keys(batch)))}
+                for place in (self.hot, self.warm)
+            )
+            if hot_keys and self.record:
+                hot_keys -= finder.find_conflicts_with(batch)
+            batch = collections.without_ids(batch, hot_keys | warm_keys)
             if len(batch) and not self.run.dry_run:
                 self.warm.documents.insert_missing(self.warm.collection, batch)
             count += len(batch)
