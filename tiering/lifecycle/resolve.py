@@ -94,7 +94,7 @@ def check_collection(
     finder, open_keys = ConflictFinder(stores, dataset), set()
     unused_digests = set(finder.resolutions)
     for pair in finder.find_all_pairs():
-        unused_digests -= {pair.moved_digest, pair.pair_digest}
+        unused_digests -= pair.digests
         if not finder.is_open(pair):
             continue
         if not (must_combine(pair) and _resolve_pair(stores, dataset, pair, Combination(), actor)):

@@ -12,6 +12,7 @@ from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering import errors
 from tiering.access import Budgets, open_access
 from tiering.context import open_current_stores
+from tiering.ingest.platform import documents as adopted
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents.guard import ReplacementGuard
 from tiering.lifecycle.documents.locations import hot_collection
@@ -230,6 +231,20 @@ def test_a_kept_version_returns_from_the_trash_if_its_object_is_lost(site):
     site.count_view(COLD)
     site.ok("reconcile")
     site.ok("conflicts", "posts", "--combine", "--add", "views")
+    site.require_twin_after_untier()
+
+
+@pytest.mark.slow
+def test_a_field_that_an_adopted_source_drops_is_no_conflict(site):
+    site.fill().tier()
+    site.database.twin.update_many({}, {"$unset": {"title": 1}})
+    with site.entered(), open_current_stores() as stores:
+        dataset = lifecycle.require_dataset(stores, "posts")
+        existing = adopted.read_digests(stores, dataset)
+        assert adopted.write(stores, dataset, site.database.twin.find(), existing, adopted.NOT_SAME) == 9
+    site.move("posts", "merge")
+    site.count_view(WARM)
+    assert site.ok("conflicts", "posts", "--combine", "--add", "views", "--json").json["resolved"] == 1
     site.require_twin_after_untier()
 
 

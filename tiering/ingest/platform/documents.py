@@ -16,6 +16,7 @@ from tiering.access.stores.mongo import unpack_documents
 from tiering.ingest.cache_invalidation import invalidate_on_exit
 from tiering.ingest.platform.plan.values import without_secrets
 from tiering.lifecycle.documents import locations
+from tiering.lifecycle.documents.conflicts import whole_digest
 from tiering.model import Dataset
 from tiering.query.api import query
 from tiering.query.engine import quote_identifier
@@ -23,6 +24,7 @@ from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import MD5_COLUMN
 from tiering.stores.bson.encode import encode_document, encode_documents
 from tiering.stores.bson.typed import to_lake_batch
+from tiering.stores.ledger.conflicts import put_resolutions
 from tiering.stores.opening import Stores
 
 BATCH_DOCUMENTS, BATCH_BYTES = 500, 4 << 20
@@ -72,11 +74,19 @@ def write(
             if indexes := [
                 number for number, match in enumerate(_match_documents(batch, ids, existing)) if match in wanted
             ]:
+                _allow_replacement(stores, dataset, [batch.document(row) for row in indexes if ids[row] in existing])
                 to_write = batch.take(np.array(indexes))
                 changed_keys.add(("_id",), (unpack_documents(bytes(raw))[0] for raw in to_write.documents()))
                 hot.documents.put(hot.collection, to_write)
                 written += len(indexes)
     return written
+
+
+def _allow_replacement(stores: Stores, dataset: Dataset, documents: Sequence[bytes]) -> None:
+    """Record new versions as whole, so that a field which the source has dropped is no conflict with a moved one."""
+    if documents and dataset.late == "complete":
+        with stores.warm.transaction("replace documents of", dataset.name) as connection:
+            put_resolutions(connection, dataset.name, map(whole_digest, documents))
 
 
 def compare(

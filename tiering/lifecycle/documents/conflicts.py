@@ -56,6 +56,11 @@ class VersionPair:
         """As a resolution, allows only this hot version."""
         return digest_of(self.moved + self.hot)
 
+    @property
+    def digests(self) -> set[bytes]:
+        """Every resolution that allows this replacement."""
+        return {self.moved_digest, self.pair_digest, whole_digest(self.hot)}
+
 
 class ConflictFinder:
     """Compares hot documents with the units that have moved when it is first used.
@@ -93,7 +98,7 @@ class ConflictFinder:
         """Return whether two versions are in a conflict that has not been resolved."""
         if not is_conflict(self._dataset.late, pair.hot, pair.moved):
             return False
-        return self.resolutions.isdisjoint((pair.moved_digest, pair.pair_digest))
+        return self.resolutions.isdisjoint(pair.digests)
 
     def conflicting_keys(self, keys: Collection[bytes]) -> set[bytes]:
         """Return those of the keys that have an open conflict."""
@@ -164,6 +169,11 @@ class ConflictFinder:
 def digest_of(document: bytes) -> bytes:
     """Hash a document."""
     return hashlib.blake2b(document, digest_size=DIGEST_BYTES).digest()
+
+
+def whole_digest(hot: bytes) -> bytes:
+    """Return the resolution that allows a hot document to replace any moved version."""
+    return digest_of(b"whole" + hot)
 
 
 def document_times(dataset: Dataset, batch: RawBatch) -> list[datetime | None]:
