@@ -168,7 +168,8 @@ def test_a_running_dump_postpones_trims_and_gets_the_markers_of_recalls(world: G
 
 @pytest.mark.slow
 @pytest.mark.parametrize("loses_stubs", [False, True])
-def test_the_stubs_of_0_3_0_resolve_and_are_taken_over(world, site, loses_stubs: bool) -> None:
+def test_the_stubs_of_0_3_0_resolve_and_are_taken_over(world, site, platform, loses_stubs: bool) -> None:
+    adopt.copy(world.stores, platform, quiet)
     world.trim(BARS)
     world.stop()
     for stub in world.stubs.find():
@@ -194,7 +195,39 @@ def test_the_stubs_of_0_3_0_resolve_and_are_taken_over(world, site, loses_stubs:
         assert_refused(world, "lacks the stubs")
         world.rebuild()
         world.reconnect()
-    assert world.same(contents) == ALL
+    newest = world.twin[BARS].find_one(sort=NEWEST)
+    for database in (world.direct, world.twin):
+        database[BARS].delete_one({"_id": newest["_id"]})
+    assert adopt.follow_once(world.stores, platform, quiet).deleted == {BARS: 1}
+    assert world.same(lambda db: db[BARS].count_documents(SHARE)) + world.same(contents) == ALL
+
+
+@pytest.mark.slow
+def test_a_dump_from_before_the_record_began_is_not_taken_for_complete(world, site) -> None:
+    world.trim(BARS)
+    documents, dumped_at = list(world.direct[BARS].find()), datetime.now(UTC)
+    assert world.same(lambda db: list(db[BARS].find(SHARE, sort=NEWEST))) == ONE
+    world.stop()
+    site.sql("TRUNCATE tiering.stub, tiering.trimmed_collection")  # 0.3.0 has recorded nothing
+    world.start()
+    wait_until(lambda: site.sql("TABLE tiering.stub"))
+    lose_server(world)
+    world.direct[BARS].insert_many(documents)
+    with pytest.raises(errors.VerificationError, match="not all stubs of that time are recorded"):
+        world.rebuild(dumped_at=dumped_at)
+    assert world.rebuild(dumped_at=dumped_at, may_lose=True)[0].trimmed == ALL - ONE
+
+
+@pytest.mark.slow
+def test_a_rebuild_gives_up_a_lost_original_only_when_told_to(world, site) -> None:
+    world.trim(BARS)
+    site.sql(f"DELETE FROM hot.originals WHERE id = '{OLD['_id']}'")
+    world.stubs.drop()
+    assert "originals of 1 trimmed document" in site.tiering("gateway", "rebuild").err
+    assert site.ok("gateway", "rebuild", "--accept-loss", "--json").json["collections"][0]["given_up"] == 1
+    world.twin[BARS].delete_one({"_id": OLD["_id"]})
+    world.reconnect()
+    assert world.same(contents) == ALL - 1
 
 
 @pytest.mark.slow

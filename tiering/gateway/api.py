@@ -226,7 +226,7 @@ def _trim_collection(
         unprotected += waiting_count
         if not stubs:
             continue
-        record.put_identity(namespace, evidence.uuids.stubs)
+        record.put_identity(namespace, evidence.uuids.stubs, has_stubs=bool(evidence.stubs))
         record.add(namespace, [(manifest_of(stub), datetime.now(UTC)) for stub in stubs])
         state.add(stubs)
         _await_trims(server)

@@ -37,6 +37,7 @@ from tiering.query.engine import BoundFilter
 from tiering.stores.mongo.server.connection import CollectionShape, split_namespace
 from tiering.stubs.check import trimmed_refs
 from tiering.stubs.compare import list_trimmed, require_matching
+from tiering.stubs.plan.comparison import STATE_DATABASE
 from tiering.stubs.plan.manifest import MICROSECOND, Manifest
 from tiering.stubs.resolve import StubResolver
 from tiering.stubs.stores.record import StubRecord
@@ -118,6 +119,7 @@ class OriginalsMirror:
         self.present = {shape.namespace: shape for shape in self.server.collection_shapes()}
         self._registry, self._counts = erased.read_registry(self.store.stores), MirrorCounts()
         self._are_stubs_checked = False
+        self._stubs_uuid = ""
 
     def namespaces(self) -> list[str]:
         """List the collections that the server's chosen databases have, or had at the last run."""
@@ -217,6 +219,11 @@ class OriginalsMirror:
     def _require_no_drop(self) -> None:
         if not uuids_of(self.present.values()) <= uuids_of(self.server.collection_shapes()):
             raise errors.StoreUnavailable("follow", self.server.name, "a collection was dropped meanwhile")
+        if self._stubs_uuid and self._stubs_uuid != self._read_stubs_uuid():
+            raise errors.StoreUnavailable("follow", self.server.name, "the gateway's stubs were dropped meanwhile")
+
+    def _read_stubs_uuid(self) -> str:
+        return self.server.stubs.read_uuids(STATE_DATABASE, ["stubs"])[0]
 
     def _require_matching_stubs(self) -> None:
         """Refuse a collection whose stubs are lost or of another time: its trimmed documents would seem deleted."""
@@ -225,7 +232,9 @@ class OriginalsMirror:
         stubs, record = self.server.stubs, StubRecord(self.store.stores.warm)
         if ledger.has_trimmed(self.store.stores):
             self.server.require_stubs_readable()
-        require_matching(stubs, record, "follow", list_trimmed(stubs, record, self.server.names), is_dry=self.is_dry)
+        if trimmed_namespaces := list_trimmed(stubs, record, self.server.names):
+            self._stubs_uuid = self._read_stubs_uuid()
+            require_matching(stubs, record, "follow", trimmed_namespaces, is_dry=self.is_dry)
         self._are_stubs_checked = True
 
     def _mirror_collection(self, namespace: str, request: CollectionRequest) -> None:

@@ -56,7 +56,7 @@ CREATE TABLE IF NOT EXISTS tiering.trimmed_collection (
     namespace       text PRIMARY KEY,
     stubs_uuid      text,                                 -- null once everything was brought back
     complete_uuid   text NOT NULL DEFAULT '',             -- of the collection that `adopt restore` has last built
-    forgotten_until timestamptz                           -- the last `ended_at` that was removed from tiering.stub
+    forgotten_until timestamptz                           -- tiering.stub may lack the stubs that had ended by then
 );
 
 -- What was trimmed when. Documents that are recalled and trimmed again keep their row.

@@ -76,9 +76,12 @@ class StubResolver:
         for member in members:
             by_place[member.id, member.at].append(member)
         named, latest, latest_saved = {}, {}, dict[StubMember, int]()
+        has_masked_ids = any(member.id.startswith(MASK) for member in members)
         for row, saved in self._read_rows(members):
             ref = row.ref
-            for member in by_place.get((ref.id, ref.at)) or by_place.get((mask_id(ref.id), ref.at), []):
+            # One manifest may name a document by its `_id`, and another by its mask.
+            masked_members = by_place.get((mask_id(ref.id), ref.at), []) if has_masked_ids else []
+            for member in by_place.get((ref.id, ref.at), []) + masked_members:
                 if saved == member.saved or ref.version == member.version:
                     named[member] = row
                 elif saved > latest_saved.get(member, member.saved):

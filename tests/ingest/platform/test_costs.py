@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from bson import ObjectId, decode
 
+from tests.gateway.incidents import DatabaseDump
 from tests.support.move_units import cool
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.gateway import APP, BARS, NOW, STATE, GatewayWithTwin, contents, quiet
@@ -192,3 +193,44 @@ def test_superseded_versions_expire_unless_a_stub_or_backup_may_name_them(site):
     with pytest.raises(errors.NotFound, match="have expired"):
         site.assert_restored(before)
     site.assert_restored(now)
+
+
+def test_an_old_dump_is_complete_after_its_versions_were_superseded(site):
+    site.copy()
+    site.trim(BARS)
+    dumps = [DatabaseDump(site, database) for database in (site.direct, site.twin)]
+    for close in (10.25, 10.5):
+        for day in (*OLD_DAYS[:3], HOT_DAYS[0]):  # with each type of `_id`
+            site.update("600000", day, close=close, updated_at=NOW + timedelta(days=50))
+        site.follow()
+    site.remove("600001", OLD_DAYS[4])
+    site.trim(BARS)
+    site.follow(15, 1000)
+    cool(site.stores)
+    later = server_time(site.stores.warm) + timedelta(days=30)
+    assert expire_superseded(Originals(site.stores), site.platform.server, ALL_TIME, later) == 5
+
+    for dump in dumps:
+        dump.restore()
+    assert [result.trimmed for result in site.rebuild()] == [18]
+    api.copy(site.stores, site.platform, quiet, is_replaced=True)
+    later = server_time(site.stores.warm) + timedelta(days=30)
+    assert expire_superseded(Originals(site.stores), site.platform.server, ALL_TIME, later) == 1
+    site.reconnect()
+    assert site.same(lambda db: db[BARS].count_documents({})) == 0
+    site.remove("600000", HOT_DAYS[3])
+    assert site.follow(15, 1000).deleted == {BARS: 1}
+    assert site.same(contents) == 18
+    site.assert_verified()
+    site.assert_restored()
+
+
+def test_stubs_that_are_dropped_during_a_round_mark_nothing_as_deleted(site):
+    site.copy()
+    site.trim(BARS)
+    site.remove("600001", HOT_DAYS[0])
+    with pytest.raises(errors.StoreUnavailable, match="stubs were dropped"):
+        site.follow(15, 1000, progress=lambda *_: site.stubs.drop())
+    assert len(query(site.stores, "SELECT id FROM originals WHERE deleted")) == 0
+    site.rebuild()
+    assert site.follow(15, 1000).deleted == {BARS: 1}

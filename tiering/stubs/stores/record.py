@@ -29,12 +29,16 @@ class StubRecord:
         rows = self._read("SELECT namespace, stubs_uuid, complete_uuid FROM tiering.trimmed_collection")
         return {namespace: RecordedIdentity(stubs, complete) for namespace, stubs, complete in rows if stubs}
 
-    def put_identity(self, namespace: str, stubs_uuid: str | None) -> None:
-        """Record where a collection's stubs are, or with None that it needs none any longer."""
-        statement = """INSERT INTO tiering.trimmed_collection AS c (namespace, stubs_uuid) VALUES (%s, %s)
+    def put_identity(self, namespace: str, stubs_uuid: str | None, *, has_stubs: bool = True) -> None:
+        """Record where a collection's stubs are, or with None that it needs none any longer.
+
+        If it `has_stubs` before its first record, as after 0.3.0, what was trimmed until now is unknown.
+        """
+        statement = """INSERT INTO tiering.trimmed_collection AS c (namespace, stubs_uuid, forgotten_until)
+                       VALUES (%s, %s, CASE WHEN %s THEN now() END)
                        ON CONFLICT (namespace) DO UPDATE SET stubs_uuid = excluded.stubs_uuid, complete_uuid = ''
                        WHERE c.stubs_uuid IS DISTINCT FROM excluded.stubs_uuid OR c.complete_uuid <> ''"""
-        self._write(statement, namespace, stubs_uuid)
+        self._write(statement, namespace, stubs_uuid, has_stubs)
 
     def put_complete(self, namespace: str, uuid: str) -> None:
         """Record that the copy of a collection with this UUID has all its documents."""
@@ -65,9 +69,10 @@ class StubRecord:
         self._write(statement, KEPT_FOR)
 
     def is_forgotten(self, namespace: str, at: datetime) -> bool:
-        """Return whether stubs of that time may have been removed."""
-        statement = "SELECT 1 FROM tiering.trimmed_collection WHERE namespace = %s AND forgotten_until >= %s"
-        return bool(self._read(statement, namespace, at))
+        """Return whether stubs of that time may have been removed, or never recorded."""
+        statement = """SELECT 1 FROM tiering.trimmed_collection
+                       WHERE namespace = %s AND coalesce(forgotten_until, '-infinity') < %s"""
+        return not self._read(statement, namespace, at)
 
     def names(self, namespace: str, at: datetime | None = None) -> list[str]:
         """List the manifests of the stubs that exist, or existed at a time, oldest first."""
