@@ -357,6 +357,7 @@ def test_timescale_is_chosen_except_for_existing_native_partitions(connection: C
     assert isinstance(choose_backend(connection, BARS), TimescaleWarm)
     install(connection)
     assert isinstance(choose_backend(connection, BARS), TimescaleWarm)
+    execute(connection, shipped_script("index_bars"))
     other = replace(BARS, name="index_bars")
     columns = plan_columns(partitions.described_columns(connection, "hot.index_bars"))
     NativeWarm().install(connection, other, columns)
