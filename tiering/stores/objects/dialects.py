@@ -13,7 +13,7 @@ from typing import Any
 from tiering.model.buckets import IF_NONE_MATCH, S3Endpoint
 
 RETRY_AFTER_SECONDS_MAX = 30
-"""A request that is told to wait longer fails, and is left to its task's retries."""
+"""A request with a longer `Retry-After` fails, and is left to its task's retries."""
 
 _CREATE_ONLY = "tiering_create_only"
 
