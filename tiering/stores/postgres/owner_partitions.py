@@ -124,7 +124,8 @@ def stuck_partitions(connection: Connection, parent: str) -> dict[str, tuple[str
     """Return name → cause and remedy for the partitions that cannot leave their table, whatever their bounds."""
     rows = fetch(
         connection,
-        """SELECT nspname || '.' || relname, relkind::text, pg_has_role(relowner, 'USAGE'),
+        """SELECT nspname || '.' || relname, relkind::text,
+                  pg_has_role(relowner, 'USAGE') OR relowner = (SELECT relowner FROM pg_class WHERE oid = inhparent),
                   (SELECT string_agg(DISTINCT ev_class::regclass::text, ', ') FROM pg_depend JOIN pg_rewrite r
                    ON r.oid = objid AND classid = r.tableoid WHERE (refclassid, refobjid) = (c.tableoid, c.oid))
            FROM pg_inherits JOIN pg_class c ON c.oid = inhrelid JOIN pg_namespace n ON n.oid = relnamespace
