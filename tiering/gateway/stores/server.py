@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+import threading
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import cached_property
@@ -49,6 +50,7 @@ class UpstreamServer:
             )
             raise errors.SettingsError("find", NAME, "no URL is configured", hint)
         self._url, self.application = url, application
+        self._lock, self._is_closed = threading.Lock(), False
         # A write is not retried: the first attempt could still take effect later.
         self._client = LazyClient(
             url, NAME, appname=application, retryWrites=False, w=1, readPreference="primary", readConcernLevel="local",
@@ -58,12 +60,17 @@ class UpstreamServer:
 
     @property
     def client(self) -> MongoClient[dict[str, Any]]:
-        """The driver's client."""
-        return self._client.get()
+        """The driver's client. Raises StoreUnavailable after `close`."""
+        with self._lock:
+            if self._is_closed:
+                raise errors.StoreUnavailable("use", NAME, "the gateway has closed its connections", "Try again.")
+            return self._client.get()
 
     def close(self) -> None:
-        """Close the connections."""
-        self._client.close()
+        """Close the connections for good: a thread that reopened them would keep the next keeper waiting."""
+        with self._lock:
+            self._is_closed = True
+            self._client.close()
 
     def address(self) -> tuple[str, int]:
         """Return the address of the server, or of a replica set's primary. Raises Unsupported for a sharded cluster."""
