@@ -60,12 +60,11 @@ def test_server_failure_during_a_catalog_query_is_transient(bench: LakeWithTable
     assert bench.lake.metadata_location("bars")
 
 
-def test_url_that_only_the_driver_accepts_is_a_settings_error(bench: LakeWithTable) -> None:
+def test_catalog_accepts_the_connection_strings_of_the_driver(bench: LakeWithTable) -> None:
     with bench.connect() as connection:
         dsn = f"{connection.dsn} password={connection.info.password}"
-    wrong = bench.settings.model_copy(update={"warm_pg_url": SecretStr(dsn)})
-    with pytest.raises(errors.SettingsError, match="TIERING_WARM_PG_URL"):
-        open_lake(wrong).metadata_location("bars")
+    settings = bench.settings.model_copy(update={"warm_pg_url": SecretStr(dsn)})
+    assert open_lake(settings).metadata_location("bars") == bench.lake.metadata_location("bars")
 
 
 @pytest.mark.slow
