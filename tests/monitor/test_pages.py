@@ -146,7 +146,8 @@ def test_hostile_text_stays_text(settings, visit):
 def test_recovery_follows_backups_and_drills(settings):
     catalogue, now = open_catalogue(settings), datetime.now(UTC)
     with site_of(settings) as (site, _):
-        assert "No backup yet postgresql Run tiering backup postgresql" in read(site)
+        assert "No backup yet postgresql" in read(site)
+        assert "run tiering backup postgresql" in read(site)
         assert "Backups share the data's disk" in read(site)
         backups.take_backup(settings, catalogue, StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
         assert "No backup yet" not in read(site)
