@@ -17,3 +17,9 @@ patches:
       - op: add
         path: /spec/template/spec/containers/0/env/-
         value: {name: TIERING_LAKE_SERVICE_ADDRESS, value: "lake-service.tiering.svc:5445"}
+  - target: {kind: Deployment, name: services}
+    patch: |
+      apiVersion: apps/v1
+      kind: Deployment
+      metadata: {name: services}
+      spec: {template: {spec: {containers: [{name: services, ports: [{name: lake-service, containerPort: 5445}]}]}}}

@@ -3,7 +3,7 @@ kind: Service
 metadata: {name: lake-service}
 spec:
   selector: {app.kubernetes.io/name: services}
-  ports: [{name: lake-service, port: 5445}]
+  ports: [{name: lake-service, port: 5445, targetPort: lake-service}]
 ---
 # PostgreSQL connects from the example stores' namespace, or from one with the label tiering-database=true.
 # Add an ipBlock for a database outside the cluster.
@@ -17,4 +17,4 @@ spec:
     - from:
         - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: tiering-stores}}
         - namespaceSelector: {matchLabels: {tiering-database: "true"}}
-      ports: [{port: 5445}]
+      ports: [{port: lake-service}]
