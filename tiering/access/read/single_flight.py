@@ -105,7 +105,8 @@ class SharedLoads:
             return result if was_joinable else None
         # The query started before this caller arrived. All such callers share the next load.
         if shared.next_load is None:
-            shared.next_load = self._running.get(name) or self._start_load(name, load)
+            running = self._running.get(name, shared)  # a finished load is listed until its callback has run
+            shared.next_load = self._start_load(name, load) if running is shared else running
         return await asyncio.shield(shared.next_load.loaded)
 
     def _start_load(self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]]) -> SharedLoad:
