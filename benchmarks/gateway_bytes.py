@@ -65,7 +65,7 @@ def settle_datasets(stores: Stores, at: datetime) -> None:
 
 
 def return_disk_space(world: GatewayWithTwin) -> None:
-    """Run the commands of docs/guides/adopting.md#disk-space."""
+    """Run the commands of docs/tradingagents/adopting.md#disk-space."""
     options = {"freeSpaceTargetMB": 1} if world.server.server_info()["versionArray"][0] >= 8 else {}
     for collection in (world.direct[BARS], world.stubs):
         world.server.admin.command("fsync")

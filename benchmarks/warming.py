@@ -98,7 +98,7 @@ def _spread(loads: int, weights: Mapping[Slot, float]) -> dict[Slot, int]:
 def run(ground: BenchmarkContext) -> Iterator[Row]:
     """Play as many desks as there are repeats; report medians, and by how many points of hit ratio we are better."""
     played, entries = [], ground.size(SMALL_ENTRIES, ENTRIES)
-    for seed in range(1, ground.repeats + 1):  # docs/guides/preloading.md quotes these
+    for seed in range(1, ground.repeats + 1):  # docs/reference/performance.md quotes these
         played.append(play(seed, entries, **ground.size(SMALL_DESK, {})))
         ground.say(f"  {played[-1]}")
     learned, loads = median(one.learned for one in played), median(one.loads for one in played)

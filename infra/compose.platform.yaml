@@ -1,4 +1,4 @@
-# Added to compose.yaml, runs Tiering beside the containers of TradingAgents-CN (docs/guides/platform-compose.md).
+# Added to compose.yaml, runs Tiering beside the containers of TradingAgents-CN (docs/tradingagents/compose.md).
 # It needs the .env that `python3 infra/make_env.py --platform ../TradingAgents-CN/.env` writes.
 services:
   grafana:

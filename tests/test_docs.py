@@ -60,7 +60,7 @@ def test_links_and_their_anchors_exist():
 
 def test_every_page_is_in_an_index():
     def is_listed(page):
-        index = page.parent if page.parent.name == "decisions" else ROOT / "docs"
+        index = page.parent if page.parent.name in {"decisions", "runbooks"} else ROOT / "docs"
         return f"]({page.relative_to(index)})" in (index / "README.md").read_text(encoding="utf-8")
 
     assert not [page for page in ROOT.glob("docs/**/*.md") if page.name != "README.md" and not is_listed(page)]

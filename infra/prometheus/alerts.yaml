@@ -99,7 +99,7 @@ groups:
       severity: critical
     annotations:
       summary: The gateway refuses commands, because it cannot recall their documents.
-      description: Its log has the cause; see docs/guides/gateway.md.
+      description: Its log has the cause; see docs/tradingagents/gateway.md.
       runbook: docs/runbooks/alerts.md#gatewayrecallsfail
   - alert: GatewayRecalledShareHigh
     expr: tiering_gateway_recalled_share > 0.5

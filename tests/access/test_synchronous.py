@@ -1,4 +1,4 @@
-"""The blocking client, and its example in docs/guides/platform.md."""
+"""The blocking client, and its example in docs/tradingagents/porting.md."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tiering.lifecycle import install
 from tiering.policy.parser import parse_policies
 from tiering.settings import Settings
 
-PAGE = Path(__file__).parents[2] / "docs/guides/platform.md"
+PAGE = Path(__file__).parents[2] / "docs/tradingagents/porting.md"
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""docs/guides/platform-compose.md, with the services as plain processes. Docker's networks are not modelled."""
+"""docs/tradingagents/compose.md, with the services as plain processes. Docker's networks are not modelled."""
 
 import re
 import shlex
@@ -18,7 +18,7 @@ from tests.support.setups.platform_database import PlatformDatabase
 from tests.support.wait import run_program, wait_until
 from tiering.embedded.ports import is_port_open
 
-PAGE = (ROOT / "docs/guides/platform-compose.md").read_text()
+PAGE = (ROOT / "docs/tradingagents/compose.md").read_text()
 FILES = [ROOT / name for name in re.findall(r"-f (infra/\S+)", PAGE)]
 PLATFORM_PORTS = {80, 3000, 6379, 8000, 8081, 8082, 27017}
 PASSWORD = "p@ss #1/"

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.runbooks.lost import new_directory
-from tests.runbooks.pages import Shell
+from tests.runbooks.pages import Shell, follows
 from tests.support.setups.installation import Installation
 from tests.support.setups.postgres_backup import ArchivedPostgres, query
 from tiering.backup.catalogue import open_catalogue
@@ -21,7 +21,7 @@ from tiering.settings import load_settings
 
 pytestmark = pytest.mark.slow
 
-GUIDE = "../guides/major-upgrade"
+RUNBOOK = "major-upgrade"
 AS_NOBODY = (
     f"setpriv --reuid={NOBODY} --regid={NOBODY} --clear-groups "
     "--inh-caps=+dac_override --ambient-caps=+dac_override --securebits=+no_setuid_fixup "
@@ -53,6 +53,14 @@ def server():
         yield SimpleNamespace(directory=directory, shell=shell, programs=programs, url=url)
 
 
+@follows(
+    "major-upgrade",
+    "Before the upgrade",
+    "Run pg_upgrade",
+    "Declare the new cluster",
+    "Verify and resume",
+    "Restore to before the upgrade",
+)
 def test_the_guide_keeps_the_cold_rows_and_the_backups_of_both_versions(server, fresh_settings, tmp_path):
     site, shell = Installation.configured(fresh_settings, tmp_path), Shell(tmp_path, prepared=False)
     kept = [line for line in (tmp_path / ".env").read_text().splitlines() if "_PG_URL" not in line]
@@ -70,14 +78,14 @@ def test_the_guide_keeps_the_cold_rows_and_the_backups_of_both_versions(server, 
         before = world.insert(0, 3)[1].at
         world.await_stored(receiver)
 
-    shell.follow(GUIDE, "Before the upgrade")
+    shell.follow(RUNBOOK, "Before the upgrade")
     places = {"/usr/lib/postgresql/15/bin": server.programs, "/usr/lib/postgresql/18/bin": find_postgres_bin()}
     users = {f"${name}/": f"{AS_OWNER}${name}/" for name in ("OLD", "NEW")}
-    server.shell.follow(GUIDE, "Run pg_upgrade", fill=places | users | {"/srv/pg": server.directory})
+    server.shell.follow(RUNBOOK, "Run pg_upgrade", fill=places | users | {"/srv/pg": server.directory})
     world.insert(3, 1)
     phrase = site.tiering("take-over", "--json").json["phrase"]
-    shell.follow(GUIDE, "Declare the new cluster", fill={"'PHRASE'": shlex.quote(phrase)})
-    shell.follow(GUIDE, "Verify and resume")
+    shell.follow(RUNBOOK, "Declare the new cluster", fill={"'PHRASE'": shlex.quote(phrase)})
+    shell.follow(RUNBOOK, "Verify and resume")
 
     clusters = site.ok("backups", "--json").json["clusters"]
     assert [(cluster["version"], cluster["state"]) for cluster in clusters] == [(15, "former"), (18, "primary")]
@@ -90,7 +98,7 @@ def test_the_guide_keeps_the_cold_rows_and_the_backups_of_both_versions(server, 
         return (data / "PG_VERSION").read_text().strip(), [row for (row,) in rows]
 
     target = {"2026-11-22T09:41:00Z": before.isoformat(), "/var/tmp": server.directory}
-    shell.follow(GUIDE, "Restore to before the upgrade", fill=target)
+    shell.follow(RUNBOOK, "Restore to before the upgrade", fill=target)
     assert restored(server.directory / "before-upgrade") == ("15", [0, 1])
     site.ok("restore", "--store", "postgresql", "--into", server.directory / "latest")
     assert restored(server.directory / "latest") == ("18", [0, 1, 2, 3])

@@ -104,7 +104,7 @@ def train(at: At = None, as_json: Json = False) -> None:
     """Train the model on the read log.
 
     The model is deployed if it beats the simple baseline rules. A flow does this every night. See
-    docs/guides/preloading.md.
+    docs/guides/warming.md.
 
     Examples:
         tiering preload train

@@ -25,7 +25,7 @@ def serve(
     """Proxy a MongoDB, and recall trimmed documents on demand.
 
     Without a subcommand, runs the gateway in front of TIERING_PLATFORM_URL. `tiering up` starts one if
-    TIERING_GATEWAY_LISTEN is set. See docs/guides/gateway.md.
+    TIERING_GATEWAY_LISTEN is set. See docs/tradingagents/gateway.md.
 
     Examples:
         tiering gateway

@@ -104,7 +104,7 @@ def trim(
     """
     windows, originals = windows_of(settings), Originals(stores)
     if not windows:
-        hint = "See docs/guides/gateway.md."
+        hint = "See docs/tradingagents/gateway.md."
         raise errors.BadArgument("trim with", str(settings.policies), "it has no section `hot_windows`", hint)
     names = _select_collections("trim", names, list(windows))
     with closing(UpstreamServer(settings.platform_url, APPLICATION)) as server:
@@ -245,7 +245,7 @@ def _await_trims(server: UpstreamServer) -> None:
 
 def _require_gateway(server: UpstreamServer) -> None:
     if not server.gateways():
-        hint = "Start `tiering gateway`, and connect the application to it; see docs/guides/gateway.md."
+        hint = "Start `tiering gateway`, and connect the application to it; see docs/tradingagents/gateway.md."
         raise errors.StoreUnavailable("trim", NAME, "no gateway is running", hint)
 
 

@@ -41,7 +41,7 @@ from tiering.stubs.resolve import ResolvedStub, StubResolver
 from tiering.stubs.stores.record import StubRecord
 
 STUBS_AT_ONCE = 500
-_SEE_GUIDE = "See docs/guides/gateway.md#when-a-recall-fails."
+_SEE_GUIDE = "See docs/tradingagents/gateway.md#when-a-recall-fails."
 _REQUESTED = {"todo": {"$exists": True}}
 
 

@@ -1,4 +1,4 @@
-"""The functions and calls of docs/guides/platform.md, run on an adopted database."""
+"""The functions and calls of docs/tradingagents/porting.md, run on an adopted database."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tiering.access import INFERENCE, SESSION, open_sync_access
 from tiering.ingest.platform import api
 from tiering.ingest.platform.stores.mongo import MAIN_DATABASE
 
-PAGE = (Path(__file__).parents[3] / "docs/guides/platform.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/tradingagents/porting.md").read_text()
 AT = datetime(2025, 12, 3, 2, 15, tzinfo=UTC)
 BEGIN, END = datetime(2025, 1, 1, tzinfo=UTC), datetime(2026, 1, 1, tzinfo=UTC)
 

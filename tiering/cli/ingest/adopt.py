@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from tiering.stores.opening import Stores
 
 app = typer.Typer(
-    help="Follow, restore or migrate the database of TradingAgents-CN.\n\nSee docs/guides/adopting.md.",
+    help="Follow, restore or migrate the database of TradingAgents-CN.\n\nSee docs/tradingagents/adopting.md.",
     no_args_is_help=True,
 )
 M_ARENA_MAX = -8
@@ -188,7 +188,7 @@ def restore(
     is_complete = not any(row.missing or row.problems for row in results)
     output.emit({"collections": results, "complete": is_complete}, as_json, output.Table("restored", headers, rows))
     if not is_complete:
-        output.note("The restore is incomplete; see docs/guides/adopting.md#restoring-the-platforms-database.")
+        output.note("The restore is incomplete; see docs/tradingagents/adopting.md#restoring-the-platforms-database.")
         raise typer.Exit(output.DIFFERENCES)
 
 

@@ -115,7 +115,7 @@ class UpstreamServer:
             with map_errors("list the operations of", NAME):
                 return list(self.client.admin.aggregate(stages))
         except errors.AccessDenied as exc:
-            hint = "Check the login in TIERING_PLATFORM_URL. Its roles are listed in docs/guides/gateway.md."
+            hint = "Check the login in TIERING_PLATFORM_URL. Its roles are listed in docs/tradingagents/gateway.md."
             raise errors.AccessDenied(exc.operation, exc.subject, exc.cause, hint) from exc
 
     def gateways(self) -> list[str]:

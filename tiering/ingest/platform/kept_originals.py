@@ -173,5 +173,5 @@ def _warn_of_missing_originals(counts: MirrorCounts) -> None:
         text = "%s with settings or passwords cannot be kept without TIERING_BACKUP_KEY; a restore would lack them."
         log.warning(text, plural(counts.withheld, "document"))
     if counts.lost:
-        text = "No tier has the originals of %s; see docs/guides/adopting.md#after-a-restore-of-either-side."
+        text = "No tier has the originals of %s; see docs/tradingagents/adopting.md#after-a-restore-of-either-side."
         log.warning(text, plural(counts.lost, "trimmed document"))

@@ -114,7 +114,7 @@ REMEDIES: dict[FindingCode, str] = {
     ),
     FindingCode.STUBS_DIFFER: "Run `tiering gateway rebuild`. Until then the gateway refuses the collection.",
     FindingCode.MISSING_ORIGINAL: (
-        "Recover PostgreSQL to a later time; see docs/guides/gateway.md#when-a-recall-fails."
+        "Recover PostgreSQL to a later time; see docs/tradingagents/gateway.md#when-a-recall-fails."
     ),
     FindingCode.UNREADABLE: "This part was not checked. `tiering doctor` shows why; then run `tiering fsck` again.",
 }

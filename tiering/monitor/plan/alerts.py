@@ -90,7 +90,7 @@ ALERTS = (
           "Start `tiering gateway`. Do not connect the application to the server itself before `tiering untier`."),
     AlertRule("GatewayRecallsFail", "gateway_failed_recalls", 0.0, 0, AlertSeverity.CRITICAL,
           "The gateway refuses commands, because it cannot recall their documents.",
-          "Its log has the cause; see docs/guides/gateway.md."),
+          "Its log has the cause; see docs/tradingagents/gateway.md."),
     AlertRule("GatewayRecalledShareHigh", "gateway_recalled_share", 0.5, 300, AlertSeverity.WARNING,
           "Most of a collection's trimmed documents are back in MongoDB.",
           "The gateway's log names the commands that recalled them.", repeat_seconds=24 * HOUR),

@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 
 POLL_SECONDS, STALL_SECONDS = 2.0, 600.0
 _CONFIG = Config(connect_timeout=5, read_timeout=10, retries={"mode": "standard", "total_max_attempts": 2})
-_HINT = "docs/guides/operators.md lists the required settings and permissions."
+_HINT = "docs/reference/operators.md lists the required settings and permissions."
 _BUSY_CODES = re.compile(r"Invalid(?!VPC)\w+State(Fault)?")
 """The codes, all with HTTP status 400, of a resource that is busy with another change."""
 

@@ -13,7 +13,7 @@ STATE_DATABASE, MARKERS = "tiering_gateway", "tiering_trimmed"
 PROPOSED, TRIMMING, TRIMMED, RECALLED = "proposed", "trimming", "trimmed", "recalled"
 WRITING_MARKERS, WRITING_STUBS = "markers", "stubs"
 """The two phases of a rebuild."""
-REBUILD_HINT = "Run `tiering gateway rebuild`; see docs/guides/gateway.md#after-a-restore."
+REBUILD_HINT = "Run `tiering gateway rebuild`; see docs/tradingagents/gateway.md#after-a-restore."
 
 Document = Mapping[str, Any]
 
