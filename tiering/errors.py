@@ -86,6 +86,10 @@ class Unsupported(PermanentError):
     """The server's version or provider does not support this feature."""
 
 
+class MissingExtra(PermanentError):
+    """The call needs an extra of `tiering-client` that is not installed."""
+
+
 class PolicyError(PermanentError):
     """The policy file is invalid."""
 

@@ -18,7 +18,7 @@ from tiering.model import Tier, Transition, Unit
 from tiering.query.api import query
 from tiering.settings import Settings
 from tiering.stores.opening import Stores, open_stores
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
 
 SEED = 20261217
 KILLS = 4

@@ -8,12 +8,19 @@ import contextlib
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from tiering import errors
+from tiering.access import extras
 from tiering.model import Policies
 from tiering.settings import Settings
-from tiering.stores.opening import Stores, open_stores
+
+if TYPE_CHECKING:
+    from tiering.stores import opening
+    from tiering.stores.opening import Stores
+else:
+    opening = extras.COLD.module("tiering.stores.opening")
+
 
 READS, WRITES = 2, 1
 """Threads per client; each can use a core and 0.5 GB. The pools are separate so that reads never wait for writes."""
@@ -59,7 +66,8 @@ class StoreThreads:
         with self._opening:
             if self._stores is None:
                 # An application must not migrate the ledger: that would lock out workers that are not upgraded yet.
-                self._stores = self._stack.enter_context(open_stores(self._settings, self._policies, migrates=False))
+                stores = opening.open_stores(self._settings, self._policies, migrates=False)
+                self._stores = self._stack.enter_context(stores)
             return self._stores
 
     def close(self) -> None:

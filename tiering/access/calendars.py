@@ -6,6 +6,7 @@ import asyncio
 import logging
 from datetime import UTC, datetime
 
+from tiering.access import extras
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.access.plan.freshness import TradingHours
 
@@ -25,9 +26,9 @@ class CalendarCache:
         return market in EXCHANGES
 
     def sessions(self, market: str, now: datetime) -> TradingHours | None:
-        """Return a market's sessions; None if it has no calendar or the calendar is still being built."""
+        """Return a market's sessions; None if it has no calendar, or that is not installed or still being built."""
         market_year = (market, now.astimezone(UTC).year)
-        if market_year in self._known or market not in EXCHANGES:
+        if market_year in self._known or market not in EXCHANGES or not extras.CALENDARS.is_installed:
             return self._known.get(market_year)
         if market_year not in self._making:
             self._making[market_year] = asyncio.get_running_loop().create_task(self._build_calendar(market_year, now))

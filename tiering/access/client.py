@@ -37,9 +37,10 @@ from tiering.access.read.results import (
     Correlation,
     ResultForm,
     convert_records,
+    from_cacheable,
     needs_arrow,
+    to_cacheable,
     to_form,
-    to_ipc_stream,
 )
 from tiering.access.read.sessions import SessionStore
 from tiering.access.read.sources import CacheLoaders
@@ -63,7 +64,6 @@ from tiering.model.document_time import instant_of
 from tiering.model.table_time import on_clock, time_of
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.settings import Settings
-from tiering.stores.arrow.stream import read_stream
 
 Where = Literal["auto", "hot", "warm", "cold"]
 Mode = Literal["real_time", "analytical", "archival"]
@@ -274,7 +274,7 @@ class Access:
 
         async def load(limit: float = max(seconds, self.budgets.warm)) -> Any:
             result = await self._reader.read(request, as_arrow, limit, lake="never")
-            return to_ipc_stream(result) if as_arrow else result
+            return to_cacheable(result, form)
 
         if tier == "hot":
             content = await self._reading.get(key, load, seconds)
@@ -286,7 +286,7 @@ class Access:
             else:
                 with suppress(errors.StoreUnavailable, errors.PermanentError):  # or a value cannot be cached
                     await self.put(key, content)
-        return to_form(read_stream(content, key.text), form) if as_arrow else list(map(dict, content))
+        return from_cacheable(content, form, key.text)
 
     async def recent(
         self,

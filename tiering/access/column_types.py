@@ -6,25 +6,26 @@ import re
 from dataclasses import dataclass
 from functools import cached_property
 
-import pyarrow as pa
-
 from tiering.access.stores.postgres import quote_name
 
-_ARROW = {
-    "boolean": pa.bool_(),
-    "smallint": pa.int32(),  # as in the lake
-    "integer": pa.int32(),
-    "bigint": pa.int64(),
-    "real": pa.float32(),
-    "double precision": pa.float64(),
-    "numeric": pa.decimal256(76, 38),
-    **dict.fromkeys(("text", "character varying", "character", "bpchar"), pa.string()),
-    "bytea": pa.binary(),
-    "date": pa.date32(),
-    "time without time zone": pa.time64("us"),
-    "timestamp without time zone": pa.timestamp("us"),
-    "timestamp with time zone": pa.timestamp("us", "UTC"),
-    "interval": pa.duration("us"),
+ArrowTypeSpec = tuple[str, *tuple[int | str, ...]]
+"""The name of a type's factory in pyarrow, and its arguments. Reading rows does not need pyarrow itself."""
+
+_ARROW: dict[str, ArrowTypeSpec] = {
+    "boolean": ("bool_",),
+    "smallint": ("int32",),  # as in the lake
+    "integer": ("int32",),
+    "bigint": ("int64",),
+    "real": ("float32",),
+    "double precision": ("float64",),
+    "numeric": ("decimal256", 76, 38),
+    **dict.fromkeys(("text", "character varying", "character", "bpchar"), ("string",)),
+    "bytea": ("binary",),
+    "date": ("date32",),
+    "time without time zone": ("time64", "us"),
+    "timestamp without time zone": ("timestamp", "us"),
+    "timestamp with time zone": ("timestamp", "us", "UTC"),
+    "interval": ("duration", "us"),
 }
 _NUMERIC = re.compile(r"numeric\((\d+),(\d+)\)")
 _MODIFIER = re.compile(r"\(.*\)|(?<=^interval) .*")
@@ -68,22 +69,17 @@ class ColumnType:
         return (expression or quote_name(self.name)) + (' COLLATE "C"' if self.is_collatable else "")
 
     @cached_property
-    def _arrow_element(self) -> pa.DataType | None:
+    def arrow_element(self) -> ArrowTypeSpec | None:
+        """The Arrow type of its values, or of an array's elements; None if Arrow has none."""
         if match := _NUMERIC.fullmatch(self.element):
             precision, scale = int(match[1]), int(match[2])
             if scale <= precision <= 76:
-                return (pa.decimal128 if precision <= 38 else pa.decimal256)(precision, scale)
+                return "decimal128" if precision <= 38 else "decimal256", precision, scale
         return _ARROW.get(_MODIFIER.sub("", self.element))
-
-    @property
-    def arrow(self) -> pa.DataType:
-        """Its type in Arrow tables and DataFrames. A type that Arrow lacks is PostgreSQL's text."""
-        element = self._arrow_element or pa.string()
-        return pa.list_(element) if self.is_array else element
 
     @property
     def arrow_cast(self) -> str:
         """The SQL cast after which asyncpg returns values of that Arrow type; empty if none is needed."""
-        if self._arrow_element is not None:
+        if self.arrow_element is not None:
             return ""
         return "::text[]" if self.is_array else "::text"

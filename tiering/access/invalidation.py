@@ -13,7 +13,7 @@ from tiering.access.plan.key_text import escape_parts
 from tiering.access.plan.keys import Key, market_of
 from tiering.model import Dataset
 from tiering.model.document_time import instant_of, time_field
-from tiering.stores.postgres.copy.text import decode_columns
+from tiering.stores.postgres.copy_text import decode_columns
 
 Row = Mapping[str, Any]
 

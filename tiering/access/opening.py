@@ -5,17 +5,24 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial, update_wrapper
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 from prometheus_client import CollectorRegistry
 
+from tiering.access import extras
 from tiering.access.client import DRAIN_SECONDS, Access
 from tiering.access.metrics import ClientMetrics
 from tiering.access.read.by_key import Budgets
 from tiering.context import load_policies
 from tiering.model import Policies
 from tiering.settings import Settings, load_settings
+
+if TYPE_CHECKING:
+    from tiering.access import tracing
+else:
+    tracing = extras.TRACES.module("tiering.access.tracing")
+
 
 Params = ParamSpec("Params")
 Result = TypeVar("Result")
@@ -48,9 +55,8 @@ async def open_access(
     active_policies = policies or load_policies(active_settings.policies)
     client_class: type[Access] = Access
     if active_settings.traces:
-        from tiering.access.tracing import TracedAccess  # deferred: it imports OpenTelemetry
-
-        client_class = TracedAccess
+        extras.TRACES.require("read settings", "TIERING_TRACES")
+        client_class = tracing.TracedAccess
     access = client_class(active_settings, active_policies, budgets or Budgets(), ClientMetrics(registry))
     try:
         await access.start()

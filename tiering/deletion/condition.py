@@ -28,7 +28,7 @@ from tiering.stores.bson.keys import id_key
 from tiering.stores.bson.text import parse_id
 from tiering.stores.mongo.versions import read_collation
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
 
 log = logging.getLogger(__name__)
 

@@ -9,7 +9,7 @@ from tiering import errors
 from tiering.model import Dataset, Unit
 from tiering.model.text import plural
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
 from tiering.stubs.check import named_rows
 
 

@@ -23,7 +23,7 @@ from tiering.originals.stores.server import SourceServer
 from tiering.policy.spans import EPOCH
 from tiering.query.engine import BoundFilter
 from tiering.query.originals import VERSION, select_rows
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
 from tiering.stubs.plan.manifest import MICROSECOND, mask_id
 from tiering.stubs.resolve import StubResolver
 from tiering.stubs.stores.record import StubRecord

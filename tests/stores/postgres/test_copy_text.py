@@ -21,7 +21,7 @@ from tiering.access.stores.journal_rows import copy_lines
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.embedded import Stack
 from tiering.errors import PermanentError
-from tiering.stores.postgres.copy.text import decode_columns, encode_rows, split_lines
+from tiering.stores.postgres.copy_text import decode_columns, encode_rows, split_lines
 
 
 class Side(StrEnum):

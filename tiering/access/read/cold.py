@@ -6,20 +6,27 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
-
-import pyarrow as pa
+from typing import TYPE_CHECKING, Any
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.directory import DatasetDirectory
 from tiering.access.read.kinds import RangeSource
 from tiering.access.read.ranges import RangeQuery, split_range
 from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.results import ResultForm
-from tiering.model import Dataset, Form
+from tiering.model import Dataset
 from tiering.stores.limits import parse_json
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from tiering.access.read import arrow_results
+else:
+    arrow_results = extras.ARROW.module("tiering.access.read.arrow_results")
+
 
 _DESCRIPTION = b"tiering"
 """The key of a stored result's metadata: its dataset, and its columns with their types."""
@@ -31,11 +38,12 @@ class ColdReader:
     def __init__(
         self,
         directory: DatasetDirectory,
-        sources: Mapping[Form, RangeSource],
+        source_of: Callable[[Dataset], RangeSource],
         reconciled: ReconciliationCheck,
         seconds: float,
     ) -> None:
-        self._directory, self._sources, self._reconciled, self._seconds = directory, sources, reconciled, seconds
+        self._directory, self._source_of = directory, source_of
+        self._reconciled, self._seconds = reconciled, seconds
 
     async def read(self, request: RangeQuery) -> pa.Table:
         """Read a range. With a limit, stop at the step that has enough rows.
@@ -45,8 +53,9 @@ class ColdReader:
             InDeepArchive: rows must be restored first. The restore was requested.
         """
         dataset, seconds = self._directory.readable_dataset(request.dataset), self._seconds
+        extras.COLD.require("read", dataset.name)
         await self._reconciled.require_definition(dataset, seconds)
-        read_step, columns = await self._sources[dataset.form].prepare_cold(dataset, request)
+        read_step, columns = await self._source_of(dataset).prepare_cold(dataset, request)
         locations = await self._directory.locations(dataset.name, request.begin, request.end, seconds)
         parts: list[pa.Table] = []
         for step in split_range(request, locations):
@@ -54,17 +63,18 @@ class ColdReader:
             parts.append(await read_step(part))
             if 0 < request.limit <= sum(map(len, parts)):
                 break
-        return pa.concat_tables(parts).replace_schema_metadata({_DESCRIPTION: json.dumps([dataset.name, columns])})
+        stored = arrow_results.concat_tables(parts)
+        return stored.replace_schema_metadata({_DESCRIPTION: json.dumps([dataset.name, columns])})
 
     async def convert_result(self, stored: pa.Table, form: ResultForm) -> Any:
         """Convert the result of `read`. Raises SchemaMismatch if the table's columns have changed since."""
         dataset, columns = self._read_description(stored)
-        return await self._sources[dataset.form].present(dataset, columns, stored, form)
+        return await self._source_of(dataset).present(dataset, columns, stored, form)
 
     async def decode(self, stored: pa.Table, as_arrow: bool) -> Any:
         """Like `convert_result`, but return a part for `RangeSource.join`."""
         dataset, columns = self._read_description(stored)
-        return await self._sources[dataset.form].decode(dataset, columns, stored, as_arrow)
+        return await self._source_of(dataset).decode(dataset, columns, stored, as_arrow)
 
     def _read_description(self, stored: pa.Table) -> tuple[Dataset, Any]:
         try:

@@ -13,21 +13,31 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
+from tiering.access import extras
 from tiering.access.blocking import StoreThreads, Wait
 from tiering.access.directory import DatasetDirectory, UnitLocation, unit_at
 from tiering.access.read.fields import Document, path_of, top_fields, value_at
 from tiering.access.read.ranges import ATTEMPTS_MAX, GROWTH, RangeQuery, cold_unit_error, kept_changing_error
-from tiering.access.stores.driver_values import sort_key
+from tiering.access.stores.bson_values import sort_key
 from tiering.access.stores.mongo import AsyncMongoDatabase, Collation, pack_documents, unpack_documents
 from tiering.model import Dataset, Kind, Tier, TimeFormat
 from tiering.model.conflicts import conflict_warning
 from tiering.model.document_time import instant_of, time_field, time_filter
 from tiering.policy.spans import EARLIEST, LATEST, merge_ranges
-from tiering.query.stored import read_lake_documents
 from tiering.stores.bson.versions import is_conflict
-from tiering.stores.opening import Stores
+
+if TYPE_CHECKING:
+    from tiering.deletion.stores import mongo as deletion_mongo
+    from tiering.lifecycle.documents import conflicts
+    from tiering.query import stored
+    from tiering.stores.opening import Stores
+else:
+    deletion_mongo = extras.COLD.module("tiering.deletion.stores.mongo")
+    conflicts = extras.COLD.module("tiering.lifecycle.documents.conflicts")
+    stored = extras.COLD.module("tiering.query.stored")
+
 
 log = logging.getLogger(__name__)
 
@@ -141,9 +151,12 @@ class DocumentReader:
             return 0
         await self._add_late_ids(read, units)
         is_cold = any(unit.tier is Tier.COLD for unit in units)
-        if read.corrected and (is_cold or await self._has_warm_conflict(read)):
+        if not read.corrected:
+            return 0
+        count = 0 if is_cold else await self._count_warm_conflicts(read)
+        if is_cold or (count and extras.COLD.is_installed):  # otherwise the warning may count a resolved conflict
             return await self._threads.read(lambda stores, _: _count_open_conflicts(stores, read))
-        return 0
+        return count
 
     async def _add_late_ids(self, read: _DocumentRead, units: Sequence[UnitLocation]) -> None:
         """Note late and undated documents. A filter can match their combination with a moved one, and neither alone."""
@@ -157,17 +170,17 @@ class DocumentReader:
             )
             read.corrected |= {sort_key(doc["_id"]): doc["_id"] for doc in documents}
 
-    async def _has_warm_conflict(self, read: _DocumentRead) -> bool:
+    async def _count_warm_conflicts(self, read: _DocumentRead) -> int:
         """Compare hot and warm versions, so that an ordinary correction does not make a read wait for a thread."""
+        count = 0
         for ids in _batch_ids(list(read.corrected.values())):
             versions = []
             for store, collection in (self._collection_for(read.dataset, tier) for tier in (Tier.WARM, Tier.HOT)):
                 documents = await store.find(collection, {"_id": {"$in": ids}}, seconds=read.seconds)
                 versions.append({sort_key(doc["_id"]): pack_documents([doc]) for doc in documents})
             warm, hot = versions
-            if any(is_conflict(read.dataset.late, hot[key], warm[key]) for key in hot.keys() & warm.keys()):
-                return True
-        return False
+            count += sum(is_conflict(read.dataset.late, hot[key], warm[key]) for key in hot.keys() & warm.keys())
+        return count
 
     async def _find(self, read: _DocumentRead, tier: Tier, where: dict[str, Any]) -> list[Document]:
         """Read the visible documents of a tier. With a limit, read until the limit and all its ties are covered.
@@ -223,7 +236,7 @@ class DocumentReader:
         conditions = conditions_of(dataset, request)
         match = partial(self._hot.match, dataset.name, seconds=read.seconds, collation=read.collation)
         fields, span = top_fields(dataset, request.columns), (request.begin, request.end)
-        with closing(read_lake_documents(stores, dataset, span, texts, datetime.now(UTC))) as batches:
+        with closing(stored.read_lake_documents(stores, dataset, span, texts, datetime.now(UTC))) as batches:
             for equal, unknown in batches:
                 is_decided = len(texts) == len(conditions)
                 documents = unpack_documents(b"".join(equal)) if is_decided else []
@@ -236,11 +249,8 @@ class DocumentReader:
 
 
 def _count_open_conflicts(stores: Stores, read: _DocumentRead) -> int:
-    from tiering.deletion.stores.mongo import raw_id
-    from tiering.lifecycle.documents.conflicts import ConflictFinder  # deferred: it loads the BSON kernels
-
-    finder = ConflictFinder(stores, read.dataset, [(read.request.begin, read.request.end)])
-    return len(finder.conflicting_keys(list(map(raw_id, read.corrected.values()))))
+    finder = conflicts.ConflictFinder(stores, read.dataset, [(read.request.begin, read.request.end)])
+    return len(finder.conflicting_keys(list(map(deletion_mongo.raw_id, read.corrected.values()))))
 
 
 def _declared_texts(dataset: Dataset, request: RangeQuery) -> dict[str, list[str]]:

@@ -2,35 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from datetime import datetime
-from decimal import Decimal
+from collections.abc import Sequence
 from typing import Any
 
-import pyarrow as pa
-
-from tiering.access.read.results import CONVERSION_ERRORS
-from tiering.access.stores.driver_values import extended_json, to_plain_value
 from tiering.access.stores.mongo import pack_documents
-from tiering.model import Dataset, Kind
+from tiering.model import Dataset
 from tiering.model.document_time import time_field
 from tiering.stores.bson.columns import RAW_COLUMN
 
 Document = dict[str, Any]
-
-_TIME = pa.timestamp("us", "UTC")
-_DECLARED: dict[Kind, tuple[pa.DataType, tuple[type, ...]]] = {
-    Kind.TEXT: (pa.string(), (str,)),
-    Kind.UUID: (pa.string(), (str,)),
-    Kind.FLOAT8: (pa.float64(), (float, int)),
-    Kind.INT8: (pa.int64(), (int, float)),
-    Kind.BOOL: (pa.bool_(), (bool,)),
-    Kind.TIMESTAMPTZ: (_TIME, (datetime,)),
-    Kind.BYTES: (pa.binary(), (bytes,)),
-}
-"""The Arrow type of each declared type, and the Python types that are converted to it."""
-
-_SCALARS = (str, bool, int, float, datetime, Decimal, bytes)
 
 
 def path_of(dataset: Dataset, name: str) -> str:
@@ -60,96 +40,17 @@ def top_fields(dataset: Dataset, columns: Sequence[str]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(path.partition(".")[0] for path in paths))
 
 
-def convert_documents(dataset: Dataset, columns: Sequence[str], documents: list[Document], as_arrow: bool) -> Any:
-    """Convert documents to dicts or to an Arrow table. Without `columns`, the dicts are the documents themselves."""
-    if not columns and not as_arrow:
-        return documents
-    kinds = {"_id": Kind.TEXT, dataset.time_column: Kind.TIMESTAMPTZ} | {f.name: f.kind for f in dataset.fields}
-    values = {name: _field_values(dataset, name, documents) for name in columns or kinds}
-    if not as_arrow:
-        return [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
+def documents_to_rows(dataset: Dataset, columns: Sequence[str], documents: list[Document]) -> list[Document]:
+    """Convert documents to dicts of these columns. Without `columns`, return the documents themselves."""
     if not columns:
-        paths = {name: path_of(dataset, name) for name in kinds}
-        for name in dict.fromkeys(name for document in documents for name in document):
-            if paths.get(name) != name:  # if a nested field is declared under this name, the document's own field wins
-                values[name] = [document.get(name) for document in documents]
-                kinds.pop(name, None)
-    if dataset.time_column in values and dataset.time_column in kinds:
-        values[dataset.time_column] = list(map(time_field(dataset).instant, values[dataset.time_column]))
-    kinds[RAW_COLUMN] = Kind.BYTES
-    return pa.table({name: _build_array(column, kinds.get(name)) for name, column in values.items()})
+        return documents
+    values = {name: field_values(dataset, name, documents) for name in columns}
+    return [dict(zip(values, row, strict=True)) for row in zip(*values.values(), strict=True)]
 
 
-def _field_values(dataset: Dataset, name: str, documents: Sequence[Document]) -> list[Any]:
+def field_values(dataset: Dataset, name: str, documents: Sequence[Document]) -> list[Any]:
+    """Return a column's value in each document."""
     if name == RAW_COLUMN:
         return [pack_documents([document]) for document in documents]
     path = path_of(dataset, name)
     return [value_at(document, path) for document in documents]
-
-
-def _build_array(values: list[Any], kind: Kind | None) -> pa.Array:
-    """Build a column of the declared type, else of the one type that all values have, else of Extended JSON."""
-    if kind is Kind.EXACT_TEXT:
-        return _text_array(
-            [
-                str(number) if isinstance(number := to_plain_value(value), Decimal) else _to_json(value)
-                for value in values
-            ]
-        )
-    converted = list(map(_to_plain_nested, values))
-    non_null = [value for value in converted if value is not None]
-    types = []
-    if kind is not None and all(_matches_kind(kind, value) for value in non_null):
-        types.append(_DECLARED[kind][0])
-    if not non_null:
-        types.append(pa.string())
-    elif _is_uniform(non_null):
-        types.append(_TIME if isinstance(non_null[0], datetime) else None)
-    for arrow in types:
-        try:
-            return pa.array(converted, arrow)
-        except CONVERSION_ERRORS:
-            continue
-    return _text_array(list(map(_to_json, values)))
-
-
-def _matches_kind(kind: Kind, value: Any) -> bool:
-    """Return whether a value is of a declared type. pyarrow would drop a fraction to make it an integer."""
-    return _class_of(value) in _DECLARED[kind][1] and (kind is not Kind.INT8 or value % 1 == 0)
-
-
-def _to_json(value: Any) -> str | None:
-    return None if value is None else extended_json(value)
-
-
-def _text_array(values: Sequence[str | None]) -> pa.Array:
-    return pa.array(values, pa.string())
-
-
-def _to_plain_nested(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {name: _to_plain_nested(member) for name, member in value.items()}
-    return list(map(_to_plain_nested, value)) if isinstance(value, list) else to_plain_value(value)
-
-
-def _class_of(value: Any) -> type:
-    return int if isinstance(value, int) and not isinstance(value, bool) else type(value)
-
-
-def _is_uniform(values: Sequence[Any]) -> bool:
-    """Return whether values have one type at every depth. pyarrow would convert some mixtures, such as True to 1.0."""
-    non_null = [value for value in values if value is not None]
-    classes = set(map(_class_of, non_null))
-    if classes == {list}:
-        return _is_uniform([element for value in non_null for element in value])
-    if classes == {dict}:
-        return all(map(_is_uniform, _group_by_field(non_null).values()))
-    return classes <= {int, float} or (len(classes) == 1 and classes <= set(_SCALARS))
-
-
-def _group_by_field(documents: Sequence[Mapping[str, Any]]) -> dict[str, list[Any]]:
-    fields: dict[str, list[Any]] = {}
-    for document in documents:
-        for name, value in document.items():
-            fields.setdefault(name, []).append(value)
-    return fields

@@ -1,33 +1,38 @@
-"""What a range read does differently for tables and for documents."""
+"""What a range read does differently for tables and for documents, whose side is in document_ranges.py."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
-import pyarrow as pa
 from typing_extensions import override
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.blocking import StoreThreads, Wait
 from tiering.access.column_types import ColumnType
 from tiering.access.directory import DatasetDirectory, TableShape
-from tiering.access.read.documents import DocumentReader
-from tiering.access.read.fields import Document, convert_documents
 from tiering.access.read.ranges import RangeQuery, kept_changing_error
-from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.results import ResultForm, needs_arrow, to_form
 from tiering.access.read.tables import TableReadPath
-from tiering.access.read.text_values import TextInterpreter
-from tiering.access.stores.mongo import pack_documents, unpack_documents
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.model import Dataset
-from tiering.query.stored import ResultSelection, read_rows
-from tiering.stores.opening import Stores
 
-ColdRead = Callable[[RangeQuery], Awaitable[pa.Table]]
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from tiering.access.read import arrow_results, text_values
+    from tiering.query import stored as stored_rows
+    from tiering.stores.opening import Stores
+else:
+    arrow_results = extras.ARROW.module("tiering.access.read.arrow_results")
+    text_values = extras.COLD.module("tiering.access.read.text_values")
+    stored_rows = extras.COLD.module("tiering.query.stored")
+
+
+ColdRead = Callable[[RangeQuery], Awaitable["pa.Table"]]
 """Reads one step of a range from all tiers, as stored values."""
 
 
@@ -86,27 +91,29 @@ class TableRanges(RangeSource):
             return parts[0]
         if len({part.schema if as_arrow else tuple(part[0]) for part in parts if as_arrow or part}) > 1:
             raise kept_changing_error(dataset.name)
-        return pa.concat_tables(parts) if as_arrow else [row for part in parts for row in part]
+        return arrow_results.concat_tables(parts) if as_arrow else [row for part in parts for row in part]
 
     @override
     async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: ResultForm) -> Any:
         as_arrow, types = needs_arrow(form), await self._types(dataset, dict(columns))
         return await self._threads.convert(
-            lambda wait: to_form(TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form)
+            lambda wait: to_form(
+                text_values.TextInterpreter(self._hot, wait, self._seconds).decoded(stored, types, as_arrow), form
+            )
         )
 
     def _read_table(
         self, dataset: Dataset, shape: TableShape, request: RangeQuery, stores: Stores, wait: Wait
     ) -> pa.Table:
-        server = TextInterpreter(self._hot, wait, self._seconds)
-        selection = ResultSelection(
+        server = text_values.TextInterpreter(self._hot, wait, self._seconds)
+        selection = stored_rows.ResultSelection(
             {column.name: column.declared for column in shape.column_types(request.columns)},
             [server.equality(shape.by_name[name], wanted) for name, wanted in request.where],
             {key.name: partial(server.rank, key) for key in shape.tie_breakers(dataset)},
             request.newest_first,
             request.limit,
         )
-        return read_rows(stores, dataset, (request.begin, request.end), selection, datetime.now(UTC))
+        return stored_rows.read_rows(stores, dataset, (request.begin, request.end), selection, datetime.now(UTC))
 
     async def _types(self, dataset: Dataset, declared: dict[str, str]) -> Sequence[ColumnType]:
         """Look up the types of a result in the catalog. They become SQL, so they must not come from the cache."""
@@ -116,48 +123,3 @@ class TableRanges(RangeSource):
                 return shape.column_types(list(declared))
             self._directory.forget_shape(dataset.name)
         raise errors.SchemaMismatch("read", dataset.name, "its columns changed after the read", "Read it again.")
-
-
-class DocumentRanges(RangeSource):
-    """The ranges of collections. A part is a list of documents, and the stored values are their BSON."""
-
-    def __init__(
-        self, documents: DocumentReader, reconciled: ReconciliationCheck, threads: StoreThreads, seconds: float
-    ) -> None:
-        self._documents, self._reconciled, self._threads, self._seconds = documents, reconciled, threads, seconds
-
-    @override
-    async def read_warm(self, dataset: Dataset, request: RangeQuery, as_arrow: bool, seconds: float) -> Any:
-        return await self._documents.read(dataset, request, seconds, may_be_cold=False)
-
-    @override
-    async def prepare_cold(self, dataset: Dataset, request: RangeQuery) -> tuple[ColdRead, Sequence[Any]]:
-        async def read_step(step: RangeQuery) -> pa.Table:
-            await self._reconciled.require_reconciled(dataset, step.begin, step.end, self._seconds)
-            documents = await self._documents.read(dataset, step, self._seconds, may_be_cold=True)
-            return await self._threads.convert(lambda _: _to_bson_table(documents))
-
-        return read_step, request.columns
-
-    @override
-    async def decode(self, dataset: Dataset, columns: Any, stored: pa.Table, as_arrow: bool) -> Any:
-        return _from_bson_table(stored)
-
-    @override
-    def join(self, dataset: Dataset, request: RangeQuery, parts: Sequence[Any], as_arrow: bool) -> Any:
-        return convert_documents(dataset, request.columns, [document for part in parts for document in part], as_arrow)
-
-    @override
-    async def present(self, dataset: Dataset, columns: Any, stored: pa.Table, form: ResultForm) -> Any:
-        as_arrow = needs_arrow(form)
-        return await self._threads.convert(
-            lambda _: to_form(convert_documents(dataset, columns, _from_bson_table(stored), as_arrow), form)
-        )
-
-
-def _to_bson_table(documents: Sequence[Document]) -> pa.Table:
-    return pa.table({"bson": pa.array([pack_documents([document]) for document in documents], pa.large_binary())})
-
-
-def _from_bson_table(stored: pa.Table) -> list[Document]:
-    return unpack_documents(b"".join(stored.column(0).to_pylist()))

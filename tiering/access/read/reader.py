@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import Any, Literal
-
-import pyarrow as pa
+from typing import TYPE_CHECKING, Any, Literal
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
 from tiering.access.metrics import CallCounter
 from tiering.access.read.by_key import Budgets
 from tiering.access.read.cold import ColdReader
-from tiering.access.read.documents import DocumentReader
-from tiering.access.read.kinds import DocumentRanges, RangeSource, TableRanges
+from tiering.access.read.kinds import RangeSource, TableRanges
 from tiering.access.read.ranges import RangePart, RangeQuery, cold_unit_error, split_range
 from tiering.access.read.reconciled import ReconciliationCheck
 from tiering.access.read.tables import OutdatedViewError, TableReadPath, UndecodedRowError
@@ -25,6 +23,14 @@ from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.model import Dataset, Form
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from tiering.access.read import document_ranges
+else:
+    document_ranges = extras.DOCUMENTS.module("tiering.access.read.document_ranges")
+
 
 log = logging.getLogger(__name__)
 
@@ -48,13 +54,10 @@ class RangeReader:
     ) -> None:
         self._directory, self._budgets, self._calls = directory, budgets, calls
         self.tables = TableReadPath(directory, *postgres)
-        documents = DocumentReader(directory, *mongo, threads)
         self._reconciled = ReconciliationCheck(directory, *postgres, *mongo, threads)
-        self._sources: dict[Form, RangeSource] = {
-            Form.TABLE: TableRanges(directory, self.tables, postgres[0], threads, budgets.cold),
-            Form.DOCUMENTS: DocumentRanges(documents, self._reconciled, threads, budgets.cold),
-        }
-        self._cold = ColdReader(directory, self._sources, self._reconciled, budgets.cold)
+        self._table_ranges = TableRanges(directory, self.tables, postgres[0], threads, budgets.cold)
+        self._mongo, self._threads = mongo, threads
+        self._cold = ColdReader(directory, self._source_of, self._reconciled, budgets.cold)
         self.tickets = TicketedReads(self._cold, cache)
         self._warned: set[str] = set()
 
@@ -83,7 +86,19 @@ class RangeReader:
             parts.append(await self._read_step(dataset, RangePart(part, step.units), as_arrow, budget, lake))
             if 0 < request.limit <= sum(map(len, parts)):
                 break
-        return self._sources[dataset.form].join(dataset, request, parts, as_arrow)
+        return self._source_of(dataset).join(dataset, request, parts, as_arrow)
+
+    def _source_of(self, dataset: Dataset) -> RangeSource:
+        return {Form.TABLE: self._table_source, Form.DOCUMENTS: self._document_source}[dataset.form](dataset)
+
+    def _table_source(self, dataset: Dataset) -> RangeSource:
+        return self._table_ranges
+
+    def _document_source(self, dataset: Dataset) -> RangeSource:
+        extras.DOCUMENTS.require("read", dataset.name)
+        return document_ranges.DocumentRanges(
+            self._directory, self._mongo, self._reconciled, self._threads, self._budgets.cold
+        )
 
     async def _read_step(
         self, dataset: Dataset, step: RangePart, as_arrow: bool, budget: float | None, lake: Lake
@@ -94,13 +109,16 @@ class RangeReader:
             try:
                 with self._calls.time_call("warm"):
                     await self._reconciled.require_reconciled(dataset, request.begin, request.end, seconds)
-                    return await self._sources[dataset.form].read_warm(dataset, request, as_arrow, seconds)
+                    return await self._source_of(dataset).read_warm(dataset, request, as_arrow, seconds)
             except errors.NotFound:  # a unit has become cold since the locations were cached
                 if lake == "never" or not dataset.is_tiered:
                     raise
             except UndecodedRowError:
+                extras.COLD.require("read", dataset.name, "skipping a row with a value that Python cannot hold needs")
                 log.debug("reading through the query engine dataset=%s", dataset.name)
             except OutdatedViewError:
+                cause = "its columns have changed, and until its views follow, warm reads need"
+                extras.COLD.require("read", dataset.name, cause, "Or run `tiering install`.")
                 if dataset.name not in self._warned:
                     self._warned.add(dataset.name)
                     log.warning("columns changed; reads are slower until `tiering install` dataset=%s", dataset.name)

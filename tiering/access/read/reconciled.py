@@ -8,19 +8,19 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
 from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.lifecycle.definitions.check import require_definition
-from tiering.lifecycle.documents.times import format_changed_error
-from tiering.lifecycle.plan.definitions import find_edits, find_namesakes
+from tiering.lifecycle.plan.definitions import find_edits, find_namesakes, format_changed_error
 from tiering.lifecycle.plan.marks import (
     HOT_MONGO,
     HOT_POSTGRES,
+    MARKS_COLLECTION,
     WARM_MONGO,
     Mark,
     MarkState,
@@ -30,12 +30,17 @@ from tiering.lifecycle.plan.marks import (
     require_unaffected,
 )
 from tiering.lifecycle.plan.placement import hot_until
-from tiering.lifecycle.stores.mark_holders import COLLECTION
 from tiering.lifecycle.stores.mark_ledger import STATE_QUERY
 from tiering.model import Dataset, Form
 from tiering.model.definition import Definition
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger.time_formats import CONFLICT
+
+if TYPE_CHECKING:
+    from tiering.lifecycle.definitions import check as definition_check
+else:
+    definition_check = extras.COLD.module("tiering.lifecycle.definitions.check")
+
 
 _LEDGER = f"SELECT ({STATE_QUERY})::text, ARRAY(SELECT token FROM tiering.mark WHERE number = ANY($1::bigint[]))"
 _TIME_FORMAT = CONFLICT.format("$1", "$2", "$3")
@@ -76,14 +81,19 @@ class ReconciliationCheck:
         policies, current, pinned = self._directory.policies, Definition.of(dataset), recorded.get(dataset.name)
         is_edited = pinned is not None and (not dataset.is_tiered or bool(find_edits(pinned, current)))
         if is_edited or find_namesakes(dataset.name, current, recorded, policies):
-            await self._threads.read(lambda stores, _: require_definition(stores, dataset))
+            await self._compare_definitions(dataset)
         elif pinned is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):
             with suppress(errors.AccessDenied):  # the evidence is in tables that a client need not be able to read
-                await self._threads.read(lambda stores, _: require_definition(stores, dataset))
+                await self._compare_definitions(dataset)
         if dataset.is_tiered and dataset.form is Form.TABLE and self._hot is self._ledger:
             with suppress(errors.AccessDenied):  # in one database, a client need not be able to read the marks
                 require_lake_known(dataset.name, (await self._read_ledger([], seconds))[0])
         defined.add(dataset.name)
+
+    async def _compare_definitions(self, dataset: Dataset) -> None:
+        cause = "the ledger has not recorded this policy's definition of it, and comparing them needs"
+        extras.COLD.require("read", dataset.name, cause, "Or use the workers' policy file, after `tiering install`.")
+        await self._threads.read(lambda stores, _: definition_check.require_definition(stores, dataset))
 
     async def require_reconciled(self, dataset: Dataset, begin: datetime, end: datetime, seconds: float) -> None:
         """Check a range. Makes no request for tables in one database, or for a range that is too recent to have moved.
@@ -132,7 +142,7 @@ class ReconciliationCheck:
             records = [json.loads(row[0]) for row in rows]
         else:
             documents, tier = self._documents[store]
-            records = await documents.find(COLLECTION, {"_id": tier}, seconds=seconds, limit=1)
+            records = await documents.find(MARKS_COLLECTION, {"_id": tier}, seconds=seconds, limit=1)
         return [mark for record in records if (mark := Mark.from_json(record))]
 
     async def _read_ledger(self, numbers: list[int], seconds: float) -> tuple[MarkState, list[str]]:

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, get_args
-
-import pyarrow as pa
+from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.column_types import ColumnType
+
+if TYPE_CHECKING:
+    from tiering.access.read import arrow_results
+else:
+    arrow_results = extras.ARROW.module("tiering.access.read.arrow_results")
+
 
 ResultForm = Literal["rows", "arrow", "pandas"]
 """rows: a list of dicts; arrow: pyarrow.Table; pandas: pandas.DataFrame with Arrow's types kept."""
 
-CONVERSION_ERRORS = (pa.ArrowException, ValueError, TypeError, OverflowError)
-"""What pyarrow raises for a Python value that does not fit a type."""
-
-_HOUR = pa.timestamp("us", "UTC")
-SENTIMENT_COLUMNS = {"symbol": pa.string(), "hour": _HOUR, "score": pa.float64(), "posts": pa.int64()}
-PRICE_COLUMNS = {"hour": _HOUR, "close": None, "change": pa.float64(), "score": pa.float64(), "posts": pa.int64()}
-"""The result columns' types. None is inferred from the values."""
+SENTIMENT_COLUMNS = ("symbol", "hour", "score", "posts")
+PRICE_COLUMNS = ("hour", "close", "change", "score", "posts")
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,50 +38,42 @@ class Correlation:
 
 
 def needs_arrow(form: str) -> bool:
-    """Return whether a form is made from an Arrow table. Raises PermanentError for an unknown form."""
+    """Return whether a form is made from an Arrow table. Raises PermanentError if it is unknown or not installed."""
     if form not in get_args(ResultForm):
         raise errors.PermanentError("read", str(form), "no such form", "Use 'rows', 'arrow' or 'pandas'.")
+    if form != "rows":
+        extras.ARROW.require("read", f"form={form!r}", alternative="Or use form='rows'.")
+        extras.load(arrow_results)  # before the read's budget starts
     return form != "rows"
 
 
 def convert_tuples(columns: Sequence[ColumnType], tuples: Sequence[Sequence[Any]], as_arrow: bool) -> Any:
     """Convert a table's rows to dicts, or to an Arrow table if they were read with the columns' `arrow_cast`."""
+    if as_arrow:
+        return arrow_results.tuples_to_table(columns, tuples)
     names = [column.name for column in columns]
-    if not as_arrow:
-        return [dict(zip(names, row, strict=True)) for row in tuples]
-    values = list(zip(*tuples, strict=True)) or [() for _ in columns]
-    return pa.table(list(map(typed_array, columns, values)), names=names)
+    return [dict(zip(names, row, strict=True)) for row in tuples]
 
 
-def typed_array(column: ColumnType, values: Sequence[Any]) -> pa.Array:
-    """Build a column's Arrow array. Raises PermanentError if its type cannot hold one of the values."""
-    try:
-        return pa.array(values, column.arrow)
-    except CONVERSION_ERRORS as exc:
-        example = "an array of several dimensions, or NaN" if column.is_array else "NaN, infinity or too many digits"
-        cause = f"it has a value that Arrow's {column.arrow} cannot hold, such as {example}"
-        raise errors.PermanentError("read", column.name, cause, "Use form='rows', or omit it from `columns`.") from exc
-
-
-def convert_records(records: Sequence[Any], types: Mapping[str, Any], form: ResultForm) -> Any:
-    """Convert the attributes of records that `types` names."""
-    columns = {name: pa.array([getattr(record, name) for record in records], kind) for name, kind in types.items()}
-    table = pa.table(columns)
-    return to_form(table if needs_arrow(form) else table.to_pylist(), form)
+def convert_records(records: Sequence[Any], names: Sequence[str], form: ResultForm) -> Any:
+    """Convert the named attributes of hourly records."""
+    if needs_arrow(form):
+        return to_form(arrow_results.records_to_table(records, names), form)
+    return [{name: getattr(record, name) for name in names} for record in records]
 
 
 def to_form(result: Any, form: ResultForm) -> Any:
     """Convert an Arrow table to a DataFrame if that is the form. Return any other result unchanged."""
-    if form != "pandas":
-        return result
-    import pandas as pd  # deferred: the import takes half a second
-
-    return result.to_pandas(types_mapper=pd.ArrowDtype)
+    return arrow_results.to_data_frame(result) if form == "pandas" else result
 
 
-def to_ipc_stream(table: pa.Table) -> bytes:
-    """Serialize a table as an Arrow IPC stream."""
-    buffer = pa.BufferOutputStream()
-    with pa.ipc.new_stream(buffer, table.schema) as writer:
-        writer.write_table(table)
-    return bytes(buffer.getvalue())
+def to_cacheable(result: Any, form: ResultForm) -> Any:
+    """Return rows or an Arrow table as a value that the cache can hold."""
+    return result if form == "rows" else arrow_results.to_ipc_stream(result)
+
+
+def from_cacheable(content: Any, form: ResultForm, subject: str) -> Any:
+    """Convert a value of `to_cacheable` to its form."""
+    if form == "rows":
+        return list(map(dict, content))
+    return to_form(arrow_results.from_ipc_stream(content, subject), form)

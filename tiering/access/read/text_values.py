@@ -18,7 +18,8 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.access.blocking import Wait
 from tiering.access.column_types import ColumnType
-from tiering.access.read.results import convert_tuples, typed_array
+from tiering.access.read.arrow_results import arrow_type, typed_array
+from tiering.access.read.results import convert_tuples
 from tiering.access.read.statements import StatementParameters, bindable_values
 from tiering.access.read.tables import rank_values
 from tiering.access.stores.driver_values import postgres_uuid
@@ -92,7 +93,7 @@ class TextInterpreter:
         if special:
             return typed_array(column, self._values(column, stored, special))
         if not _is_text(column) or column.arrow_cast == "::text":
-            return stored.cast(column.arrow)
+            return stored.cast(arrow_type(column))
         distinct = pc.unique(stored)
         values = typed_array(column, self.parsed(column, distinct.to_pylist(), column.arrow_cast))
         return values.take(pc.index_in(stored, distinct))

@@ -16,18 +16,24 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from enum import StrEnum
-from typing import Any
-
-import pyarrow as pa
+from typing import TYPE_CHECKING, Any
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.codec import decode, encode
 from tiering.access.read.cold import ColdReader
 from tiering.access.read.ranges import RangeQuery
-from tiering.access.read.results import ResultForm, to_ipc_stream
+from tiering.access.read.results import ResultForm
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import VALUE, pack_header
-from tiering.stores.arrow.stream import read_stream
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from tiering.access.read import arrow_results
+else:
+    arrow_results = extras.ARROW.module("tiering.access.read.arrow_results")
+
 
 KEPT_SECONDS = 3600
 ANSWER_BYTES = 8 << 20
@@ -135,6 +141,7 @@ class TicketedReads:
 
     def fetch(self, request: RangeQuery) -> Ticket:
         """Start reading a range from all tiers, or return the ticket of an identical read in progress."""
+        extras.COLD.require("read", request.dataset)
         ticket = self._open.get(request.digest)
         if ticket is None:
             ticket = self._open[request.digest] = Ticket(secrets.token_hex(8), self._cold)
@@ -178,7 +185,7 @@ class TicketedReads:
     async def _cache_result(self, ticket: Ticket, table: pa.Table) -> None:
         if table.nbytes <= ANSWER_BYTES:
             with contextlib.suppress(errors.StoreUnavailable):
-                await self._put(f"ticket:{ticket.id}:stored", to_ipc_stream(table))
+                await self._put(f"ticket:{ticket.id}:stored", arrow_results.to_ipc_stream(table))
 
     async def _put(self, key: str, content: bytes) -> None:
         until = time.time() + KEPT_SECONDS
@@ -199,10 +206,11 @@ class TicketedReads:
 
     async def collect(self, number: str, form: ResultForm) -> Any:
         """Return the result of any process's READY ticket. Raises like `poll`."""
+        extras.COLD.require("collect", number)
         entry = await self._cache.get(f"ticket:{number}:stored")
         if entry.state != VALUE:
             raise errors.NotFound("collect", number, "no result is cached", "It is not ready, too large, or expired.")
-        return await self._cold.convert_result(read_stream(entry.payload, number), form)
+        return await self._cold.convert_result(arrow_results.from_ipc_stream(entry.payload, number), form)
 
     def close(self) -> None:
         """Fail all open tickets. A query that is already running in a thread runs to completion."""

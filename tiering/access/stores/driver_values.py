@@ -1,35 +1,22 @@
-"""The value types of asyncpg and PyMongo: their form in the cache, MongoDB's sort order, and their text."""
+"""The value types of asyncpg and PyMongo, in the form that the cache holds."""
 
 from __future__ import annotations
 
-import math
 import re
-from collections.abc import Mapping
-from datetime import datetime
-from typing import Any
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
 
 import asyncpg
-import bson
 from asyncpg.pgproto import pgproto
-from bson import (
-    Binary,
-    Code,
-    DatetimeMS,
-    DBRef,
-    Decimal128,
-    Int64,
-    MaxKey,
-    MinKey,
-    ObjectId,
-    Regex,
-    Timestamp,
-    json_util,
-)
-from bson.binary import UUID_SUBTYPE
 
-from tiering.access.stores.mongo import pack_documents, unpack_documents
+from tiering.access import extras
 
-_BSON = (ObjectId, Decimal128, Int64, Binary, Code, Timestamp, Regex, re.Pattern, MinKey, MaxKey, DBRef, DatetimeMS)
+if TYPE_CHECKING:
+    from tiering.access.stores import bson_values
+else:
+    bson_values = extras.DOCUMENTS.module("tiering.access.stores.bson_values")
+
+
 _GEOMETRY = {
     kind.__name__: kind
     for kind in (asyncpg.Point, asyncpg.Box, asyncpg.Circle, asyncpg.Line, asyncpg.LineSegment, asyncpg.Polygon)
@@ -41,8 +28,8 @@ postgres_uuid = pgproto.UUID
 
 def encode_driver_value(value: Any) -> list[Any] | None:
     """Describe a driver's value by plain ones, for `decode_driver_value`. Return None for any other value."""
-    if isinstance(value, _BSON):
-        return ["bson", pack_documents([{"": value}])]
+    if _may_be_bson(value.__class__) and (encoded := bson_values.encode_value(value)):
+        return ["bson", encoded]
     if isinstance(value, asyncpg.Range):
         return ["range", value.lower, value.upper, value.lower_inc, value.upper_inc, value.isempty]
     if isinstance(value, asyncpg.BitString):
@@ -61,61 +48,14 @@ def decode_driver_value(kind: str, *parts: Any) -> Any:
         return asyncpg.Range(lower, upper, lower_inc=lower_inc, upper_inc=upper_inc, empty=empty)
     if kind == "bits":
         return asyncpg.BitString(*parts)
-    if kind == "bson" and bson.is_valid(*parts):
-        return unpack_documents(*parts)[0][""]
+    if kind == "bson":
+        return bson_values.decode_value(*parts)
     if kind == "path":
         return asyncpg.Path(*parts[1:], is_closed=parts[0])
     return _GEOMETRY[kind](*parts)
 
 
-def sort_key(value: Any) -> tuple[Any, ...]:
-    """Return a hashable key that is equal and ordered as the BSON value is in MongoDB: by type, then by value.
-
-    Source: https://www.mongodb.com/docs/manual/reference/bson-type-comparison-order/
-    """
-    if type(value) is str:
-        return 3, value
-    if isinstance(value, ObjectId):
-        return 7, value.binary
-    if isinstance(value, bool):
-        return 8, value
-    if isinstance(value, int | float | Decimal128):
-        number = value.to_decimal() if isinstance(value, Decimal128) else value
-        is_nan = math.isnan(number) if isinstance(number, int | float) else number.is_nan()
-        return (2, ()) if is_nan else (2, (number,))
-    if isinstance(value, Mapping | DBRef):
-        fields = (value.as_doc() if isinstance(value, DBRef) else value).items()
-        return 4, tuple((key[0], name, key) for name, key in ((name, sort_key(member)) for name, member in fields))
-    if isinstance(value, list):
-        return 5, tuple(map(sort_key, value))
-    return _rare_sort_key(value)
-
-
-def _rare_sort_key(value: Any) -> tuple[Any, ...]:
-    if isinstance(value, bytes):
-        return 6, (len(value), getattr(value, "subtype", 0), bytes(value))
-    if isinstance(value, datetime | DatetimeMS):
-        return 9, int(DatetimeMS(value) if isinstance(value, datetime) else value)
-    if isinstance(value, Timestamp):
-        return 10, (value.time, value.inc)
-    if isinstance(value, Regex | Code):
-        return (11, (value.pattern, value.flags)) if isinstance(value, Regex) else (12, str(value))
-    if isinstance(value, MinKey):
-        return 0, 0
-    return (13 if isinstance(value, MaxKey) else 1), 0
-
-
-def to_plain_value(value: Any) -> Any:
-    """Replace an ObjectId or a UUID by its text, and a Decimal128 by a Decimal. Other values are unchanged."""
-    if isinstance(value, ObjectId):
-        return str(value)
-    if isinstance(value, Decimal128):
-        return value.to_decimal()
-    if isinstance(value, Binary) and value.subtype == UUID_SUBTYPE and len(value) == 16:
-        return str(value.as_uuid())
-    return value
-
-
-def extended_json(value: Any) -> str:
-    """Format a value as relaxed Extended JSON."""
-    return str(json_util.dumps(value, json_options=json_util.RELAXED_JSON_OPTIONS, ensure_ascii=False))
+@lru_cache(maxsize=256)
+def _may_be_bson(kind: type) -> bool:
+    """Recognize PyMongo's types and their subclasses without importing it."""
+    return kind is re.Pattern or any(base.__module__.startswith("bson.") for base in kind.__mro__)

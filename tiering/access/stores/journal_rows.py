@@ -22,7 +22,7 @@ _ADVANCE = """INSERT INTO tiering.journal (journal, position) VALUES ($1, $2) ON
 
 @dataclass(frozen=True, slots=True)
 class CopyLines:
-    """Rows for one table, in COPY text format (stores/postgres/copy/text.py)."""
+    """Rows for one table, in COPY text format (stores/postgres/copy_text.py)."""
 
     schema: str
     table: str

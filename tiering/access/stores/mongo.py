@@ -4,32 +4,37 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from functools import cache
+from typing import TYPE_CHECKING, Any
 
-import bson
-import pymongo
-from bson.codec_options import CodecOptions, DatetimeConversion
-from bson.errors import BSONError
-from bson.raw_bson import RawBSONDocument
 from pydantic import SecretStr
-from pymongo import AsyncMongoClient, InsertOne, ReplaceOne
-from pymongo.errors import BulkWriteError, PyMongoError
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.stores.breaker import CircuitBreaker
 from tiering.stores.login import log_in_async
-from tiering.stores.mongo.errors import (
-    DUPLICATE_KEY,
-    bad_url_error,
-    is_login_refused,
-    missing_url_error,
-    translate_error,
-)
 
-_CODEC: CodecOptions[dict[str, Any]] = CodecOptions(tz_aware=True, datetime_conversion=DatetimeConversion.DATETIME_AUTO)
+if TYPE_CHECKING:
+    import bson
+    import pymongo
+    from bson import raw_bson
+
+    from tiering.stores.mongo import errors as mongo_errors
+else:
+    bson = extras.DOCUMENTS.module("bson")
+    pymongo = extras.DOCUMENTS.module("pymongo")
+    raw_bson = extras.DOCUMENTS.module("bson.raw_bson")
+    mongo_errors = extras.DOCUMENTS.module("tiering.stores.mongo.errors")
+
+
 Collation = dict[str, Any] | None
 
 _HINT = "Check the server with `tiering stack status`."
+
+
+@cache
+def _codec() -> bson.CodecOptions[dict[str, Any]]:
+    return bson.CodecOptions(tz_aware=True, datetime_conversion=bson.DatetimeConversion.DATETIME_AUTO)
 
 
 def pack_documents(documents: Sequence[Mapping[str, Any]]) -> bytes:
@@ -39,16 +44,16 @@ def pack_documents(documents: Sequence[Mapping[str, Any]]) -> bytes:
         PermanentError: a document cannot be encoded.
     """
     try:
-        return b"".join([bson.encode(document, codec_options=_CODEC) for document in documents])
-    except (BSONError, OverflowError, TypeError, ValueError) as exc:
+        return b"".join([bson.encode(document, codec_options=_codec()) for document in documents])
+    except (bson.errors.BSONError, OverflowError, TypeError, ValueError) as exc:
         raise errors.PermanentError("write", "documents", " ".join(str(exc).split())[:500]) from exc
 
 
 def unpack_documents(body: bytes) -> list[dict[str, Any]]:
     """Decode concatenated BSON documents. Raises PermanentError if PyMongo cannot."""
     try:
-        return list(bson.decode_all(body, _CODEC))
-    except BSONError as exc:
+        return list(bson.decode_all(body, _codec()))
+    except bson.errors.BSONError as exc:
         raise _bson_error("read", "documents", exc) from exc
 
 
@@ -63,28 +68,30 @@ class AsyncMongoDatabase:
         self.name = name
         self.breaker = CircuitBreaker()
         self._url = url
-        self._client: AsyncMongoClient[dict[str, Any]] | None = None
+        self._client: pymongo.AsyncMongoClient[dict[str, Any]] | None = None
         self._opened_for = 0
+        if url and extras.DOCUMENTS.is_installed:
+            extras.load(mongo_errors)  # and with it the driver, which would take more than the first read's budget
 
     def __repr__(self) -> str:
         return f"AsyncMongoDatabase({self.name})"
 
     def _collection(self, name: str) -> Any:
         if self._url is None or not self._url.get_secret_value():
-            raise missing_url_error(self.name)
+            raise mongo_errors.missing_url_error(self.name)
         try:
             if self._client is None or self._opened_for != hash(self._url):  # the password may have been rotated
                 self._opened_for = hash(self._url)
-                self._client = AsyncMongoClient(
+                self._client = pymongo.AsyncMongoClient(
                     self._url.get_secret_value(),
                     appname="tiering-access",
                     serverSelectionTimeoutMS=2000,
                     connectTimeoutMS=2000,
                     tz_aware=True,
                 )
-            return self._client.get_default_database(codec_options=_CODEC)[name]
-        except (PyMongoError, ValueError):
-            raise bad_url_error(self.name) from None
+            return self._client.get_default_database(codec_options=_codec())[name]
+        except (pymongo.errors.PyMongoError, ValueError):
+            raise mongo_errors.bad_url_error(self.name) from None
 
     async def find(
         self,
@@ -130,7 +137,7 @@ class AsyncMongoDatabase:
 
         Source: https://www.mongodb.com/docs/manual/reference/operator/aggregation/documents/
         """
-        pipeline = [{"$documents": {"$literal": list(map(RawBSONDocument, documents))}}, {"$match": where}]
+        pipeline = [{"$documents": {"$literal": list(map(raw_bson.RawBSONDocument, documents))}}, {"$match": where}]
 
         async def read() -> list[dict[str, Any]]:
             cursor = await self._collection(dataset).database.aggregate(
@@ -152,33 +159,36 @@ class AsyncMongoDatabase:
             target = self._collection(collection)
             if not may_exist:
                 try:
-                    await target.bulk_write([InsertOne(dict(document)) for document in documents], ordered=False)
+                    await target.bulk_write(
+                        [pymongo.InsertOne(dict(document)) for document in documents], ordered=False
+                    )
                     return
-                except BulkWriteError as exc:
+                except pymongo.errors.BulkWriteError as exc:
                     codes = {problem.get("code") for problem in exc.details.get("writeErrors", ())}
-                    if codes != {DUPLICATE_KEY}:
+                    if codes != {mongo_errors.DUPLICATE_KEY}:
                         raise
             await target.bulk_write(
-                [ReplaceOne({"_id": document["_id"]}, dict(document), upsert=True) for document in documents]
+                [pymongo.ReplaceOne({"_id": document["_id"]}, dict(document), upsert=True) for document in documents]
             )
 
         await self._run(write, seconds, "write", collection)
 
     async def _run(self, action: Any, seconds: float, operation: str, subject: str) -> Any:
+        extras.DOCUMENTS.require(operation, subject)
         if self.breaker.is_tripped and not self.breaker.allows(time.monotonic()):
             raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _HINT)
         try:
             with pymongo.timeout(seconds):
-                result = await log_in_async(self._url or SecretStr(""), action, is_login_refused)
-        except PyMongoError as exc:
-            problem = translate_error(exc, operation, subject)
+                result = await log_in_async(self._url or SecretStr(""), action, mongo_errors.is_login_refused)
+        except pymongo.errors.PyMongoError as exc:
+            problem = mongo_errors.translate_error(exc, operation, subject)
             if isinstance(problem, errors.StoreUnavailable):
                 self.breaker.record_failure(time.monotonic())
             if exc.timeout:
                 cause = f"{self.name} did not respond within {seconds:g} s"
                 raise errors.TimedOut(operation, subject, cause, _HINT) from exc
             raise problem from exc
-        except (BSONError, OverflowError, ValueError) as exc:
+        except (bson.errors.BSONError, OverflowError, ValueError) as exc:
             raise _bson_error(operation, subject, exc) from exc
         self.breaker.record_success()
         return result

@@ -7,17 +7,23 @@ import logging
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory, TableShape, missing_key_error
 from tiering.access.invalidation import affected_key_texts
 from tiering.access.metrics import ClientMetrics
 from tiering.access.stores.cache.client import CacheClient
-from tiering.lifecycle.maintenance.backfill import backfill
 from tiering.model import Dataset
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
+
+if TYPE_CHECKING:
+    from tiering.lifecycle.maintenance import backfill
+else:
+    backfill = extras.LIFECYCLE.module("tiering.lifecycle.maintenance.backfill")
+
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +48,7 @@ class ArchivalWriter:
             TimedOut: not done within `seconds`. The write continues, and repeating the call reports its outcome.
             PermanentError, InDeepArchive, VerificationError: as for `backfill`.
         """
+        extras.LIFECYCLE.require("write", dataset.name)
         shape = await self._directory.shape(dataset, seconds)
         columns = tuple(dict.fromkeys(name for row in rows for name in row))
         if not set(columns) <= set(shape.names):
@@ -69,7 +76,7 @@ class ArchivalWriter:
         types = list(map(shape.type_of, shape.key))
         try:
             await self._blocking.write(
-                lambda stores: backfill(
+                lambda stores: backfill.backfill(
                     stores, dataset, names, _copy_lines(shape, names, rows), datetime.now(UTC), owner
                 )
             )

@@ -33,7 +33,7 @@ from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, Journal
 from tiering.access.write.rows import group_by_columns
 from tiering.model import Dataset, Form
 from tiering.model.text import plural
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
 
 log = logging.getLogger(__name__)
 

@@ -7,9 +7,10 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from tiering import errors
+from tiering.access import extras
 from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory
 from tiering.deletion.plan import Deleted, SelectedKeys, Span, table_time
@@ -17,8 +18,16 @@ from tiering.model import Dataset, Form
 from tiering.model.document_time import instant_of
 from tiering.model.table_time import has_wall_clock, on_clock, time_of
 from tiering.policy.spans import EARLIEST, LATEST
-from tiering.stores.opening import Stores
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
+
+if TYPE_CHECKING:
+    from tiering.deletion import api
+    from tiering.deletion.stores import mongo as deletion_mongo
+    from tiering.stores.opening import Stores
+else:
+    api = extras.LIFECYCLE.module("tiering.deletion.api")
+    deletion_mongo = extras.LIFECYCLE.module("tiering.deletion.stores.mongo")
+
 
 log = logging.getLogger(__name__)
 
@@ -44,8 +53,8 @@ class Deleter:
         seconds: float,
     ) -> Deleted:
         """Delete the rows that `read` returns for these arguments. The errors are those of `Access.delete`."""
-        from tiering.deletion import api  # deferred: most applications never delete
-
+        extras.LIFECYCLE.require("delete from", name)
+        await asyncio.to_thread(extras.load, api)  # the import takes seconds
         dataset, loop = self._directory.dataset(name), asyncio.get_running_loop()
         api.require_deletable(dataset)
         if not where and bounds == (None, None):
@@ -87,9 +96,7 @@ class Deleter:
             begin, end = begin.replace(tzinfo=None), end.replace(tzinfo=None)
         rows = await self._read(dataset.name, begin, end, where=where, columns=(*key, time), budget=seconds)
         if is_documents:
-            from tiering.deletion.stores.mongo import raw_id
-
-            return ((raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
+            return ((deletion_mongo.raw_id(row["_id"]), instant_of(dataset, row[time])) for row in rows)
         types = list(map((await self._directory.shape(dataset, seconds)).type_of, key))
         return _encode_keys(rows, key, types, dataset)
 

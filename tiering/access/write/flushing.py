@@ -25,7 +25,7 @@ from tiering.access.stores.mongo import AsyncMongoDatabase, pack_documents, unpa
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.model import Form
-from tiering.stores.postgres.copy.text import decode_columns, split_lines
+from tiering.stores.postgres.copy_text import decode_columns, split_lines
 
 log = logging.getLogger(__name__)
 

@@ -38,7 +38,7 @@ from tiering.access.stores.postgres import AsyncPostgres, quote_name
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.rows import group_by_columns
 from tiering.model import Dataset
-from tiering.stores.postgres.copy.text import require_unambiguous
+from tiering.stores.postgres.copy_text import require_unambiguous
 
 STATEMENT_SECONDS = 4.0
 """The server-side statement timeout."""

@@ -32,7 +32,7 @@ from tiering.model import Dataset, Form
 from tiering.query.api import query
 from tiering.query.engine import quote_identifier, quote_literal
 from tiering.stores.opening import Stores
-from tiering.stores.postgres.copy.text import encode_rows
+from tiering.stores.postgres.copy_text import encode_rows
 
 FORMER: Mapping[str, tuple[Callable[[Document, released.Row | None], released.Row], str]] = {
     "index_bars": (released.former_bar, "close"),

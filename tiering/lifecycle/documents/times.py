@@ -12,11 +12,10 @@ from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from tiering import errors
+from tiering.lifecycle.plan.definitions import format_changed_error
 from tiering.model import Dataset, TimeFormat, Unit
-from tiering.model.document_time import TimeField, time_field
-from tiering.model.text import plural
-from tiering.policy.spans import EARLIEST, LATEST, unit_bounds
+from tiering.model.document_time import time_field
+from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger import time_formats
 from tiering.stores.opening import Stores
 
@@ -41,20 +40,6 @@ def require_format(stores: Stores, dataset: Dataset) -> None:
         conflict = time_formats.find_conflict(connection, dataset.name, time_field(dataset))
     if conflict:
         raise format_changed_error(dataset, *conflict)
-
-
-def format_changed_error(dataset: Dataset, name: str, zone: str, begin: datetime, count: int) -> errors.PolicyError:
-    """Return the error for a dataset of which `count` units, the first at `begin`, moved by another format."""
-    needed_field = TimeField(dataset.time_column, TimeFormat(name), zone)
-    first_unit = Unit(dataset.name, *unit_bounds(begin, dataset.unit)).name
-    unit_count = plural(count, "unit")
-    return errors.PolicyError(
-        "date the documents of",
-        dataset.name,
-        f"the policy has {time_field(dataset)}, but {unit_count} (first {first_unit}) moved with {needed_field}",
-        f"Write {needed_field} again; BSON dates stay valid with it. The keys can change once those units are hot "
-        "again or have expired, and their trash is swept.",
-    )
 
 
 def forget_formats(stores: Stores, dataset: Dataset) -> None:

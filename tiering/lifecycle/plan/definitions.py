@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 
 from tiering import errors
-from tiering.model import Policies
+from tiering.model import Dataset, Policies, TimeFormat, Unit
 from tiering.model.definition import Definition, PinnedColumn
+from tiering.model.document_time import TimeField, time_field
 from tiering.model.text import plural
 from tiering.policy.parser import FIELD_KINDS
+from tiering.policy.spans import unit_bounds
 
 _FIELD_TYPES = {str(kind): name for name, kind in FIELD_KINDS.items()}
 
@@ -126,3 +129,17 @@ def refuse_taken_names(name: str, taken_names: Sequence[str]) -> errors.PolicyEr
 def refuse_state(name: str, state: str, units: int) -> errors.PolicyError:
     """Return the error for a dataset that no longer moves, although `units` have left the hot tier."""
     return refuse_edits(name, name, [PolicyEdit("state", "moves", state)], units)
+
+
+def format_changed_error(dataset: Dataset, name: str, zone: str, begin: datetime, count: int) -> errors.PolicyError:
+    """Return the error for a dataset of which `count` units, the first at `begin`, moved by another format."""
+    needed_field = TimeField(dataset.time_column, TimeFormat(name), zone)
+    first_unit = Unit(dataset.name, *unit_bounds(begin, dataset.unit)).name
+    unit_count = plural(count, "unit")
+    return errors.PolicyError(
+        "date the documents of",
+        dataset.name,
+        f"the policy has {time_field(dataset)}, but {unit_count} (first {first_unit}) moved with {needed_field}",
+        f"Write {needed_field} again; BSON dates stay valid with it. The keys can change once those units are hot "
+        "again or have expired, and their trash is swept.",
+    )

@@ -12,6 +12,7 @@ from tiering import errors
 
 LAKE, HOT_POSTGRES, HOT_MONGO, WARM_MONGO = "lake", "hot PostgreSQL", "hot MongoDB", "warm MongoDB"
 LEDGER = "ledger"
+MARKS_COLLECTION = "tiering_marks"
 
 SEQUENCES = ("move", "erasure", "trash", "hold")
 """The ledger's tables whose ids appear in names outside the ledger, such as `trash_news_17`."""

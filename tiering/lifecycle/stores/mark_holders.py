@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import tiering.sql
 from tiering import errors
-from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, WARM_MONGO, Mark
+from tiering.lifecycle.plan.marks import HOT_MONGO, HOT_POSTGRES, LAKE, MARKS_COLLECTION, WARM_MONGO, Mark
 from tiering.stores.limits import fetch_bytes, parse_json
 from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.opening import Stores
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 
 PREFIX = "_marks/"
 """Sorts before the lake's other keys, so a listing that contains a mark also contains the objects written before it."""
-
-COLLECTION = "tiering_marks"
 
 WAIT_SECONDS = 5
 """How long to wait for a store that the caller can do without."""
@@ -113,7 +111,9 @@ class MongoHolder:
 
     def read(self, first_number: int) -> HeldMarks:
         """Read the document."""
-        with self.documents.open_collection(COLLECTION, "read the high-water mark of", self.seconds) as collection:
+        with self.documents.open_collection(
+            MARKS_COLLECTION, "read the high-water mark of", self.seconds
+        ) as collection:
             return _parse_held_marks(collection.find_one({"_id": self.tier}))
 
     def write(self, mark: Mark, confirmed: int | None) -> None:
@@ -123,7 +123,9 @@ class MongoHolder:
         where: dict[str, Any] = {"_id": self.tier}
         if confirmed is not None:
             where["number"] = {"$gte": confirmed, "$lt": mark.number}
-        with self.documents.open_collection(COLLECTION, "write the high-water mark of", self.seconds) as collection:
+        with self.documents.open_collection(
+            MARKS_COLLECTION, "write the high-water mark of", self.seconds
+        ) as collection:
             with suppress(DuplicateKeyError):  # a concurrent writer created it
                 collection.replace_one(where, mark.to_json(), upsert=not confirmed)
                 return

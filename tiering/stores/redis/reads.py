@@ -10,13 +10,17 @@ import zlib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import TYPE_CHECKING
 
 import msgpack
 
 from tiering import errors
 from tiering.stores.limits import check_msgpack_nesting, fetch_bytes, parse_json
-from tiering.stores.objects.s3 import S3Objects
 from tiering.stores.redis.heat import HeatCounters
+
+if TYPE_CHECKING:
+    from tiering.stores.objects.s3 import S3Objects
+
 
 STREAM = "tiering:reads"
 ENTRIES_MAX = 5000

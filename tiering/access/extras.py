@@ -1,0 +1,73 @@
+"""The optional parts of the client, and the one place that imports them.
+
+`tiering` installs all of them, and `tiering-client` has an extra for each (infra/client/pyproject.toml). Code that
+needs an extra's packages is in modules of its own, which the rest of the client names with `Extra.module`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+from importlib import import_module
+from importlib.util import find_spec
+from types import ModuleType
+from typing import Any
+
+from tiering import errors
+
+
+@dataclass(frozen=True)
+class Extra:
+    """An extra of `tiering-client`, with what it is for and the import names of its packages."""
+
+    name: str
+    purpose: str
+    packages: tuple[str, ...]
+
+    @cached_property
+    def is_installed(self) -> bool:
+        """Whether all of its packages can be found. None is imported."""
+        return all(map(find_spec, self.packages))
+
+    def require(self, operation: str, subject: str, cause: str = "", alternative: str = "") -> None:
+        """Raise MissingExtra unless it is installed. `alternative` is a sentence with another remedy."""
+        if not self.is_installed:
+            cause = f"{cause or self.purpose + ' need'} the extra `{self.name}`, which is not installed"
+            hint = f"Install the client's wheel as `tiering-client[{self.name}]`, and restart. {alternative}"
+            raise errors.MissingExtra(operation, subject, cause, hint.strip())
+
+    def module(self, name: str) -> Any:
+        """Return a module that is imported at the first use of an attribute, which may raise MissingExtra."""
+        return _DeferredModule(self, name)
+
+
+class _DeferredModule:
+    def __init__(self, extra: Extra, name: str) -> None:
+        self._extra, self._name = extra, name
+
+    def __getattr__(self, attribute: str) -> Any:
+        if attribute.startswith("_"):  # debuggers and `inspect` probe for such names
+            raise AttributeError(attribute)
+        value = getattr(load(self), attribute)
+        setattr(self, attribute, value)
+        return value
+
+
+def load(module: Any) -> ModuleType:
+    """Import a result of `Extra.module` now, at a time or in a thread that can wait for it. Raises MissingExtra."""
+    module._extra.require("import", module._name)
+    return import_module(module._name)
+
+
+_LAKE_PACKAGES = ("boto3", "duckdb", "duckdb_extension_httpfs", "numba", "redis", "tenacity")
+
+DOCUMENTS = Extra("documents", "MongoDB's documents", ("pymongo",))
+ARROW = Extra("arrow", "Arrow tables and DataFrames", ("pyarrow", "pandas"))
+COLD = Extra("cold", "cold reads", (*DOCUMENTS.packages, *ARROW.packages, *_LAKE_PACKAGES))
+LIFECYCLE = Extra(
+    "lifecycle",
+    "deletes and archival writes",
+    (*COLD.packages, "alembic", "cryptography", "great_expectations", "pyiceberg"),
+)
+CALENDARS = Extra("calendars", "TTLs that follow trading hours", ("exchange_calendars",))
+TRACES = Extra("traces", "OpenTelemetry spans", ("opentelemetry", "opentelemetry.trace"))
