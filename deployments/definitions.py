@@ -1,7 +1,7 @@
 """Convert the entries of prefect.yaml to the format of Prefect's API, and compare them with those on the server.
 
 The result is that of `prefect --no-prompt deploy --all`, which takes four times as long because it redeploys
-everything (decision 30). A file with build steps, triggers or templates is left to that command.
+everything (decision 28). A file with build steps, triggers or templates is left to that command.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reduce the resident memory of long-lived processes after imports or a full backup (decision 30)."""
+"""Reduce the resident memory of long-lived processes after imports or a full backup (decision 28)."""
 
 from __future__ import annotations
 

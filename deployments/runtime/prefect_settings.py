@@ -43,7 +43,7 @@ def minimal_ca_bundle(directory: Path) -> dict[str, str]:
     """Write a CA bundle with one certificate, and return the variable that makes Prefect's clients use it.
 
     Each client parses the bundle although the local server uses plain HTTP, and a flow run creates twenty clients.
-    The full bundle adds half to the CPU time of a short run (decision 30).
+    The full bundle adds half to the CPU time of a short run (decision 28).
     """
     authority = directory / "authority.pem"
     if not authority.exists():

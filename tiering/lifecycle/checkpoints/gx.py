@@ -27,7 +27,7 @@ def ensure_gx_imported() -> None:
 
 @functools.cache
 def _import_gx() -> None:
-    # Only charts and statistical expectations need these two packages (docs/decisions/0028-deferred-imports.md).
+    # Only charts and statistical expectations need these two packages (docs/decisions/0028-optimizations.md).
     with deferred_imports("altair", "scipy.stats"):
         from great_expectations.data_context.data_context.context_factory import project_manager
     from great_expectations.exceptions.exceptions import DataContextRequiredError

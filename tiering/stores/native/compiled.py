@@ -2,7 +2,7 @@
 
 numba caches next to the source, or else in the user's cache directory. If neither is writable (a read-only installation
 without a home), a new private directory is used for this process. Unlike numba's own cache, this one also loads from
-read-only directories, such as those of an image. Decision 29 has the measurements.
+read-only directories, such as those of an image. Decision 28 has the measurements.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Parse S3 listing pages directly from the XML, about four times as fast as botocore (decision 29).
+"""Parse S3 listing pages directly from the XML, about four times as fast as botocore (decision 28).
 
 Truncated and error responses are left to botocore.
 """

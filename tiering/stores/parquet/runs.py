@@ -2,7 +2,7 @@
 
 Each run is spilled column by column, grouped by the words of that column. New words never change the relative order of
 earlier ones, so the rows of adjacent words are one contiguous range in every run. These ranges are read together and
-sorted once by the remaining sort columns. Decision 29 has the measured gain.
+sorted once by the remaining sort columns. Decision 28 has the measured gain.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A small connection pool. Decision 29 explains why neither psycopg2's pool nor SQLAlchemy's is used."""
+"""A small connection pool. Decision 28 explains why neither psycopg2's pool nor SQLAlchemy's is used."""
 
 from __future__ import annotations
 
