@@ -64,3 +64,15 @@ def test_every_page_is_in_an_index():
         return f"]({page.relative_to(index)})" in (index / "README.md").read_text(encoding="utf-8")
 
     assert not [page for page in ROOT.glob("docs/**/*.md") if page.name != "README.md" and not is_listed(page)]
+
+
+def test_only_the_upgrade_page_names_commits():
+    commit = re.compile(r"(?<![\w./\"-])(?=\d*[a-f])(?=[a-f]*\d)(?:[0-9a-f]{7,10}|[0-9a-f]{40})(?![\w-])")
+    naming = [page.name for page in PAGES if commit.search(page.read_text(encoding="utf-8"))]
+    assert naming == ["upgrading.md"], "name the release instead"
+
+
+def test_contributing_lists_every_package():
+    text = (ROOT / "CONTRIBUTING.md").read_text()
+    packages = [file.parent.name for file in ROOT.glob("tiering/*/__init__.py")]
+    assert not [name for name in packages if not re.search(f"`(tiering/)?{name}/`", text)]
