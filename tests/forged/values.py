@@ -85,19 +85,26 @@ def forged_parquet(real: bytes, bomb: Callable[[int], bytes]) -> tuple[Forge, ..
 ITEMS = plan_columns([("name", "text", True), ("price", "numeric(18,8)", False), ("note", "jsonb", False)])
 
 
-def lake_file(rows: int, note: str | None = None) -> bytes:
+def lake_file(rows: int) -> bytes:
     """Write a lake file of that many rows."""
     numbers = pa.array(range(rows), pa.int64())
     table = pa.table(
         {
             "name": pa.array([f"n{number:06}" for number in range(rows)]),
             "price": numbers.cast(pa.decimal128(19, 0)).cast(pa.decimal128(28, 8)).cast(pa.decimal64(18, 8)),
-            "note": pa.array([note] * rows, pa.string()),
+            "note": pa.nulls(rows, pa.string()),
             "_exact": pa.nulls(rows, pa.string()),
         }
     )
     file = io.BytesIO()
     write_parquet(table.to_batches(), ITEMS, ["name"], file)
+    return file.getvalue()
+
+
+def lake_bomb(size: int) -> bytes:
+    """Write a lake file with one page that becomes that large. Our own writer would keep to the reader's limits."""
+    table = pq.read_table(io.BytesIO(lake_file(1)))
+    pq.write_table(table.set_column(2, table.field(2), [["a" * size]]), file := io.BytesIO(), compression="zstd")
     return file.getvalue()
 
 
@@ -247,7 +254,7 @@ def kinds(directory: Path) -> dict[str, Callable[[], Kind]]:
     return {
         "lake file": lambda: Kind(
             lake_file(70_000),
-            forged_parquet(lake_file(70_000), lambda size: lake_file(1, "a" * size)),
+            forged_parquet(lake_file(70_000), lake_bomb),
             read_lake,
         ),
         "log of reads": lambda: Kind(

@@ -18,6 +18,7 @@ from tiering.model import EXACT_COLUMN, Column, Dataset, Kind
 from tiering.model.table_time import on_clock
 from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.times import row_times
+from tiering.stores.parquet.row_groups import read_row_group
 
 _KINDS: tuple[tuple[Callable[[Any], bool], Kind], ...] = (
     (pa.types.is_boolean, Kind.BOOL),
@@ -94,7 +95,7 @@ def _read_subject_columns(file: IO[bytes], dataset: Dataset, name: str | None = 
             for group in range(parquet.metadata.num_row_groups if dataset.subject in names else 0):
                 chunk = parquet.metadata.row_group(group).column(names.index(dataset.subject))
                 if name is None or _may_contain_name(chunk, name):
-                    yield from parquet.read_row_group(group, columns=columns, use_threads=False).to_batches()
+                    yield from read_row_group(file, parquet, group, columns)
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc
 
@@ -181,7 +182,8 @@ def count_mentions(
         columns = [f.name for f in schema if pa.types.is_string(f.type) or pa.types.is_binary(f.type)]
         if subject in schema.names and subject not in columns:
             columns.append(subject)
-        for batch in source.iter_batches(65_536, columns=columns, use_threads=False):
+        groups = range(source.num_row_groups)
+        for batch in (batch for group in groups for batch in read_row_group(file, source, group, columns)):
             for column in columns:
                 if column == subject and EXACT_COLUMN in columns:
                     count = pc.sum(person_mask(batch, subject, name)).as_py() or 0

@@ -7,8 +7,9 @@ protocol, https://github.com/apache/thrift/blob/master/doc/specs/thrift-compact-
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import pyarrow.parquet as pq
 
@@ -19,13 +20,25 @@ CONTAINER_SIZE_MAX = 100_000
 """Maximum row groups or columns in a file. Arrow allocates memory for each before reading it."""
 
 GROUP_ROWS_MAX = 1 << 24
-PAGE_BYTES_MAX = 32 << 20
-"""Decompressed size allowed at any compression ratio. Pages are split at 1 MB, but a single value may be larger."""
+PAGE_BYTES_MAX = 65 << 20
+"""Decompressed size allowed at any compression ratio. A page of this size holds one value of 64 MiB."""
 _HEADER_BYTES = (512, 1 << 16, 1 << 24)
-_PLAIN_BYTES, _STORED_BYTES = 2, 3
+_PLAIN_BYTES, _STORED_BYTES, _CHECKSUM = 2, 3, 4
 _DATA, _DICTIONARY, _DATA_2 = 5, 7, 8
-_VALUES = 1
+_VALUES, _ENCODING = 1, 2
 _TRUE, _FALSE, _BYTE, _INTEGERS, _DOUBLE, _BINARY, _STRUCT = 1, 2, 3, (4, 5, 6), 7, 8, 12
+
+
+class Page(NamedTuple):
+    """A page's header. `offset` is where its stored bytes begin."""
+
+    offset: int
+    stored_bytes: int
+    plain_bytes: int
+    value_count: int
+    encoding: int
+    is_dictionary: bool
+    checksum: int | None
 
 
 def open_parquet(source: Any, **options: Any) -> pq.ParquetFile:
@@ -53,12 +66,14 @@ def check_pages(file: Any, metadata: pq.FileMetaData, subject: str) -> None:
             column = group.column(index)
             if column.num_values != group.num_rows:
                 raise over_limit_error("read parquet", subject, "values in a column", column.num_values, group.num_rows)
-            offsets = [offset for offset in (column.dictionary_page_offset, column.data_page_offset) if offset]
-            _check_column(file, min(offsets, default=0), column.total_compressed_size, group.num_rows, subject)
+            for _ in iter_pages(file, column, subject):
+                pass
 
 
-def _check_column(file: IO[bytes], offset: int, size: int, rows: int, subject: str) -> None:
-    end, values_seen = offset + size, 0
+def iter_pages(file: IO[bytes], chunk: pq.ColumnChunkMetaData, subject: str) -> Iterator[Page]:
+    """Yield the pages of a column chunk; CorruptCopy unless they match it and the limits."""
+    offset = min(filter(None, (chunk.dictionary_page_offset, chunk.data_page_offset)), default=0)
+    end, rows, values_seen = offset + chunk.total_compressed_size, chunk.num_values, 0
     while offset < end and values_seen < rows:
         page, header_bytes = _read_page_header(file, offset, subject)
         stored_bytes, plain_bytes = _integer_field(page, _STORED_BYTES), _integer_field(page, _PLAIN_BYTES)
@@ -66,10 +81,13 @@ def _check_column(file: IO[bytes], offset: int, size: int, rows: int, subject: s
             raise CorruptCopy("read parquet", subject, f"a page of {stored_bytes:,} bytes does not fit its column")
         if plain_bytes > (limit := decompressed_limit(stored_bytes, LOG_RATIO_MAX, PAGE_BYTES_MAX)):
             raise over_limit_error("read parquet", subject, "bytes in a page", plain_bytes, limit)
-        values = _integer_field(page.get(_DATA) or page.get(_DATA_2) or page.get(_DICTIONARY), _VALUES)
+        content = page.get(_DATA) or page.get(_DATA_2) or page.get(_DICTIONARY)
+        values, encoding = _integer_field(content, _VALUES), _integer_field(content, _ENCODING)
         values_seen += values if _DICTIONARY not in page else 0
         if not 0 <= values <= rows or values_seen > rows:
             raise over_limit_error("read parquet", subject, "values in a column", max(values, values_seen), rows)
+        checksum = _integer_field(page, _CHECKSUM) % (1 << 32) if _CHECKSUM in page else None
+        yield Page(offset + header_bytes, stored_bytes, plain_bytes, values, encoding, _DICTIONARY in page, checksum)
         offset += header_bytes + stored_bytes
     if values_seen != rows:
         raise CorruptCopy("read parquet", subject, f"a column has {values_seen:,} of {rows:,} values")

@@ -9,10 +9,12 @@ from __future__ import annotations
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
+import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -20,8 +22,10 @@ from tiering.errors import CorruptCopy, SchemaMismatch, StoreFull, StoreUnavaila
 from tiering.model import EXACT_COLUMN, Column, Kind
 from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
-from tiering.stores.arrow.pages import check_pages, open_parquet
+from tiering.stores.arrow.pages import CONTAINER_SIZE_MAX, PAGE_BYTES_MAX, check_pages, open_parquet
+from tiering.stores.arrow.sizes import split_by_size
 from tiering.stores.arrow.types import EXACT_FIELD_ID, arrow_type, batch_schema, field_names
+from tiering.stores.parquet.row_groups import read_row_group
 from tiering.stores.parquet.sort import SortedRows, release_memory
 from tiering.stores.pipe import read_ahead
 
@@ -29,13 +33,17 @@ ROW_GROUP_ROWS_MAX = 131_072
 _ROW_GROUP_BYTES = 16 << 20
 _WIDE_ROW_BYTES, _WIDE_GROUP_BYTES = 512, 2 << 20
 """Row groups of wide rows (whole documents) are smaller: a group is in memory several times while it is written."""
+_WIDE_GROUPS = 2_048
+"""Beyond this many, the groups of wide rows grow instead, because the footer is in memory too."""
+_STATISTICS_BYTES_MAX = 4_096
+"""Arrow leaves out a longer minimum or maximum, but only after it has made several copies."""
+_DICTIONARY_BYTES_MAX = 1 << 20
 _LEVEL = 2
 """Of zstd. On a million bars it is smaller and faster than level 3; level 1 is 10% larger."""
 _BLOB_LEVEL = 9
 """The BSON of bars is 15% smaller than with `_LEVEL`. Level 16 saves another 8%, and takes ten times as long."""
 _SINK_BYTES = 1 << 20
 """Write buffer size. Without it, each of a file's thousands of pages would be a call into Python."""
-_READ_ROWS = 16_384
 _ENCODED_ROWS = 16_384
 """Rows encoded per call. With Arrow's default of 1,024, call overhead is 5% of the write time."""
 
@@ -118,14 +126,15 @@ def _write_sorted_file(
 ) -> ParquetReceipt:
     for batch in batches:
         rows.add(batch)
-    per_group = _rows_per_group(max(rows.row_bytes, _WIDE_ROW_BYTES) if is_wide else rows.row_bytes)
+    per_group, group_bytes = _group_limits(max(rows.row_bytes, _WIDE_ROW_BYTES if is_wide else 1), rows.row_count)
+    options = _adapt_to_long_values(options, rows)
     schema = pa.schema([field.with_type(rows.decoded_type(field)) for field in rows.schema])
     output = _HashingWriter(file)
     with (
         pa.BufferedOutputStream(pa.PythonFile(output, "w"), _SINK_BYTES) as sink,
         pq.ParquetWriter(sink, schema, **options) as writer,
     ):
-        for group in read_ahead(_row_groups(rows, schema, per_group)):
+        for group in read_ahead(_row_groups(rows, schema, per_group, group_bytes)):
             writer.write_table(group, row_group_size=per_group)
             if per_group < ROW_GROUP_ROWS_MAX:  # narrow groups reuse the memory, and would fault it in again
                 release_memory()
@@ -165,27 +174,48 @@ class _HashingWriter:
         self.closed = True
 
 
-def _rows_per_group(row_bytes: int) -> int:
-    """Choose the rows per row group from the average row size alone, so that the same rows give the same groups."""
-    group_bytes = _ROW_GROUP_BYTES if row_bytes < _WIDE_ROW_BYTES else _WIDE_GROUP_BYTES
-    return max(1, min(ROW_GROUP_ROWS_MAX, group_bytes // max(1, row_bytes)))
+def _group_limits(row_bytes: int, row_count: int) -> tuple[int, int]:
+    """Choose the most rows and bytes of a row group from totals alone, so that the same rows give the same groups."""
+    total_bytes = row_bytes * row_count
+    readable_bytes = 4 * total_bytes // CONTAINER_SIZE_MAX  # smaller groups could be too many to read
+    if row_bytes < _WIDE_ROW_BYTES:
+        group_bytes = max(_ROW_GROUP_BYTES, readable_bytes)
+        return min(ROW_GROUP_ROWS_MAX, group_bytes // row_bytes), group_bytes * 3 // 2
+    group_bytes = max(_WIDE_GROUP_BYTES, min(_ROW_GROUP_BYTES, total_bytes // _WIDE_GROUPS), readable_bytes)
+    return group_bytes // _WIDE_ROW_BYTES, group_bytes
 
 
-def _row_groups(rows: SortedRows, schema: pa.Schema, per_group: int) -> Iterator[pa.Table]:
-    """Regroup the sorted slices into row groups of exactly `per_group` rows."""
-    pending_parts: list[pa.Table] = []
-    count = 0
+def _row_groups(rows: SortedRows, schema: pa.Schema, rows_max: int, bytes_max: int) -> Iterator[pa.Table]:
+    """Regroup the sorted slices into the longest row groups within the limits. A larger row is a group of its own."""
+
+    def build_group(table: pa.Table) -> pa.Table:
+        # Combine into one chunk: page boundaries follow chunk boundaries, which depend on the input order.
+        return rows.decode(table).cast(schema).combine_chunks()
+
+    always_fits = (rows.row_bytes + sum(rows.longest_values.values())) * rows_max <= bytes_max
+    pending: list[pa.Table] = []
+    sizes = np.zeros(0, np.int64)
     # Half a group at a time: sorting needs several times the memory of its input.
-    for part in rows.slices(max(1, per_group // 2)):
-        pending_parts.append(part)
-        count += part.num_rows
-        while count >= per_group:
-            table = pa.concat_tables(pending_parts, promote_options="default")
-            # Combine into one chunk: page boundaries follow chunk boundaries, which depend on the input order.
-            yield rows.decode(table.slice(0, per_group)).cast(schema).combine_chunks()
-            pending_parts, count = [table.slice(per_group)], count - per_group
-    if count:
-        yield rows.decode(pa.concat_tables(pending_parts, promote_options="default")).cast(schema).combine_chunks()
+    for part in rows.slices(max(1, rows_max // 2)):
+        table = pa.concat_tables([*pending, part], promote_options="default")
+        sizes = np.zeros(len(table), np.int64) if always_fits else np.concatenate((sizes, rows.row_sizes(part)))
+        *full_groups, last_group = split_by_size(sizes, bytes_max, rows_max)
+        yield from (build_group(table[group]) for group in full_groups)
+        pending, sizes = [table[last_group]], sizes[last_group]
+        del table, part
+    yield from map(build_group, pending)
+
+
+def _adapt_to_long_values(options: Mapping[str, Any], rows: SortedRows) -> dict[str, Any]:
+    """Turn off statistics and dictionaries for the columns with long values, and keep huge pages readable."""
+    adapted, longest = dict(options), rows.longest_values
+    unbounded = {name for name, size in longest.items() if size > _STATISTICS_BYTES_MAX} - {*rows.sort, EXACT_COLUMN}
+    adapted["write_statistics"] = [name for name in options["write_statistics"] if name not in unbounded]
+    adapted["use_dictionary"] = [name for name in options["use_dictionary"] if longest[name] <= _DICTIONARY_BYTES_MAX]
+    if max(longest.values()) > PAGE_BYTES_MAX - 1024:
+        # Snappy never reaches the ratio at which `check_pages` takes so large a page for a forged one.
+        adapted |= {"compression": "snappy", "compression_level": None}
+    return adapted
 
 
 def _writer_options(
@@ -234,31 +264,29 @@ def read_parquet_batches(
     """
     subject = str(source) if isinstance(source, Path) else "parquet file"
     try:
-        with open_parquet(source) as file:
-            stored_names = _match_columns(file.schema_arrow, columns, subject)
-            check_pages(source, file.metadata, subject)
-        if not isinstance(source, Path):
-            source.seek(0)
-        text = [stored_names[c.name] for c in columns if c.kind in _DICTIONARY]
-        read_names = [*(stored_names[c.name] for c in columns), EXACT_COLUMN]
-        with open_parquet(source, read_dictionary=text) as file:
-            translate = _batch_translator(file.schema_arrow, columns, stored_names)
-            count = 0
-            for batch in file.iter_batches(_rows_per_batch(file.metadata), columns=read_names, use_threads=False):
-                count += batch.num_rows
-                yield translate(batch)
-            if count != file.metadata.num_rows:
-                raise CorruptCopy("read parquet", subject, f"read {count} of {file.metadata.num_rows} rows")
+        with source.open("rb") if isinstance(source, Path) else nullcontext(source) as file:
+            yield from _read_file(file, columns, subject)
     except FileNotFoundError as exc:
         raise StoreUnavailable("read parquet", subject, str(exc)) from exc
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("read parquet", subject, str(exc)) from exc
 
 
-def _rows_per_batch(metadata: pq.FileMetaData) -> int:
-    """Choose the rows per batch: at most one row group, which is small for wide rows."""
-    group_rows = metadata.row_group(0).num_rows if metadata.num_row_groups else 0
-    return min(_READ_ROWS, group_rows) if group_rows else _READ_ROWS
+def _read_file(file: BinaryIO, columns: Sequence[Column], subject: str) -> Iterator[pa.RecordBatch]:
+    with open_parquet(file) as parquet:
+        metadata, stored_names = parquet.metadata, _match_columns(parquet.schema_arrow, columns, subject)
+    check_pages(file, metadata, subject)
+    text = [stored_names[c.name] for c in columns if c.kind in _DICTIONARY]
+    read_names = [*(stored_names[c.name] for c in columns), EXACT_COLUMN]
+    with open_parquet(file, metadata=metadata, read_dictionary=text) as parquet:
+        translate = _batch_translator(parquet.schema_arrow, columns, stored_names)
+        count = 0
+        for number in range(metadata.num_row_groups):
+            for batch in read_row_group(file, parquet, number, read_names):
+                count += batch.num_rows
+                yield translate(batch)
+    if count != metadata.num_rows:
+        raise CorruptCopy("read parquet", subject, f"read {count} of {metadata.num_rows} rows")
 
 
 def _match_columns(schema: pa.Schema, columns: Sequence[Column], subject: str) -> dict[str, str]:

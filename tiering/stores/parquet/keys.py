@@ -9,9 +9,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering.stores.arrow.buffers import boolean_values, numeric_array, numpy_values, with_nulls
+from tiering.stores.arrow.sizes import is_variable_length, value_sizes
 from tiering.stores.parquet.radix import radix_argsort
 
 WORDS_MAX = 1 << 15
+_WORD_BYTES_MAX = 6 << 20
 _DICTIONARIES_KEPT = 4
 _ASCENDING_ROWS_MIN = 100
 """If keys ascend for this many rows on average, as those of segments do, merging them beats a radix sort."""
@@ -41,11 +43,13 @@ class ColumnDictionary:
             return self._known[key][1]
         indices = pc.index_in(batch_words, value_set=self.words)
         if indices.null_count:
-            self.words = pa.concat_arrays([self.words, batch_words.filter(pc.is_null(indices))])
+            new_words = batch_words.filter(pc.is_null(indices))
+            if len(self.words) + len(new_words) > WORDS_MAX or _text_bytes(self.words, new_words) > _WORD_BYTES_MAX:
+                self.is_open = False
+                self._known.clear()
+                return None
+            self.words = pa.concat_arrays([self.words, new_words])
             indices = pc.index_in(batch_words, value_set=self.words)
-        if len(self.words) > WORDS_MAX:
-            self.is_open = False
-            return None
         mapping = numpy_values(indices).astype(np.int16) if len(batch_words) else np.zeros(1, np.int16)
         if len(self._known) >= _DICTIONARIES_KEPT:
             del self._known[next(iter(self._known))]
@@ -55,6 +59,10 @@ class ColumnDictionary:
     def rank(self) -> Any:
         """Return the sort rank of each code."""
         return numpy_values(pc.rank(self.words, tiebreaker="dense")).copy()
+
+
+def _text_bytes(*arrays: pa.Array) -> int:
+    return sum(int(value_sizes(array).sum()) for array in arrays)
 
 
 def order_rows(words: list[Any], count: int) -> Any:
@@ -98,11 +106,6 @@ def sortable_integers(array: pa.Array) -> Any:
 def storage_array(array: pa.Array) -> pa.Array:
     """Return the storage array of an extension array, or any other array unchanged."""
     return array.storage if isinstance(array, pa.ExtensionArray) else array
-
-
-def is_variable_length(kind: pa.DataType) -> bool:
-    """Return whether a type has variable-length values."""
-    return bool(pa.types.is_string(kind) or pa.types.is_binary(kind))
 
 
 def is_rankable(kind: pa.DataType) -> bool:

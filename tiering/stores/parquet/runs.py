@@ -16,21 +16,25 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from tiering.stores.arrow.buffers import numpy_values, validity_bitmap, validity_mask
+from tiering.stores.arrow.sizes import value_sizes
 from tiering.stores.parquet.keys import WORDS_MAX, ColumnDictionary, order_rows, sortable_integers
 from tiering.stores.parquet.radix import code_ranks, gather_values, order_by_word, translate_codes
 
 RUN_ROWS = 131_072
 WORD_ROWS_MAX = 262_144
 """The rows of one word are sorted in memory. Above this count, the general sort takes over."""
+_COLUMNS_MAX = 48
+"""A run takes 1 MiB per column."""
 _INDEX_MAX = 3_000_000
 _ALL_PRESENT = np.empty(0, np.uint8)
 
 
 def supports_schema(schema: pa.Schema, sort: Sequence[str]) -> bool:
     """Return whether the fast path can sort a table with this schema."""
+    if len(schema) > _COLUMNS_MAX:
+        return False
     return schema.field(sort[0]).type == pa.string() and all(f.type == pa.string() or _value_width(f) for f in schema)
 
 
@@ -78,15 +82,11 @@ class FixedRuns:
         self._runs: list[_SpilledRun] = []
         self._file: Any = None
 
-    @property
-    def text_bytes(self) -> int:
-        """Total length of all text values."""
-        # A dictionary that has just overflowed contains words that no accepted row uses.
-        lengths = {name: numpy_values(pc.binary_length(words.words))[:WORDS_MAX] for name, words in self.words.items()}
-        return sum(
-            int((self.counts[name][1 : len(word_lengths) + 1] * word_lengths).sum())
-            for name, word_lengths in lengths.items()
-        )
+    def measure_text(self, name: str) -> tuple[int, int]:
+        """Return the total length of a text column's values, and that of the longest."""
+        sizes = value_sizes(self.words[name].words)
+        counts = self.counts[name][1 : len(sizes) + 1]
+        return int((counts * sizes).sum()), int(sizes[counts > 0].max(initial=0))
 
     def add(self, batch: pa.RecordBatch) -> bool:
         """Add one batch. Return False, without adding it, if this batch or the earlier rows need the general sort."""

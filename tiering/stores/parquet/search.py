@@ -10,6 +10,7 @@ import pyarrow as pa
 
 from tiering.errors import CorruptCopy
 from tiering.stores.arrow.pages import open_parquet
+from tiering.stores.parquet.row_groups import read_row_group
 
 Bounds = tuple[str, str] | None
 """The least and greatest value of a row group; None if it has no statistics."""
@@ -44,7 +45,7 @@ def find_values(
     """Return the wanted values of these row groups. Raises CorruptCopy."""
     try:
         with open_parquet(file) as parquet:
-            columns = (parquet.read_row_group(group, [column]).column(0).combine_chunks() for group in groups)
+            columns = (batch[0] for group in groups for batch in read_row_group(file, parquet, group, [column]))
             return [value for values in columns for value in values.filter(is_wanted(values)).to_pylist()]
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("search", "a lake file", str(exc)) from exc

@@ -2,16 +2,15 @@
 
 Repetitive text is held as codes into one dictionary per column. `SortedRows.slices` yields tables of codes, and
 `decode` gives each row group a sorted dictionary of exactly its own words, so that the same rows produce the same bytes
-in any input order.
+in any input order. Runs, blocks and slices are sized by their decoded values: a dictionary can overflow at any time.
 """
 
 from __future__ import annotations
 
-import tempfile
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -19,20 +18,27 @@ import pyarrow.compute as pc
 
 from tiering.errors import SchemaMismatch
 from tiering.stores.arrow.buffers import numeric_array, numpy_values, validity_mask, with_nulls
+from tiering.stores.arrow.sizes import (
+    BATCH_BYTES,
+    FIXED_BYTES,
+    is_variable_length,
+    split_batch,
+    split_by_size,
+    value_sizes,
+)
 from tiering.stores.parquet.keys import (
     ColumnDictionary,
     is_rankable,
-    is_variable_length,
     order_rows,
     sortable_integers,
     storage_array,
 )
 from tiering.stores.parquet.runs import FixedRuns, supports_schema
+from tiering.stores.parquet.spill import SortedRun
 
 _RUN_BYTES = 8 << 20
-_BLOCK_ROWS = 1_024
-_FIXED_BYTES = 8
-_DRAIN_ROWS = 16_384
+_RUNS_PER_MERGE = 64
+"""A merge holds a part of one block per run, so a block is this fraction of a run. More runs are merged in levels."""
 
 
 class SortedRows:
@@ -42,24 +48,53 @@ class SortedRows:
         schema: the schema of the batches; text columns may be dictionary-encoded.
         sort: column names. They must be unique together for the output to be independent of the input order.
         scratch: directory for the spill files, which are unlinked and disappear with the process.
+        run_bytes: how much is sorted in memory at once.
     """
 
-    def __init__(self, schema: pa.Schema, sort: Sequence[str], scratch: Path | None = None) -> None:
+    def __init__(
+        self, schema: pa.Schema, sort: Sequence[str], scratch: Path | None = None, run_bytes: int = _RUN_BYTES
+    ) -> None:
         self.schema, self.sort, self._scratch = schema, tuple(sort), scratch
         self.words = {f.name: ColumnDictionary() for f in schema if f.type == pa.string()}
         self.row_count = 0
-        self.text_bytes = 0
-        self._batches: list[pa.RecordBatch] = []
+        self._run_bytes, self._block_bytes = run_bytes, run_bytes // _RUNS_PER_MERGE
+        self._text_bytes = 0
+        self._longest = {f.name: 0 for f in schema if is_variable_length(f.type)}
+        self._fixed_bytes = (len(schema) - len(self._longest)) * FIXED_BYTES
+        self._batches: list[pa.Table] = []
         self._batch_bytes = 0
-        self._runs: list[_SortedRun] = []
+        self._runs: list[SortedRun] = []
         self._fast_path = FixedRuns(schema, sort, self.words, scratch) if supports_schema(schema, sort) else None
 
     @property
     def row_bytes(self) -> int:
         """Average row size, independent of the input order."""
-        fixed_bytes = sum(1 for f in self.schema if not is_variable_length(f.type)) * _FIXED_BYTES
-        text_bytes = self.text_bytes + (self._fast_path.text_bytes if self._fast_path else 0)
-        return fixed_bytes + text_bytes // max(1, self.row_count)
+        return self._fixed_bytes + self._measure_text()[0] // max(1, self.row_count)
+
+    @property
+    def longest_values(self) -> dict[str, int]:
+        """The size of the longest value in each variable-length column."""
+        return self._measure_text()[1]
+
+    def _measure_text(self) -> tuple[int, dict[str, int]]:
+        if self._fast_path is None:
+            return self._text_bytes, self._longest
+        totals, longest = zip(*map(self._fast_path.measure_text, self.words), strict=True)
+        return sum(totals), dict(zip(self.words, longest, strict=True))
+
+    def row_sizes(self, table: pa.Table) -> Any:
+        """Return the decoded size of each row in a table of codes."""
+        sizes = np.full(table.num_rows, self._fixed_bytes, np.int64)
+        for name in self._longest:
+            if table[name].null_count < table.num_rows:
+                sizes += np.concatenate([value_sizes(self._with_words(name, chunk)) for chunk in table[name].chunks])
+        return sizes
+
+    def _with_words(self, name: str, array: pa.Array) -> pa.Array:
+        """Return a column's codes as a dictionary array, and any other column unchanged."""
+        if name in self.words and pa.types.is_integer(array.type):
+            return pa.DictionaryArray.from_arrays(array, self.words[name].words, safe=False)
+        return array
 
     def add(self, batch: pa.RecordBatch) -> None:
         """Add one batch."""
@@ -68,30 +103,37 @@ class SortedRows:
             if self._fast_path.add(batch):
                 return
             self._leave_fast_path(self._fast_path)
-        open_before = {name for name, words in self.words.items() if words.is_open}
-        arrays = [self._encode_column(name, batch.column(name)) for name in self.schema.names]
-        if any(not self.words[name].is_open for name in open_before):
-            self._batches = [self._decode_overflowed(part) for part in self._batches]
-        self._buffer_batch(pa.RecordBatch.from_arrays(arrays, names=self.schema.names))
+        self._buffer_batch(batch)
 
     def _leave_fast_path(self, fast_path: FixedRuns) -> None:
         """Switch to the general sort, taking over the rows added so far."""
         self._fast_path = None
-        self.text_bytes = fast_path.text_bytes
         for batch in fast_path.drain():
-            for begin in range(0, batch.num_rows, _DRAIN_ROWS):
-                self._buffer_batch(self._decode_overflowed(batch.slice(begin, _DRAIN_ROWS)))
+            arrays = [self._with_words(name, batch[name]) for name in self.schema.names]
+            self._buffer_batch(pa.RecordBatch.from_arrays(arrays, names=self.schema.names))
 
     def _buffer_batch(self, batch: pa.RecordBatch) -> None:
-        self._batches.append(batch)
-        self._batch_bytes += batch.nbytes
-        if self._batch_bytes >= _RUN_BYTES:
-            self._close_run()
+        for part in split_batch(batch, min(BATCH_BYTES, self._run_bytes)) if batch.num_rows else ():
+            size_bytes = self._count_bytes(part)
+            if self._batches and self._batch_bytes + size_bytes > self._run_bytes:
+                self._close_run()
+            arrays = [self._encode_column(name, part.column(name)) for name in self.schema.names]
+            self._batches.append(pa.Table.from_arrays(arrays, names=self.schema.names))
+            self._batch_bytes += size_bytes
+
+    def _count_bytes(self, batch: pa.RecordBatch) -> int:
+        """Add a batch to the statistics, and return its size."""
+        text_bytes = 0
+        for name, longest in self._longest.items():
+            sizes = value_sizes(batch.column(name))
+            self._longest[name] = int(sizes.max(initial=longest))
+            text_bytes += int(sizes.sum())
+        self._text_bytes += text_bytes
+        return text_bytes + batch.num_rows * max(self._fixed_bytes, FIXED_BYTES)
 
     def _encode_column(self, name: str, array: pa.Array) -> pa.Array:
         if array.null_count == len(array):
             return pa.nulls(len(array))
-        self.text_bytes += _text_bytes(array)
         if not isinstance(array, pa.DictionaryArray):
             if name in self.words:
                 self.words[name].is_open = False
@@ -99,46 +141,52 @@ class SortedRows:
         codes = self.words[name].translate_codes(array) if self.words[name].is_open else None
         return array.dictionary_decode() if codes is None else codes
 
-    def _close_run(self, is_last: bool = False) -> None:
-        table = self._sort_table(pa.Table.from_batches(_unify_schemas(self._batches)))
-        self._batches, self._batch_bytes = [], 0
-        keys = self._row_keys(table, range(0, table.num_rows, _BLOCK_ROWS))
-        if is_last and not self._runs:
-            self._runs.append(_SortedRun(keys, table))  # the only run needs no file
-        else:
-            file = tempfile.TemporaryFile(dir=self._scratch, prefix="tiering-sort-")  # noqa: SIM115 - the run closes it
-            self._runs.append(_SortedRun(keys, _spill_table(table, file), file))
-        del table
+    def _sort_buffer(self) -> pa.Table:
+        self._batch_bytes = 0
+        return self._sort_parts(self._batches)
+
+    def _close_run(self) -> None:
+        self._spill_run([self._sort_buffer()], 0)
+        while len(self._runs) >= _RUNS_PER_MERGE and self._runs[-_RUNS_PER_MERGE].level == self._runs[-1].level:
+            self._runs, newest = self._runs[:-_RUNS_PER_MERGE], self._runs[-_RUNS_PER_MERGE:]
+            self._spill_run(self._merge_runs(newest), newest[0].level + 1)
         release_memory()
 
+    def _spill_run(self, tables: Iterable[pa.Table], level: int) -> None:
+        run = SortedRun(self._scratch, level)
+        self._runs.append(run)
+        for table in tables:
+            sizes = self.row_sizes(table)
+            blocks = list(split_by_size(sizes, self._block_bytes))
+            for rows, key in zip(blocks, self._row_keys(table, [rows.start for rows in blocks]), strict=True):
+                run.append(table[rows], key, int(sizes[rows].sum()))
+
     def slices(self, rows: int) -> Iterator[pa.Table]:
-        """Yield all rows in order, in tables of about `rows` rows. Call once, after the last `add`."""
+        """Yield all rows in order, in tables of about a run or, on the fast path, `rows` rows. Call once, last."""
         if self._fast_path is not None:
             yield from self._fast_path.slices(rows)
-            return
-        if self._batches:
-            self._close_run(is_last=True)
-        samples = sorted(key for run in self._runs for key in run.keys)
-        step = max(1, rows // _BLOCK_ROWS)
-        remainder: pa.Table | None = None
-        for edge in [*samples[step::step], None]:
-            parts = [part for run in self._runs for part in run.take_until(edge)]
-            tables = ([remainder] if remainder is not None and remainder.num_rows else []) + parts
-            if not tables:
-                continue
-            table = self._sort_table(pa.concat_tables(_unify_schemas([self._decode_overflowed(t) for t in tables])))
-            split_row = table.num_rows if edge is None else self._find_split_row(table, edge)
-            del tables, parts
-            remainder = _copy_slice(table.slice(split_row))
-            if split_row:
-                yield table.slice(0, split_row)
-            del table
-        self._close()
+        elif self._runs:
+            self._spill_run([self._sort_buffer()], 0)
+            yield from self._merge_runs(self._runs)
+        elif self._batches:
+            yield self._sort_buffer()
 
-    def _close(self) -> None:
-        for run in self._runs:
+    def _merge_runs(self, runs: Sequence[SortedRun]) -> Iterator[pa.Table]:
+        """Read the blocks in the order of their first keys. The rows up to the next block's first key are final."""
+        blocks = sorted((block for run in runs for block in run.blocks), key=lambda block: block.first_key)
+        step_bytes = max(self._run_bytes // 2, len(runs) * self._block_bytes)
+        parts: list[pa.Table] = []
+        for step in split_by_size([block.size_bytes for block in blocks], step_bytes):
+            parts += [block.read() for block in blocks[step]]
+            table = self._sort_parts(parts)
+            end = self._find_split_row(table, blocks[step.stop].first_key) if step.stop < len(blocks) else len(table)
+            if end < len(table):
+                parts.append(_copy_slice(table.slice(end)))
+            yield table.slice(0, end)
+            del table
+            release_memory()
+        for run in runs:
             run.close()
-        self._runs = []
 
     def decode(self, table: pa.Table) -> pa.Table:
         """Convert codes to dictionary arrays, each with a sorted dictionary of the words in this table."""
@@ -178,11 +226,14 @@ class SortedRows:
                 part = part.set_column(part.schema.get_field_index(name), name, text)
         return part
 
-    def _sort_table(self, table: pa.Table) -> pa.Table:
-        """Sort a table in memory, by one packed integer if the keys fit."""
+    def _sort_parts(self, parts: list[pa.Table]) -> pa.Table:
+        """Sort tables in memory, by one packed integer if the keys fit. Empties the list, to free them early."""
+        table = pa.concat_tables(_unify_schemas([self._decode_overflowed(part) for part in parts]))
+        parts.clear()
         table = table.combine_chunks()
         keys = [word for name in self.sort for word in self._sort_words(name, table.column(name))]
-        return table.take(numeric_array(order_rows(keys, table.num_rows)))
+        order = order_rows(keys, table.num_rows)
+        return table if (order[:-1] < order[1:]).all() else table.take(numeric_array(order))
 
     def _sort_words(self, name: str, column: pa.ChunkedArray) -> list[Any]:
         """Encode a column as order-preserving integers, nulls first."""
@@ -219,8 +270,8 @@ class SortedRows:
         return [() if value is None else (value,) for value in values]
 
     def _find_split_row(self, table: pa.Table, edge: tuple[Any, ...]) -> int:
-        """Find the first row whose key is not below `edge`."""
-        return bisect_left(range(table.num_rows), edge, key=lambda i: self._row_keys(table, [i])[0])
+        """Find the first row whose key is above `edge`."""
+        return bisect_right(range(table.num_rows), edge, key=lambda i: self._row_keys(table, [i])[0])
 
 
 def release_memory() -> None:
@@ -228,39 +279,10 @@ def release_memory() -> None:
     pa.default_memory_pool().release_unused()
 
 
-class _SortedRun:
-    """One sorted run, in memory or in a file, read once sequentially in blocks."""
-
-    def __init__(self, keys: list[tuple[Any, ...]], source: Any, file: BinaryIO | None = None) -> None:
-        self.keys, self._source, self._file = keys, source, file
-        self._next = 0
-
-    def take_until(self, edge: tuple[Any, ...] | None) -> Iterator[pa.Table]:
-        """Yield the unread blocks that may contain rows below `edge`."""
-        end = len(self.keys) if edge is None else bisect_left(self.keys, edge)
-        if end > self._next and self._file is None:
-            begin = self._next * _BLOCK_ROWS
-            yield self._source.slice(begin, end * _BLOCK_ROWS - begin)
-        elif end > self._next:
-            yield pa.Table.from_batches([self._source.get_batch(i) for i in range(self._next, end)])
-        self._next = max(self._next, end)
-
-    def close(self) -> None:
-        """Close the spill file, freeing its disk space."""
-        self._source = None
-        if self._file is not None:
-            self._file.close()
-
-
-def _spill_table(table: pa.Table, file: BinaryIO) -> Any:
-    """Write a table to a spill file and open it for reading by block. A memory map would count towards our RSS."""
-    with pa.ipc.new_file(file, table.schema) as writer:
-        writer.write_table(table, max_chunksize=_BLOCK_ROWS)
-    return pa.ipc.open_file(file)
-
-
 def _unify_schemas(parts: list[Any]) -> list[Any]:
     """Give the parts one schema: a column that is all null in some parts takes its type from the others."""
+    if all(part.schema == parts[0].schema for part in parts):
+        return parts
     types: dict[str, pa.DataType] = {}
     for part in parts:
         for field in part.schema:
@@ -277,15 +299,6 @@ def _conform_types(part: Any, types: dict[str, pa.DataType]) -> Any:
         filler = pa.nulls(part.num_rows, types[name])
         part = part.set_column(part.schema.get_field_index(name), name, filler)
     return part
-
-
-def _text_bytes(array: pa.Array) -> int:
-    """Count the bytes of a text column's values, whether dictionary-encoded or not."""
-    if isinstance(array, pa.DictionaryArray):
-        lengths = numpy_values(pc.binary_length(array.dictionary))
-        codes = numpy_values(array.indices)
-        return int(lengths[codes[validity_mask(array)] if array.null_count else codes].sum())
-    return int(pc.sum(pc.binary_length(array)).as_py() or 0) if is_variable_length(array.type) else 0
 
 
 def _copy_slice(table: pa.Table) -> pa.Table:

@@ -28,6 +28,8 @@ DICTIONARY_WORDS_MAX = 1 << 15
 """A text column with more distinct values than this is not dictionary-encoded."""
 _DICTIONARY_BYTES_MAX = 1 << 21
 _HEAP_BYTES = 1 << 20
+_CELLS_MAX = 1 << 20
+"""Values per batch, which limits the rows of a table with many columns."""
 _SPECIALS_MAX = 8_192
 _SEGMENT_ROWS_MAX = 1_024
 
@@ -136,6 +138,7 @@ class _Decoder:
     def __init__(
         self, stream: CopyStream, columns: Sequence[Column], rows_per_batch: int, arrays: Collection[str] | None
     ) -> None:
+        rows_per_batch = min(rows_per_batch, max(_SEGMENT_ROWS_MAX, _CELLS_MAX // max(1, len(columns))))
         self.stream, self.columns, self.capacity = stream, tuple(columns), rows_per_batch
         self.schema = batch_schema(columns)
         self.wire = np.array([_wire_kind(c) for c in columns], np.int64)
@@ -198,6 +201,8 @@ class _Decoder:
         arrays = [self._column_array(i, column, count) for i, column in enumerate(self.columns)]
         arrays.append(self._exact_array(count))
         self.row_count += count
+        if self.heap.size > _HEAP_BYTES:  # it was enlarged for one row
+            self.heap = np.empty(_HEAP_BYTES, np.uint8)
         self.state[decode.ROWS] = self.state[decode.HEAP_USED] = self.state[decode.SPECIALS] = 0
         fields = [f if f.type == a.type else f.with_type(a.type) for f, a in zip(self.schema, arrays, strict=True)]
         return pa.RecordBatch.from_arrays(arrays, schema=pa.schema(fields))

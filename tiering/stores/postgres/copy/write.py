@@ -7,6 +7,7 @@ import re
 import secrets
 import threading
 from collections.abc import Iterable, Sequence
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -16,6 +17,7 @@ from psycopg2.extensions import connection as Connection
 
 from tiering.errors import CorruptCopy
 from tiering.model import Column, Kind
+from tiering.stores.arrow.sizes import split_batch
 from tiering.stores.postgres.connection import column_list, map_errors
 from tiering.stores.postgres.copy import encode
 from tiering.stores.postgres.copy.libpq import CopyStream, open_copy_stream
@@ -133,7 +135,7 @@ def _copy_in(
     with open_copy_stream(connection, statement, False, "write", quote_relation(table).as_string(connection)) as stream:
         encoder = _Encoder(columns)
         _put_bytes(stream, _HEADER)
-        for batch in batches:
+        for batch in chain.from_iterable(map(split_batch, batches)):
             for begin in range(0, batch.num_rows, _ENCODE_ROWS):
                 part = batch.slice(begin, _ENCODE_ROWS)
                 size = encoder.encode(part)
@@ -242,8 +244,8 @@ class _Chunks:
             yield item
 
     def recycle_chunk(self, chunk: Any) -> None:
-        """Return a chunk for reuse."""
-        self._free.put(chunk)
+        """Return a chunk for reuse, unless it was enlarged for one row."""
+        self._free.put(chunk if chunk.size == _CHUNK_BYTES else np.empty(_CHUNK_BYTES, np.uint8))
 
     def close(self) -> None:
         """Stop the thread after its current chunk."""

@@ -1,0 +1,69 @@
+"""Measure rows in bytes, and split batches by them. A dictionary-encoded value counts as if it were decoded."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tiering.stores.arrow.buffers import numpy_values, validity_mask
+
+BATCH_BYTES = 4 << 20
+FIXED_BYTES = 8
+"""What a value of any fixed-width type counts."""
+
+
+def is_variable_length(kind: pa.DataType) -> bool:
+    """Return whether a type has variable-length values."""
+    kind = kind.value_type if pa.types.is_dictionary(kind) else kind
+    return kind in (pa.string(), pa.binary(), pa.large_string(), pa.large_binary())
+
+
+def value_sizes(array: pa.Array) -> Any:
+    """Return the length of each value of a variable-length array; 0 for null."""
+    if array.null_count == len(array):
+        return np.zeros(len(array), np.int32)
+    if isinstance(array, pa.DictionaryArray):
+        sizes = value_sizes(array.dictionary).take(numpy_values(array.indices), mode="clip")  # a null has any code
+    else:
+        sizes = numpy_values(pc.binary_length(array))
+    return sizes * validity_mask(array) if array.null_count else sizes
+
+
+def row_sizes(batch: pa.RecordBatch) -> Any:
+    """Return the size of each row of a batch with flat columns."""
+    sizes = np.zeros(batch.num_rows, np.int64)
+    for array in batch.columns:
+        sizes += value_sizes(array) if is_variable_length(array.type) else FIXED_BYTES
+    return sizes
+
+
+def split_by_size(sizes: Any, bytes_max: int, rows_max: int | None = None) -> Iterator[slice]:
+    """Yield the longest consecutive ranges of rows within the limits. A row above `bytes_max` is alone in its range."""
+    totals, begin = np.cumsum(sizes), 0
+    while begin < len(sizes):
+        fitting_end = int(totals.searchsorted(totals[begin] - sizes[begin] + bytes_max, side="right"))
+        end = min(max(fitting_end, begin + 1), begin + (rows_max or len(sizes)))
+        yield slice(begin, end)
+        begin = end
+
+
+def split_batch(batch: pa.RecordBatch, bytes_max: int = BATCH_BYTES) -> Iterator[pa.RecordBatch]:
+    """Yield a batch in slices of at most `bytes_max`, or of one row. Nothing is copied."""
+    if sum(map(_size_bound, batch.columns)) <= bytes_max:
+        yield batch
+        return
+    for rows in split_by_size(row_sizes(batch), bytes_max):
+        yield batch[rows]
+
+
+def _size_bound(array: pa.Array) -> int:
+    """Return an upper bound of an array's size without visiting its rows."""
+    if not is_variable_length(array.type):
+        return len(array) * FIXED_BYTES
+    if isinstance(array, pa.DictionaryArray):
+        return len(array) * int(value_sizes(array.dictionary).max(initial=0))
+    return int(array.nbytes)

@@ -1,0 +1,146 @@
+"""Read a text or binary column of a row group value by value, without holding any of its pages in memory.
+
+Arrow decompresses a page whole, and releases up to 0.3 put up to 16,384 values of any size into one. Only what they
+wrote is supported: optional flat columns in zstd-compressed pages of version 1.
+Source: https://github.com/apache/parquet-format/blob/master/Encodings.md
+"""
+
+from __future__ import annotations
+
+import io
+import tempfile
+import zlib
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import IO, Any
+
+import pyarrow as pa
+
+from tiering.stores.arrow.pages import Page, iter_pages
+
+_PLAIN, _DELTA_LENGTH_BYTE_ARRAY, _RLE_DICTIONARY = 0, 6, 8
+_CHUNK_BYTES = 1 << 20
+
+
+def iter_values(file: IO[bytes], chunk: Any, subject: str) -> Iterator[bytes | None]:
+    """Yield the values of a column chunk. Others may move the file's position in between.
+
+    Raises:
+        CorruptCopy, OSError: a page is damaged.
+    """
+    with tempfile.TemporaryFile(prefix="tiering-dictionary-") as words:
+        word_ends = [0]
+        for page in iter_pages(file, chunk, subject):
+            content = _PageContent(file, page)
+            if page.is_dictionary:
+                sizes = (words.write(content.read_prefixed()) for _ in range(page.value_count))
+                word_ends = list(accumulate(sizes, initial=0))
+                continue
+            content.read(4)  # the size of the definition levels
+            is_present = _read_hybrid(content, 1, page.value_count)
+            values = _decode_values(content, page.encoding, sum(is_present), words, word_ends)
+            yield from (next(values) if flag else None for flag in is_present)
+
+
+def _decode_values(
+    content: _PageContent, encoding: int, count: int, words: IO[bytes], word_ends: list[int]
+) -> Iterator[bytes]:
+    if encoding == _PLAIN:
+        yield from (content.read_prefixed() for _ in range(count))
+    elif encoding == _DELTA_LENGTH_BYTE_ARRAY:
+        yield from map(content.read, _read_deltas(content, count))
+    elif encoding == _RLE_DICTIONARY:
+        for code in _read_hybrid(content, content.read_integer(1), count):
+            if code + 1 >= len(word_ends):
+                raise OSError("a value is not in its dictionary")
+            words.seek(word_ends[code])
+            yield words.read(word_ends[code + 1] - word_ends[code])
+    else:
+        raise OSError(f"a page has the unknown encoding {encoding}")
+
+
+def _read_hybrid(content: _PageContent, bits: int, count: int) -> list[int]:
+    """Read numbers in the RLE and bit-packing hybrid."""
+    numbers: list[int] = []
+    while (missing := count - len(numbers)) > 0:
+        length, is_packed = divmod(content.read_varint(), 2)
+        if is_packed:
+            numbers += _read_packed(content, bits, min(8 * length, missing))
+        else:
+            numbers += [content.read_integer((bits + 7) // 8) % (1 << bits)] * min(length, missing)
+    return numbers[:count]
+
+
+def _read_deltas(content: _PageContent, count: int) -> list[int]:
+    """Read 32-bit numbers in the DELTA_BINARY_PACKED encoding."""
+    block_size, miniblocks, declared_count = (content.read_varint() for _ in range(3))
+    if declared_count != count or not 0 < miniblocks <= block_size <= 1 << 16:
+        raise OSError("the lengths in a page are malformed")
+    deltas = [content.read_zigzag()]
+    while len(deltas) < count:
+        least = content.read_zigzag()
+        for bits in content.read(miniblocks):
+            if len(deltas) < count:
+                deltas += [least + excess for excess in _read_packed(content, bits, block_size // miniblocks)]
+    return [number % (1 << 32) for number in accumulate(deltas[:count])]
+
+
+def _read_packed(content: _PageContent, bits: int, count: int) -> list[int]:
+    """Read bit-packed numbers, which come in groups of eight."""
+    groups = (content.read_integer(bits) for _ in range(0, count, 8))
+    return [(group >> place * bits) % (1 << bits) for group in groups for place in range(8)]
+
+
+class _StoredPage(io.RawIOBase):
+    """A page's compressed bytes, with a position of their own."""
+
+    def __init__(self, file: IO[bytes], page: Page) -> None:
+        self._file, self._position, self._end = file, page.offset, page.offset + page.stored_bytes
+
+    def readable(self) -> bool:
+        return True
+
+    def read(self, size: int = _CHUNK_BYTES) -> bytes:
+        self._file.seek(self._position)
+        data = self._file.read(min(size, self._end - self._position))
+        self._position += len(data)
+        return data
+
+
+class _PageContent:
+    """A page's bytes, decompressed as they are read. Its checksum is verified first."""
+
+    def __init__(self, file: IO[bytes], page: Page) -> None:
+        checksum = 0
+        for data in iter(_StoredPage(file, page).read, b""):
+            checksum = zlib.crc32(data, checksum)
+        if page.checksum not in (None, checksum):
+            raise OSError("a page does not match its checksum")
+        self._stream = pa.CompressedInputStream(pa.PythonFile(_StoredPage(file, page), "r"), "zstd")
+        self._bytes_left = page.plain_bytes
+
+    def read(self, size: int) -> bytes:
+        self._bytes_left -= size
+        data: bytes = self._stream.read(size) if self._bytes_left >= 0 else b""
+        if len(data) < size:
+            raise OSError("a page ends within a value")
+        return data
+
+    def read_integer(self, size: int) -> int:
+        return int.from_bytes(self.read(size), "little")
+
+    def read_prefixed(self) -> bytes:
+        return self.read(self.read_integer(4))
+
+    def read_varint(self) -> int:
+        number = 0
+        for shift in range(0, 64, 7):
+            byte = self.read_integer(1)
+            number |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return number
+        raise OSError("a page has an unterminated number")
+
+    def read_zigzag(self) -> int:
+        number = self.read_varint()
+        return (number >> 1) ^ -(number & 1)

@@ -1,0 +1,82 @@
+"""Read a row group of a lake file in batches of bounded size, however large the group is."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from typing import IO, Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from tiering.stores.arrow.sizes import BATCH_BYTES, split_batch
+from tiering.stores.parquet.long_values import iter_values
+
+OVERSIZED_BYTES = 48 << 20
+"""A group of several rows with more text than this is from a release up to 0.3, which sized groups by the mean row."""
+_READ_ROWS = 16_384
+
+
+def has_oversized_groups(metadata: pq.FileMetaData) -> bool:
+    """Return whether a file has a row group that other engines need much memory for."""
+    return any(_oversized_chunks(metadata.row_group(number)) for number in range(metadata.num_row_groups))
+
+
+def read_row_group(
+    file: IO[bytes], parquet: pq.ParquetFile, number: int, names: Sequence[str]
+) -> Iterator[pa.RecordBatch]:
+    """Yield some columns of a row group. `parquet` was opened on `file`.
+
+    Raises:
+        CorruptCopy, OSError, ArrowException: the group is damaged.
+    """
+    chunks = _oversized_chunks(parquet.metadata.row_group(number))
+    streams = {name: iter_values(file, chunks[name], "lake file") for name in names if name in chunks}
+    other_names = [name for name in names if name not in streams]
+    for batch in parquet.iter_batches(_READ_ROWS, [number], other_names, use_threads=False):
+        if streams:
+            yield from _add_streamed_columns(batch, streams, pa.schema(map(parquet.schema_arrow.field, names)))
+        else:
+            yield from split_batch(batch)
+
+
+def _oversized_chunks(group: pq.RowGroupMetaData) -> dict[str, Any]:
+    """Return the text and binary column chunks of an oversized group by name, and none of another group."""
+    if group.num_rows < 2 or group.total_byte_size <= OVERSIZED_BYTES:
+        return {}
+    all_chunks = map(group.column, range(group.num_columns))
+    chunks = {c.path_in_schema: c for c in all_chunks if (c.physical_type, c.compression) == ("BYTE_ARRAY", "ZSTD")}
+    return chunks if sum(chunk.total_uncompressed_size for chunk in chunks.values()) > OVERSIZED_BYTES else {}
+
+
+def _add_streamed_columns(
+    batch: pa.RecordBatch, streams: Mapping[str, Iterator[bytes | None]], schema: pa.Schema
+) -> Iterator[pa.RecordBatch]:
+    """Complete the rows of a batch with the next values of each stream."""
+    begin = 0
+    for rows in _gather_rows(islice(zip(*streams.values(), strict=True), batch.num_rows)):
+        values = dict(zip(streams, zip(*rows, strict=True), strict=True))
+        others = batch.slice(begin, len(rows))
+        arrays = [_build_array(values[f.name], f.type) if f.name in values else others[f.name] for f in schema]
+        yield pa.RecordBatch.from_arrays(arrays, schema=schema)
+        begin += len(rows)
+
+
+def _gather_rows(rows: Iterator[tuple[bytes | None, ...]]) -> Iterator[list[tuple[bytes | None, ...]]]:
+    pending: list[tuple[bytes | None, ...]] = []
+    pending_bytes = 0
+    for row in rows:
+        size = sum(len(value) for value in row if value)
+        if pending and pending_bytes + size > BATCH_BYTES:
+            yield pending
+            pending, pending_bytes = [], 0
+        pending.append(row)
+        pending_bytes += size
+    if pending:
+        yield pending
+
+
+def _build_array(values: Sequence[bytes | None], kind: pa.DataType) -> pa.Array:
+    if pa.types.is_dictionary(kind):
+        return _build_array(values, kind.value_type).dictionary_encode()
+    return pa.array(values, pa.binary()).cast(kind)

@@ -1,0 +1,63 @@
+"""The sorted runs of `sort.py`: blocks of rows in an unlinked file."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import dataclass
+from io import BufferedRandom
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+
+_COMPRESSED_ROW_BYTES = 2_048
+"""PostgreSQL compresses rows from this size on, so a plain spill file could be many times as large as the table."""
+
+
+@dataclass(frozen=True, slots=True)
+class SpilledBlock:
+    """Consecutive rows of a run. `size_bytes` counts their values, and `message_bytes` their Arrow IPC form."""
+
+    file: BufferedRandom
+    first_key: tuple[Any, ...]
+    size_bytes: int
+    schema: pa.Schema
+    offset: int
+    stored_bytes: int
+    message_bytes: int
+
+    def read(self) -> pa.Table:
+        """Read the rows. A memory map would count towards our RSS."""
+        message = pa.allocate_buffer(self.stored_bytes)
+        self.file.seek(self.offset)
+        if (bytes_read := self.file.readinto(message)) != self.stored_bytes:
+            raise OSError(f"read {bytes_read} of {self.stored_bytes} bytes from the spill file")
+        if self.stored_bytes < self.message_bytes:
+            message = pa.decompress(message, self.message_bytes, "lz4_raw")
+        return pa.Table.from_batches([pa.ipc.read_record_batch(message, self.schema)])
+
+
+class SortedRun:
+    """A run that is written whole and then read. `level` counts the merges that its rows have been through."""
+
+    def __init__(self, scratch: Path | None, level: int) -> None:
+        self.file = tempfile.TemporaryFile(dir=scratch, prefix="tiering-sort-")  # noqa: SIM115 - closed by `close`
+        self.level = level
+        self.blocks: list[SpilledBlock] = []
+
+    def append(self, rows: pa.Table, first_key: tuple[Any, ...], size_bytes: int) -> None:
+        """Write the next block."""
+        (batch,) = rows.combine_chunks().to_batches()
+        stored = message = batch.serialize()
+        if message.size >= _COMPRESSED_ROW_BYTES * batch.num_rows:
+            stored = min(message, pa.compress(message, "lz4_raw"), key=len)
+        schema = self.blocks[-1].schema if self.blocks and self.blocks[-1].schema == batch.schema else batch.schema
+        self.blocks.append(
+            SpilledBlock(self.file, first_key, size_bytes, schema, self.file.tell(), stored.size, message.size)
+        )
+        self.file.write(stored)
+
+    def close(self) -> None:
+        """Free the run's disk space."""
+        self.blocks = []
+        self.file.close()
