@@ -1,6 +1,7 @@
 # The policy file: datasets, tier ages, retention, backups and recovery objectives.
 # Reference: docs/reference/policies.md. Check it with `tiering policies lint`; every flow and `tiering plan` also
-# validate it before anything moves.
+# validate it before anything moves. An installation from before 0.4 keeps policies-0.3.yaml until you edit this file
+# or set TIERING_SHIPPED_POLICY=0.4 (docs/upgrading.md).
 #
 # A unit's age is the calendar time, in UTC, from its end to the dataset's newest row (by time_column), or to the
 # current time if that is earlier. `6m` and `6mo` both mean six months; minutes are not accepted. `–` means never.
@@ -172,6 +173,8 @@ datasets:
     unit: 1d
     suite: market_bars
     sort: [symbol, ts, market, timeframe, source]
+    # Queries read this class at once. DEEP_ARCHIVE is cheaper, but needs a restore (docs/runbooks/deep-archive.md).
+    storage: {GLACIER_IR: 3y}
 
   index_bars:
     class: market_data
@@ -202,6 +205,12 @@ datasets:
     # This equals the class's retention, so statements expire from the warm tier and never become cold.
     overrides: {warm_to_cold: 10y}
 
+  performance_metrics:
+    class: market_data
+    time_column: ts
+    key: [strategy, metric, ts]
+    unit: 1mo
+
   # The documents of TradingAgents-CN byte for byte, which `tiering adopt` keeps (docs/tradingagents/adopting.md).
   # They only pass through the warm tier, because the lake compresses them to a tenth.
   originals:
@@ -221,6 +230,7 @@ datasets:
     unit: 1d
     suite: news
     fields: {symbol: text, title: text, source: text, category: text, sentiment: text, sentiment_score: double}
+    storage: {GLACIER_IR: 3y}
 
   social_posts:
     class: social_data
@@ -277,6 +287,7 @@ datasets:
       confidence: {path: decision.confidence, type: double}
       target_price: {path: decision.target_price, type: double}
     subject: user_id
+    storage: {GLACIER_IR: 3y}
 
   research_reports:
     class: analysis_results
@@ -289,6 +300,7 @@ datasets:
     fields: {report_id: text, user_id: text, symbol: text, title: text, research_depth: text}
     subject: user_id
     overrides: {warm_to_cold: 2y}
+    storage: {GLACIER_IR: 3y}
 
   trading_signals:
     class: analysis_results
@@ -318,6 +330,7 @@ datasets:
     suite: audit_log
     subject: user_id
     lock: true
+    storage: {GLACIER_IR: 1y}  # as warm_to_cold: a later change of class would keep the locked version too
 
   # State tables hold current values instead of history. They are backed up but never move.
   user_configurations:
@@ -376,5 +389,17 @@ datasets:
     key: [created_at, key]
     unit: 1mo
     prefix: models/
+    storage: {STANDARD_IA: 3mo, GLACIER_IR: 2y}
+    overrides: {hot_to_warm: –, warm_to_cold: –}
+
+  # Files, usually Parquet, because each training set has its own columns.
+  training_sets:
+    class: analysis_results
+    hot: s3
+    warm: s3
+    time_column: created_at
+    key: [created_at, key]
+    unit: 1mo
+    prefix: training/
     storage: {STANDARD_IA: 3mo, GLACIER_IR: 2y}
     overrides: {hot_to_warm: –, warm_to_cold: –}

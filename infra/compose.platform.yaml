@@ -19,6 +19,7 @@ services:
       TIERING_S3_ACCESS_KEY:
       TIERING_S3_SECRET_KEY:
       TIERING_LAKE_BUCKET:
+      TIERING_SHIPPED_POLICY:
       TIERING_GATEWAY_RECALL_DOCUMENTS:
       TIERING_GATEWAY_RECALL_SECONDS:
     volumes: [/tmp, "../deployments/policies.yaml:/app/deployments/policies.yaml:ro"]

@@ -16,7 +16,8 @@ x-redis: &redis
       umask 022 && mkdir -p /data/$$PORT
       password=$$(printf %s "$$REDIS_PASSWORD" | sed 's/["\\]/\\&/g')
       exec redis-server - --port $$PORT --bind 127.0.0.1 --dir /data/$$PORT --cluster-enabled yes \
-        --maxmemory 64mb --maxmemory-policy volatile-lru --appendonly yes --appendfsync everysec <<END
+        --maxmemory "${TIERING_REDIS_MAXMEMORY:-64mb}" \
+        --maxmemory-policy "${TIERING_REDIS_MAXMEMORY_POLICY:-volatile-lru}" --appendonly yes --appendfsync everysec <<END
       requirepass "$$password"
       masterauth "$$password"
       END
@@ -85,6 +86,7 @@ x-app: &app
     TIERING_HOT_PG_OPERATOR:
     TIERING_WARM_PG_OPERATOR:
     TIERING_REDIS_OPERATOR:
+    TIERING_SHIPPED_POLICY:
     TIERING_S3_OWNER:
     TIERING_BACKUP_S3_OWNER:
     TIERING_GATEWAY_LISTEN:

@@ -55,6 +55,7 @@ def make_lines(places: dict[str, str]) -> dict[str, str]:
         "TIERING_MONITOR_LOGIN": f"tiering:{prefect}",
         **({"TIERING_MONITOR_URL": f"http://{places['monitor']}"} if "monitor" in places else {}),
         "TIERING_MONITOR_EXTERNAL_URL": f"http://{COMPOSE['monitor']}",  # in Kubernetes, through `kubectl port-forward`
+        "TIERING_SHIPPED_POLICY": "0.4",
         "TIERING_HOT_PG_URL": f"{database}/trading",
         "TIERING_WARM_PG_URL": f"{database}/trading",
         "TIERING_HOT_MONGO_URL": documents,

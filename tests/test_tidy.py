@@ -17,7 +17,8 @@ from tests.support.sources import ROOT, TEST_CODE, TOP_LEVEL, Source, docstring_
 
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "manual", "prefect_api", "env_file", "settings", "sql", "service", "policy"),
+    *("model", "errors", "launch", "manual", "prefect_api", "env_file", "shipped_policy"),
+    *("settings", "sql", "service", "policy"),
     *("schemas", "stores"),
     "suite_files",
     *("context", "embedded", "lifecycle", "query", "lake_service", "stubs", "deletion", "backup"),

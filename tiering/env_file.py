@@ -6,8 +6,15 @@ import functools
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TypeVar
 
 from dotenv import dotenv_values
+from pydantic import BaseModel, SecretStr
+
+from tiering import prefect_api
+from tiering.model.secret import LiveSecret
+
+Model = TypeVar("Model", bound=BaseModel)
 
 
 @dataclass(eq=False)
@@ -47,3 +54,19 @@ def shared_env_file(file: Path, environment: Mapping[str, str]) -> EnvFile:
 @functools.lru_cache(maxsize=16)
 def _cached_env_file(file: Path, *_: object) -> EnvFile:
     return EnvFile(file)
+
+
+def with_live_secrets(settings: Model, lines: EnvFile, environment: Mapping[str, str]) -> Model:
+    """Make the secrets that come from `.env` follow that file, so that they can be rotated while the program runs."""
+
+    def read(name: str, before: str) -> str:
+        value = lines.read(name, before)
+        return before if prefect_api.is_reference(value) else value
+
+    exported_names = {name.upper() for name in environment}
+    live_secrets: dict[str, SecretStr] = {}
+    for key in settings.model_fields_set:
+        value, name = getattr(settings, key), f"TIERING_{key.upper()}"
+        if isinstance(value, SecretStr) and name not in exported_names:
+            live_secrets[key] = LiveSecret(functools.partial(read, name, value.get_secret_value()))
+    return settings.model_copy(update=live_secrets)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from contextlib import closing
-from functools import lru_cache, partial
+from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any, TypeVar, cast
 
@@ -17,12 +17,12 @@ from pydantic import AfterValidator, BeforeValidator, Field, SecretStr, Validati
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource, SettingsConfigDict
 
 from tiering import prefect_api
-from tiering.env_file import EnvFile, shared_env_file
+from tiering.env_file import EnvFile, shared_env_file, with_live_secrets
 from tiering.errors import PolicyError, SettingsError
 from tiering.launch import PROJECT
 from tiering.model.buckets import check_endpoint, normalize_location
 from tiering.model.operators import OF_POSTGRES, OF_REDIS, parse_operator
-from tiering.model.secret import LiveSecret
+from tiering.shipped_policy import UNRECORDED_RELEASE, policy_of_release, recorded_release
 
 ENV_FILE = Path(".env")
 
@@ -120,6 +120,7 @@ class Settings(BackupLocation, WatchdogSettings):
         default=None, description="the key that signs drill reports, 32 bytes in base64; default: from backup_key"
     )
     policies: Path = Path("deployments/policies.yaml")
+    shipped_policy: str = Field(default=UNRECORDED_RELEASE, pattern=r"^0\.[34]$", description="its release")
     app_data_dir: Path | None = Field(default=None, description="a directory of application files to back up")
     scratch_dir: Path | None = Field(default=None, description="for temporary files; default: the system's")
     scratch_pg_url: OptionalUrl = None
@@ -243,7 +244,7 @@ class RegionSettings(BackupLocation):
 
 
 class ServerSettings(BaseSettings):
-    """Where the embedded servers' programs come from, and where they are installed."""
+    """Where the embedded servers' programs come from, where they are installed, and the memory of Redis."""
 
     model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, env_ignore_empty=True)
 
@@ -253,6 +254,10 @@ class ServerSettings(BaseSettings):
     servers_lock: Path | None = Field(default=None, description="a lock file to use instead of the shipped one")
     servers_prefer_path: bool = Field(default=False, description="new data and scratch servers run on PATH's programs")
     servers_timeout_seconds: int = Field(default=30, ge=1, description="how long a download may stall")
+    redis_maxmemory: str = Field(default="64mb", pattern=r"^[1-9][0-9]{0,6}[mMgG][bB]$", description="of each node")
+    redis_maxmemory_policy: str = Field(
+        default="volatile-lru", pattern=r"^((volatile|allkeys)-(lru|lfu|random)|volatile-ttl|noeviction)$"
+    )
     xdg_cache_home: Path | None = Field(default=None, validation_alias="XDG_CACHE_HOME")
 
     @field_validator("servers_mirror")
@@ -333,9 +338,10 @@ def load_settings(env_file: Path | None = None) -> Settings:
         SettingsError: a variable is missing or malformed; the message names it.
     """
     settings = _load_model(Settings, env_file, "Run `tiering up`, or set the variables (docs/reference/settings.md).")
-    if "policies" in settings.model_fields_set or not (env_file or ENV_FILE).exists():
+    if "policies" in settings.model_fields_set:
         return settings
-    return settings.model_copy(update={"policies": find_policies()})
+    file = find_policies() if (env_file or ENV_FILE).exists() else settings.policies
+    return settings.model_copy(update={"policies": policy_of_release(file, settings.shipped_policy)})
 
 
 def find_policies(project: Path = Path()) -> Path:
@@ -345,9 +351,10 @@ def find_policies(project: Path = Path()) -> Path:
 
 
 def configured_policies(env_file: Path | None = None, project: Path = Path()) -> Path:
-    """Return the policy file that TIERING_POLICIES names, or else `find_policies`. No other setting is needed."""
-    path = os.environ.get("TIERING_POLICIES") or EnvFile(env_file or ENV_FILE).read("TIERING_POLICIES", "")
-    return project / path if path else find_policies(project)
+    """Return the policy file that TIERING_POLICIES names, or else the default. No other setting is required."""
+    lines, exported = read_variables(env_file)
+    path = exported.get("TIERING_POLICIES") or lines.get("TIERING_POLICIES")
+    return project / path if path else policy_of_release(find_policies(project), recorded_release(lines | exported))
 
 
 def read_policies(file: Path) -> str:
@@ -381,22 +388,6 @@ def read_text(file: Path) -> str:
         raise SettingsError("read", str(file), cause, "Save it as UTF-8, then run again.") from exc
 
 
-def _with_live_secrets(settings: AnySettings, lines: EnvFile) -> AnySettings:
-    """Make the secrets that come from `.env` follow that file, so that they can be rotated while the program runs."""
-
-    def read(name: str, before: str) -> str:
-        value = lines.read(name, before)
-        return before if prefect_api.is_reference(value) else value
-
-    exported_names = {name.upper() for name in os.environ}
-    live_secrets: dict[str, SecretStr] = {}
-    for key in settings.model_fields_set:
-        value, name = getattr(settings, key), f"TIERING_{key.upper()}"
-        if isinstance(value, SecretStr) and name not in exported_names:
-            live_secrets[key] = LiveSecret(partial(read, name, value.get_secret_value()))
-    return settings.model_copy(update=live_secrets)
-
-
 def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySettings:
     file = (env_file or ENV_FILE).expanduser()
     lines = shared_env_file(file, os.environ)
@@ -407,7 +398,7 @@ def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str) -> An
         if prefect_api.is_reference(variables.get(name := f"TIERING_{key.upper()}", ""))
     }
     try:
-        return _with_live_secrets(cast(AnySettings, _validate(kind, lines, **blocks)), lines)
+        return with_live_secrets(cast(AnySettings, _validate(kind, lines, **blocks)), lines, os.environ)
     except ValidationError as exc:
         raise _invalid_settings_error(exc, hint) from None
     except UnicodeDecodeError:

@@ -42,7 +42,9 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     changed = {"hot_mongo_url": url, "warm_mongo_url": url, "files_bucket": settings.lake_bucket}
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     datasets = [
-        replace(d, unit=DAY, suite="") for d in policies.datasets if d.state == "moves" and d.name != "originals"
+        replace(d, unit=DAY, suite="")
+        for d in policies.datasets
+        if d.state == "moves" and d.name not in ("originals", "performance_metrics", "training_sets")
     ]
     days = ground.size(20, 3_650)
     seconds: dict[str, dict[str, float]] = {kind: {} for kind in ROWS}

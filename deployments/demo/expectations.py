@@ -29,12 +29,13 @@ OTHERS = ("news-data", "social-data", "analysis-results", "user-data", "audit-lo
 WAVES = (
     [("hot-to-warm", name) for name in (MARKET, *OTHERS)],
     [("compress", MARKET), *(("warm-to-cold", name) for name in OTHERS)],
-    [("warm-to-cold", MARKET), ("archive", "all")],
+    [("warm-to-cold", MARKET)],
     [("expire", name) for name in (MARKET, *OTHERS)],
 )
 RELEASED = (
     [("hot-to-warm", MARKET), ("hot-to-warm", "news-data")],
     [("compress", MARKET), ("expire", MARKET)],
+    [("archive", "all")],
 )
 """The waves that run after the late rows are inserted, the quarantine is released and the hold is lifted."""
 

@@ -141,8 +141,6 @@ def _run_wave(demo: Demo, report: DemoReport, wave: Sequence[tuple[str, str]], a
     """Run deployments concurrently, as their schedules would, and record what they did."""
     step(f"Run {' and '.join(dict.fromkeys(flow for flow, _ in wave))} as of {at:%Y-%m-%d %H:%M} UTC")
     parameters: dict[str, dict[str, Any]] = {f"{flow}/{name}": {"at": at.isoformat()} for flow, name in wave}
-    if "archive/all" in parameters:  # the only class with files; checking each other dataset would take a second
-        parameters["archive/all"]["data_class"] = "analysis_results"
     mark = data.database_time(demo.stores)
     runs = demo.run(parameters)
     receipts = data.receipts_since(demo.stores, mark)

@@ -39,7 +39,7 @@ from tiering.embedded.processes import ServerCommand, bare_environment, spawn, s
 from tiering.embedded.redis_cluster import CONFIGURATION, NODES
 from tiering.embedded.state import write_private
 from tiering.model.hash_slots import slot_of
-from tiering.settings import Settings
+from tiering.settings import ServerSettings, Settings
 from tiering.stores.redis.heat import HeatCounters
 from tiering.stores.redis.sessions import put_command, remove_expired
 from tiering.stores.redis.slots import read_topology, slot_owners, unfinished_migrations
@@ -339,7 +339,9 @@ def test_master_is_replaced_by_a_node_on_another_port(settings: Settings, url: S
 def new_node(directory: Path, url: SecretStr) -> Iterator[int]:
     """Start a server that is not in a cluster yet."""
     port = choose_port(set())
-    text = CONFIGURATION.format(port=port, bus=choose_port({port}), directory=directory, password=password_in(url))
+    text = CONFIGURATION.format(
+        port=port, bus=choose_port({port}), directory=directory, password=password_in(url), settings=ServerSettings()
+    )
     write_private(directory / "redis.conf", text)
     command = [find_redis_server(), directory / "redis.conf"]
     process = spawn(ServerCommand("new", command, directory / "log", bare_environment(directory)))

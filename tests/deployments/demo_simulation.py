@@ -51,7 +51,9 @@ class DemoSimulation:
     def __init__(self, now: datetime) -> None:
         self.now, self.expected = now, compute_expectations(policies(), now)
         self.datasets = [
-            d for d in policies().datasets if d.state == "moves" and d.name not in ("index_bars", "originals")
+            d
+            for d in policies().datasets
+            if d.state == "moves" and d.name not in ("index_bars", "originals", "performance_metrics")
         ]
         self.homes = {
             dataset.name: [Residence(unit, Tier.HOT, "") for unit in units_to_seed(dataset, now, self._scale(dataset))]

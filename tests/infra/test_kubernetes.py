@@ -260,6 +260,10 @@ def test_generated_env_has_the_services_and_secrets_that_pods_need(tmp_path: Pat
     for service in (one for one in found if one["kind"] == "Service"):
         place = "" if service["metadata"]["name"] == "prefect" else ".tiering-stores"
         assert f"{service['metadata']['name']}{place}:{service['spec']['ports'][0]['port']}" in text
-    wanted = set(re.findall(r"'name': 'tiering', 'key': '(\w+)'", str([found, documents("monitoring", "exports")])))
+    wanted = set(
+        re.findall(
+            r"'name': 'tiering', 'key': '(\w+)'(?!, 'optional')", str([found, documents("monitoring", "exports")])
+        )
+    )
     assert len(wanted) == 7
     assert wanted <= names

@@ -77,6 +77,7 @@ def test_every_class_is_seeded_in_every_age_range_and_moves_to_its_tier(world: I
         assert not [r.problem for r in receipts if r.problem]
         moved = {Transition.HOT_TO_WARM, Transition.WARM_TO_COLD}
         moved = {Transition.ARCHIVE} if dataset.form is Form.FILES else moved
+        moved |= {Transition.ARCHIVE} if dataset.name in ("analysis_results", "research_reports") else set()
         assert {r.transition for r in receipts} == moved | {Transition.EXPIRE}, dataset.name
         homes, _ = lifecycle.survey_dataset(world.stores, dataset)
         assert {home.tier for home in homes} == {Tier.HOT, Tier.WARM, Tier.COLD, Tier.EXPIRED}, dataset.name

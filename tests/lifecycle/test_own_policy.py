@@ -103,7 +103,7 @@ def test_documents_without_mongodb_are_reported_once(site):
     refused = site.tiering("install")
     assert (refused.code, refused.err.count("TIERING_HOT_MONGO_URL"), hot_tables(site)) == (2, 1, set())
     site.ok("install", "--class", "market_data")
-    assert len(hot_tables(site)) == 10
+    assert len(hot_tables(site)) == 11
     remarks = site.tiering("doctor", "--json").json["remarks"]
     assert ["datasets.news" in one["text"] for one in remarks if one["server"].startswith("mongodb")] == [True]
     for words in (["plan"], ["run", "hot-to-warm"], ["fsck"], ["sweep"], ["reconcile"], ["health"]):

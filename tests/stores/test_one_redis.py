@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
@@ -19,8 +18,8 @@ from tiering.access import SESSION
 from tiering.access.metrics import ClientMetrics
 from tiering.access.read.sessions import SessionStore
 from tiering.access.stores.cache.client import CacheClient
-from tiering.embedded.redis_cluster import CONFIGURATION
 from tiering.lifecycle.sweep import sweep
+from tiering.settings import ServerSettings
 
 PATIENT = 30.0
 
@@ -55,7 +54,7 @@ def test_client_follows_a_dns_failover() -> None:
             proxy.close()
 
 
-SHIPPED_POLICY = re.search(r"maxmemory-policy (\S+)", CONFIGURATION)[1]
+SHIPPED_POLICY = ServerSettings().redis_maxmemory_policy
 
 
 def test_sessions_survive_a_full_cache() -> None:

@@ -61,7 +61,7 @@ def test_every_tier_returns_text_unchanged(world: InstalledTable, tmp_path: Path
         assert not [receipt.problem for receipt in receipts if receipt.problem]
         moved += [receipt.transition for receipt in receipts]
         demand_all()
-    assert moved[-1] == Transition.WARM_TO_COLD
+    assert moved[-2:] == [Transition.WARM_TO_COLD, Transition.ARCHIVE]
     assert {row[0] for row in world.cold_rows()} == set(texts)
 
 

@@ -8,8 +8,9 @@ from pathlib import Path
 
 from tiering.embedded.state import env_line, write_private
 from tiering.settings import read_text
+from tiering.shipped_policy import RELEASE_VARIABLE
 
-BACKUP_KEY = "TIERING_BACKUP_KEY"
+BACKUP_KEY, DATABASE_URL = "TIERING_BACKUP_KEY", "TIERING_HOT_PG_URL"
 
 
 def is_embedded_url(url: str, port: int | None) -> bool:
@@ -33,6 +34,8 @@ def update_env(
     set_names = {name for name, line in lines if line.partition("=")[2].strip()}
     if "TIERING_BACKUP_S3_URL" in set_names:
         updates.pop("TIERING_BACKUP_BUCKET", None)  # it names a bucket at that endpoint
+    if set_names & {RELEASE_VARIABLE, DATABASE_URL} or DATABASE_URL not in updates:
+        updates.pop(RELEASE_VARIABLE, None)  # the database may be older than the stack
     if BACKUP_KEY in set_names and not is_key_changing:
         # The user may have rotated the key in the file; overwriting that list would make backups undecryptable.
         updates.pop(BACKUP_KEY, None)

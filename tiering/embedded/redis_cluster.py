@@ -25,6 +25,7 @@ from tiering.embedded.programs import program_path
 from tiering.embedded.progress import WaitProgress
 from tiering.embedded.state import StackState, write_private
 from tiering.model.hash_slots import SLOTS
+from tiering.settings import load_server_settings
 from tiering.stores.redis.topology import ClusterNode, cluster_nodes
 
 MASTERS = 3
@@ -47,8 +48,8 @@ cluster-require-full-coverage no
 dir "{directory}"
 requirepass {password}
 masterauth {password}
-maxmemory 64mb
-maxmemory-policy volatile-lru
+maxmemory {settings.redis_maxmemory}
+maxmemory-policy {settings.redis_maxmemory_policy}
 save 300 100 60 10000
 appendonly yes
 appendfsync everysec
@@ -144,11 +145,12 @@ class RedisCluster:
         self._update_known_ports()
 
     def _write_configurations(self) -> None:
+        settings, password = load_server_settings(), self._state.secret("redis")
         for node in self._nodes:
             directory = self._directory(node)
             directory.mkdir(parents=True, exist_ok=True)
             ports = {"port": self._state.port(node), "bus": self._state.port(f"{node}.bus")}
-            text = CONFIGURATION.format(**ports, directory=directory, password=self._state.secret("redis"))
+            text = CONFIGURATION.format(**ports, directory=directory, password=password, settings=settings)
             write_private(directory / "redis.conf", text + PASSIVE * self.is_passive)
 
     def commands(self) -> Sequence[ServerCommand]:

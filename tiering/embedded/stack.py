@@ -328,7 +328,7 @@ class Stack:
             more: additional variables.
             given: external services, whose URLs the user sets in the file or elsewhere.
         """
-        variables = self.variables() | dict(more or {})
+        variables = self.variables() | self.state.initial_variables() | dict(more or {})
         variables = {
             name: value for name, value in variables.items() if not any(name in URL_VARIABLES[g] for g in given)
         }

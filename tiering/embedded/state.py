@@ -22,6 +22,7 @@ from typing import Any, TextIO
 from tiering.embedded.errors import StackError
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ProcessIdentity, is_running
+from tiering.shipped_policy import CURRENT_RELEASE, RELEASE_VARIABLE
 
 log = logging.getLogger(__name__)
 
@@ -110,8 +111,15 @@ class StackState:
         with self._edit_section("secrets") as passwords:
             return str(passwords.setdefault(name, generate_key()))
 
+    def initial_variables(self) -> dict[str, str]:
+        """Return the settings that depend on the release that created the stack."""
+        return dict(self._read("initial"))
+
     def copy_secrets(self, other: StackState) -> None:
-        """Use the passwords of the stack that this one replicates. One that differs starts a rotation."""
+        """Use the passwords and initial settings of the replicated stack. Another password starts a rotation."""
+        with self._edit_section("initial") as variables:
+            variables.clear()
+            variables.update(other.initial_variables())
         for name, value in other._read("secrets").items():
             with self._edit_section("secrets") as passwords:
                 is_same = passwords.setdefault(name, value) == value
@@ -260,7 +268,7 @@ class StackState:
         try:
             return dict(json.loads(self._file.read_text()))
         except FileNotFoundError:
-            return {"ports": {}, "secrets": {}, "processes": {}}
+            return {"ports": {}, "secrets": {}, "processes": {}, "initial": {RELEASE_VARIABLE: CURRENT_RELEASE}}
 
     def _save(self, record: dict[str, Any]) -> None:
         write_private(self._file, json.dumps(record, indent=1) + "\n")

@@ -20,10 +20,14 @@ spec:
             - -c
             - |
               printf 'requirepass %s\n' "$REDIS_PASSWORD" | exec redis-server - --dir /data --appendonly yes \
-                --maxmemory 768mb --maxmemory-policy volatile-lru
+                --maxmemory "${MAXMEMORY:-768mb}" --maxmemory-policy "${MAXMEMORY_POLICY:-volatile-lru}"
           env:
             - name: REDIS_PASSWORD
               valueFrom: {secretKeyRef: {name: tiering, key: REDIS_PASSWORD}}
+            - name: MAXMEMORY # keep the memory limit below at twice this or more, for snapshots
+              valueFrom: {secretKeyRef: {name: tiering, key: TIERING_REDIS_MAXMEMORY, optional: true}}
+            - name: MAXMEMORY_POLICY
+              valueFrom: {secretKeyRef: {name: tiering, key: TIERING_REDIS_MAXMEMORY_POLICY, optional: true}}
           ports: [{name: redis, containerPort: 6379}]
           readinessProbe: {tcpSocket: {port: redis}}
           resources: {requests: {cpu: 100m, memory: 1Gi}, limits: {memory: 2Gi}}

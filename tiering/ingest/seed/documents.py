@@ -23,6 +23,7 @@ FILES = {
     "chart_images": ("png", 2, 30_000),
     "report_exports": ("pdf", 2, 60_000),
     "model_artifacts": ("bin", 1, 200_000),
+    "training_sets": ("bin", 1, 200_000),
 }
 """File dataset → the extension, the number of files per unit, and their maximum size in bytes."""
 

@@ -31,6 +31,7 @@ from tiering.lifecycle.move_context import (
     run_concurrently,
     verify_copy,
 )
+from tiering.lifecycle.plan.storage_class import first_class, nearest_class
 from tiering.model import Column, Dataset, Fingerprint, Span, State, StorageClass, Tier, Unit
 from tiering.model.originals import is_originals
 from tiering.model.table_time import is_epoch
@@ -70,12 +71,16 @@ class LocalLakeFile:
     content: IO[bytes]
     receipt: parquet.ParquetReceipt
 
-    def upload(self, unit: Unit, key: str, locked_until: datetime | None = None) -> UnitRecord:
+    def upload(
+        self, unit: Unit, key: str, locked_until: datetime | None = None, storage_class: str | None = None
+    ) -> UnitRecord:
         """Upload the file under a key that contains its hash, and describe it as a copy of the unit."""
         size, sha256 = self.receipt.size_bytes, self.receipt.sha256
         self.content.seek(0)
         with suppress(errors.AlreadyExists):  # an earlier attempt uploaded the same content
-            self.stores.objects.put_new(key, self.content, size, sha256, locked_until=locked_until)
+            self.stores.objects.put_new(
+                key, self.content, size, sha256, locked_until=locked_until, storage_class=storage_class
+            )
         location = self.stores.location(key)
         return UnitRecord(unit, Tier.COLD, location, False, self.receipt.row_count, size, sha256=sha256)
 
@@ -143,7 +148,7 @@ def write_batches(
             table.result()
             key = lake_key(unit, dataset.unit, file.receipt.sha256)
             context = context.with_record(context.advance_and_commit(State.SEALED, target=stores.location(key)))
-            receipt = file.upload(unit, key, _object_lock_end(context))
+            receipt = file.upload(unit, key, _object_lock_end(context), first_class(dataset, unit.end, context.now))
     object_details = MoveDetails(object_key=key, sha256=receipt.sha256, field_id_max=max(c.field_id for c in columns))
     return context.advance_and_commit(
         state, row_count=receipt.row_count, bytes_after=receipt.size_bytes, details=object_details | details()
@@ -265,6 +270,9 @@ def publish_object(context: MoveContext, connection: Connection, replaces: UnitR
         CommitConflict: another commit updated the Iceberg pointer first; the caller retries the transaction.
     """
     receipt = replace(written_record(context), fingerprint=fingerprint_from_json(context.record.details.fingerprint))
+    if context.dataset.lock and context.dataset.storage:  # see `first_class`
+        stat = context.stores.objects.stat(context.stores.key(receipt.location))
+        receipt = replace(receipt, storage_class=nearest_class(stat.storage_class))
     swap_cold(context.stores, connection, context.dataset, [replaces] if replaces else [], [receipt])
     if replaces is not None:
         context.record_trash(connection, "lake", replaces.location, replaces.size_bytes)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import datetime, timedelta
 
-from tiering.model import Span, StorageClass, Tier
+from tiering.model import Dataset, Span, StorageClass, Tier
 from tiering.policy.spans import due_time, subtract_span
 
 Ladder = Sequence[tuple[StorageClass, Span]]
@@ -45,6 +45,17 @@ def next_class(
         else min(colder_steps, key=lambda s: CLASS_RANKS[s[0]])
     )
     return name, due_time(end, span)
+
+
+def first_class(dataset: Dataset, end: datetime, now: datetime) -> StorageClass:
+    """Return the class in which a unit's lake object is written.
+
+    A change of class makes a new version, and a locked one cannot be deleted. A locked object therefore starts in the
+    coldest class that is due and can be read at once.
+    """
+    due_classes = [name for name, age in dataset.storage if dataset.lock and end <= subtract_span(now, age)]
+    readable_classes = [name for name in due_classes if name is not StorageClass.DEEP_ARCHIVE]
+    return readable_classes[-1] if readable_classes else StorageClass.STANDARD
 
 
 def tier_of(storage_class: StorageClass) -> Tier:

@@ -86,9 +86,16 @@ class S3Objects(ClassedBucket):
 
     @override
     def put_new(
-        self, key: str, file: IO[bytes], size: int, sha256: str, *, locked_until: datetime | None = None
+        self,
+        key: str,
+        file: IO[bytes],
+        size: int,
+        sha256: str,
+        *,
+        locked_until: datetime | None = None,
+        storage_class: str | None = None,
     ) -> None:
-        """`locked_until` requires a bucket with Object Lock enabled.
+        """`locked_until` requires a bucket with Object Lock enabled. A class that the store lacks is omitted.
 
         Without `has_create_only`, two concurrent writers may both succeed. That is harmless if the key is random or
         names its content. Any other caller must check for the capability.
@@ -96,7 +103,7 @@ class S3Objects(ClassedBucket):
         lock: dict[str, Any] = {}
         if locked_until:
             lock = {"ObjectLockMode": "COMPLIANCE", "ObjectLockRetainUntilDate": locked_until}
-        self._put_new(key, file, size, sha256, {"Metadata": {"sha256": sha256}} | lock, _IF_ABSENT)
+        self._put_in_class(storage_class, key, file, size, sha256, {"Metadata": {"sha256": sha256}} | lock, _IF_ABSENT)
 
     def copy_to(self, target: S3Objects, key: str, file: IO[bytes], *, over: bool = False) -> int:
         """Copy an object to another bucket with its headers, metadata, lock and, if the target has it, storage class.

@@ -1,0 +1,85 @@
+"""An upgrade changes no installation's policy, and a new installation gets the current one."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from infra.make_env import COMPOSE, make_lines
+from tests.support.wait import run_program
+from tiering.embedded import Stack
+from tiering.launch import PROJECT
+from tiering.settings import configured_policies, load_settings
+from tiering.shipped_policy import CURRENT_DIGEST, policy_digest
+
+CURRENT, RELEASED = (Path(PROJECT, "deployments", name) for name in ("policies.yaml", "policies-0.3.yaml"))
+OLD_ENV = "TIERING_HOT_PG_URL=postgresql:///a\nTIERING_WARM_PG_URL=postgresql:///a\nTIERING_S3_URL=http://127.0.0.1:1\n"
+
+
+@pytest.fixture
+def env(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in [name for name in os.environ if name.startswith("TIERING_") and "SERVERS" not in name]:
+        monkeypatch.delenv(name)
+    return tmp_path / ".env"
+
+
+def policy_in_force(env):
+    assert load_settings(env).policies.resolve() == configured_policies(env).resolve()
+    return configured_policies(env).resolve()
+
+
+def write_stack_env(env):
+    Stack(env.parent / ".stack", {"postgres", "s3"}).write_env(env)
+
+
+def test_the_shipped_files_are_the_recorded_ones():
+    assert policy_digest(RELEASED) == "e257a6b9a9b2dc9f"
+    assert policy_digest(CURRENT) == CURRENT_DIGEST, "update it; if the file was released, also ship that version"
+
+
+def test_an_earlier_installation_keeps_its_policy_until_it_opts_in(env, monkeypatch):
+    env.write_text(OLD_ENV)
+    write_stack_env(env)
+    assert policy_in_force(env) == RELEASED
+    monkeypatch.chdir(PROJECT)  # a checkout after `git pull`
+    assert policy_in_force(env) == RELEASED
+    env.write_text(OLD_ENV + "TIERING_SHIPPED_POLICY=0.4\n")
+    write_stack_env(env)
+    assert policy_in_force(env) == CURRENT
+
+
+def test_an_earlier_stack_keeps_its_policy_when_its_env_file_is_lost(env):
+    (env.parent / ".stack").mkdir()
+    (env.parent / ".stack" / "stack.json").write_text("{}")
+    write_stack_env(env)
+    assert policy_in_force(env) == RELEASED
+
+
+def test_new_installations_get_the_current_policy(env):
+    assert configured_policies() == CURRENT
+    for _ in range(2):
+        write_stack_env(env)
+        assert policy_in_force(env) == CURRENT
+    env.write_text("".join(f"{name}={value}\n" for name, value in make_lines(COMPOSE).items()))
+    assert policy_in_force(env) == CURRENT
+
+
+def test_a_copy_of_the_shipped_file_is_the_owners(env):
+    env.write_text(OLD_ENV)
+    (env.parent / "deployments").mkdir()
+    copy = Path(shutil.copy(CURRENT, env.parent / "deployments"))
+    assert policy_in_force(env) == copy
+
+
+def test_an_edited_file_of_a_checkout_is_the_owners(tmp_path):
+    for name in ("tiering/__init__.py", "tiering/launch.py", "tiering/shipped_policy.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy(Path(PROJECT, name), tmp_path / name)
+    (tmp_path / "deployments").mkdir()
+    code = "from tiering.shipped_policy import *; print(policy_of_release(Path('deployments/policies.yaml'), '0.3'))"
+    for retention, expected in (("10y", RELEASED), ("20y", CURRENT)):
+        (tmp_path / "deployments/policies.yaml").write_text(CURRENT.read_text().replace("10y", retention))
+        assert Path(run_program([sys.executable, "-c", code], tmp_path).stdout.strip()).name == expected.name
