@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow check format docs lock bench faults matrix lowest engines installed image clean moved
+.PHONY: help demo up down status test test-all test-slow check format docs site lock bench faults matrix lowest engines installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -19,6 +19,7 @@ WILL_DO := import sys, venv, ensurepip; sys.exit(not (3, 11) <= sys.version_info
 SPACE_MB := 2500
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 export PIP_NO_INPUT := 1
+export NO_MKDOCS_2_WARNING := 1
 export PIP_ROOT_USER_ACTION := ignore
 # The tests and the demo start about a hundred processes that import the same modules, so cache their bytecode.
 unexport PYTHONDONTWRITEBYTECODE
@@ -112,16 +113,20 @@ down: $(STAMP) ## stop the stack; the data stays in .stack/
 status: $(STAMP) ## show what is running
 	@$(VENV)/bin/tiering status
 
-check: $(TEST_STAMP) ## check format, lint, types and structure, and run the tests without servers
+check: $(TEST_STAMP) ## check format, lint, types, structure and the site, and run the tests without servers
 	@echo "== ruff format"; $(PY) -m ruff format --check --quiet .
 	echo "== ruff"; $(PY) -m ruff check --quiet .
 	echo "== mypy"; $(PY) -m mypy
+	echo "== the manual's site"; $(PY) -m mkdocs build --strict
 	echo "== structure, pure tests and compatibility with earlier releases"
 	$(PY) -m pytest -q $(PURE)
 
 docs: $(TEST_STAMP) ## regenerate docs/reference/commands.md from the help texts, and prefect.yaml from the policy
 	@$(PY) -m tests.cli.reference
 	@$(PY) -m tiering.cli schedules export --shipped --force --out prefect.yaml
+
+site: $(TEST_STAMP) ## serve the manual, with search and the Python API, at http://127.0.0.1:8000
+	@$(PY) -m mkdocs serve --no-strict
 
 format: $(TEST_STAMP) ## format the code and apply automatic lint fixes
 	@$(PY) -m ruff check --quiet --fix . || true

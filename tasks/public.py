@@ -131,6 +131,13 @@ def move_range(
 ) -> list[Receipt]:
     """Move the units of `[begin, end)` that are due for a transition, and return a receipt for each.
 
+    It runs the checkpoint if that has not happened, and leaves out units that are already in quarantine.
+
+    Args:
+        begin: with a time zone, like `end`. Omit both for the whole dataset.
+        transition: hot-to-warm, compress, warm-to-cold, archive or expire.
+        at: the time to plan for. Default: now.
+
     Raises:
         TieringError: a unit failed. The others were still moved.
     """

@@ -3,6 +3,10 @@
 import re
 from pathlib import Path
 
+from markdown import markdown
+from markdown_it import MarkdownIt
+
+from infra.site.pages import adapt_layout
 from tests.cli import reference
 from tiering.settings import RecoverySettings, ServerSettings, Settings
 
@@ -76,3 +80,11 @@ def test_contributing_lists_every_package():
     text = (ROOT / "CONTRIBUTING.md").read_text()
     packages = [file.parent.name for file in ROOT.glob("tiering/*/__init__.py")]
     assert not [name for name in packages if not re.search(f"`(tiering/)?{name}/`", text)]
+
+
+def test_the_site_finds_the_blocks_that_github_finds():
+    page = "Steps:\n1. Run:\n   ```sh\n   a\n   ```\n2. Then:\n   - b\n\nSee:\n| x |\n|---|\n| `c \\| d` |\n"
+    on_site = markdown(adapt_layout(page), extensions=["tables", "sane_lists", "pymdownx.superfences"])
+    on_github = MarkdownIt().enable("table").render(page)
+    blocks = re.compile(r"</?(?:ol|ul|li|pre|td)|c \| d")
+    assert blocks.findall(on_site) == blocks.findall(on_github)
