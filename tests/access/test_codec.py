@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiering.access.codec import decode, encode
+from tiering.access.codec import decode, encode, encode_exactly
 from tiering.errors import CorruptCopy, PermanentError
 
 TORTURE: list[Any] = [
@@ -87,3 +87,16 @@ def test_malformed_bytes_raise_only_corrupt_copy() -> None:
         except CorruptCopy:
             refused += 1
     assert refused > 500
+
+
+def test_deeply_nested_extensions_are_refused() -> None:
+    payload = b"\x90"
+    for _ in range(2000):
+        payload = b"\x91\xc9" + len(payload).to_bytes(4) + b"\x0c" + payload
+    with pytest.raises(CorruptCopy):
+        decode(payload)
+
+
+@pytest.mark.parametrize("value", [value for value in TORTURE if value != "a" * 70_000], ids=lambda v: type(v).__name__)
+def test_row_values_keep_the_encoding_that_released_clients_read_and_write(value: Any) -> None:
+    assert encode_exactly(value) == encode(value)

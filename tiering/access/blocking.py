@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from tiering import errors
 from tiering.access import extras
+from tiering.access.forks import delay_forks
+from tiering.access.threads import ExitSafeExecutor
 from tiering.model import Policies
 from tiering.settings import Settings
 
@@ -35,8 +37,8 @@ class StoreThreads:
 
     def __init__(self, settings: Settings, policies: Policies) -> None:
         self._settings, self._policies = settings, policies
-        self._reads = ThreadPoolExecutor(READS, thread_name_prefix="cold-read")
-        self._writes = ThreadPoolExecutor(WRITES, thread_name_prefix="cold-write")
+        self._reads = ExitSafeExecutor(READS, thread_name_prefix="cold-read")
+        self._writes = ExitSafeExecutor(WRITES, thread_name_prefix="cold-write")
         self._opening = threading.Lock()
         self._stack = contextlib.ExitStack()
         self._stores: Stores | None = None
@@ -63,7 +65,7 @@ class StoreThreads:
         return await asyncio.get_running_loop().run_in_executor(self._writes, lambda: action(self._ensure_stores()))
 
     def _ensure_stores(self) -> Stores:
-        with self._opening:
+        with self._opening, delay_forks():
             if self._stores is None:
                 # An application must not migrate the ledger: that would lock out workers that are not upgraded yet.
                 stores = opening.open_stores(self._settings, self._policies, migrates=False)

@@ -7,6 +7,7 @@ import logging
 from datetime import UTC, datetime
 
 from tiering.access import extras
+from tiering.access.forks import delay_forks
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
 from tiering.access.plan.freshness import TradingHours
 
@@ -35,7 +36,7 @@ class CalendarCache:
         return None
 
     async def _build_calendar(self, market_year: tuple[str, int], now: datetime) -> None:
-        sessions = self._known[market_year] = await asyncio.to_thread(sessions_for, market_year[0], now)
+        sessions = self._known[market_year] = await asyncio.to_thread(delay_forks()(sessions_for), market_year[0], now)
         if sessions is not None and (gap := sessions.coverage_warning(now)):
             log.warning("%s. Until then, every weekday has the short TTL of trading hours.", gap)
 

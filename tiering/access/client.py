@@ -5,7 +5,7 @@
         bars = await access.read("market_bars", begin, end, where={"symbol": "600519"}, form="pandas")
         await access.write("positions", [row], mode="real_time")
 
-Use one client per process and event loop. It shares connections and in-flight loads, and listens for ledger changes.
+Use one client per event loop. It shares connections and in-flight loads, and listens for ledger changes.
 """
 
 from __future__ import annotations
@@ -15,22 +15,21 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any, Literal
 
+from typing_extensions import override
+
 from tiering import errors
-from tiering.access.blocking import StoreThreads
-from tiering.access.calendars import CalendarCache
-from tiering.access.codec import encode
-from tiering.access.directory import DatasetDirectory, hot_table, tier_of
+from tiering.access.codec import encode_exactly
+from tiering.access.directory import hot_table, tier_of
 from tiering.access.invalidation import row_key
-from tiering.access.metrics import CallCounter, ClientMetrics
+from tiering.access.parts import ClientParts
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
 from tiering.access.plan.trends import SentimentHour, correlate_hours, price_by_hour, sentiment_by_hour
-from tiering.access.read.by_key import Answer, Budgets, KeyReader, Load
+from tiering.access.read.by_key import Answer, Load
 from tiering.access.read.ranges import make_range
-from tiering.access.read.reader import RangeReader
 from tiering.access.read.results import (
     PRICE_COLUMNS,
     SENTIMENT_COLUMNS,
@@ -42,69 +41,28 @@ from tiering.access.read.results import (
     to_cacheable,
     to_form,
 )
-from tiering.access.read.sessions import SessionStore
-from tiering.access.read.sources import CacheLoaders
 from tiering.access.read.statements import StatementParameters
 from tiering.access.read.tickets import Ticket, TicketStatus
-from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import VALUE, pack_header
-from tiering.access.stores.cache.trust import TRUST_SECONDS, CacheTrust
-from tiering.access.stores.mongo import AsyncMongoDatabase
-from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.watch import Watch
-from tiering.access.write.archival import ArchivalWriter
-from tiering.access.write.behind import WriteBehind
 from tiering.access.write.deleting import Deleter
-from tiering.access.write.flushing import JournalFlusher
-from tiering.access.write.replaced import ReplacedDocuments
-from tiering.access.write.through import STATEMENT_SECONDS, WriteThrough, Written
+from tiering.access.write.through import Written
 from tiering.deletion.plan import Deleted
-from tiering.model import Policies, Tier
+from tiering.model import Tier
 from tiering.model.document_time import instant_of
 from tiering.model.table_time import on_clock, time_of
 from tiering.policy.spans import EARLIEST, LATEST
-from tiering.settings import Settings
 
 Where = Literal["auto", "hot", "warm", "cold"]
 Mode = Literal["real_time", "analytical", "archival"]
 DRAIN_SECONDS, ARCHIVAL_SECONDS = 30.0, 600.0
 
 
-class Access:
+class Access(ClientParts):
     """Reads and writes data in any tier. Created by `open_access` and bound to one event loop."""
 
-    def __init__(self, settings: Settings, policies: Policies, budgets: Budgets, metrics: ClientMetrics) -> None:
-        self.metrics, self.budgets, self.policies = metrics, budgets, policies
-        self._calls = CallCounter(metrics)
-        postgres = partial(AsyncPostgres, statement_seconds=STATEMENT_SECONDS, took=self._calls.note_query)
-        self.warm = postgres(settings.warm_pg_url, "warm PostgreSQL")
-        self.hot = self.warm
-        if not settings.is_one_database:
-            self.hot = postgres(settings.hot_pg_url, "hot PostgreSQL")
-        self._bulk = AsyncPostgres(settings.hot_pg_url, "hot PostgreSQL", size=2)
-        self._hot_documents = AsyncMongoDatabase(settings.hot_mongo_url, "hot MongoDB")
-        self._warm_documents = AsyncMongoDatabase(settings.warm_mongo_url or settings.hot_mongo_url, "warm MongoDB")
-        self.cache = CacheClient(settings.redis_url)
-        self._directory = DatasetDirectory(policies, self.hot, self.warm)
-        self.trust = CacheTrust(self.warm, self.cache.set_epoch, self._directory.invalidate_locations)
-        self._calendars = CalendarCache()
-        self._reading = KeyReader(self.cache, self.trust, metrics, budgets, self._calendars)
-        self._sessions = SessionStore(self.cache, settings.redis_url, metrics)
-        self.watch = Watch(self.observe, self._reading.log.symbol_reads, self.cache, metrics, self._calls)
-        self._blocking = StoreThreads(settings, policies)
-        databases, mongo = (self.hot, self.warm), (self._hot_documents, self._warm_documents)
-        self._reader = RangeReader(self._directory, databases, mongo, self._blocking, self.cache, budgets, self._calls)
-        self._tickets = self._reader.tickets
-        self._archival = ArchivalWriter(self._blocking, self._directory, self.cache, metrics)
-        self._sources = CacheLoaders(
-            self._directory, databases, self._hot_documents, self._reader, budgets.warm, self._reading.note_volatility
-        )
-        replaced = ReplacedDocuments(self._hot_documents, self._warm_documents)
-        self._writing = WriteThrough(
-            self.cache, self.trust, self._directory, self._reading, self.hot, self._hot_documents, replaced, metrics
-        )
-        flushing = JournalFlusher(self._directory, self._bulk, self._hot_documents, replaced, self.cache, metrics)
-        self._behind = WriteBehind(settings.journal_dir, self._directory, self._bulk, flushing, metrics)
+    @override
+    def _build(self) -> None:
+        super()._build()
         self._deleter = Deleter(self._blocking, self._directory, self.read, self.flush)
 
     # -- by key --------------------------------------------------------------------------------------------
@@ -115,7 +73,7 @@ class Access:
         Args:
             key: for example `QUOTE.key("600519", "CN")`.
             load: replaces the source of the key's kind.
-            budget: the timeout in seconds. The default is the hot budget, 0.1.
+            budget: the timeout in seconds. The default is 0.1, or with `load` the cold budget, 30.
 
         Raises:
             TimedOut: the budget ran out. The load continues, so the next call may find its result.
@@ -123,24 +81,32 @@ class Access:
         """
         if key.kind.is_sole:
             return (await self.look(key, load, budget=budget)).value
-        return await self._reading.get(key, load or self._loader(key), budget)
+        if asyncio.get_running_loop() is not self._ready_loop:
+            await self._enter()
+        if load is None:
+            return await self._reading.get(key, lambda: self._sources.load(key), budget)
+        return await self._reading.get(key, load, self.budgets.cold if budget is None else budget)
 
     async def look(self, key: Key, load: Load | None = None, *, budget: float | None = None) -> Answer:
         """Like `get`, but also return where the value came from and whether it is confirmed."""
+        await self._enter()
         if key.kind.is_sole:
             if load is not None:
                 raise errors.PermanentError("read", key.text, "its kind has no source", "Use `put` instead of `load`.")
             return Answer(await self._sessions.get(key, self.budgets.hot if budget is None else budget), "cache")
-        return await self._reading.look(key, load or self._loader(key), budget)
+        return await self._reading.look(key, load or self._loader(key), self._budget(load, budget))
 
     async def get_many(
         self, wanted: Sequence[Key], load: Callable[[Key], Awaitable[Any]] | None = None, *, budget: float | None = None
     ) -> list[Any]:
         """Return the values of many keys in order. Cache hits take one round trip per server."""
+        await self._enter()
         source = load or self._sources.load
         session_keys = [key for key in wanted if key.kind.is_sole]
         cache_keys = [key for key in wanted if not key.kind.is_sole] if session_keys else wanted
-        other_values = await self._reading.get_many(cache_keys, lambda key: lambda: source(key), budget)
+        other_values = await self._reading.get_many(
+            cache_keys, lambda key: lambda: source(key), self._budget(load, budget)
+        )
         if not session_keys:
             return other_values
         values = dict(
@@ -158,15 +124,16 @@ class Access:
             Whether the value would survive a failover. True only for a `session:` key that a replica has confirmed.
 
         Raises:
-            PermanentError: the kind has a source; write to its dataset instead.
+            PermanentError: the kind has a source, or the value would not come back equal.
             StoreUnavailable: Redis does not respond.
         """
+        await self._enter()
         if key.kind.source or key.kind is keys.ROW:
             raise errors.PermanentError("put", key.text, "the kind has a source", "Write to its dataset.")
         if key.kind.is_sole:
             return await self._sessions.put(key, value, self.budgets.write)
         seconds = self._reading.lifetime(key)
-        fresh_until, payload = time.time() + seconds, encode(value)
+        fresh_until, payload = time.time() + seconds, encode_exactly(value, accepts_equal=True)
         await self.cache.put(
             key.text, lambda stamp: pack_header(VALUE, stamp, fresh_until) + payload, max(1, int(seconds * 1000))
         )
@@ -174,9 +141,10 @@ class Access:
 
     async def forget(self, key: Key) -> None:
         """Remove a key from the cache, so that the next read queries its source. A `session:` key is lost for good."""
+        await self._enter()
         if key.kind.is_sole:
             return await self._sessions.forget(key, self.budgets.write)
-        return await self.cache.forget(key.text)
+        return await self._reading.forget(key)
 
     async def preload(self, key: Key, *, budget: float | None = None) -> None:
         """Load a key ahead of its first read. A key that is already cached is reloaded and gets a full TTL.
@@ -184,11 +152,15 @@ class Access:
         Raises:
             TimedOut, StoreUnavailable: the cache or the database does not respond.
         """
+        await self._enter()
         await self._reading.preload(key, self._loader(key), self.budgets.hot if budget is None else budget)
 
     def lifetime(self, key: Key) -> float:
         """Return the TTL in seconds that this key would get now."""
         return self._reading.lifetime(key)
+
+    def _budget(self, load: object, budget: float | None) -> float | None:
+        return self.budgets.cold if budget is None and load is not None else budget
 
     def _loader(self, key: Key) -> Load:
         return lambda: self._sources.load(key)
@@ -200,6 +172,7 @@ class Access:
             InDeepArchive: the row's unit is in deep archive; `read` requests its restore.
             TimedOut, StoreUnavailable: as for `get`. A cold row needs a budget of seconds.
         """
+        await self._enter()
         definition = self._directory.dataset(dataset)
         shape = await self._directory.shape(definition, self.budgets.warm)
         if set(key) != set(shape.key):
@@ -261,6 +234,7 @@ class Access:
             NotReconciled: after a restore or failover, the answer could be short until `tiering reconcile` has run.
             TimedOut, StoreUnavailable: a store does not respond within the budget.
         """
+        await self._enter()
         begin, end = (on_clock(self._directory.readable_dataset(dataset), at) for at in (begin, end))
         request = make_range(dataset, begin, end, where, columns, newest_first, limit)
         as_arrow = needs_arrow(form)
@@ -367,19 +341,23 @@ class Access:
         To get the result, use `await ticket.result()` or `ticket.on_ready(callback)`. Any process can also subscribe to
         the Redis channel `ticket.channel` or call `access.poll(ticket.id)`.
         """
+        self._bind()
         begin, end = (on_clock(self._directory.readable_dataset(dataset), at) for at in (begin, end))
         return self._tickets.fetch(make_range(dataset, begin, end, where, columns, newest_first, limit))
 
     async def poll(self, ticket_id: str) -> TicketStatus:
         """Return a ticket's status. Raises NotFound after an hour."""
+        await self._enter()
         return await self._tickets.poll(ticket_id)
 
     async def collect(self, ticket_id: str, form: ResultForm = "arrow") -> Any:
         """Return the result of any process's ready ticket. Raises NotFound after an hour, or if it was too large."""
+        await self._enter()
         return await self._tickets.collect(ticket_id, form)
 
     async def tier_of(self, dataset: str, at: datetime) -> Tier:
         """Return the tier that holds the rows of a timestamp, according to the ledger."""
+        await self._enter()
         locations = await self._directory.locations(dataset, at, at.max.replace(tzinfo=UTC), self.budgets.warm)
         return tier_of([unit for unit in locations if unit.begin <= at < unit.end], at, at.max.replace(tzinfo=UTC))
 
@@ -404,6 +382,7 @@ class Access:
             StoreUnavailable: nothing was written. An archival write may be partly done; a retry resumes it.
             InDeepArchive: the unit of an archival write must be restored first. The error has the expected time.
         """
+        await self._enter()
         definition, seconds = self._directory.dataset(dataset), budget or self.budgets.write
         if not rows:
             return Written(0)
@@ -438,10 +417,12 @@ class Access:
             HeldError, ObjectLocked, InDeepArchive, NotReconciled: some rows cannot be deleted now; none were.
             TimedOut, StoreUnavailable: the delete may be partly done. A retry finishes it.
         """
+        await self._enter()
         return await self._deleter.delete(dataset, (begin, end), where, dry_run, reason, budget or ARCHIVAL_SECONDS)
 
     async def flush(self, seconds: float = DRAIN_SECONDS) -> bool:
         """Wait until this client's analytical rows are in their database. Return False on timeout."""
+        await self._enter()
         return await self._behind.drain(seconds)
 
     async def recover(self, seconds: float = DRAIN_SECONDS) -> bool:
@@ -452,40 +433,9 @@ class Access:
         Raises:
             StoreUnavailable: the journal directory cannot be used.
         """
+        await self._enter()
         await self._behind.start()
         return await self._behind.drain(seconds)
-
-    # -- lifecycle -----------------------------------------------------------------------------------------
-
-    def observe(self) -> None:
-        """Update the circuit breaker metrics now. This also happens every ten seconds."""
-        now = time.monotonic()
-        for store in (self.hot, self.warm, self._hot_documents, self._warm_documents):
-            self.metrics.breaker.labels(store.name).set(store.breaker.state(now))
-        for name, state in self.cache.breakers(now).items():
-            self.metrics.breaker.labels(name).set(state)
-
-    async def start(self) -> None:
-        """Start listening to the ledger. Called by `open_access`."""
-        await self.trust.start(TRUST_SECONDS)
-        self._reading.log.start()
-        for market in ("CN", "HK", "US"):
-            self._calendars.sessions(market, datetime.now(UTC))
-        self.watch.start()
-
-    async def close(self, drain_seconds: float) -> None:
-        """Flush buffered writes and close all connections. Called by `open_access`."""
-        await self._behind.close(drain_seconds)
-        await self._reading.close()
-        self._calendars.close()
-        await self.watch.close()
-        self._tickets.close()
-        await asyncio.to_thread(self._blocking.close)
-        await self.trust.close()
-        await self._sessions.close()
-        await self.cache.close()
-        for store in (self.hot, self.warm, self._bulk, self._hot_documents, self._warm_documents):
-            await store.close()
 
 
 @lru_cache(maxsize=64)

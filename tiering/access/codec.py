@@ -6,9 +6,11 @@ docs/decisions/0015-access-drivers.md compares msgpack with orjson and Arrow IPC
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from functools import partial
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
@@ -22,14 +24,22 @@ from ipaddress import (
 )
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgpack
 
 from tiering.access.stores.driver_values import decode_driver_value, encode_driver_value
 from tiering.errors import CorruptCopy, PermanentError
-from tiering.stores.limits import check_msgpack_nesting
+from tiering.stores.limits import NESTED_MAX, check_msgpack_nesting
 
 _DECIMAL, _DATE, _UUID, _NAIVE, _TIME, _TEXT, _SPAN, _NETWORK, _BIG, _ADDRESS, _CIDR, _DRIVER = range(1, 13)
+_ZONED, _TUPLE, _SET, _FROZEN_SET = range(13, 17)
+_COLLECTIONS: dict[type, int] = {tuple: _TUPLE, set: _SET, frozenset: _FROZEN_SET}
+_UNIX_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_HINT = "Convert it to built-in types, such as dicts, lists, text and numbers."
+
+DEPTH_MAX = 16
+"""Extensions inside extensions. Each level takes tens of kilobytes of the C stack."""
 
 
 def _make_extension(code: int, data: bytes) -> msgpack.ExtType:
@@ -84,6 +94,54 @@ _PACK: dict[type, Callable[[Any], tuple[int, bytes]]] = {
 }
 
 
+def _pack_exactly(value: Any, accepts_equal: bool) -> bytes:
+    hook = partial(_exact_extension, accepts_equal)
+    packed: bytes = msgpack.packb(value, default=hook, strict_types=True, buf_size=1024)
+    return packed
+
+
+def _exact_extension(accepts_equal: bool, value: Any) -> Any:
+    """Like `_pack_extension`, but keep tuples, sets and time zones, and refuse what would come back changed."""
+    kind = type(value)
+    if kind is datetime and value.tzinfo is not None:
+        return _pack_aware(value, accepts_equal)
+    if kind is time and value.tzinfo is not None and value.utcoffset() is None:
+        raise PermanentError("cache", "time", "its time zone has no fixed offset", _HINT)
+    if kind in _PACK or isinstance(value, UUID):
+        return _pack_extension(value)
+    if kind in _COLLECTIONS:
+        return _make_extension(_COLLECTIONS[kind], _pack_exactly(list(value), accepts_equal))
+    if kind is not re.Pattern and (parts := encode_driver_value(value)) is not None:
+        return _make_extension(_DRIVER, encode(parts))
+    if accepts_equal:
+        if isinstance(value, tuple):
+            return _exact_extension(accepts_equal, tuple(value))
+        if isinstance(value, datetime) and value == (plain := datetime.combine(value.date(), value.timetz())):
+            return _exact_extension(accepts_equal, plain)
+        if isinstance(value, (*_BASES, *_PACK)) and not isinstance(value, datetime):
+            return _pack_extension(value)
+    raise PermanentError("cache", kind.__name__, "a value of this type cannot be cached exactly", _HINT)
+
+
+def _pack_aware(value: datetime, accepts_equal: bool) -> Any:
+    zone = value.tzinfo
+    assert zone is not None
+    if isinstance(zone, ZoneInfo) and zone.key:
+        return _make_extension(_ZONED, f"{value.replace(tzinfo=None).isoformat()} {value.fold} {zone.key}".encode())
+    fixed_offset = zone.utcoffset(None)
+    if fixed_offset is None and not accepts_equal:
+        raise PermanentError("cache", "datetime", "its time zone is neither a ZoneInfo nor a fixed offset", _HINT)
+    if fixed_offset is None or fixed_offset:
+        return _pack_extension(value)
+    elapsed = value - _UNIX_EPOCH
+    return msgpack.Timestamp(elapsed.days * 86400 + elapsed.seconds, elapsed.microseconds * 1000)
+
+
+def _unpack_zoned(data: bytes) -> datetime:
+    local_time, fold, zone = data.decode().split(" ", 2)
+    return datetime.fromisoformat(local_time).replace(tzinfo=ZoneInfo(zone), fold=int(fold))
+
+
 def _unpack_timedelta(data: bytes) -> timedelta:
     return timedelta(*map(int, data.split(b",")))
 
@@ -100,16 +158,44 @@ _UNPACK: dict[int, Callable[[bytes], Any]] = {
     _BIG: lambda data: int(data.decode()),
     _ADDRESS: lambda data: ip_address(data.decode()),
     _CIDR: lambda data: ip_network(data.decode()),
-    _DRIVER: lambda data: decode_driver_value(*decode(data)),
+    _ZONED: _unpack_zoned,
+}
+_FROM_MEMBERS: dict[int, Callable[[Any], Any]] = {
+    _DRIVER: lambda parts: decode_driver_value(*parts),
+    **{code: kind for kind, code in _COLLECTIONS.items()},
 }
 
 
-def _unpack_extension(code: int, data: bytes) -> Any:
-    return _UNPACK[code](data)
+def _unpack_extension(code: int, data: bytes, depth: int = 0) -> Any:
+    if code in _UNPACK:
+        return _UNPACK[code](data)
+    if depth >= DEPTH_MAX:
+        raise ValueError("nested too deeply")
+    hook = partial(_unpack_extension, depth=depth + 1)
+    return _FROM_MEMBERS[code](msgpack.unpackb(data, ext_hook=hook, timestamp=3, strict_map_key=False))
+
+
+def encode_exactly(value: Any, *, accepts_equal: bool = False) -> bytes:
+    """Encode an application's value so that `decode` returns the same.
+
+    With `accepts_equal`, an instance of a subclass, such as an enum member, may come back as an equal built-in value.
+
+    Raises:
+        PermanentError: the value would come back changed, or not at all.
+    """
+    try:
+        payload = _pack_exactly(value, accepts_equal)
+        decode(payload)
+    except (TypeError, ValueError, RecursionError, CorruptCopy) as exc:
+        cause = "it is too large, is nested too deeply, or has an invalid member"
+        raise PermanentError("cache", type(value).__name__, cause, _HINT) from exc
+    return payload
 
 
 def encode(value: Any) -> bytes:
     """Encode None, numbers, text, bytes, lists, dicts, and the other values that asyncpg and PyMongo return.
+
+    Tuples come back as lists, and timestamps in UTC.
 
     Raises:
         PermanentError: the value contains another type.
@@ -130,13 +216,22 @@ def encode_row(value: Any) -> bytes | None:
 
 
 def decode(payload: bytes) -> Any:
-    """Decode a value. Tuples come back as lists, and timestamps in UTC.
+    """Decode a value.
 
     Raises:
         CorruptCopy: the bytes are not in our format.
     """
     try:
-        check_msgpack_nesting(payload)
+        if len(payload) > NESTED_MAX:  # saves a call on every hit
+            check_msgpack_nesting(payload)
         return msgpack.unpackb(payload, ext_hook=_unpack_extension, timestamp=3, strict_map_key=False)
-    except (ValueError, LookupError, TypeError, ArithmeticError, RecursionError, msgpack.UnpackException) as exc:
+    except (
+        ValueError,
+        LookupError,
+        TypeError,
+        ArithmeticError,
+        OSError,
+        RecursionError,
+        msgpack.UnpackException,
+    ) as exc:
         raise CorruptCopy("read", "cache", f"the value cannot be decoded: {type(exc).__name__}") from exc

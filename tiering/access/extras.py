@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from tiering import errors
+from tiering.access.forks import delay_forks
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,8 @@ class _DeferredModule:
 def load(module: Any) -> ModuleType:
     """Import a result of `Extra.module` now, at a time or in a thread that can wait for it. Raises MissingExtra."""
     module._extra.require("import", module._name)
-    return import_module(module._name)
+    with delay_forks():
+        return import_module(module._name)
 
 
 _LAKE_PACKAGES = ("boto3", "duckdb", "duckdb_extension_httpfs", "numba", "redis", "tenacity")

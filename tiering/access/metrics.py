@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -15,8 +16,20 @@ from prometheus_client.registry import Collector
 from typing_extensions import override
 
 from tiering import errors
+from tiering.access.plan.bypass import (
+    NO_URL,
+    STARTING,
+    UNTRUSTED,
+    bypass_reason,
+    describe_bypass,
+)
 from tiering.access.plan.histogram import bucket_of
 from tiering.access.plan.reports import DATABASE, ClientReport
+
+log = logging.getLogger(__name__)
+
+QUIET_SECONDS = 300.0
+"""A reason to bypass the cache is logged again only after it has not occurred for this long."""
 
 _SECONDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30)
 
@@ -69,6 +82,27 @@ class ClientMetrics:
         self.rejected = counter("tiering_access_rows_rejected", "Journal rows that their database rejected.")
         self.evicted = gauge("tiering_access_evicted_keys", "Keys that Redis has evicted since it started.")
         self.used_bytes = gauge("tiering_access_used_bytes", "Memory used by Redis.")
+        self.uncached = counter("tiering_access_uncached", "Loads and writes without the cache, by reason.", ["reason"])
+        self._quiet_until: dict[str, float] = {}
+        self._uncacheable_kinds: set[str] = set()
+
+    def note_bypass(self, cause: str) -> None:
+        """Count a load or a write that could not use the cache, and log the first one of an outage."""
+        reason, now = bypass_reason(cause), time.monotonic()
+        self.uncached.labels(reason.name).inc()
+        if now >= self._quiet_until.get(reason.name, now):
+            level = logging.INFO if cause in (NO_URL, STARTING) else logging.WARNING
+            log.log(level, "%s. %s", describe_bypass(cause), reason.hint)
+        self._quiet_until[reason.name] = now + QUIET_SECONDS
+        if cause != STARTING:  # this client's own writes now make the cache untrusted, which is no news
+            self._quiet_until[bypass_reason(UNTRUSTED).name] = now + QUIET_SECONDS
+
+    def note_uncacheable(self, kind: str, problem: str) -> None:
+        """Count a loaded value that cannot be cached exactly, and log the first one of its key kind."""
+        self.uncached.labels("value").inc()
+        if kind not in self._uncacheable_kinds:
+            self._uncacheable_kinds.add(kind)
+            log.warning("a value of kind %s is loaded on every read (%s). Convert it to built-in types.", kind, problem)
 
 
 class CallCounter:

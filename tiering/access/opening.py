@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import atexit
+import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial, update_wrapper
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar
 
-from anyio.from_thread import BlockingPortal, start_blocking_portal
 from prometheus_client import CollectorRegistry
 
 from tiering.access import extras
 from tiering.access.client import DRAIN_SECONDS, Access
 from tiering.access.metrics import ClientMetrics
 from tiering.access.read.by_key import Budgets
+from tiering.access.threads import LoopThread
 from tiering.context import load_policies
 from tiering.model import Policies
 from tiering.settings import Settings, load_settings
@@ -51,18 +53,28 @@ async def open_access(
     Raises:
         SettingsError, PolicyError: a setting or the policy file is invalid.
     """
+    access = await _create_client(settings, policies=policies, budgets=budgets, registry=registry)
+    try:
+        await access.start()
+        yield access
+    finally:
+        await access.close(drain_seconds)
+
+
+async def _create_client(
+    settings: Settings | None,
+    *,
+    policies: Policies | None = None,
+    budgets: Budgets | None = None,
+    registry: CollectorRegistry | None = None,
+) -> Access:
     active_settings = settings or load_settings()
     active_policies = policies or load_policies(active_settings.policies)
     client_class: type[Access] = Access
     if active_settings.traces:
         extras.TRACES.require("read settings", "TIERING_TRACES")
         client_class = tracing.TracedAccess
-    access = client_class(active_settings, active_policies, budgets or Budgets(), ClientMetrics(registry))
-    try:
-        await access.start()
-        yield access
-    finally:
-        await access.close(drain_seconds)
+    return client_class(active_settings, active_policies, budgets or Budgets(), ClientMetrics(registry))
 
 
 def _make_blocking(
@@ -82,7 +94,7 @@ def _make_blocking(
 class SyncAccess:
     """A blocking version of `Access`. Call it from any thread, but not from a coroutine, whose loop it would block."""
 
-    def __init__(self, access: Access, loop: BlockingPortal) -> None:
+    def __init__(self, access: Access, loop: LoopThread) -> None:
         self._access, self._loop = access, loop
 
     get = _make_blocking(Access.get)
@@ -104,6 +116,25 @@ class SyncAccess:
 
 @contextmanager
 def open_sync_access(settings: Settings | None = None, **options: Any) -> Iterator[SyncAccess]:
-    """Open the client for a program without asyncio. Arguments and errors are those of `open_access`."""
-    with start_blocking_portal() as loop, loop.wrap_async_context_manager(open_access(settings, **options)) as access:
+    """Open the client for a program without asyncio. Arguments and errors are those of `open_access`.
+
+    It may be opened before a fork, and used or closed in an exit handler. If it is never closed, it flushes at exit.
+    """
+    drain_seconds = options.pop("drain_seconds", DRAIN_SECONDS)
+    loop, access = LoopThread(), None
+
+    def flush_at_exit() -> None:
+        if access is not None and loop.is_started:
+            loop.call(partial(access.flush, drain_seconds))
+
+    atexit.register(flush_at_exit)
+    try:
+        access = loop.call(partial(_create_client, settings, **options))
+        loop.call(access.start)
         yield SyncAccess(access, loop)
+    finally:
+        if not sys.is_finalizing():  # by then the loop's thread no longer runs
+            atexit.unregister(flush_at_exit)
+            with closing(loop):
+                if access is not None and loop.is_started:
+                    loop.call(partial(access.close, drain_seconds))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, suppress
@@ -12,6 +13,12 @@ from pathlib import Path
 from pydantic import SecretStr
 
 from tiering import errors, suite_files
+from tiering.access.plan.bypass import (
+    UNAVAILABLE,
+    bypass_reason,
+    describe_bypass,
+)
+from tiering.access.stores.cache.diagnosis import find_bypass_cause
 from tiering.backup.api import backed_up_stores
 from tiering.backup.location import SHARED_DISK_HINT, shared_disk_warning
 from tiering.backup.sources import sources_to_back_up
@@ -68,7 +75,7 @@ def run_checks(settings: Settings, policies: Policies, stack_dir: Path = Path(".
     kinds: tuple[tuple[StoreName, Callable[[str, SecretStr], Iterable[DoctorRemark]], Callable[[], object]], ...] = (
         (StoreName.POSTGRESQL, partial(check_postgres_server, settings), find_postgres_bin),
         (StoreName.MONGODB, lambda name, url: check_mongo(name, mongo_facts(url, name)), find_mongod),
-        (StoreName.REDIS, lambda name, url: check_redis(name, redis_facts(url)), find_redis_server),
+        (StoreName.REDIS, check_redis_server, find_redis_server),
     )
     backed_up = backed_up_stores(settings)
     for store, check, find_program in kinds:
@@ -116,6 +123,14 @@ def _run_check(server: str, check: Callable[[], Iterable[DoctorRemark]]) -> list
         return list(check())
     except errors.TieringError as exc:
         return [DoctorRemark(server, "answer", DoctorVerdict.PROBLEM, exc.cause, exc.hint)]
+
+
+def check_redis_server(server: str, url: SecretStr) -> Iterator[DoctorRemark]:
+    """Check Redis, and report what makes applications bypass it, in the words of their log."""
+    yield from _run_check(server, lambda: check_redis(server, redis_facts(url)))
+    cause = asyncio.run(find_bypass_cause(url))
+    if (reason := bypass_reason(cause)) is not UNAVAILABLE:  # the first check reports an outage
+        yield DoctorRemark(server, "cache", DoctorVerdict.PROBLEM, describe_bypass(cause), reason.hint)
 
 
 def _check_policy(settings: Settings) -> Iterator[DoctorRemark]:

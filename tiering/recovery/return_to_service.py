@@ -35,6 +35,7 @@ from tiering.stores.mongo.server.connection import url_addresses
 from tiering.stores.opening import Stores, open_stores
 from tiering.stores.owner.plan import LAKE
 from tiering.stores.owner.take_over import is_owner_gone, take_over
+from tiering.stores.redis.urls import parse_redis_url
 
 log = logging.getLogger(__name__)
 
@@ -120,7 +121,8 @@ def _is_configured_store(settings: Settings, store: StoreName, place: str) -> bo
         case StoreName.MONGODB:
             return any(url_addresses(url) & url_addresses(SecretStr(place)) for url in urls)
         case StoreName.REDIS:
-            return any(_address(url.get_secret_value()) == _address(place) for url in urls)
+            nodes = set(parse_redis_url(SecretStr(place)).seeds)
+            return any(nodes.intersection(parse_redis_url(url).seeds) for url in urls)
         case StoreName.LAKE:
             return place == IN_PLACE or _address(place) == _address(settings.s3_url)
     return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 import socket
 import subprocess
@@ -121,3 +122,13 @@ def one_redis(*options: str | Path, program: str = "") -> Iterator[OneRedis]:
 
 def configuration(user: str, **settings: Any) -> dict[str, Any]:
     return {"user_id": user, "settings": settings, "updated_at": datetime.now(UTC)}
+
+
+def client_environment(settings: Settings) -> dict[str, str]:
+    """Return the environment in which another process opens a client with these settings."""
+    environment = dict(os.environ)
+    for name in settings.model_fields_set:
+        if (value := getattr(settings, name)) is not None:
+            text = value.get_secret_value() if isinstance(value, SecretStr) else str(value)
+            environment[f"TIERING_{name.upper()}"] = text
+    return environment

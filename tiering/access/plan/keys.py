@@ -59,9 +59,12 @@ class Kind:
         """Build a key from its parts.
 
         Raises:
-            PermanentError: the number of parts is wrong, or one is empty.
+            PermanentError: the number of parts is wrong, or one is empty or not text.
         """
-        return _make_key(self, parts)
+        try:
+            return _make_key(self, parts)
+        except TypeError:  # also from the lookup of an unhashable part
+            raise PermanentError("make key", self.pattern, "a part is not text", "Convert it with `str`.") from None
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +95,8 @@ def _part_names(pattern: str) -> tuple[str, ...]:
 @lru_cache(maxsize=65536)
 def _make_key(kind: Kind, parts: tuple[str, ...]) -> Key:
     names = kind.parts
+    if not all(isinstance(part, str) for part in parts):
+        raise TypeError("a part is not text")
     if len(parts) != len(names) or not all(parts):
         raise PermanentError("make key", kind.pattern, f"it needs {', '.join(names)}, none empty", "Pass every part.")
     if kind.by_user:

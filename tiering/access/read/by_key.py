@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -22,13 +23,17 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.calendars import CalendarCache
-from tiering.access.codec import decode, encode, encode_row
+from tiering.access.codec import decode
 from tiering.access.metrics import ClientMetrics
+from tiering.access.plan.bypass import (
+    UNTRUSTED,
+)
 from tiering.access.plan.calendars import local_date
 from tiering.access.plan.freshness import PHASE_SECONDS, ExchangePhase, apply_jitter, time_to_live
-from tiering.access.plan.keys import ROW, Key, market_of
+from tiering.access.plan.keys import Key, market_of
+from tiering.access.read.loaded import LoadedValue
 from tiering.access.read.read_log import ReadLog, reading_as
-from tiering.access.read.single_flight import LoadResult, SharedLoad, SharedLoads
+from tiering.access.read.single_flight import HUNG_SECONDS_MAX, LoadResult, SharedLoad, SharedLoads
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.connection import CALL_SECONDS
 from tiering.access.stores.cache.entries import (
@@ -111,11 +116,12 @@ class KeyReader:
     async def get(self, key: Key, load: Load, budget: float | None = None) -> Any:
         """Implement `Access.get`. The hit path is inlined here for speed."""
         began = time.monotonic()
+        entry: CacheEntry | None = None
         if self._trust.allows(began):
             try:
                 entry = await self._cache.get(key.text)
-            except errors.StoreUnavailable:
-                entry = None
+            except errors.StoreUnavailable as exc:
+                entry = self._unanswered(exc, budget)
             if entry is not None and entry.state == VALUE and entry.fresh_until > time.time():
                 try:
                     value = decode(entry.payload)
@@ -125,14 +131,12 @@ class KeyReader:
                 else:
                     self._count_hit(key, began)
                     return value
-        else:
-            entry = None
         return (await self._answer_in_budget(key, load, entry, began, budget)).value
 
     async def look(self, key: Key, load: Load, budget: float | None = None) -> Answer:
         """Like `get`, but also return where the value came from."""
         began = time.monotonic()
-        entry = await self._read_cache(key, began)
+        entry = await self._read_cache(key, began, budget)
         if entry is not None and entry.state == VALUE:
             try:
                 decode(entry.payload)
@@ -172,6 +176,11 @@ class KeyReader:
                 values[index] = answer.value
         return values
 
+    async def forget(self, key: Key) -> None:
+        """Implement `Access.forget`. The next read does not wait for a load in flight either."""
+        self._shared_loads.abandon(key.text)
+        await self._cache.forget(key.text)
+
     async def _drop_corrupt(self, key: Key) -> None:
         """Delete an entry that cannot be decoded. Another program wrote it, and the database has the right value."""
         with contextlib.suppress(errors.StoreUnavailable):
@@ -190,14 +199,21 @@ class KeyReader:
         if not self._count % HIT_SAMPLE:
             self._metrics.hit_seconds.observe(time.monotonic() - began)
 
-    async def _read_cache(self, key: Key, now: float) -> CacheEntry | None:
-        """Read a cache entry; None if the cache is not trusted or does not respond."""
+    async def _read_cache(self, key: Key, now: float, budget: float | None) -> CacheEntry | None:
+        """Read a cache entry; None if the cache is not trusted."""
         if not self._trust.allows(now):
             return None
         try:
             return await self._cache.get(key.text)
-        except errors.StoreUnavailable:
+        except errors.StoreUnavailable as exc:
+            return self._unanswered(exc, budget)
+
+    def _unanswered(self, problem: errors.StoreUnavailable, budget: float | None) -> CacheEntry | None:
+        """Stand in for a failed GET: None to try Redis again for a lease, or a fence if the budget is too short."""
+        if (budget or self._budgets.hot) * LEASE_SHARE > CALL_SECONDS:
             return None
+        self._metrics.note_bypass(problem.cause)
+        return CacheEntry(FENCE)
 
     async def _answer_in_budget(
         self, key: Key, load: Load, entry: CacheEntry | None, began: float, budget: float | None
@@ -209,7 +225,7 @@ class KeyReader:
                 answer = await self._resolve(key, load, entry, began, seconds)
         except TimeoutError:
             self._metrics.reads.labels(key.kind.name, "timeout").inc()
-            hint = "Retry: the load continues in the background."
+            hint = "Retry: the load continues in the background. Or pass a larger `budget`."
             raise errors.TimedOut("read", key.text, f"no response within {seconds:g} s", hint) from None
         except errors.StoreUnavailable:
             self._metrics.reads.labels(key.kind.name, "unavailable").inc()
@@ -227,18 +243,20 @@ class KeyReader:
             if entry is not None and (answer := self._answer_from(key, load, entry)):
                 return answer
             try:
-                result = await self._shared_loads.share(key.text, partial(fetch, entry=entry), began)
+                result = await self._shared_loads.share(key.text, partial(fetch, entry=entry), began, seconds)
+            except errors.TimedOut:
+                raise  # a slow statement is not an outage
             except errors.StoreUnavailable:
                 return await self.read_unconfirmed(key)
             if result is not None:
-                return Answer(result.value, result.source)
-            entry = await self._read_cache(key, time.monotonic())
+                return Answer(result.value.copy(), result.source)
+            entry = await self._read_cache(key, time.monotonic(), seconds)
         # The key is too contended. Bypass the cache, sharing one query with all callers in the same situation.
         uncached = await self._shared_loads.share(
-            f"{key.text} alone", partial(self._load_uncached, load=load), time.monotonic()
+            f"{key.text} alone", partial(self._load_uncached, key=key, load=load), time.monotonic(), seconds
         )
         assert uncached is not None  # it stays joinable until it ends
-        return Answer(uncached.value, "database")
+        return Answer(uncached.value.copy(), "database")
 
     def _answer_from(self, key: Key, load: Load, entry: CacheEntry) -> Answer | None:
         """Answer from a fresh entry, or from a stale one and start its refresh. Return None otherwise."""
@@ -246,13 +264,23 @@ class KeyReader:
         if entry.header and entry.fresh_until > now:
             return Answer(decode(entry.payload) if entry.state == VALUE else None, "cache")
         if entry.header and entry.state == VALUE and entry.fresh_until + key.kind.stale_seconds > now:
-            self._run_in_background(self._refresh(key, load, entry))
+            self._run_in_background(self._refresh(key, load, entry, HUNG_SECONDS_MAX))
             return Answer(decode(entry.payload), "stale")
         return None
 
-    async def _load_uncached(self, shared: SharedLoad, *, load: Load) -> LoadResult:
+    async def _load(self, key: Key, load: Load) -> LoadedValue:
+        loading = load()
+        if not inspect.isawaitable(loading):
+            hint = "Define it with `async def`, or pass `lambda: asyncio.to_thread(function)`."
+            raise errors.PermanentError("read", key.text, "`load` is not asynchronous", hint)
+        value = LoadedValue(await loading)
+        if value.problem:
+            self._metrics.note_uncacheable(key.kind.name, value.problem)
+        return value
+
+    async def _load_uncached(self, shared: SharedLoad, *, key: Key, load: Load) -> LoadResult:
         shared.note_query(time.monotonic())
-        return LoadResult(await load(), is_current=False)
+        return LoadResult(await self._load(key, load), is_current=False)
 
     async def read_unconfirmed(self, key: Key) -> Answer:
         """Answer from the cache, unconfirmed, while the database is unavailable."""
@@ -263,7 +291,8 @@ class KeyReader:
             entry = await self._cache.get(key.text)
         except errors.StoreUnavailable as exc:
             raise reason from exc
-        if entry.state not in (VALUE, NOTHING):
+        is_invalidated = self._trust.epoch and not entry.fresh_until  # by a restart, a bypassing write or an erasure
+        if entry.state not in (VALUE, NOTHING) or is_invalidated:
             raise reason
         value = decode(entry.payload) if entry.state == VALUE else None
         return Answer(value, "cache" if entry.fresh_until > time.time() else "stale", is_confirmed=False)
@@ -274,18 +303,21 @@ class KeyReader:
         """Load a value from the database, and cache it unless it was written in the meantime."""
         lease = FillLease(new_token())
         epoch, has_lease = 0, False
-        if (entry is None or entry.state != FENCE) and await self._trust.confirm(time.monotonic()):
+        is_fenced = entry is not None and entry.state == FENCE
+        if not is_fenced and not await self._trust.confirm(time.monotonic()):
+            self._metrics.note_bypass(UNTRUSTED)
+        elif not is_fenced:
             epoch = self._trust.epoch
             try:
                 held_entry = await self._acquire_lease(shared, key, lease, lease_timeout)
                 has_lease = held_entry is None
                 if held_entry is not None and (answer := self._answer_from(key, load, held_entry)):
-                    return LoadResult(answer.value, False, answer.source)
-            except errors.StoreUnavailable:
-                has_lease = False
+                    return LoadResult(LoadedValue(answer.value), False, answer.source)
+            except errors.StoreUnavailable as exc:
+                self._metrics.note_bypass(exc.cause)
         shared.note_query(time.monotonic())
         try:
-            value = await load()
+            value = await self._load(key, load)
         except BaseException:
             if has_lease:
                 self._run_in_background(self._cache.fill(key.text, lease.content, lambda _: b"", 0))
@@ -298,7 +330,8 @@ class KeyReader:
         shared.publish(value)
         try:
             return LoadResult(value, is_current=await fill_task and is_trusted)
-        except errors.StoreUnavailable:
+        except errors.StoreUnavailable as exc:
+            self._metrics.note_bypass(exc.cause)
             return LoadResult(value, is_current=False)
 
     async def _acquire_lease(
@@ -320,15 +353,15 @@ class KeyReader:
             await asyncio.sleep(wait)
             wait = min(wait * 2, 0.01)
 
-    async def _fill_entry(self, key: Key, expected: bytes, value: Any, lease_stamp: bytes) -> bool:
+    async def _fill_entry(self, key: Key, expected: bytes, value: LoadedValue, lease_stamp: bytes) -> bool:
         """Replace `expected` with a value, unless the server or epoch has changed since the stamp `lease_stamp`."""
-        seconds = self.lifetime(key) if value is not None else float(key.kind.missing_seconds)
-        pack = encode_row if key.kind.source or key.kind is ROW else encode
-        if seconds <= 0 or (payload := b"" if value is None else pack(value)) is None:
+        payload = value.payload
+        seconds = self.lifetime(key) if payload else float(key.kind.missing_seconds)
+        if seconds <= 0 or payload is None:
             return await self._cache.fill(key.text, expected, lambda _: b"", 0)
-        state = NOTHING if value is None else VALUE
+        state = VALUE if payload else NOTHING
         until = time.time() + seconds
-        stale_seconds = key.kind.stale_seconds if value is not None else 0
+        stale_seconds = key.kind.stale_seconds if payload else 0
         is_same = True
 
         def content(stamp: bytes) -> bytes:
@@ -341,12 +374,13 @@ class KeyReader:
             and is_same
         )
 
-    async def _refresh(self, key: Key, load: Load, entry: CacheEntry) -> None:
+    async def _refresh(self, key: Key, load: Load, entry: CacheEntry, seconds: float | None = None) -> None:
         """Claim an entry, reload its value, and store it unless it was written in the meantime."""
         until = max(entry.fresh_until, time.time() + CLAIM_SECONDS)
         header = await self._cache.claim(key.text, entry.header, lambda stamp: pack_header(VALUE, stamp, until))
         if header is not None:
-            await self._fill_entry(key, header, await load(), stamp_of(header))
+            async with asyncio.timeout(seconds):
+                await self._fill_entry(key, header, await self._load(key, load), stamp_of(header))
 
     async def preload(self, key: Key, load: Load, budget: float) -> None:
         """Implement `Access.preload`: load an absent key like a miss, and refresh a cached one like a stale entry."""

@@ -12,8 +12,11 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
-from tiering.access.codec import decode, encode
+from tiering.access.codec import decode, encode_exactly
 from tiering.access.metrics import ClientMetrics
+from tiering.access.plan.bypass import (
+    bypass_reason,
+)
 from tiering.access.plan.keys import Key
 from tiering.access.stores.cache.client import CacheClient
 from tiering.stores.redis.sessions import put_command, session_value
@@ -32,11 +35,13 @@ class SessionStore:
 
         Raises:
             StoreUnavailable: the key's master does not respond. Its replica takes over within seconds.
+            AccessDenied: Redis refuses the password or the command.
         """
         try:
             raw = await self._cache.execute(key.text, "GET", key.text, seconds=seconds)
-        except errors.StoreUnavailable:
+        except errors.StoreUnavailable as exc:
             self._metrics.reads.labels(key.kind.name, "unavailable").inc()
+            _raise_if_denied(exc)
             raise
         # Other applications may write these keys too. A value in another format counts as missing.
         value = session_value(raw, time.time())
@@ -45,14 +50,27 @@ class SessionStore:
 
     async def put(self, key: Key, value: Any, seconds: float) -> bool:
         """Store the value with its kind's TTL, and return whether a replica has it. Raises like `get`."""
-        command = put_command(key.text, encode(value), key.kind.seconds)
-        replicas = await self._writes.execute(key.text, *command, seconds=seconds)
+        command = put_command(key.text, encode_exactly(value, accepts_equal=True), key.kind.seconds)
+        replicas = await self._write(key, command, seconds)
         return isinstance(replicas, int) and replicas > 0  # without a replica, this is SET's reply
 
     async def forget(self, key: Key, seconds: float) -> None:
         """Delete the value. Raises like `get`."""
-        await self._writes.execute(key.text, "UNLINK", key.text, seconds=seconds)
+        await self._write(key, ("UNLINK", key.text), seconds)
+
+    async def _write(self, key: Key, command: tuple[Any, ...], seconds: float) -> Any:
+        try:
+            return await self._writes.execute(key.text, *command, seconds=seconds)
+        except errors.StoreUnavailable as exc:
+            _raise_if_denied(exc)
+            raise
 
     async def close(self) -> None:
         """Close the write connections."""
         await self._writes.close()
+
+
+def _raise_if_denied(problem: errors.StoreUnavailable) -> None:
+    """Report a refusal as permanent: a session has no database to fall back on, and a retry will not help."""
+    if bypass_reason(problem.cause).name in ("login", "acl"):
+        raise errors.AccessDenied(*problem.args) from None

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -23,6 +24,10 @@ KEPT_SECONDS = 2.0
 
 KEPT_MAX = 1000
 LATE_SECONDS = 0.1
+
+HUNG_SECONDS, HUNG_SECONDS_MAX = 5.0, 60.0
+"""A load that has outlasted this and its first caller's budget is replaced. Its successor gets twice as long, up to the
+maximum, so that a load that is merely slow finishes in the end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +47,21 @@ class LoadResult:
 class SharedLoad:
     """A load in flight. It stops being joinable before it checks whether its result is current."""
 
-    __slots__ = ("is_joinable", "loaded", "next_load", "queried_at", "task")
+    __slots__ = (
+        "_is_abandoned",
+        "_waiting",
+        "began_at",
+        "is_joinable",
+        "loaded",
+        "next_load",
+        "queried_at",
+        "seconds",
+        "task",
+    )
 
-    def __init__(self, loaded: asyncio.Future[LoadResult]) -> None:
+    def __init__(self, loaded: asyncio.Future[LoadResult], seconds: float) -> None:
+        self.began_at, self.seconds = time.monotonic(), seconds
+        self._is_abandoned, self._waiting = False, 0
         self.is_joinable = True
         self.queried_at = math.inf
         self.loaded = loaded
@@ -61,6 +78,22 @@ class SharedLoad:
         if not self.loaded.done():
             self.loaded.set_result(LoadResult(value, is_current=False))
 
+    async def wait(self) -> LoadResult:
+        """Wait for the value."""
+        self._waiting += 1
+        try:
+            return await asyncio.shield(self.loaded)
+        finally:
+            self._waiting -= 1
+            if self._is_abandoned:
+                self.abandon()
+
+    def abandon(self) -> None:
+        """Cancel the load as soon as no caller waits for it."""
+        self._is_abandoned = True
+        if not self._waiting and not self.loaded.done():
+            self.task.cancel()
+
 
 class SharedLoads:
     """The loads in flight, by name. Bound to one event loop."""
@@ -72,7 +105,7 @@ class SharedLoads:
         self._sweeper: asyncio.TimerHandle | None = None
 
     async def share(
-        self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]], requested_at: float
+        self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]], requested_at: float, budget: float = 0.0
     ) -> LoadResult | None:
         """Start a load or join one in flight. Errors are shared too. Cancelling a caller does not cancel the load.
 
@@ -81,20 +114,25 @@ class SharedLoads:
             load: must call `SharedLoad.note_query` before it queries the database, and `SharedLoad.publish` if it has
                 a value but does not know yet whether that is current.
             requested_at: when the caller arrived.
+            budget: how long the caller waits, in seconds.
 
         Returns:
             None if the load in flight was no longer joinable. The caller should read the cache again.
         """
-        shared = self._running.get(name)
+        shared, seconds = self._running.get(name), max(budget, HUNG_SECONDS)
+        if shared is not None and not shared.loaded.done() and requested_at > shared.began_at + shared.seconds:
+            self.abandon(name)
+            seconds = max(seconds, min(2 * shared.seconds, HUNG_SECONDS_MAX))
+            shared = None
         if shared is None:
             finished = self._finished.get(name)
             if finished is not None and requested_at < finished.queried_at:
                 return finished.loaded.result()
-            return await asyncio.shield(self._start_load(name, load).loaded)
+            return await self._start_load(name, load, seconds).wait()
         was_joinable = shared.is_joinable
         result: LoadResult | None = None
         try:
-            result = await asyncio.shield(shared.loaded)
+            result = await shared.wait()
             if requested_at < shared.queried_at:
                 return result
             result = await asyncio.shield(shared.task)
@@ -104,14 +142,19 @@ class SharedLoads:
         if result is not None and result.is_current:
             return result if was_joinable else None
         # The query started before this caller arrived. All such callers share the next load.
-        if shared.next_load is None:
+        if shared.next_load is None or shared.next_load.task.cancelling():
             running = self._running.get(name, shared)  # a finished load is listed until its callback has run
-            shared.next_load = self._start_load(name, load) if running is shared else running
-        return await asyncio.shield(shared.next_load.loaded)
+            shared.next_load = self._start_load(name, load, seconds) if running is shared else running
+        return await shared.next_load.wait()
 
-    def _start_load(self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]]) -> SharedLoad:
+    def abandon(self, name: str) -> None:
+        """Let later callers start a new load. Those that wait for the one in flight still get its result."""
+        if (shared := self._running.pop(name, None)) is not None:
+            shared.abandon()
+
+    def _start_load(self, name: str, load: Callable[[SharedLoad], Awaitable[LoadResult]], seconds: float) -> SharedLoad:
         loop = asyncio.get_running_loop()
-        shared = self._running[name] = SharedLoad(loop.create_future())
+        shared = self._running[name] = SharedLoad(loop.create_future(), seconds)
 
         async def run() -> LoadResult:
             try:

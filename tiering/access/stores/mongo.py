@@ -182,7 +182,8 @@ class AsyncMongoDatabase:
                 result = await log_in_async(self._url or SecretStr(""), action, mongo_errors.is_login_refused)
         except pymongo.errors.PyMongoError as exc:
             problem = mongo_errors.translate_error(exc, operation, subject)
-            if isinstance(problem, errors.StoreUnavailable):
+            is_slow_query = isinstance(exc, pymongo.errors.ExecutionTimeout)
+            if isinstance(problem, errors.StoreUnavailable) and not is_slow_query:
                 self.breaker.record_failure(time.monotonic())
             if exc.timeout:
                 cause = f"{self.name} did not respond within {seconds:g} s"

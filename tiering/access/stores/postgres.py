@@ -10,15 +10,18 @@ import asyncio
 import contextlib
 import json
 import logging
+import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import lru_cache
 from typing import Any, TypeVar
+from weakref import WeakValueDictionary
 
 import asyncpg
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.access.forks import disconnect_on_fork, require_process
 from tiering.access.stores.breaker import CircuitBreaker
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.access.stores.postgres_login import connection_arguments, open_session
@@ -29,6 +32,7 @@ from tiering.stores.postgres.connection import READ_ONLY, classify_sqlstate
 log = logging.getLogger(__name__)
 
 POOL_MAX = 16
+PROBE_SECONDS = 2.0
 _HINT = "Check the server with `tiering stack status`."
 _CONNECTION_ERRORS = (
     OSError, asyncpg.InterfaceError, asyncpg.PostgresConnectionError, ConnectionError,
@@ -44,12 +48,21 @@ def quote_name(*names: str) -> str:
     return ".".join('"' + name.replace('"', '""') + '"' for name in names)
 
 
+class _UnsharedConnection(asyncpg.Connection):  # type: ignore[misc]
+    """A connection that a forked process cannot use."""
+
+    def __init__(self, protocol: Any, transport: asyncio.BaseTransport, *arguments: Any, **options: Any) -> None:
+        super().__init__(protocol, transport, *arguments, **options)
+        disconnect_on_fork(transport)
+
+
 class AsyncPostgres:
     """One PostgreSQL database. Connects lazily, and is bound to one event loop.
 
     Args:
         name: used in messages.
-        size: the pool size. Waiting for a connection counts towards a call's timeout.
+        size: the connections for one subject. The pool has a quarter more, which a locked table cannot take.
+            Waiting for a connection counts towards a call's timeout.
         statement_seconds: the server-side `statement_timeout`; None for the standard session setting.
         took: called with the name and each call's latency, including the pool wait, even if the call failed.
     """
@@ -68,6 +81,10 @@ class AsyncPostgres:
         self._url, self._size, self._statement_seconds = url, size, statement_seconds
         self._pool: asyncpg.Pool[Any] | None = None
         self._releasing: set[asyncio.Future[None]] = set()
+        self._shares: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._probe: asyncio.Task[None] | None = None
+        self._timeout_count = 0
+        self._pid = os.getpid()
 
     def __repr__(self) -> str:
         return f"AsyncPostgres({self.name})"
@@ -107,8 +124,9 @@ class AsyncPostgres:
         if self.breaker.is_tripped and not self.breaker.allows(now):
             raise errors.StoreUnavailable(operation, subject, f"the circuit breaker of {self.name} is open", _HINT)
         connection = None
+        share = self._shares.get(subject) or self._shares.setdefault(subject, asyncio.Semaphore(self._size))
         try:
-            async with FairTimeout(seconds):
+            async with FairTimeout(seconds), share:
                 pool = self._pool or await self._ensure_pool()
                 connection = await pool.acquire()
                 try:
@@ -118,7 +136,7 @@ class AsyncPostgres:
                     # not repeat one in a transaction, which is now rolled back.
                     result = await action(connection)
         except TimeoutError:
-            self.breaker.record_failure(time.monotonic())
+            self._note_timeout()
             self._terminate(connection)
             raise errors.TimedOut(
                 operation, subject, f"{self.name} did not respond within {seconds:g} s", _HINT
@@ -151,6 +169,27 @@ class AsyncPostgres:
         self.breaker.record_success()
         return result
 
+    def _note_timeout(self) -> None:
+        self._timeout_count += 1
+        if self._probe is None:
+            self._probe = asyncio.create_task(self._probe_server())
+
+    async def _probe_server(self) -> None:
+        """Count timeouts as failures only if a new connection fails too. A lock or a slow query is not an outage."""
+        try:
+            async with FairTimeout(PROBE_SECONDS):
+                connection = await self._connect(**connection_arguments(self._url, self.name))
+            connection.terminate()
+        except asyncpg.TooManyConnectionsError:
+            self.breaker.record_success()
+        except (errors.TieringError, asyncpg.PostgresError, *_CONNECTION_ERRORS):
+            for _ in range(self._timeout_count):
+                self.breaker.record_failure(time.monotonic())
+        else:
+            self.breaker.record_success()
+        finally:
+            self._probe, self._timeout_count = None, 0
+
     def _on_released(self, release_task: asyncio.Future[None]) -> None:
         self._releasing.discard(release_task)
         if not release_task.cancelled():
@@ -165,7 +204,10 @@ class AsyncPostgres:
 
     def _translate_error(self, exc: asyncpg.PostgresError, operation: str, subject: str) -> errors.TieringError:
         family, hint = classify_sqlstate(exc.sqlstate or "")
-        if issubclass(family, errors.StoreUnavailable):
+        is_slow = isinstance(exc, asyncpg.QueryCanceledError)
+        if is_slow:
+            family = errors.TimedOut
+        if issubclass(family, errors.StoreUnavailable) and not is_slow:
             self.breaker.record_failure(time.monotonic())
         else:
             self.breaker.record_success()
@@ -180,7 +222,7 @@ class AsyncPostgres:
                 **arguments,
                 connect=self._connect,
                 min_size=0,
-                max_size=self._size,
+                max_size=self._size + self._size // 4,
                 init=_set_json_codecs,
                 # No caller leaves session state behind, and the default reset costs a round trip.
                 reset=_nothing_to_reset,
@@ -190,6 +232,8 @@ class AsyncPostgres:
         return self._pool
 
     async def _connect(self, *arguments: Any, **options: Any) -> Any:
+        require_process(self._pid, self.name)
+        options["connection_class"] = _UnsharedConnection
         return await log_in_async(
             self._url,
             lambda: open_session(self._url, self.name, *arguments, **options),
@@ -221,6 +265,8 @@ class AsyncPostgres:
 
     async def close(self) -> None:
         """Close the connections immediately."""
+        if self._probe is not None:
+            self._probe.cancel()
         pool, self._pool = self._pool, None
         if pool is not None:
             pool.terminate()

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from datetime import datetime
-from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 from typing_extensions import override
@@ -32,6 +31,7 @@ from tiering.model.text import plural
 from tiering.policy.instants import parse_instant
 from tiering.settings import Settings
 from tiering.stores.redis.slots import read_topology
+from tiering.stores.redis.urls import format_node, parse_redis_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
 BEATS_MAX = 10_000
@@ -88,7 +88,8 @@ class RedisBackups(StoreBackups):
 
     @override
     def redact(self, place: str) -> str:
-        return f"redis://{urlsplit(place).netloc.rpartition('@')[2]}"
+        nodes = ",".join(format_node(host, port) for host, port in parse_redis_url(SecretStr(place)).seeds)
+        return f"unix://{nodes}" if place.startswith("unix:") else f"redis://{nodes}"
 
     @override
     @contextmanager

@@ -11,15 +11,12 @@ from contextlib import closing, suppress
 from typing import Any
 
 from pydantic import SecretStr
-from redis import Redis
-from redis.backoff import NoBackoff
 from redis.exceptions import ResponseError
-from redis.retry import Retry
 from typing_extensions import override
 
 from tiering import errors
 from tiering.model.regions import Role
-from tiering.stores.redis.errors import map_redis_errors
+from tiering.stores.redis.errors import connect_node, map_redis_errors
 from tiering.stores.redis.topology import ClusterNode, cluster_nodes, node_url
 from tiering.stores.servers.heartbeat import RedisBeats
 
@@ -173,9 +170,7 @@ class RegionRedis:
 
     def _connect(self, node: ClusterNode | None = None) -> Any:
         url = self._url if node is None else node_url(self._url, node)
-        options: dict[str, Any] = {"socket_timeout": TIMEOUT_SECONDS, "socket_connect_timeout": TIMEOUT_SECONDS}
-        options |= {"decode_responses": True, "retry": Retry(NoBackoff(), 0), "single_connection_client": True}
-        return Redis.from_url(url.get_secret_value(), **options)
+        return connect_node(url, TIMEOUT_SECONDS, single_connection_client=True)
 
 
 class RegionRedisBeats(RedisBeats):

@@ -12,11 +12,10 @@ from pathlib import Path
 from typing import Any
 
 from pydantic import SecretStr
-from redis import Redis
 from redis.exceptions import ResponseError
 
 from tiering import errors
-from tiering.stores.redis.errors import connect_redis, map_redis_errors
+from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.slots import connect_master, run_pipeline
 from tiering.stores.redis.topology import ClusterTopology
 
@@ -81,7 +80,7 @@ def find_stack(url: SecretStr) -> Path:
     """Return the directory of the local embedded stack that runs a server, or raise Unsupported."""
     with (
         map_redis_errors("query", "Redis"),
-        closing(Redis.from_url(url.get_secret_value(), decode_responses=True)) as client,
+        closing(connect_node(url)) as client,
         suppress(ResponseError),  # managed services disable CONFIG
     ):
         directory = Path(client.config_get("dir").get("dir") or "")

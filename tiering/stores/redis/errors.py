@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 from pydantic import SecretStr
@@ -19,28 +19,58 @@ from redis.exceptions import (
 from redis.retry import Retry
 
 from tiering import errors
+from tiering.stores.redis.urls import parse_redis_url, url_of_node
 
 
 def connect_redis(url: SecretStr, seconds: float = 5.0, **options: Any) -> Any:
     """Connect to a cluster through any node, or to a standalone server. See `connect_node` for options and errors."""
-    node = connect_node(url, seconds, **options)
+    seed = _find_seed(url, seconds)
+    node = _create_client(Redis, seed, seconds, options)
     try:
         node.execute_command("CLUSTER SLOTS")
-    except ResponseError:
+    except ResponseError as exc:
+        if isinstance(exc, NoPermissionError) and _is_cluster_node(node):
+            node.close()
+            raise  # a scan of this node alone would miss keys
         return node
     node.close()
-    return _create_client(RedisCluster, url, seconds, options)
+    return _create_client(RedisCluster, seed, seconds, options)
 
 
 def connect_node(url: SecretStr, seconds: float = 10.0, **options: Any) -> Any:
-    """Create a client for one server, with a timeout of `seconds`.
+    """Create a client for one server, or the first seed node that responds, with a timeout of `seconds`.
 
     It does not retry by default, because a retry would hide a server that restarted during an operation.
 
     Raises:
         SettingsError: the URL is malformed.
     """
-    return _create_client(Redis, url, seconds, options)
+    return _create_client(Redis, _find_seed(url, seconds), seconds, options)
+
+
+def _find_seed(url: SecretStr, seconds: float) -> SecretStr:
+    """Return the URL of the first seed node that responds. A single one is not contacted."""
+    seeds = [url_of_node(url, host, port) for host, port in parse_redis_url(url).seeds]
+    if len(seeds) == 1:
+        return seeds[0]
+    failures = []
+    for seed in seeds:
+        try:
+            with closing(_create_client(Redis, seed, seconds, {})) as node:
+                if _is_cluster_node(node):
+                    return seed
+        except RedisError as exc:
+            failures.append(exc)
+        else:
+            cause = "it lists several nodes, but they are not a cluster"
+            raise errors.SettingsError("read settings", "TIERING_REDIS_URL", cause, "Name only the primary.")
+    raise next((exc for exc in failures if isinstance(exc, AuthenticationError)), failures[0])
+
+
+def _is_cluster_node(node: Any) -> bool:
+    reply = node.execute_command("HELLO")  # no ACL rule can forbid it
+    values = reply.values() if isinstance(reply, dict) else reply
+    return "cluster" in values or b"cluster" in values
 
 
 def _create_client(kind: Any, url: SecretStr, seconds: float, options: dict[str, Any]) -> Any:

@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from typing import Any
-from urllib.parse import unquote, urlsplit
 
 from pydantic import SecretStr
 from redis import Redis
@@ -22,6 +21,7 @@ from tiering import errors
 from tiering.model.hash_slots import SLOTS
 from tiering.stores.redis.errors import connect_node, map_redis_errors
 from tiering.stores.redis.topology import ClusterMaster, ClusterTopology, cluster_nodes, node_url, own_node
+from tiering.stores.redis.urls import parse_redis_url
 
 SLOTS_AT_ONCE = 256
 KEYS_AT_ONCE, KEYS_AT_FIRST = 256, 16
@@ -46,8 +46,8 @@ def read_topology(url: SecretStr, *, with_empty: bool = False) -> ClusterTopolog
         info = client.info("server") | client.info("cluster")
         version = str(info["redis_version"])
         if not int(info.get("cluster_enabled", 0)):
-            parts = urlsplit(url.get_secret_value())
-            server = ClusterMaster(str(info["run_id"]), parts.hostname or "127.0.0.1", parts.port or 6379, 0, ())
+            host, port = parse_redis_url(url).seeds[0]
+            server = ClusterMaster(str(info["run_id"]), host, port, 0, ())
             return ClusterTopology(False, 0, (server,), (), version)
         masters = _list_masters(client, url, with_empty)
         migrations: list[str] = []
@@ -304,8 +304,8 @@ def run_pipeline(node: Any, commands: Sequence[tuple[Any, ...]]) -> list[Any]:
 
 
 def _auth_arguments(url: SecretStr) -> tuple[str, ...]:
-    parts = urlsplit(url.get_secret_value())
-    return ("AUTH2", unquote(parts.username or "default"), unquote(parts.password)) if parts.password else ()
+    parts = parse_redis_url(url)
+    return ("AUTH2", parts.username or "default", parts.password) if parts.password else ()
 
 
 @contextmanager

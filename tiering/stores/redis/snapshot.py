@@ -14,7 +14,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from typing import IO, Any, cast
-from urllib.parse import unquote, urlsplit
 
 from pydantic import SecretStr
 
@@ -22,6 +21,7 @@ from tiering import errors
 from tiering.model.text import plural
 from tiering.stores.redis.errors import connect_node, map_redis_errors
 from tiering.stores.redis.tls import tls_context
+from tiering.stores.redis.urls import parse_redis_url
 
 TIMEOUT_SECONDS = 60.0
 BLOCK = 1 << 16
@@ -48,7 +48,7 @@ def open_snapshot(url: SecretStr, subject: str) -> Iterator[tuple[RdbSnapshot, i
         StoreUnavailable: the master refuses, disconnects, or sends nothing for a minute.
         AccessDenied: the user may not replicate.
     """
-    parts = urlsplit(url.get_secret_value())
+    parts = parse_redis_url(url)
     try:
         with _connect(url) as sock, sock.makefile("rb") as file:
             _log_in(sock, file, parts.username, parts.password, subject)
@@ -73,9 +73,14 @@ def open_snapshot(url: SecretStr, subject: str) -> Iterator[tuple[RdbSnapshot, i
 
 
 def _connect(url: SecretStr) -> socket.socket:
-    parts, tls = urlsplit(url.get_secret_value()), tls_context(url)
-    host = parts.hostname or "127.0.0.1"
-    sock = socket.create_connection((host, parts.port or 6379), TIMEOUT_SECONDS)
+    host, port = parse_redis_url(url).seeds[0]
+    if not port:
+        with socket.socket(socket.AF_UNIX) as sock:
+            sock.settimeout(TIMEOUT_SECONDS)
+            sock.connect(host)
+            return sock.dup()
+    tls = tls_context(url)
+    sock = socket.create_connection((host, port), TIMEOUT_SECONDS)
     return tls.wrap_socket(sock, server_hostname=host) if tls else sock
 
 
@@ -224,7 +229,7 @@ def _skip_string(reader: IO[bytes]) -> None:
 def _log_in(sock: socket.socket, file: IO[bytes], user: str | None, password: str | None, subject: str) -> None:
     if not password:
         return
-    words = [unquote(word).encode() for word in ([user] if user else []) + [password]]
+    words = [word.encode() for word in ([user] if user else []) + [password]]
     try:
         _send_command(sock, file, subject, b"AUTH", *words)
     except errors.StoreUnavailable as exc:

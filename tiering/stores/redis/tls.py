@@ -5,9 +5,9 @@ from __future__ import annotations
 import ssl
 
 from pydantic import SecretStr
-from redis.connection import parse_url
 
 from tiering import errors
+from tiering.stores.redis.urls import parse_redis_url
 
 
 def tls_context(url: SecretStr) -> ssl.SSLContext | None:
@@ -16,9 +16,10 @@ def tls_context(url: SecretStr) -> ssl.SSLContext | None:
     Raises:
         SettingsError: a certificate or key file cannot be used.
     """
-    if not url.get_secret_value().startswith("rediss:"):
+    parts = parse_redis_url(url)
+    if not parts.is_tls:
         return None
-    options = parse_url(url.get_secret_value())  # type: ignore[no-untyped-call]
+    options = parts.options
     context = ssl.create_default_context()
     try:
         if "ssl_ca_certs" in options or "ssl_ca_path" in options:
@@ -31,6 +32,7 @@ def tls_context(url: SecretStr) -> ssl.SSLContext | None:
         hint = "Check the files in ssl_ca_certs, ssl_certfile and ssl_keyfile."
         raise errors.SettingsError("read settings", "TIERING_REDIS_URL", str(exc), hint) from None
     is_verified = options.get("ssl_cert_reqs") != "none"
-    context.check_hostname = is_verified and options.get("ssl_check_hostname", True)
+    ignores_hostname = options.get("ssl_check_hostname", "").lower() in ("0", "f", "false", "n", "no")
+    context.check_hostname = is_verified and not ignores_hostname
     context.verify_mode = ssl.CERT_REQUIRED if is_verified else ssl.CERT_NONE
     return context

@@ -8,11 +8,11 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 
 from tiering.model.hash_slots import Slots
+from tiering.stores.redis.urls import parse_redis_url, url_of_node
 
 
 class SlotMigration(NamedTuple):
@@ -89,7 +89,8 @@ def parse_nodes(reply: str, url: SecretStr | None = None) -> list[ClusterNode]:
     `url` is that of the queried node. With TLS, announced hostnames replace IP addresses, because certificates name
     hosts. A node that does not know its own address yet gets the URL's host.
     """
-    url_parts = urlsplit(url.get_secret_value() if url else "")
+    parts = parse_redis_url(url) if url else None
+    is_tls, url_host = (parts.is_tls, parts.seeds[0][0]) if parts else (False, "")
     nodes = []
     for line in filter(None, reply.splitlines()):
         node_id, address, flags, master_id, _ping, _pong, epoch, link, *entries = line.split()
@@ -99,7 +100,7 @@ def parse_nodes(reply: str, url: SecretStr | None = None) -> list[ClusterNode]:
         migrations = re.findall(r"\[(\d+)-([<>])-(\w+)\]", line)
         node = ClusterNode(
             node_id=node_id,
-            host=hostname if hostname and url_parts.scheme == "rediss" else ip.strip("[]") or url_parts.hostname or "",
+            host=hostname if hostname and is_tls else ip.strip("[]") or url_host,
             port=int(port),
             flags=frozenset(flags.split(",")),
             master_id=master_id,
@@ -125,7 +126,4 @@ def own_node(client: Any) -> ClusterNode:
 
 def node_url(url: SecretStr, node: ClusterNode | ClusterMaster) -> SecretStr:
     """Return a node's URL, with the credentials and options of the cluster's `url`."""
-    parts = urlsplit(url.get_secret_value())
-    login, at_sign, _ = parts.netloc.rpartition("@")
-    host = f"[{node.host}]" if ":" in node.host else node.host
-    return SecretStr(parts._replace(netloc=f"{login}{at_sign}{host}:{node.port}").geturl())
+    return url_of_node(url, node.host, node.port)

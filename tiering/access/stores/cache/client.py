@@ -13,6 +13,9 @@ from typing import Any
 from pydantic import SecretStr
 
 from tiering import errors
+from tiering.access.plan.bypass import (
+    STARTING,
+)
 from tiering.access.stores.breaker import BreakerState
 from tiering.access.stores.cache.connection import CALL_SECONDS, ServerConnection
 from tiering.access.stores.cache.entries import (
@@ -50,13 +53,22 @@ class CacheClient:
     """The cache at one URL. Connects lazily, and is bound to one event loop.
 
     Args:
-        url: a server or any cluster node. With None, every operation raises StoreUnavailable.
+        url: a server, or nodes of a cluster. With None, every operation raises StoreUnavailable.
         epoch: the database's cache epoch (trust.py).
         copied: if the server has a replica, follow each command with a WAIT of up to WAIT_MS and return its reply.
             Use it only for writes, since WAIT blocks the whole connection.
+        bypassed: called with the cause when a lease or a fence cannot be set.
     """
 
-    def __init__(self, url: SecretStr | None, epoch: int = 0, *, copied: bool = False) -> None:
+    def __init__(
+        self,
+        url: SecretStr | None,
+        epoch: int = 0,
+        *,
+        copied: bool = False,
+        bypassed: Callable[[str], None] = lambda cause: None,
+    ) -> None:
+        self._bypassed = bypassed
         self._servers = CacheServers(url, epoch)
         self._is_copied = copied
 
@@ -132,7 +144,10 @@ class CacheClient:
         server, raw = await self._run_command(key, build_command, seconds)
         if not lease.stamp:
             entry = unpack_entry(raw, server.stamp)
-            return entry if entry.fresh_until else CacheEntry(FENCE)
+            if entry.fresh_until:
+                return entry
+            self._bypassed(server.restriction or STARTING)
+            return CacheEntry(FENCE)
         if raw is None:
             return None
         entry = unpack_entry(raw, server.stamp)
@@ -182,7 +197,11 @@ class CacheClient:
         Raises:
             StoreUnavailable: at least one fence may not be set.
         """
-        await self._eval_many(FENCE_SCRIPT, [(key, lambda _: (token, milliseconds)) for key in keys])
+        try:
+            await self._eval_many(FENCE_SCRIPT, [(key, lambda _: (token, milliseconds)) for key in keys])
+        except errors.StoreUnavailable as exc:
+            self._bypassed(exc.cause)
+            raise
 
     async def unfence(
         self, token: bytes, contents: Sequence[tuple[str, Callable[[bytes], bytes] | None, int]]
@@ -239,7 +258,7 @@ class CacheClient:
         """Like `forget`, in one round trip per server."""
         groups: dict[ServerConnection, list[str]] = {self._servers.only: list(keys)} if self._servers.only else {}
         for key in () if groups else keys:
-            groups.setdefault(await self._servers.find(key, CALL_SECONDS), []).append(key)
+            groups.setdefault(await self._servers.find(key, 2 * CALL_SECONDS), []).append(key)
 
         async def drop(server: ServerConnection, texts: list[str]) -> list[str]:
             parts = [texts] if self._servers.only is server else [[text] for text in texts]
@@ -290,7 +309,7 @@ class CacheClient:
                 key, lambda server: ("EVAL", script.text, 1, key, *arguments(server)), seconds, is_raw=True
             )
         if isinstance(reply, Exception):
-            raise errors.StoreUnavailable("change", key, str(reply), "See the Redis log.")
+            raise server.unavailable(reply, "change")
         return reply
 
     async def _eval_many(self, script: LuaScript, requests: Sequence[tuple[str, CommandBuilder]]) -> list[Any]:
@@ -370,7 +389,7 @@ class CacheClient:
             elif is_raw:
                 return server, reply
             else:
-                raise errors.StoreUnavailable("query", str(server.address), text, "See the Redis log.")
+                raise server.unavailable(text)
         raise errors.StoreUnavailable("query", str(server.address), cause, "Retry.")
 
     async def _call_with_asking_and_wait(

@@ -9,21 +9,28 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import os
+import secrets
 import time
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, cast
 
 import hiredis
 from pydantic import SecretStr
 from typing_extensions import override
 
 from tiering import errors
+from tiering.access.forks import disconnect_on_fork, require_process
+from tiering.access.plan.bypass import (
+    bypass_reason,
+)
 from tiering.access.stores.breaker import CircuitBreaker
-from tiering.access.stores.cache.entries import FENCE_SECONDS
+from tiering.access.stores.cache.entries import FENCE_SECONDS, FORGET_SCRIPT
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.stores.login import log_in_async
+from tiering.stores.redis.urls import format_node
 
 CALL_SECONDS = 0.05
 """The default timeout of a command: half the budget of a hot read."""
@@ -39,12 +46,15 @@ LATE_SECONDS = 0.01
 
 STAMP_BYTES = 8
 
-_HINT = "Check Redis with `tiering stack status`."
+RECHECK_SECONDS = 5.0
+"""How often a restricted connection checks whether its user has been granted more."""
+
+_CHECKS: Sequence[tuple[Any, ...]] = (("INFO", "server"), ("EVALSHA", FORGET_SCRIPT.sha, 0))
 
 
 @dataclass(frozen=True, slots=True)
 class RedisAddress:
-    """A server's address and credentials."""
+    """A server's address and credentials. With port 0, the host is the path of a Unix socket."""
 
     host: str
     port: int
@@ -55,7 +65,7 @@ class RedisAddress:
     connect_seconds: float = 0.5
 
     def __str__(self) -> str:
-        return f"Redis {self.host}:{self.port}"
+        return f"Redis {format_node(self.host, self.port)}"
 
 
 @dataclass(slots=True)
@@ -70,7 +80,12 @@ class _PendingRequest:
 
 
 class ServerConnection(asyncio.Protocol):
-    """A connection that opens on demand, reconnects, and loads `scripts` first. Bound to one event loop."""
+    """A connection that opens on demand, reconnects, and loads `scripts` first. Bound to one event loop.
+
+    Attributes:
+        restriction: the server's refusal of INFO or of scripts. Without them a restart would go unnoticed, or a lease
+            could not be filled, so the connection stores no loaded values. It still carries fences and sessions.
+    """
 
     def __init__(self, address: RedisAddress, epoch: int = 0, scripts: Sequence[bytes] = ()) -> None:
         self.address = address
@@ -93,9 +108,18 @@ class ServerConnection(asyncio.Protocol):
         self.has_replica = False
         self.opened_at = 0.0
         self._storing_from = 0.0
+        self.restriction = ""
+        self._failure = "timed out"
+        self._is_slow_to_fail = False
+        self._pid = os.getpid()
 
     def __repr__(self) -> str:
         return f"ServerConnection({self.address})"
+
+    def unavailable(self, problem: object, operation: str = "query") -> errors.StoreUnavailable:
+        """Build the error for a failure or an error reply, with its remedy."""
+        cause = str(problem).partition(", with args beginning")[0]  # they may be a password or a value
+        return errors.StoreUnavailable(operation, str(self.address), cause, bypass_reason(cause).hint)
 
     def set_epoch(self, epoch: int) -> None:
         """Start a new epoch, which changes the stamp."""
@@ -105,7 +129,7 @@ class ServerConnection(asyncio.Protocol):
     @property
     def storing_stamp(self) -> bytes:
         """The stamp for new values. Empty while the server accepts none, because it may have lost fences."""
-        return self.stamp if time.monotonic() >= self._storing_from else b""
+        return self.stamp if time.monotonic() >= self._storing_from and not self.restriction else b""
 
     def mark_started(self, age: float = 0.0) -> None:
         """Record that the server started, or replaced a lost master, `age` seconds ago."""
@@ -115,6 +139,8 @@ class ServerConnection(asyncio.Protocol):
         """Connect within `seconds` if necessary, then wait until the server accepts values."""
         if not self.is_open:
             await self.ensure_connected(seconds)
+        if self.restriction:
+            raise self.unavailable(self.restriction)
         while (seconds_left := self._storing_from - time.monotonic()) > 0:
             await asyncio.sleep(seconds_left)  # may wake slightly early
 
@@ -164,7 +190,7 @@ class ServerConnection(asyncio.Protocol):
         now = time.monotonic()
         future = self._loop.create_future()
         if self._transport is None:
-            raise errors.StoreUnavailable("query", str(self.address), "the connection broke", _HINT)
+            raise self.unavailable("the connection broke")
         if not self._out:
             self._was_idle = not self._pending
             self._loop.call_soon(self._flush)
@@ -180,7 +206,7 @@ class ServerConnection(asyncio.Protocol):
     def _flush(self) -> None:
         if self._was_idle:
             self._alive_at = time.monotonic()  # measure the server's silence from the send, not from the queueing
-        if self._transport is not None and self._out:
+        if self._transport is not None and self._out and not self._transport.is_closing():  # uvloop would raise
             self._transport.write(b"".join(self._out) if len(self._out) > 1 else self._out[0])
         self._out.clear()
 
@@ -191,39 +217,44 @@ class ServerConnection(asyncio.Protocol):
             raise errors.StoreUnavailable("query", str(self.address), "the client is closed")
         if self._opening is None:
             if not self.breaker.allows(time.monotonic()):
-                raise errors.StoreUnavailable("query", str(self.address), "its circuit breaker is open", _HINT)
+                raise self.unavailable(f"its circuit breaker is open: {self._failure}")
             if self._transport is not None:
                 return  # still connected, and the breaker is half-open: this call is the trial
             self._opening = self._loop.create_task(self._open())
             self._opening.add_done_callback(ignore_failure)
+        if self._is_slow_to_fail and seconds <= CALL_SECONDS:  # leave a read's budget to the database
+            raise self.unavailable(self._failure, "connect")
         # Shielded, so that one caller's timeout does not cancel the connection attempt for the others.
         try:
             async with FairTimeout(max(seconds, self.address.connect_seconds)):
                 await asyncio.shield(self._opening)
         except TimeoutError:
-            raise errors.StoreUnavailable("connect", str(self.address), "timed out", _HINT) from None
+            raise self.unavailable("timed out", "connect") from None
 
     async def _open(self) -> None:
-        address = self.address
+        address, began = self.address, time.monotonic()
         try:
+            require_process(self._pid, str(address))
             async with FairTimeout(address.connect_seconds):
                 self._reader = hiredis.Reader()
-                await self._loop.create_connection(lambda: self, address.host, address.port, ssl=address.ssl)
-                secret = address.password or SecretStr("")
-                await log_in_async(secret, self._log_in, lambda exc: isinstance(exc, errors.AccessDenied))
-        except (OSError, TimeoutError, errors.StoreUnavailable) as exc:
-            self.disconnect(f"{type(exc).__name__}: {exc}" if str(exc) else "timed out")
+                if address.port:
+                    await self._loop.create_connection(lambda: self, address.host, address.port, ssl=address.ssl)
+                else:
+                    await self._loop.create_unix_connection(lambda: self, address.host)
+            await log_in_async(address.password or SecretStr(""), self._log_in, _is_login_refused)
+        except (OSError, errors.TieringError) as exc:
+            self._failure = exc.cause if isinstance(exc, errors.TieringError) else str(exc) or "timed out"
+            self._is_slow_to_fail = time.monotonic() - began > CALL_SECONDS
+            self.disconnect(self._failure)
             self.breaker.record_failure(time.monotonic())
-            raise errors.StoreUnavailable("connect", str(address), str(exc) or "timed out", _HINT) from exc
-        except errors.TieringError:
-            self.disconnect("refused")
-            raise
+            raise self.unavailable(self._failure, "connect") from exc
         finally:
             self._opening = None
+        self._failure, self._is_slow_to_fail = "timed out", False
         self.breaker.record_success()
 
     async def _log_in(self) -> None:
-        """Authenticate, and identify the server process by its run ID, which differs after a restart or failover."""
+        """Authenticate, load the scripts, and identify the server process."""
         address = self.address
         commands: list[tuple[Any, ...]] = []
         if address.password is not None:
@@ -231,30 +262,47 @@ class ServerConnection(asyncio.Protocol):
             commands.append(("AUTH", address.username, secret) if address.username else ("AUTH", secret))
         if address.database:
             commands.append(("SELECT", address.database))
-        commands.append(("INFO", "server"))
-        packed = b"".join(
-            map(hiredis.pack_command, [*commands, *(("SCRIPT", "LOAD", script) for script in self._scripts)])
-        )
-        replies = await self._enqueue(packed, len(commands) + len(self._scripts), address.connect_seconds)
-        # Ignore errors from SCRIPT LOAD: missing scripts are loaded again on first use.
-        replies = replies[: len(commands)] if len(commands) + len(self._scripts) > 1 else [replies]
-        for reply in replies:
+        # Errors from SCRIPT LOAD are ignored: missing scripts are loaded again on first use.
+        pipeline = [*commands, *(("SCRIPT", "LOAD", script) for script in self._scripts), *_CHECKS]
+        packed = b"".join(map(hiredis.pack_command, pipeline))
+        *replies, info, script_reply = await self._enqueue(packed, len(pipeline), address.connect_seconds)
+        for reply in replies[: len(commands)]:
             if isinstance(reply, Exception):
-                text = str(reply)
-                if text.startswith(("WRONGPASS", "NOAUTH", "NOPERM", "ERR AUTH")):
-                    raise errors.AccessDenied("connect", str(address), text, "Check the password in TIERING_REDIS_URL.")
-                raise errors.StoreUnavailable("connect", str(address), text, _HINT)
-        for line in bytes(replies[-1]).split(b"\r\n"):
+                raise self.unavailable(reply, "connect")
+        if isinstance(info, Exception) and not is_forbidden(info):
+            raise self.unavailable(info, "connect")
+        self._incarnation = secrets.token_bytes(4)  # without a run ID, no other connection's value is valid
+        self._identify_server(info, script_reply)
+
+    def _identify_server(self, info: Any, script_reply: Any) -> None:
+        """Apply the replies to _CHECKS. The run ID differs after a restart or failover."""
+        refusal = info if isinstance(info, Exception) else script_reply if is_forbidden(script_reply) else ""
+        self.restriction = self.unavailable(refusal).cause
+        if self.restriction:
+            self._loop.call_later(RECHECK_SECONDS, self._recheck, self._transport)
+        for line in info.splitlines() if isinstance(info, bytes) else ():
             if line.startswith(b"run_id:"):
                 self._incarnation = hashlib.sha256(line).digest()[:4]
             elif line.startswith(b"uptime_in_seconds:"):
                 self.mark_started(float(line.partition(b":")[2]))
         self.set_epoch(self._epoch)
 
+    def _recheck(self, transport: asyncio.WriteTransport | None) -> None:
+        def on_reply(future: asyncio.Future[Any]) -> None:
+            if future.exception() is None and transport is self._transport:
+                self._identify_server(*future.result())
+            else:
+                self._loop.call_later(RECHECK_SECONDS, self._recheck, transport)
+
+        if self.is_open and transport is self._transport:
+            packed = b"".join(map(hiredis.pack_command, _CHECKS))
+            self._enqueue(packed, len(_CHECKS), DEAD_SECONDS).add_done_callback(on_reply)
+
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.WriteTransport)
-        self._transport, self.opened_at = transport, time.monotonic()
+        disconnect_on_fork(transport)
+        self._transport = cast(asyncio.WriteTransport, transport)  # uvloop's is not a subclass
+        self.opened_at = time.monotonic()
 
     @override
     def data_received(self, data: bytes) -> None:
@@ -274,7 +322,8 @@ class ServerConnection(asyncio.Protocol):
             pending.popleft()
             if not request.future.done():
                 request.future.set_result(reply)
-        self.breaker.record_success()
+        if self._opening is None:  # a refused login is a reply too
+            self.breaker.record_success()
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
@@ -293,7 +342,7 @@ class ServerConnection(asyncio.Protocol):
         requests, self._pending = self._pending, deque()
         for pending in requests:
             if not pending.future.done():
-                pending.future.set_exception(errors.StoreUnavailable("query", str(self.address), cause, _HINT))
+                pending.future.set_exception(self.unavailable(cause))
 
     # -- timeouts ------------------------------------------------------------------------------------------
 
@@ -318,7 +367,7 @@ class ServerConnection(asyncio.Protocol):
         for pending in self._pending:
             if pending.deadline <= now and not pending.future.done():
                 has_failed = True
-                pending.future.set_exception(errors.StoreUnavailable("query", str(self.address), "timed out", _HINT))
+                pending.future.set_exception(self.unavailable("timed out"))
         if has_failed:
             self.breaker.record_failure(now)
         if now - oldest.requested_at > max(DEAD_SECONDS, oldest.deadline - oldest.requested_at):
@@ -333,6 +382,15 @@ class ServerConnection(asyncio.Protocol):
         if self._opening is not None:
             self._opening.cancel()
         self.disconnect("the client is closed")
+
+
+def is_forbidden(reply: object) -> bool:
+    """Return whether a reply says that an ACL rule forbids the command, or that the provider has removed it."""
+    return isinstance(reply, Exception) and bypass_reason(str(reply)).name == "acl"
+
+
+def _is_login_refused(problem: Exception) -> bool:
+    return isinstance(problem, errors.StoreUnavailable) and bypass_reason(problem.cause).name == "login"
 
 
 def ignore_failure(task: asyncio.Future[Any]) -> None:

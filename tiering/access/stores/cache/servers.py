@@ -13,18 +13,29 @@ from dataclasses import replace
 from typing import Any
 
 from pydantic import SecretStr
-from redis.asyncio.connection import parse_url
 
 from tiering import errors
+from tiering.access.plan.bypass import (
+    NO_URL,
+    NOT_A_CLUSTER,
+    SENTINEL,
+    UNAVAILABLE,
+    bypass_reason,
+)
 from tiering.access.stores.cache.connection import CALL_SECONDS, RedisAddress, ServerConnection, ignore_failure
 from tiering.access.stores.cache.entries import SCRIPTS
 from tiering.access.stores.fair_timeout import FairTimeout
 from tiering.model.hash_slots import SLOTS, slot_of
 from tiering.model.secret import part_of
 from tiering.stores.redis.tls import tls_context
+from tiering.stores.redis.urls import parse_redis_url
 
 MAP_SECONDS = 0.05
 """The minimum interval between reloads of the slot map."""
+
+CONNECT_SECONDS_MAX = 2.0
+NEXT_NODE_SECONDS = 0.02
+"""How long one node has to return the slot map before the next is queried too."""
 
 
 class CacheServers:
@@ -36,6 +47,8 @@ class CacheServers:
 
     def __init__(self, url: SecretStr | None, epoch: int) -> None:
         self._first = _parse_address(url) if url else None
+        self._seeds = parse_redis_url(url).seeds if url else ()
+        self._slow_failure: errors.StoreUnavailable | None = None
         self._epoch = epoch
         self._servers: dict[tuple[str, int], ServerConnection] = {}
         self._slots: list[ServerConnection] | None = None
@@ -115,10 +128,12 @@ class CacheServers:
 
     async def _wait_for_slot_map(self, seconds: float) -> None:
         if self._first is None:
-            raise errors.StoreUnavailable("query", "Redis", "TIERING_REDIS_URL is not set")
+            raise errors.StoreUnavailable("query", "Redis", NO_URL)
         if self._mapping is None:
             self._mapping = asyncio.get_running_loop().create_task(self._load_slot_map())
             self._mapping.add_done_callback(ignore_failure)
+        if self._slow_failure is not None and seconds <= CALL_SECONDS:  # leave a read's budget to the database
+            raise errors.StoreUnavailable(*self._slow_failure.args)
         try:
             async with FairTimeout(max(seconds, self._first.connect_seconds)):
                 await asyncio.shield(self._mapping)
@@ -127,28 +142,55 @@ class CacheServers:
 
     async def _load_slot_map(self) -> None:
         """Load the slot map, or detect a standalone server, from the first node that responds."""
-        assert self._first is not None
-        last_error: errors.TieringError | None = None
+        began = time.monotonic()
+        seeds = [self._server_at(host, port) for host, port in self._seeds]
+        untried = sorted(dict.fromkeys([*seeds, *self]), key=lambda server: (server.is_lost, not server.is_open))
+        queries: dict[asyncio.Task[list[Any]], ServerConnection] = {}
+        failures: list[errors.StoreUnavailable] = []
         try:
-            seed_server = self._server_at(self._first.host, self._first.port)
-            for server in sorted({seed_server, *self}, key=lambda server: server.breaker.is_tripped):
-                try:
-                    reply = await server.call("CLUSTER", "SLOTS", seconds=2 * CALL_SECONDS)
-                except errors.StoreUnavailable as exc:
-                    last_error = exc
-                    continue
-                if isinstance(reply, list) and reply:
-                    self._apply_slot_map(server, reply)
-                    return
-                if isinstance(reply, Exception) and "cluster support disabled" in str(reply):
-                    self.only = server
-                    return
-                last_error = errors.StoreUnavailable("query", str(server.address), str(reply) or "it has no slot map")
-            raise last_error or errors.StoreUnavailable("query", str(self._first), "no node responds")
+            while untried or queries:
+                if untried:
+                    query = asyncio.create_task(self._query_slots(untried[0]))
+                    query.add_done_callback(ignore_failure)
+                    queries[query] = untried.pop(0)
+                seconds = NEXT_NODE_SECONDS if untried else None
+                finished, _ = await asyncio.wait(queries, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                for query in finished:
+                    try:
+                        self._apply_slot_map(queries.pop(query), query.result())
+                        return
+                    except errors.StoreUnavailable as exc:
+                        failures.append(exc)
+            failure = min(failures, key=lambda error: bypass_reason(error.cause) is UNAVAILABLE)  # a refusal says more
+            if time.monotonic() - began > CALL_SECONDS:
+                self._slow_failure = failure
+            raise failure
         finally:
+            for query in queries:
+                query.cancel()
             self._mapping, self._mapped_at = None, time.monotonic()
 
+    async def _query_slots(self, server: ServerConnection) -> list[Any]:
+        """Return a node's slot ranges; none if it is standalone. HELLO, which no ACL forbids, tells which it is."""
+        await server.ensure_connected(CONNECT_SECONDS_MAX)
+        ranges = await server.call("CLUSTER", "SLOTS", seconds=2 * CALL_SECONDS)
+        if isinstance(ranges, list) and ranges:
+            return ranges
+        if "cluster support disabled" not in str(ranges):
+            hello = await server.call("HELLO", seconds=2 * CALL_SECONDS)
+            properties = hello if isinstance(hello, list) else []
+            if b"sentinel" in properties:
+                raise server.unavailable(SENTINEL)
+            if b"standalone" not in properties:
+                raise server.unavailable(ranges or "it has no slot map")
+        if len(self._seeds) > 1:  # clients that chose different servers would miss each other's fences
+            raise server.unavailable(NOT_A_CLUSTER)
+        return []
+
     def _apply_slot_map(self, source: ServerConnection, ranges: Sequence[Sequence[Any]]) -> None:
+        if not ranges:
+            self.only = source
+            return
         self._slots = self._slots or [source] * SLOTS
         for first, last, master, *replicas in ranges:
             host = bytes(master[0] or b"").decode() or source.address.host
@@ -173,17 +215,12 @@ class CacheServers:
 
 
 def _parse_address(url: SecretStr) -> RedisAddress:
-    hint = "Write redis://:password@host:port/0."
-    try:
-        parts = parse_url(url.get_secret_value())
-    except ValueError:  # its message may quote the URL with the password
-        raise errors.SettingsError("read settings", "TIERING_REDIS_URL", "malformed", hint) from None
-    password = parts.get("password")
+    parts = parse_redis_url(url)
+    password = part_of(url, lambda text: parse_redis_url(SecretStr(text)).password)
     return RedisAddress(
-        host=parts.get("host", "127.0.0.1"),
-        port=int(parts.get("port", 6379)),
-        password=part_of(url, lambda text: str(parse_url(text).get("password") or "")) if password else None,
-        username=parts.get("username"),
-        database=int(parts.get("db", 0)),
+        *parts.seeds[0],
+        password=password if parts.password or parts.username else None,
+        username=parts.username,
+        database=parts.database,
         ssl=tls_context(url),
     )

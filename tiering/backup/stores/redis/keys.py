@@ -10,12 +10,12 @@ from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 from redis import RedisCluster
-from redis.connection import parse_url
 from redis.exceptions import ResponseError
 
 from tiering.backup.stores.redis.by_type import write_by_type
 from tiering.stores.redis.errors import connect_node, connect_redis, map_redis_errors
 from tiering.stores.redis.topology import own_node
+from tiering.stores.redis.urls import parse_redis_url
 
 BATCH = 512
 TIMEOUT_SECONDS = 30.0
@@ -53,7 +53,7 @@ def read_loaded_keys(url: SecretStr) -> LoadedKeys:
 
 def database_number(url: SecretStr) -> int:
     """Return the logical database that a URL selects."""
-    return int(parse_url(url.get_secret_value()).get("db", 0))  # type: ignore[no-untyped-call]
+    return parse_redis_url(url).database
 
 
 def with_database(url: SecretStr, number: int) -> SecretStr:

@@ -1,0 +1,75 @@
+"""Bind a client to one event loop in each process."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from abc import ABC, abstractmethod
+from weakref import WeakSet
+
+from tiering import errors
+from tiering.access.forks import never_finalize
+from tiering.access.threads import ExitSafeExecutor
+
+_HINT = "Open it in the loop that uses it, such as in FastAPI's lifespan; or use `open_sync_access`, which has its own."
+
+
+class LoopBound(ABC):
+    """A client that refuses a second event loop, and builds itself anew on its first use in a forked process."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        # The same loop while calls need no preparation, so that a cache hit pays for one comparison.
+        self._ready_loop: asyncio.AbstractEventLoop | None = self._loop
+        self._is_inherited = self._is_closed = False
+        self._restart: asyncio.Task[None] | None = None
+        _clients.add(self)
+
+    @abstractmethod
+    def _build(self) -> None:
+        """Create everything that has a connection, a thread, a task or a file."""
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start the background tasks."""
+
+    async def _enter(self) -> None:
+        """Prepare for a call. Raises PermanentError in another event loop."""
+        if asyncio.get_running_loop() is self._ready_loop and threading.main_thread().is_alive():
+            return
+        self._bind()
+        if self._restart is not None:
+            await asyncio.shield(self._restart)
+        self._ready_loop = self._loop
+
+    def _bind(self) -> None:
+        """Like `_enter`, without waiting for a forked process to connect."""
+        loop = asyncio.get_running_loop()
+        if not self._is_inherited:
+            if loop is not self._loop:
+                raise errors.PermanentError("use", "the client", "it belongs to another event loop", _HINT)
+        elif self._is_closed:
+            raise errors.PermanentError("use", "the client", "it is closed", _HINT)
+        elif loop is self._loop:
+            cause = "its event loop was created before a fork, and asyncio cannot share one between processes"
+            hint = "Create a new event loop in the worker; or use `open_sync_access`, which does so."
+            raise errors.PermanentError("use", "the client", cause, hint)
+        else:
+            self._build()
+            self._loop, self._is_inherited = loop, False
+            self._restart = loop.create_task(self.start())
+        if not threading.main_thread().is_alive():  # in an exit handler
+            loop.set_default_executor(ExitSafeExecutor())
+
+
+_clients: WeakSet[LoopBound] = WeakSet()
+
+
+def _mark_inherited() -> None:
+    for client in _clients:
+        never_finalize(dict(vars(client)))
+        client._is_inherited, client._ready_loop = True, None
+
+
+os.register_at_fork(after_in_child=_mark_inherited)

@@ -1,0 +1,59 @@
+"""Why the cache is bypassed, and the remedy. The client's log, its metric and `tiering doctor` share these words."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+ACL_RULES = (
+    "~* &* +@read +@write +@connection -@dangerous "
+    "+eval +evalsha +script|load +publish +time +wait +info +cluster|slots"
+)
+
+NO_URL = "TIERING_REDIS_URL is not set"
+STARTING = "Redis has just started or been promoted"
+UNTRUSTED = "a writer could not reach Redis, or the ledger database does not respond"
+NOT_A_CLUSTER = "the URL lists several nodes, but this server is not in a cluster"
+SENTINEL = "the server is a Sentinel"
+
+
+@dataclass(frozen=True, slots=True)
+class BypassReason:
+    """A reason: its label in the metric, the texts by which an error shows it, and the remedy."""
+
+    name: str
+    signs: tuple[str, ...]
+    hint: str
+
+
+_REASONS = (
+    BypassReason("unconfigured", (NO_URL,), "Set it to use a cache."),
+    BypassReason("starting", (STARTING,), "Caching resumes within seconds."),
+    BypassReason("untrusted", (UNTRUSTED,), "Caching resumes seconds after every client reaches both."),
+    BypassReason("login", ("WRONGPASS", "NOAUTH", "ERR AUTH"), "Check the user and password in TIERING_REDIS_URL."),
+    BypassReason(
+        "acl",
+        ("NOPERM", "ACL failure", "user executing the script", "unknown command"),
+        f"Grant the Redis user `{ACL_RULES}`, and do not rename these commands.",
+    ),
+    BypassReason("tls", ("[SSL",), "Check the host name and ssl_ca_certs in TIERING_REDIS_URL."),
+    BypassReason(
+        "url",
+        ("DB index", "SELECT is not allowed", NOT_A_CLUSTER, SENTINEL),
+        "In TIERING_REDIS_URL, name one primary and a database that it has, or nodes of a cluster and database 0.",
+    ),
+    BypassReason("full", ("OOM ",), "Raise maxmemory, or set maxmemory-policy to volatile-lru."),
+)
+UNAVAILABLE = BypassReason("unavailable", (), "Check Redis with `tiering doctor`.")
+
+
+def bypass_reason(cause: str) -> BypassReason:
+    """Classify the cause of a cache error."""
+    for reason in _REASONS:
+        if any(sign in cause for sign in reason.signs):
+            return reason
+    return UNAVAILABLE
+
+
+def describe_bypass(cause: str) -> str:
+    """Say that the cache is bypassed, and why."""
+    return f"the cache is bypassed ({bypass_reason(cause).name}): {cause.rstrip('.')}"

@@ -1,0 +1,43 @@
+"""A loaded value, of which every caller gets its own copy."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+from tiering import errors
+from tiering.access.codec import decode, encode_exactly
+
+
+class LoadedValue:
+    """A value as its load returned it. Copies are decoded from the cache's payload, so they equal a later hit.
+
+    Attributes:
+        payload: empty for None, and None if the value cannot be cached.
+        problem: why it cannot be cached.
+    """
+
+    __slots__ = ("_uncached", "payload", "problem")
+
+    def __init__(self, value: Any) -> None:
+        self._uncached, self.problem = None, ""
+        try:
+            self.payload: bytes | None = b"" if value is None else encode_exactly(value)
+        except errors.PermanentError as exc:
+            self._uncached, self.payload, self.problem = value, None, f"{exc.subject}: {exc.cause}"
+
+    def copy(self) -> Any:
+        """Return a copy that the caller may change."""
+        return decode(self.payload) if self.payload else _copy_value(self._uncached)
+
+
+def _copy_value(value: Any) -> Any:
+    """Copy deeply, but share the members that Python cannot copy, such as asyncpg's records."""
+    try:
+        return copy.deepcopy(value)
+    except (TypeError, RuntimeError, copy.Error):
+        if type(value) is dict:
+            return {name: _copy_value(member) for name, member in value.items()}
+        if type(value) in (list, tuple):
+            return type(value)(map(_copy_value, value))
+        return value
