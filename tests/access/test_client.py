@@ -329,6 +329,7 @@ def test_rejected_rows_do_not_block_the_journal(place: Place, tmp_path: Path) ->
             rows[7] = {**rows[7], "timeframe": None}
             await access.write("market_bars", rows, mode="analytical")
             await access.write("market_bars", [bar("R", 30)], mode="analytical")
+            assert not await access.flush(60), "a row was rejected"
             assert await access.flush(60)
 
     run(work())

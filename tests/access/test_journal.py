@@ -107,7 +107,7 @@ def test_empty_file_has_no_records(tmp_path: Path) -> None:
 
 def test_journal_of_a_newer_format_is_skipped(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     segment = written(tmp_path)
-    newer = segment.read_bytes().replace(b"journal 2", b"journal 3")
+    newer = segment.read_bytes().replace(b"journal 3", b"journal 4")
     segment.write_bytes(newer)
     (journal,) = open_journals(tmp_path)
     journal.close()

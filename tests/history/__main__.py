@@ -25,6 +25,7 @@ def summarise(entries, first_seed):
     row |= {"kills": sum(count for name, count in counts.items() if name.startswith("killed"))}
     row |= {"staging_commands": counts["staging: refused"] + counts["staging: done"]}
     row |= {"policy_edits": counts["editpolicy"], "damaged": counts["damage"], "new_clusters": counts["newcluster"]}
+    row |= {"killed_writers": counts["killwriter"], "rows_held_back": counts["rows held back"]}
     row |= {"view_comparisons": counts["views checked"]}
     return row | {"failed": failed, "ok": not failed}
 

@@ -76,7 +76,9 @@ class _Draw:
 
     def next(self):
         weights = {
-            self.write: 28,
+            self.write: 24,
+            self.client_write: 5,
+            self.kill_writer: 6,
             self.any_move: 3,
             self.due_moves: 20,
             self.wait: 2,
@@ -97,12 +99,33 @@ class _Draw:
             self.change_cluster: 0 if self.world == "regions" else 2,
         }
         [chosen] = self.dice.choices(list(weights), list(weights.values()))
+        if chosen == self.kill_writer:  # a killed command would come after the replay
+            return chosen()
         return [self._sometimes_killed(operation) for operation in chosen()]
 
     def write(self):
         unit = self.dice.choice(DATASETS), self.today - self.dice.choice(AGES)
         unit = self._unit() if self.dice.random() < 0.45 else unit
         return self._write(unit) + self._some_of(lambda: self.due_moves(unit))
+
+    def client_write(self, unit=None):
+        [write] = self._write(unit or self._unit())
+        modes = ("analytical", "analytical", "real_time", *["archival"] * (write.dataset == TABLE))
+        return [op.ClientWrite(**vars(write), modes=tuple(self.dice.sample(modes, self.dice.randint(2, 3))))]
+
+    def kill_writer(self):
+        """Change some of its rows before the replay."""
+        unit = self._unit()
+        before = self._write(unit)
+        changes = (
+            lambda: self._write(unit),
+            lambda: self.client_write(unit),
+            lambda: [op.Delete(*unit, tuple(sorted(self.dice.sample(PERSONS, 2))))],
+            lambda: self.due_moves(unit),
+            self.erase,
+        )
+        meanwhile = self._some_of(*self.dice.sample(changes, len(changes)))
+        return [*before, op.KillWriter(*unit, tuple(PERSONS)), *meanwhile, op.Replay()]
 
     def any_move(self):
         return self._move(self.dice.choice(DATASETS), self.dice.choice(op.TRANSITIONS))

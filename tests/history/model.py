@@ -92,6 +92,9 @@ class Model:
         reported: the rows per (dataset, day or None) that reconcile has reported lost, and no query has missed yet.
         lake_changes: counts what may take objects from the lake before their time: restores, damage and erasures.
         lost_units: (dataset, day) of the units that reconcile reported lost. Queries over them may fail.
+        journaled: the values that a killed writer has acknowledged.
+        overtaken: the rows that were written or deleted since then.
+        may_hold_back: rows have moved since then, so that a replay may be unable to tell whether they changed.
     """
 
     today: int = 0
@@ -111,6 +114,9 @@ class Model:
     reported: Counter = field(default_factory=Counter)
     lake_changes: int = 0
     lost_units: set[tuple[str, int]] = field(default_factory=set)
+    journaled: dict[Key, int] = field(default_factory=dict)
+    overtaken: set[Key] = field(default_factory=set)
+    may_hold_back: bool = False
 
     @property
     def is_healthy(self):
@@ -140,13 +146,41 @@ class Model:
 
     # -- operations ---------------------------------------------------------------------------------------------
 
-    def write(self, key):
-        """Return the row's new value."""
+    def next_value(self):
         self.last_value += 1
-        self.allowed[key] = frozenset({self.last_value})
-        self.written.setdefault(key, set()).add(self.last_value)
-        self.to_report.discard(key)
         return self.last_value
+
+    def write(self, key, value=None):
+        """Return the row's new value."""
+        value = value or self.next_value()
+        self.allowed[key] = frozenset({value})
+        self.written.setdefault(key, set()).add(value)
+        self.to_report.discard(key)
+        self.overtaken.add(key)
+        return value
+
+    def may_write(self, values):
+        for key, value in values.items():
+            self.allowed[key] = self.allowed.get(key, frozenset({ABSENT})) | {value}
+            self.written.setdefault(key, set()).add(value)
+
+    def journal(self, keys):
+        """Return the values of a write that is acknowledged, and stays invisible until its replay."""
+        self.journaled = {key: self.next_value() for key in keys}
+        self.overtaken, self.may_hold_back = set(), False
+        return self.journaled
+
+    def replay(self, listed):
+        """Accept a replay that has listed some (key, value) as held back. Return how many rows it must have written."""
+        journaled = {key: value for key, value in self.journaled.items() if key.person not in self.erased}
+        self.journaled = {}
+        for key, value in journaled.items():
+            if (key, value) in listed:
+                require(key in self.overtaken or self.may_hold_back, "a write was held back for no reason", key)
+            else:
+                require(key not in self.overtaken, "an overtaken write was not held back", key)
+                self.write(key, value)
+        return len(journaled.items() - listed)
 
     def may_expire(self, dataset):
         for key in self.allowed:
@@ -182,6 +216,7 @@ class Model:
         if number:
             sure = {key: min(self.allowed[key]) if len(self.allowed[key]) == 1 else ABSENT for key in keys}
             self.deletes[number] = sure
+        self.overtaken |= {key for key in keys if ABSENT not in self.allowed[key]}
         self.may_delete(keys)
         self.allowed |= dict.fromkeys(keys, frozenset({ABSENT}))
 

@@ -30,6 +30,30 @@ class Write(Operation):
 
 
 @dataclass(frozen=True)
+class ClientWrite(Operation):
+    """Write the same keys through one client, once in each of these modes, and flush only at the end."""
+
+    dataset: str
+    day: int
+    persons: tuple[int, ...]
+    modes: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class KillWriter(Operation):
+    """Kill a client after it has acknowledged an analytical write, and before its flush."""
+
+    dataset: str
+    day: int
+    persons: tuple[int, ...]
+
+
+@dataclass(frozen=True)
+class Replay(Operation):
+    """Let a new client recover the killed writer's journal."""
+
+
+@dataclass(frozen=True)
 class Wait(Operation):
     """Advance the simulated clock."""
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import psycopg2
 
 from tests.history import operations as op
+from tests.history.client import BEFORE_A_REPLAY, ClientOperations
 from tests.history.kill import run_killed
 from tests.history.model import MIRROR, Key, Model, Violation, require
 from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, LAKE, WARM_MONGO, WARM_PG
@@ -63,7 +64,7 @@ def open_world(kind, stack):
             yield world
 
 
-class Simulator:
+class Simulator(ClientOperations):
     """Has a method for each operation, with its name in lower case. The method returns False if it was skipped."""
 
     def __init__(self, world, report):
@@ -75,6 +76,9 @@ class Simulator:
             world.write(dataset, {key: self.model.write(key)})
 
     def step(self, operation):
+        if self.model.journaled and not isinstance(operation, (op.Replay, *BEFORE_A_REPLAY)):
+            self.step(op.Replay())
+        self.model.may_hold_back |= isinstance(operation, op.Move | op.Sweep) or self._was_killed
         kind = type(operation).__name__.lower()
         try:
             self.counts["skipped" if getattr(self, kind)(**vars(operation)) is False else kind] += 1

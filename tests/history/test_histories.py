@@ -52,3 +52,18 @@ def test_the_view_after_an_erasure_a_restore_and_a_failover(world, ending, stack
     counts = check(op.History(f"{world}+views", tuple(steps)), stack)
     assert counts["units: warm-to-cold"]
     assert counts["views checked"] >= 7
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("world", "dataset"),
+    [("two-databases", op.TABLE), ("one-database/ordinary", op.TABLE), ("one-database", op.DOCUMENTS)],
+)
+def test_a_killed_writer_of_a_unit_that_has_moved(world, dataset, stack):
+    unit, last_mode = (dataset, -7), "archival" if world == "two-databases" else "real_time"
+    steps = [op.Write(*unit, (0, 1, 2, 3)), op.Move(dataset, "hot-to-warm"), op.KillWriter(*unit, (0, 1, 2, 3, 4))]
+    steps += [op.Write(*unit, (0,)), op.Delete(*unit, (1,)), op.Erase(2), op.Replay()]
+    steps += [op.KillWriter(*unit, (1,)), op.ClientWrite(*unit, (1, 3), ("analytical", last_mode))]
+    steps += [op.Move(dataset, "hot-to-warm"), op.Move(dataset, "merge"), op.Replay()]
+    counts = check(op.History(world, tuple(steps)), stack)
+    assert (counts["rows replayed"], counts["rows held back"], counts[f"writes: {last_mode}"]) == (2, 4, 1)

@@ -271,6 +271,12 @@ class HistoryEnvironment(ABC):
             writes = [ReplaceOne({"_id": _id_of(row)}, row, upsert=True) for row in _rows_of(values)]
             self.mongo("hot")[dataset].bulk_write(writes)
 
+    def client_rows(self, dataset, values):
+        """Return the rows or documents, given as key → value, for the client."""
+        if dataset == TABLE and self.key != "id":
+            return _rows_of(values)
+        return [{"id" if dataset == TABLE else "_id": _id_of(row)} | row for row in _rows_of(values)]
+
     def write_table(self, site, values):
         site.sql(
             f"""INSERT INTO {self.table} SELECT * FROM json_populate_recordset(NULL::{self.table}, %s)

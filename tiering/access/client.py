@@ -23,7 +23,6 @@ from typing_extensions import override
 from tiering import errors
 from tiering.access.codec import encode_exactly
 from tiering.access.directory import hot_table, tier_of
-from tiering.access.invalidation import row_key
 from tiering.access.parts import ClientParts
 from tiering.access.plan import keys
 from tiering.access.plan.keys import Key
@@ -63,7 +62,7 @@ class Access(ClientParts):
     @override
     def _build(self) -> None:
         super()._build()
-        self._deleter = Deleter(self._blocking, self._directory, self.read, self.flush)
+        self._deleter = Deleter(self._blocking, self._directory, self.read, self._behind.drain)
 
     # -- by key --------------------------------------------------------------------------------------------
 
@@ -194,7 +193,9 @@ class Access(ClientParts):
                 rows = await self._reader.read(request, lake="direct")
             return dict(rows[-1]) if rows else None
 
-        value = await self._reading.get(row_key(dataset, shape.key, key), load, budget)
+        if (cache_key := shape.row_keys.exact_key(key)) is None:
+            return await self._reading.load_directly(dataset, load, budget)
+        value = await self._reading.get(cache_key, load, budget)
         return value if value is None else dict(value)
 
     # -- by range ------------------------------------------------------------------------------------------
@@ -391,9 +392,10 @@ class Access(ClientParts):
             raise errors.PermanentError("write", dataset, f"no such mode: {mode}", hint)
         with self._calls.time_call(mode):
             if mode == "real_time":
-                return await self._writing.write(definition, rows, seconds)
+                return await self._behind.write_after_backlog(self._writing.write, definition, rows, seconds)
             if mode == "archival":
-                return Written(await self._archival.write(definition, rows, budget or ARCHIVAL_SECONDS))
+                seconds = budget or ARCHIVAL_SECONDS
+                return Written(await self._behind.write_after_backlog(self._archival.write, definition, rows, seconds))
             await self._behind.write(definition, rows, seconds)
             return _journaled_result(len(rows))
 
@@ -421,21 +423,26 @@ class Access(ClientParts):
         return await self._deleter.delete(dataset, (begin, end), where, dry_run, reason, budget or ARCHIVAL_SECONDS)
 
     async def flush(self, seconds: float = DRAIN_SECONDS) -> bool:
-        """Wait until this client's analytical rows are in their database. Return False on timeout."""
+        """Wait for this client's analytical rows. False on timeout, or if any were `rejected` since the last flush."""
         await self._enter()
-        return await self._behind.drain(seconds)
+        return await self._behind.flush(seconds)
 
     async def recover(self, seconds: float = DRAIN_SECONDS) -> bool:
-        """Take over the journals of dead clients, and wait for them like `flush`.
+        """Replay the journals of dead clients, and then `flush`. False also if the replay has `rejected` rows.
 
-        A client's first analytical write also takes them over, but does not wait.
+        A client also replays them before its first analytical write, and every minute from then on.
 
         Raises:
             StoreUnavailable: the journal directory cannot be used.
+            PermanentError: this client lacks a privilege or an extra. The journals keep their rows.
         """
         await self._enter()
-        await self._behind.start()
-        return await self._behind.drain(seconds)
+        return await self._behind.recover(seconds)
+
+    async def rejected(self) -> list[dict[str, Any]]:
+        """List this host's analytical rows that were not written, as `dataset`, `written_at`, `problem` and `row`."""
+        await self._enter()
+        return await self._rejected.read()
 
 
 @lru_cache(maxsize=64)

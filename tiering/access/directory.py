@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
@@ -13,6 +14,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.column_types import ColumnType
+from tiering.access.plan.row_keys import KeyColumn, RowKeys
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
 from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier
@@ -46,7 +48,10 @@ _COLUMNS = f"""
            attcollation <> 0,
            coalesce((SELECT oid::regcollation::text FROM pg_collation WHERE oid = attcollation
                      AND NOT collisdeterministic), ''),
-           attgenerated <> '' OR attidentity = 'a', {SIGNATURE.format("$1")}
+           attgenerated <> '' OR attidentity = 'a', {SIGNATURE.format("$1")},
+           EXISTS (SELECT FROM t JOIN pg_enum ON enumtypid = id WHERE t.attnum = a.attnum AND NOT is_element) is_enum,
+           lower('I') <> 'i' AS is_turkic,
+           EXISTS (SELECT FROM pg_constraint WHERE conrelid = attrelid AND confrelid = attrelid) AS refers_to_itself
     FROM a ORDER BY attnum"""
 _VIEW = """SELECT attname, format_type(atttypid, NULL) FROM pg_attribute
            WHERE attrelid = to_regclass($1) AND attnum > 0 AND NOT attisdropped ORDER BY attnum"""
@@ -71,12 +76,15 @@ class TableShape:
         key: the primary key.
         types: every column that a read returns.
         signature: the value of SIGNATURE when the shape was read.
+        refers_to_itself: it has a foreign key to its own rows.
     """
 
     columns: tuple[tuple[str, str], ...]
     key: tuple[str, ...]
     types: tuple[ColumnType, ...]
     signature: str
+    row_keys: RowKeys
+    refers_to_itself: bool
 
     @cached_property
     def names(self) -> tuple[str, ...]:
@@ -175,7 +183,9 @@ class DatasetDirectory:
                 raise errors.NotFound("describe", table, "no such table, or no primary key", "Run `tiering install`.")
             writable = tuple((row[0], row[1]) for row in columns if not row[6])
             types = tuple(ColumnType(*row[:6]) for row in columns)
-            shape = TableShape(writable, tuple(row[0] for row in key), types, columns[0][7])
+            names = tuple(row[0] for row in key)
+            row_keys = RowKeys(dataset.name, tuple(_key_column(row) for n in names for row in columns if row[0] == n))
+            shape = TableShape(writable, names, types, columns[0][7], row_keys, columns[0]["refers_to_itself"])
             self._shapes[dataset.name] = shape
         return shape
 
@@ -303,6 +313,16 @@ class DatasetDirectory:
             if changes_before == self._changes:  # otherwise a unit moved during the query
                 self._locations = locations
         return self._locations
+
+
+def _key_column(row: Any) -> KeyColumn:
+    """Describe the equality of a column, from its row of _COLUMNS."""
+    column = ColumnType(*row[:6])
+    if column.collation or (column.base == "citext" and row["is_turkic"]):
+        return KeyColumn(column.name, "")
+    if row["is_enum"]:
+        return KeyColumn(column.name, "text")
+    return KeyColumn(column.name, column.base, tuple(map(int, re.findall(r"(?<=[(,])-?\d+", column.element))))
 
 
 def hot_table(dataset: Dataset) -> str:

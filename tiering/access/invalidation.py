@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
-from decimal import Decimal
+from datetime import datetime
 from typing import Any
 
 from tiering.access.plan import keys
 from tiering.access.plan.calendars import local_date
-from tiering.access.plan.key_text import escape_parts
 from tiering.access.plan.keys import Key, market_of
+from tiering.access.plan.row_keys import RowKeys, format_key_part
 from tiering.model import Dataset
 from tiering.model.document_time import instant_of, time_field
 from tiering.stores.postgres.copy_text import decode_columns
@@ -23,21 +22,15 @@ KEY_INPUTS = ("symbol", "market", "ts", "indicator", "user_id", "publish_time", 
 LISTED_DOCUMENTS = ("news", "analysis_sessions")
 """The datasets of documents that `affected_keys` has keys for."""
 
+PLAIN_KEY_TYPES = ("text", "varchar", "int2", "int4", "int8", "numeric", "uuid", "date", "timestamp", "timestamptz")
+"""The types whose stored values have one spelling. `RowKeys` handles all types, and any spelling."""
+
 _TIMES = ("ts", "publish_time")
 
 
 def row_key(dataset: str, key: Sequence[str], row: Row) -> Key:
-    """Return a row's cache key, built from its primary key."""
-    return keys.ROW.key(dataset, "|".join(_format_key_part(row[name]) for name in key))
-
-
-def _format_key_part(value: Any) -> str:
-    """Format a value so that equal values give equal text, with the separator escaped."""
-    if isinstance(value, datetime):
-        return str(value.astimezone(UTC) if value.tzinfo else value)
-    if isinstance(value, Decimal):
-        return format(value.normalize(), "f")
-    return str(value).replace("\\", "\\\\").replace("|", "\\p")
+    """Return the cache key of a stored row whose key has only the types in PLAIN_KEY_TYPES."""
+    return keys.ROW.key(dataset, "|".join(format_key_part(row[name]) for name in key))
 
 
 def affected_keys(dataset: Dataset, row: Row) -> list[Key]:
@@ -73,14 +66,13 @@ def _keys_for_day(kind: keys.Kind, symbol: str, at: Any) -> list[Key]:
     return [kind.key(symbol, day.isoformat())]
 
 
-def affected_key_texts(
-    dataset: Dataset, key: Sequence[str], types: Sequence[str], columns: Sequence[str], lines: bytes
-) -> set[str]:
-    """Return all cache keys invalidated by rows in COPY text format. `key` and `types` describe the primary key."""
+def affected_key_texts(dataset: Dataset, row_keys: RowKeys, columns: Sequence[str], lines: bytes) -> set[str] | None:
+    """Return all cache keys invalidated by rows in COPY text format; None if they could be any."""
     texts = dict(zip(columns, decode_columns(lines), strict=True))
-    key_parts = [_format_key_parts(texts[name], pg_type) for name, pg_type in zip(key, types, strict=True)]
-    prefix = keys.ROW.key(dataset.name, "x").text[:-1]
-    affected = {prefix + text for text in escape_parts(list(map("|".join, zip(*key_parts, strict=True))))}
+    own_keys = row_keys.written_texts(texts)
+    if own_keys is None:
+        return None
+    affected = set(own_keys)
     # Deduplicate by the deciding columns, truncating times to the hour: every market's day starts on a whole hour.
     names = [name for name in columns if name in KEY_INPUTS]
     key_inputs = [texts[name] for name in names]
@@ -97,11 +89,3 @@ def _parse_timestamp(text: str) -> datetime | None:
         return datetime.fromisoformat(text)
     except ValueError:  # infinity, or a column of that name with another type
         return None
-
-
-def _format_key_parts(values: Sequence[str | None], pg_type: str) -> list[str]:
-    """Apply `_format_key_part` to a column in COPY text format."""
-    if pg_type.startswith("numeric"):
-        return [_format_key_part(Decimal(value or 0)) for value in values]
-    texts = [value or "" for value in values]
-    return list(map(_format_key_part, texts)) if any(character in "".join(texts) for character in "\\|") else texts

@@ -111,6 +111,7 @@ class SyncAccess:
     write = _make_blocking(Access.write)
     delete = _make_blocking(Access.delete)
     flush = _make_blocking(Access.flush)
+    rejected = _make_blocking(Access.rejected)
     recover = _make_blocking(Access.recover)
 
 

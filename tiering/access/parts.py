@@ -27,6 +27,8 @@ from tiering.access.watch import Watch
 from tiering.access.write.archival import ArchivalWriter
 from tiering.access.write.behind import WriteBehind
 from tiering.access.write.flushing import JournalFlusher
+from tiering.access.write.forgetting import CacheInvalidator
+from tiering.access.write.rejected import RejectedRows
 from tiering.access.write.replaced import ReplacedDocuments
 from tiering.access.write.through import STATEMENT_SECONDS, WriteThrough
 from tiering.model import Policies
@@ -52,7 +54,7 @@ class ClientParts(LoopBound):
         self.hot = self.warm
         if not settings.is_one_database:
             self.hot = postgres(settings.hot_pg_url, "hot PostgreSQL")
-        self._bulk = AsyncPostgres(settings.hot_pg_url, "hot PostgreSQL", size=2)
+        self._bulk = AsyncPostgres(settings.hot_pg_url, "hot PostgreSQL", size=3)
         self._hot_documents = AsyncMongoDatabase(settings.hot_mongo_url, "hot MongoDB")
         self._warm_documents = AsyncMongoDatabase(settings.warm_mongo_url or settings.hot_mongo_url, "warm MongoDB")
         self.cache = CacheClient(settings.redis_url, bypassed=metrics.note_bypass)
@@ -66,7 +68,8 @@ class ClientParts(LoopBound):
         databases, mongo = (self.hot, self.warm), (self._hot_documents, self._warm_documents)
         self._reader = RangeReader(self._directory, databases, mongo, self._blocking, self.cache, budgets, self._calls)
         self._tickets = self._reader.tickets
-        self._archival = ArchivalWriter(self._blocking, self._directory, self.cache, metrics)
+        invalidator = CacheInvalidator(self.cache, self.trust, metrics)
+        self._archival = ArchivalWriter(self._blocking, self._directory, invalidator, metrics)
         self._sources = CacheLoaders(
             self._directory, databases, self._hot_documents, self._reader, budgets.warm, self._reading.note_volatility
         )
@@ -74,7 +77,10 @@ class ClientParts(LoopBound):
         self._writing = WriteThrough(
             self.cache, self.trust, self._directory, self._reading, self.hot, self._hot_documents, replaced, metrics
         )
-        flushing = JournalFlusher(self._directory, self._bulk, self._hot_documents, replaced, self.cache, metrics)
+        self._rejected = RejectedRows(settings.journal_dir, policies, self.warm)
+        flushing = JournalFlusher(
+            self._directory, (self._bulk, self.warm), mongo[0], replaced, invalidator, self._rejected, metrics
+        )
         self._behind = WriteBehind(settings.journal_dir, self._directory, self._bulk, flushing, metrics)
 
     def observe(self) -> None:

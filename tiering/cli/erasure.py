@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, actor, parse_time_option
 from tiering.context import backup_retention_days, open_current_stores
@@ -86,9 +87,21 @@ def _erase(stores: Stores, person: DataSubject, reason: str, now: datetime, exce
         )
         output.note(exc.hint)
         raise typer.Exit(output.FAILED) from exc
+    _erase_rejected_rows(stores, person)
     output.emit_text(certificate, as_json, f"{certificate['text']}\nCertificate: {certificate['object']}", wrap=True)
     if not certificate["complete"]:
         raise typer.Exit(output.DIFFERENCES)
+
+
+def _erase_rejected_rows(stores: Stores, person: DataSubject) -> None:
+    """Erase from the clients' lists on this host. On other hosts, the clients do that themselves."""
+    from tiering.access.write.rejected import erase_from_files
+    from tiering.settings import load_settings
+
+    try:
+        erase_from_files(load_settings().journal_dir, stores.policies, person.name)
+    except errors.StoreUnavailable as exc:
+        output.note(f"The next client erases the person from its rejected rows: {exc}")
 
 
 def _show_plan(plan: ErasurePlan, as_json: bool) -> None:

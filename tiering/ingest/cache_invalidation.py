@@ -12,7 +12,7 @@ from typing import Any
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.access.invalidation import affected_keys, row_key
+from tiering.access.invalidation import PLAIN_KEY_TYPES, affected_keys, row_key
 from tiering.access.stores.cache.client import CacheClient
 from tiering.lifecycle.cache import invalidate_cache
 from tiering.model import Dataset
@@ -39,7 +39,7 @@ class ChangedKeys:
         """Note rows before they are committed. `key` names the columns of the primary key, in its order."""
         for row in rows:
             self._rows += 1
-            if self.keys is None or self._rows > self.rows_max:
+            if self.keys is None or not key or self._rows > self.rows_max:
                 self.add_unknown()
                 return
             cache_keys = (row_key(self.dataset.name, key, row), *affected_keys(self.dataset, row))
@@ -62,11 +62,16 @@ def invalidate_on_exit(stores: Stores, dataset: Dataset) -> Iterator[ChangedKeys
 
 
 def primary_key(connection: Connection, table: str) -> list[str]:
-    """Return the columns of a hot table's primary key in its own order, which is that of the rows' cache keys."""
-    statement = """SELECT a.attname FROM pg_index i JOIN unnest(i.indkey) WITH ORDINALITY k(attnum, place) ON true
+    """Return the columns of a hot table's primary key in its own order, which is that of the rows' cache keys.
+
+    Empty if `row_key` cannot build the keys of this table.
+    """
+    statement = """SELECT a.attname, a.atttypid = ANY(%s::regtype[])
+                   FROM pg_index i JOIN unnest(i.indkey) WITH ORDINALITY k(attnum, place) ON true
                    JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attnum
                    WHERE i.indrelid = to_regclass(%s) AND i.indisprimary ORDER BY k.place"""
-    return [name for (name,) in fetch(connection, statement, (partitions.regclass(table),))]
+    columns = fetch(connection, statement, (list(PLAIN_KEY_TYPES), partitions.regclass(table)))
+    return [name for name, _ in columns] if all(is_plain for _, is_plain in columns) else []
 
 
 def _delete_keys(stores: Stores, keys: Sequence[str]) -> bool:

@@ -21,7 +21,7 @@ from tiering.access.stores.journal_rows import copy_lines
 from tiering.access.stores.postgres import AsyncPostgres
 from tiering.embedded import Stack
 from tiering.errors import PermanentError
-from tiering.stores.postgres.copy_text import decode_columns, encode_rows, split_lines
+from tiering.stores.postgres.copy_text import decode_columns, encode_rows, select_lines
 
 
 class Side(StrEnum):
@@ -124,6 +124,6 @@ def test_lines_are_decoded_and_split_between_rows(
     lines = encode_rows(rows, ("text", "text"))
     assert list(zip(*decode_columns(lines), strict=True)) == rows
     count = data.draw(st.integers(1, len(rows)))
-    first, rest = split_lines(lines, count)
+    first, rest = select_lines(lines, range(count)), select_lines(lines, range(count, len(rows)))
     assert first + rest == lines
     assert first == encode_rows(rows[:count], ("text", "text"))

@@ -30,7 +30,7 @@ from tiering.access.plan.bypass import (
 )
 from tiering.access.plan.calendars import local_date
 from tiering.access.plan.freshness import PHASE_SECONDS, ExchangePhase, apply_jitter, time_to_live
-from tiering.access.plan.keys import Key, market_of
+from tiering.access.plan.keys import ROW, Key, market_of
 from tiering.access.read.loaded import LoadedValue
 from tiering.access.read.read_log import ReadLog, reading_as
 from tiering.access.read.single_flight import HUNG_SECONDS_MAX, LoadResult, SharedLoad, SharedLoads
@@ -180,6 +180,17 @@ class KeyReader:
         """Implement `Access.forget`. The next read does not wait for a load in flight either."""
         self._shared_loads.abandon(key.text)
         await self._cache.forget(key.text)
+
+    async def load_directly(self, dataset: str, load: Load, budget: float | None) -> dict[str, Any] | None:
+        """Read a row that has no cache key of its own. The default budget is the warm one."""
+        seconds = budget or self._budgets.warm
+        try:
+            async with FairTimeout(seconds):
+                row: dict[str, Any] | None = await load()
+        except TimeoutError:
+            raise errors.TimedOut("read", dataset, f"no response within {seconds:g} s", "Raise the budget.") from None
+        self._metrics.reads.labels(ROW.name, "database").inc()
+        return row
 
     async def _drop_corrupt(self, key: Key) -> None:
         """Delete an entry that cannot be decoded. Another program wrote it, and the database has the right value."""

@@ -6,18 +6,50 @@ through a temporary table instead. The last row for each key wins.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import asyncpg
 
+from tiering import errors
+from tiering.access.plan.replay import ABSENT
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
 
-_POSITION = "SELECT position FROM tiering.journal WHERE journal = $1"
+_POSITION = "SELECT position, xmin FROM tiering.journal WHERE journal = $1"
 _ADVANCE = """INSERT INTO tiering.journal (journal, position) VALUES ($1, $2) ON CONFLICT (journal)
               DO UPDATE SET position = EXCLUDED.position, changed_at = clock_timestamp()
               WHERE journal.position < EXCLUDED.position RETURNING position"""
+# The rows are upserts, whatever the dataset's `late` says about a plain COPY.
+_BEGIN_ROWS = "SELECT pg_current_xact_id()::xid, set_config('tiering.late', 'upsert', true)"
+
+
+@dataclass(frozen=True, slots=True)
+class KeyLookup:
+    """Keys to find in a quoted relation: the names and types of their columns, and the texts in each."""
+
+    relation: str
+    names: Sequence[str]
+    types: Sequence[str]
+    texts: Sequence[Sequence[str | None]]
+    has_index: bool
+
+    async def versions(self, connection: Any, *, locks: bool = False) -> list[int]:
+        """Return the `xmin` of the row with each key, or ABSENT."""
+        places = range(1, len(self.names) + 1)
+        arrays, aliases = ", ".join(f"${n}::text[]" for n in places), ", ".join(f"k{n}" for n in places)
+        values = ", ".join(f"k{n}::{self.types[n - 1]}" for n in places)
+        matches = " AND ".join(f"t.{quote_name(self.names[n - 1])} = k.k{n}" for n in places)
+        # OFFSET 0 casts each value once. LIMIT 1 makes it one index lookup for each key, whatever the statistics say.
+        statement = f"""
+            SELECT k.place, r.version
+            FROM (SELECT place, {values} FROM unnest({arrays}) WITH ORDINALITY u ({aliases}, place) OFFSET 0) k,
+            LATERAL (SELECT t.xmin AS version FROM {self.relation} t WHERE {matches}
+                     {"LIMIT 1" * self.has_index} {"FOR NO KEY UPDATE" * locks}) r"""
+        versions = [ABSENT] * len(self.texts[0])
+        for place, version in await connection.fetch(statement, *self.texts):
+            versions[place - 1] = version
+        return versions
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,12 +61,25 @@ class CopyLines:
     columns: tuple[str, ...]
     key: tuple[str, ...]
     text: bytes
+    expected: tuple[KeyLookup, list[int]] | None = None
+    """In a replay, the versions that the rows must still have."""
 
 
-async def position_of(database: AsyncPostgres, journal: str, seconds: float) -> int:
-    """Return the number of a journal's last applied record, or 0. Raises like `AsyncPostgres.fetch`."""
+def is_constraint_violation(problem: errors.TieringError) -> bool:
+    """Return whether PostgreSQL refused a row because of other rows."""
+    kinds = asyncpg.ForeignKeyViolationError, asyncpg.UniqueViolationError, asyncpg.ExclusionViolationError
+    return isinstance(problem.__cause__, kinds)
+
+
+async def position_of(database: AsyncPostgres, journal: str, seconds: float) -> tuple[int, int]:
+    """Return a journal's last applied record and its transaction, or zeros. Raises like `AsyncPostgres.fetch`."""
     rows = await database.fetch(_POSITION, journal, seconds=seconds, subject="journal")
-    return int(rows[0][0]) if rows else 0
+    return (rows[0][0], rows[0][1]) if rows else (0, 0)
+
+
+async def read_versions(database: AsyncPostgres, lookup: KeyLookup, seconds: float) -> list[int]:
+    """Run `KeyLookup.versions`. Raises like `AsyncPostgres.fetch`."""
+    return await database.run(lookup.versions, seconds, "read", lookup.relation)
 
 
 async def put_lines(
@@ -42,6 +87,7 @@ async def put_lines(
     tables: Sequence[CopyLines],
     journal: str,
     position: int | None,
+    note_transaction: Callable[[int], None],
     *,
     merge: bool,
     seconds: float,
@@ -53,19 +99,29 @@ async def put_lines(
 
     Returns:
         False if a duplicate key was found without `merge`. Nothing was written then.
+
+    Raises:
+        CommitConflict: a row does not have its expected version.
     """
+    expectations = [lines.expected for lines in tables if lines.expected]
 
     async def write(connection: Any) -> bool:
         try:
-            async with connection.transaction():
-                if position is None or await connection.fetchval(_ADVANCE, journal, position) is not None:
-                    # These rows are upserts, whatever the dataset's `late` says about a plain COPY.
-                    await connection.execute("SET LOCAL tiering.late = 'upsert'")
-                    for lines in tables:
-                        if merge:
-                            await _upsert_lines(connection, lines)
-                        else:
-                            await copy_lines(connection, lines.schema, lines.table, lines.columns, lines.text)
+            # At this level, an upsert fails if its key was inserted after the check.
+            async with connection.transaction(isolation="repeatable_read" if expectations else None):
+                is_due = position is None or await connection.fetchval(_ADVANCE, journal, position) is not None
+                if not is_due or not tables:
+                    return True
+                xid = await connection.fetchval(_BEGIN_ROWS)
+                for lookup, versions in expectations:
+                    if await lookup.versions(connection, locks=True) != versions:
+                        raise errors.CommitConflict("replay", "journal", "a row has just been changed", "Retry.")
+                for lines in tables:
+                    if merge:
+                        await _upsert_lines(connection, lines)
+                    else:
+                        await copy_lines(connection, lines.schema, lines.table, lines.columns, lines.text)
+                note_transaction(xid)
         except asyncpg.UniqueViolationError:
             if merge:
                 raise

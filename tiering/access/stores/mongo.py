@@ -173,6 +173,24 @@ class AsyncMongoDatabase:
 
         await self._run(write, seconds, "write", collection)
 
+    async def swap(
+        self, collection: str, swaps: Sequence[tuple[dict[str, Any] | None, dict[str, Any]]], *, seconds: float
+    ) -> None:
+        """Replace each old document by its new one, or insert that if the old one is None.
+
+        Raises:
+            PermanentError: a document has changed meanwhile, and stays. Others may have been written.
+        """
+        requests = [
+            pymongo.InsertOne(new)
+            if old is None
+            else pymongo.ReplaceOne({"_id": old["_id"], "$expr": {"$eq": ["$$ROOT", {"$literal": old}]}}, new)
+            for old, new in swaps
+        ]
+        done = await self._run(lambda: self._collection(collection).bulk_write(requests), seconds, "write", collection)
+        if done.acknowledged and done.inserted_count + done.matched_count < len(swaps):
+            raise errors.PermanentError("write", collection, "the document was changed after this write")
+
     async def _run(self, action: Any, seconds: float, operation: str, subject: str) -> Any:
         extras.DOCUMENTS.require(operation, subject)
         if self.breaker.is_tripped and not self.breaker.allows(time.monotonic()):

@@ -15,7 +15,7 @@ from tiering.access.blocking import StoreThreads
 from tiering.access.directory import DatasetDirectory, TableShape, missing_key_error
 from tiering.access.invalidation import affected_key_texts
 from tiering.access.metrics import ClientMetrics
-from tiering.access.stores.cache.client import CacheClient
+from tiering.access.write.forgetting import CacheInvalidator
 from tiering.model import Dataset
 from tiering.stores.postgres.copy_text import encode_rows
 
@@ -37,7 +37,7 @@ class ArchivalWriter:
     """The archival write path. Bound to one event loop."""
 
     def __init__(
-        self, blocking: StoreThreads, directory: DatasetDirectory, cache: CacheClient, metrics: ClientMetrics
+        self, blocking: StoreThreads, directory: DatasetDirectory, cache: CacheInvalidator, metrics: ClientMetrics
     ) -> None:
         self._blocking, self._directory, self._cache, self._metrics = blocking, directory, cache, metrics
 
@@ -73,7 +73,6 @@ class ArchivalWriter:
     ) -> None:
         """Write, then invalidate even after a failure: rows can be visible without having reached the lake."""
         names, owner = tuple(columns), f"access on {socket.gethostname()}"
-        types = list(map(shape.type_of, shape.key))
         try:
             await self._blocking.write(
                 lambda stores: backfill.backfill(
@@ -81,11 +80,8 @@ class ArchivalWriter:
                 )
             )
         finally:
-            try:
-                for lines in _copy_lines(shape, names, rows):
-                    await self._cache.forget_many(list(affected_key_texts(dataset, shape.key, types, names, lines)))
-            except errors.TieringError as exc:
-                log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
+            for lines in _copy_lines(shape, names, rows):
+                await self._cache.forget(affected_key_texts(dataset, shape.row_keys, names, lines))
 
 
 def _copy_lines(shape: TableShape, columns: Sequence[str], rows: Sequence[Row]) -> Iterator[bytes]:

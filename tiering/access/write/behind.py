@@ -2,10 +2,11 @@
 
 A batch is flushed at BATCH_ROWS rows or after BATCH_SECONDS. The database stores the journal's position in the same
 transaction as the rows, so no acknowledged row is lost or duplicated after `kill -9` of this process, Redis or
-PostgreSQL (flushing.py). If the database falls behind, writers wait. Order is preserved within a journal, so the last
-write of a key wins.
+PostgreSQL (flushing.py). If the database falls behind, writers wait. Order is preserved within a journal, and a
+write in another mode first waits for the buffered rows of its keys. The journals of dead processes are replayed at the
+start and every minute (replay.py).
 
-All writes of one event loop iteration become one record, so 1,000 single-row calls cost little more than one large one.
+Concurrent writes become one record, so 1,000 single-row calls cost little more than one large one.
 """
 
 from __future__ import annotations
@@ -14,71 +15,38 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from tiering import errors
-from tiering.access.codec import decode, encode
 from tiering.access.directory import DatasetDirectory, missing_key_error
 from tiering.access.metrics import ClientMetrics
-from tiering.access.stores.journal.appending import WriteJournal, open_journals
-from tiering.access.stores.journal_rows import position_of
-from tiering.access.stores.mongo import pack_documents
+from tiering.access.plan.replay import WriteOrigin
+from tiering.access.stores.journal.appending import WriteJournal, create_journal, open_abandoned_journals, open_journals
+from tiering.access.stores.journal_rows import is_constraint_violation
 from tiering.access.stores.postgres import AsyncPostgres
-from tiering.access.write.flushing import FLUSH_SECONDS, JournalFlusher, JournalRecord, with_retries
+from tiering.access.write.batches import WriteBatch
+from tiering.access.write.flushing import FLUSH_SECONDS, FlushSource, JournalFlusher, Result, with_retries
+from tiering.access.write.records import BATCH_ROWS_MAX, JournalRecord, encode_record, first_batch
+from tiering.access.write.replay import replay_journals
 from tiering.access.write.rows import group_by_columns
 from tiering.model import Dataset, Form
 from tiering.model.text import plural
-from tiering.stores.postgres.copy_text import encode_rows
 
 log = logging.getLogger(__name__)
 
 BATCH_ROWS = 1000
 BATCH_SECONDS = 0.2
-BATCH_ROWS_MAX, BATCH_BYTES_MAX = 10_000, 8 << 20
-"""The limits of one batch, when a backlog has built up."""
+TAKEOVER_SECONDS = 60.0
 
 WAITING_ROWS_MAX, WAITING_BYTES_MAX = 50_000, 256 << 20
 """The backpressure limits. Above them, writers wait until the database catches up."""
 
 Row = Mapping[str, Any]
-
-
-@dataclass(slots=True)
-class _WriteBatch:
-    """The rows written to a dataset in one event loop iteration, and the callers that wait for them."""
-
-    dataset: Dataset
-    columns: tuple[str, ...]
-    types: tuple[str, ...]
-    rows: list[Any] = field(default_factory=list)
-    callers: list[tuple[int, asyncio.Future[None]]] = field(default_factory=list)
-    """The index of each caller's first row, and its future."""
-
-    is_complete: bool = False
-    """The columns are all that the table has, so its unit's tier does not matter to a row."""
-
-    def join(self, values: Sequence[Any], caller: asyncio.Future[None]) -> asyncio.Future[None]:
-        """Add a caller's rows, and return its future."""
-        self.callers.append((len(self.rows), caller))
-        self.rows += values
-        return caller
-
-    def encode_body(self) -> bytes:
-        """Encode the rows for the journal."""
-        return encode_rows(self.rows, self.types, self.columns) if self.columns else pack_documents(self.rows)
-
-    def split_by_caller(self) -> list[_WriteBatch]:
-        """Split into one part for each caller."""
-        ends = [begin for begin, _ in self.callers[1:]] + [len(self.rows)]
-        return [
-            _WriteBatch(self.dataset, self.columns, self.types, self.rows[begin:end], [(0, caller)])
-            for (begin, caller), end in zip(self.callers, ends, strict=True)
-        ]
+Writer = Callable[[Dataset, Sequence[Row], float], Awaitable[Result]]
 
 
 class WriteBehind:
@@ -95,20 +63,24 @@ class WriteBehind:
         self._root, self._directory, self._hot = root, directory, hot
         self._flushing, self._metrics = flushing, metrics
         self._loop = asyncio.get_running_loop()
-        self._journal: WriteJournal | None = None
-        self._old: list[WriteJournal] = []
-        self._turns: dict[tuple[str, tuple[str, ...]], _WriteBatch] = {}
+        self._source: FlushSource | None = None
+        self._held: list[WriteJournal] = []
+        self._turns: dict[tuple[str, tuple[str, ...]], WriteBatch] = {}
         self._waiting: deque[JournalRecord] = deque()
         self._waiting_rows = self._waiting_bytes = 0
         self._wake = asyncio.Event()
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
-        self._empty = asyncio.Event()
+        self._progress = asyncio.Event()
+        self._flushed = self._reported_count = self._unreplayed_count = 0
+        self._replay_problem: errors.TieringError | None = None
         self._is_open = self._is_closing = False
         self._draining = 0
         self._ready = asyncio.Event()
         self._starting = asyncio.Lock()
-        self._flusher: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+        self._appending: asyncio.Task[None] | None = None
+        self._replaying: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Open the journal, and start flushing what earlier processes left. Safe to call concurrently.
@@ -117,9 +89,10 @@ class WriteBehind:
             StoreUnavailable: the journal directory cannot be used.
         """
         async with self._starting:
-            if self._journal is None:
-                self._journal, *self._old = await asyncio.to_thread(open_journals, self._root)
-                self._flusher = self._loop.create_task(self._flush_all())
+            if not self._tasks:
+                journals = await asyncio.to_thread(open_journals, self._root)
+                self._held += journals
+                self._tasks = [self._loop.create_task(self._flush_all(journals)), self._loop.create_task(self._watch())]
 
     # -- accepting rows ------------------------------------------------------------------------------------
 
@@ -144,7 +117,7 @@ class WriteBehind:
         await self._directory.require_complete_rows(dataset, rows, seconds)
         groups = [rows]
         if len(rows) > 1 and dataset.form is Form.TABLE:
-            groups = group_by_columns(dataset, (await self._directory.shape(dataset, seconds)).key, rows)
+            groups = group_by_columns(dataset, await self._directory.shape(dataset, seconds), rows)
         if len(rows) > BATCH_ROWS_MAX or len(groups) > 1:
             await self._write_many(dataset, groups, seconds)
             return
@@ -155,19 +128,20 @@ class WriteBehind:
     async def _write_many(self, dataset: Dataset, groups: Sequence[Sequence[Row]], seconds: float) -> None:
         """Write one record per batch of each group, so that other writers can run and each COPY stays short."""
         caller = self._loop.create_future()
-        batches: list[tuple[_WriteBatch, bytes]] = []
+        batches: list[tuple[WriteBatch, JournalRecord]] = []
         payloads: list[bytes] = []
         for rows in groups:
             for first in range(0, len(rows), BATCH_ROWS):
                 columns, values = _as_values(dataset, rows[first : first + BATCH_ROWS])
-                batch = _WriteBatch(dataset, columns, await self._types_of(dataset, columns, seconds), values)
-                batches.append((batch, batch.encode_body()))
-                payloads.append(_encode_record(*batches[-1]))
+                batch = WriteBatch(dataset, columns, await self._types_of(dataset, columns, seconds), seconds, values)
+                record, payload = await self._make_record(batch)
+                batches.append((batch, record))
+                payloads.append(payload)
                 await asyncio.sleep(0)
         batches[-1][0].callers.append((0, caller))
         acknowledged = iter(batches)
-        assert self._journal is not None
-        self._journal.append(payloads, lambda *outcome: self._on_written(*next(acknowledged), *outcome))
+        assert self._source is not None
+        self._source.journal.append(payloads, lambda *outcome: self._on_written(*next(acknowledged), *outcome))
         await caller
 
     async def _make_ready(self, subject: str, seconds: float) -> None:
@@ -189,14 +163,14 @@ class WriteBehind:
                 "write", subject, f"the backlog is {plural(self._waiting_rows, 'row')}", hint
             ) from None
 
-    async def _begin_batch(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> _WriteBatch:
-        """Start collecting rows. They become one record at the end of this event loop iteration."""
+    async def _begin_batch(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> WriteBatch:
+        """Start collecting rows. They become one record after this event loop iteration and the records before."""
         types = await self._types_of(dataset, columns, seconds)
         is_complete = bool(types) and len(columns) == len((await self._directory.shape(dataset, seconds)).names)
-        if not self._turns:
-            self._loop.call_soon(self._append_batches)
+        if self._appending is None or self._appending.done():
+            self._appending = self._loop.create_task(self._append_batches())
         return self._turns.setdefault(
-            (dataset.name, columns), _WriteBatch(dataset, columns, types, is_complete=is_complete)
+            (dataset.name, columns), WriteBatch(dataset, columns, types, seconds, is_complete=is_complete)
         )
 
     async def _types_of(self, dataset: Dataset, columns: tuple[str, ...], seconds: float) -> tuple[str, ...]:
@@ -209,39 +183,43 @@ class WriteBehind:
             raise missing_key_error(dataset, missing)
         return types
 
-    def _append_batches(self) -> None:
-        batches, self._turns = self._turns, {}
-        for batch in batches.values():
-            try:
-                self._append(batch)
-            except errors.TieringError as exc:
-                if len(batch.callers) == 1:
-                    _resolve_callers(batch, exc)
-                    continue
-                for part in batch.split_by_caller():  # one caller's invalid rows must not fail the others
-                    try:
-                        self._append(part)
-                    except errors.TieringError as problem:
-                        _resolve_callers(part, problem)
+    async def _append_batches(self) -> None:
+        await asyncio.sleep(0)  # an eager task would start before its batch has rows
+        while self._turns:
+            await self._append(self._turns.pop(next(iter(self._turns))))
 
-    def _append(self, batch: _WriteBatch) -> None:
-        assert self._journal is not None
-        body = batch.encode_body()
-        self._journal.append([_encode_record(batch, body)], partial(self._on_written, batch, body))
+    async def _append(self, batch: WriteBatch) -> None:
+        assert self._source is not None
+        try:
+            record, payload = await self._make_record(batch)
+            self._source.journal.append([payload], partial(self._on_written, batch, record))
+        except errors.TieringError as exc:
+            if len(batch.callers) == 1:
+                batch.resolve_callers(exc)
+                return
+            for part in batch.split_by_caller():  # one caller's invalid rows must not fail the others
+                await self._append(part)
 
-    def _on_written(self, batch: _WriteBatch, body: bytes, number: int, problem: errors.TieringError | None) -> None:
+    async def _make_record(self, batch: WriteBatch) -> tuple[JournalRecord, bytes]:
+        """Return a batch's record, and its encoding with the versions that a replay compares."""
+        origins = [WriteOrigin(time.time(), self._flushed)] * len(batch.rows)
+        record = JournalRecord(batch.dataset.name, batch.columns, batch.encode_body(), origins)
+        return record, encode_record(record, await self._flushing.versions.try_read(record, batch.budget))
+
+    def _on_written(
+        self, batch: WriteBatch, record: JournalRecord, number: int, problem: errors.TieringError | None
+    ) -> None:
         """Acknowledge a record and queue it for flushing, in journal order, even if its writer was cancelled."""
         if problem is None:
-            name, count = batch.dataset.name, len(batch.rows)
-            self._enqueue_record(JournalRecord(number, name, batch.columns, count, body, time.monotonic()))
-            self._metrics.writes.labels(name, "analytical").inc(count)
-        _resolve_callers(batch, problem)
+            record.number, record.arrived_at = number, time.monotonic()
+            self._enqueue_record(record)
+            self._metrics.writes.labels(record.dataset, "analytical").inc(record.count)
+        batch.resolve_callers(problem)
 
     def _enqueue_record(self, record: JournalRecord) -> None:
         self._waiting.append(record)
         self._waiting_rows += record.count
         self._waiting_bytes += len(record.body)
-        self._empty.clear()
         if self._waiting_rows > WAITING_ROWS_MAX or self._waiting_bytes > WAITING_BYTES_MAX:
             self._has_capacity.clear()
         if self._waiting_rows >= BATCH_ROWS or len(self._waiting) == 1:
@@ -249,26 +227,24 @@ class WriteBehind:
 
     # -- flushing ------------------------------------------------------------------------------------------
 
-    async def _flush_all(self) -> None:
-        assert self._journal is not None
-        for journal in (*self._old, self._journal):
-            await self._recover(journal)
-            while self._waiting and journal is not self._journal:
-                await self._flush_batch(journal)
-            if journal is not self._journal:
-                await asyncio.to_thread(journal.close)
-        self._old.clear()
+    async def _flush_all(self, journals: list[WriteJournal]) -> None:
+        if await self._replay(journals):
+            journal = journals.pop(0)
+        else:
+            journal = await with_retries(lambda: asyncio.to_thread(create_journal, self._root))
+            self._held.append(journal)
+        self._release(journals)
+        self._source, self._flushed = FlushSource(journal), journal.last_number
         await self._learn_shapes()
         self._is_open = not self._is_closing
         self._ready.set()
         while True:
             while not self._waiting:
-                self._empty.set()
                 self._wake.clear()
                 await self._wake.wait()
             if self._waiting_rows < BATCH_ROWS and not self._is_closing and not self._draining:
                 await self._wait_for_batch()
-            await self._flush_batch(self._journal)
+            await self._flush_batch(self._source)
 
     async def _wait_for_batch(self) -> None:
         """Wait for a full batch, until the oldest row is BATCH_SECONDS old."""
@@ -279,14 +255,6 @@ class WriteBehind:
                 async with asyncio.timeout(seconds_left):
                     await self._wake.wait()
 
-    async def _recover(self, journal: WriteJournal) -> None:
-        position = await with_retries(lambda: position_of(self._hot, journal.name, FLUSH_SECONDS))
-        for number, payload in await asyncio.to_thread(lambda: list(journal.recover())):
-            if number > position:
-                dataset, columns, count, body = decode(payload)
-                self._enqueue_record(JournalRecord(number, dataset, tuple(columns), count, body, time.monotonic()))
-        journal.advance_to(position)
-
     async def _learn_shapes(self) -> None:
         """Load every table's shape now, so that rows can be accepted during a database outage."""
         for dataset in self._directory.policies.datasets:
@@ -294,66 +262,174 @@ class WriteBehind:
                 with suppress(errors.TieringError):  # not installed; a write to it reports the error
                     await self._directory.shape(dataset, FLUSH_SECONDS)
 
-    async def _flush_batch(self, journal: WriteJournal) -> None:
+    async def _flush_batch(self, source: FlushSource) -> None:
         """Flush one batch from the backlog."""
-        records: list[JournalRecord] = []
-        rows = size = 0
-        for record in self._waiting:
-            if records and (rows + record.count > BATCH_ROWS_MAX or size + len(record.body) > BATCH_BYTES_MAX):
-                break
-            records.append(record)
-            rows, size = rows + record.count, size + len(record.body)
+        records = first_batch(self._waiting)
         self._update_metrics()
-        await self._flushing.put(journal, records)
-        if len(records) == len(self._waiting):
-            await self._flushing.wait_for_cache()
-        for _ in records:
+        await self._flushing.put(source, records)
+        for record in records:
             self._waiting.popleft()
-        self._waiting_rows -= rows
-        self._waiting_bytes -= size
+            self._waiting_rows -= record.count
+            self._waiting_bytes -= len(record.body)
+        self._flushed = records[-1].number
+        self._progress.set()
         if self._waiting_rows <= WAITING_ROWS_MAX // 2 and self._waiting_bytes <= WAITING_BYTES_MAX // 2:
             self._has_capacity.set()
-        if journal.is_long:
-            await asyncio.to_thread(journal.release, records[-1].number)
         self._update_metrics()
+        if source.journal.is_long:  # a replay needs the records that later ones did not find in the database
+            await asyncio.to_thread(source.journal.release, records[-1].origins[0].flushed)
 
     def _update_metrics(self) -> None:
         self._metrics.journal_rows.set(self._waiting_rows)
         age = time.monotonic() - self._waiting[0].arrived_at if self._waiting else 0.0
         self._metrics.journal_seconds.set(age)
 
-    async def drain(self, seconds: float) -> bool:
-        """Wait up to `seconds` until all acknowledged rows are in their database, and return whether they are."""
-        if self._flusher is None or (not self._waiting and self._ready.is_set()):
-            return True
+    # -- waiting for the flush -----------------------------------------------------------------------------
+
+    async def _wait_until_flushed(self, number: int) -> None:
         self._draining += 1  # flush partial batches immediately
         self._wake.set()
         try:
-            async with asyncio.timeout(seconds):
-                while self._waiting or not self._ready.is_set():
-                    self._empty.clear()
-                    await self._empty.wait()
-        except TimeoutError:
-            return False
+            while self._flushed < number:
+                self._progress.clear()
+                await self._progress.wait()
         finally:
             self._draining -= 1
+
+    async def drain(self, seconds: float) -> bool:
+        """Wait up to `seconds` until the rows acknowledged so far are flushed, and return whether they are."""
+        try:
+            async with asyncio.timeout(seconds):
+                if self._tasks:
+                    await self._ready.wait()
+                if self._waiting:
+                    await self._wait_until_flushed(self._waiting[-1].number)
+                await self._flushing.wait_for_cache()
+        except TimeoutError:
+            return False
         return True
+
+    async def flush(self, seconds: float) -> bool:
+        """Like `drain`, but also return False if rows were rejected since the last call that completed."""
+        reported_count = self._reported_count
+        if not await self.drain(seconds):
+            return False
+        self._reported_count = self._source.rejected_count if self._source else 0
+        return self._reported_count == reported_count
+
+    async def write_after_backlog(
+        self, write: Writer[Result], dataset: Dataset, rows: Sequence[Row], seconds: float
+    ) -> Result:
+        """Run a write of another mode after the buffered writes that it depends on.
+
+        Raises:
+            TimedOut: those were not flushed within `seconds`. Nothing was written.
+        """
+        last_number = self._waiting[-1].number if self._waiting else 0
+        if last_number and (number := await self._last_record_of(dataset, rows, seconds)):
+            await self._require_flushed(dataset, number, seconds)
+        was_flushed = self._flushed >= last_number
+        try:
+            return await write(dataset, rows, seconds)
+        except errors.PermanentError as exc:
+            if was_flushed or not is_constraint_violation(exc):
+                raise
+        await self._require_flushed(dataset, last_number, seconds)  # such as the parent of a foreign key
+        return await write(dataset, rows, seconds)
+
+    async def _last_record_of(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> int:
+        """Return the number of the last buffered record that may have the key of one of these rows, or 0."""
+        records = [record for record in self._waiting if record.dataset == dataset.name]
+        if not records:
+            return 0
+        identities = await self._flushing.versions.identify_rows(dataset, rows, seconds)
+        for record in reversed(records):
+            if record.identities is None:
+                record.identities = frozenset(await self._flushing.versions.identify(record, seconds))
+            if None in identities or None in record.identities or not identities.isdisjoint(record.identities):
+                return record.number
+        return 0
+
+    async def _require_flushed(self, dataset: Dataset, number: int, seconds: float) -> None:
+        try:
+            async with asyncio.timeout(seconds):
+                await self._wait_until_flushed(number)
+        except TimeoutError:
+            cause = f"earlier analytical writes that it depends on were not flushed within {seconds:g} s"
+            raise errors.TimedOut("write", dataset.name, cause, "Nothing was written. Retry.") from None
+
+    # -- the journals of dead processes --------------------------------------------------------------------
+
+    async def recover(self, seconds: float) -> bool:
+        """Implement `Access.recover`."""
+        await self.start()
+        try:
+            async with asyncio.timeout(seconds):
+                await self._ready.wait()
+                await self._take_over()
+                is_flushed = await self.flush(seconds)
+        except TimeoutError:
+            return False
+        if self._replay_problem is not None:
+            raise self._replay_problem
+        unreplayed_count, self._unreplayed_count = self._unreplayed_count, 0
+        return is_flushed and not unreplayed_count
+
+    async def _watch(self) -> None:
+        await self._ready.wait()
+        while True:
+            await asyncio.sleep(TAKEOVER_SECONDS)
+            with suppress(errors.StoreUnavailable):  # the next write reports a directory that cannot be used
+                await self._take_over()
+
+    async def _take_over(self) -> None:
+        """Replay the journals of the processes that are dead now. It continues if the caller is cancelled."""
+
+        async def take_over() -> None:
+            journals = await asyncio.to_thread(open_abandoned_journals, self._root)
+            self._held += journals
+            await self._replay(journals)
+            self._release(journals)
+
+        while self._replaying is not None and not self._replaying.done():
+            await asyncio.wait([self._replaying])
+        self._replaying = self._loop.create_task(take_over())
+        await asyncio.shield(self._replaying)
+
+    async def _replay(self, journals: Sequence[WriteJournal]) -> bool:
+        try:
+            await self._flushing.rejected.scrub()
+        except errors.TieringError as exc:
+            log.warning("rejected rows were not checked for erased people: %s", exc)
+        try:
+            unreplayed_count = await replay_journals(journals, self._hot, self._flushing)
+        except errors.TieringError as exc:
+            log.error("the journals of dead processes keep their rows: %s", exc)
+            self._replay_problem = exc
+            return False
+        self._unreplayed_count += unreplayed_count
+        self._replay_problem = None
+        return True
+
+    def _release(self, journals: Sequence[WriteJournal]) -> None:
+        for journal in journals:
+            journal.close()
+            self._held.remove(journal)
 
     async def close(self, seconds: float) -> None:
         """Stop accepting rows and flush for up to `seconds`. The next client to open the journal flushes the rest."""
         self._is_open, self._is_closing = False, True
-        self._wake.set()
-        if not await self.drain(seconds):
+        if self._appending is not None:
+            await asyncio.wait([self._appending], timeout=seconds)
+        last_number = self._waiting[-1].number if self._waiting else self._flushed
+        if not (is_drained := await self.drain(seconds)):
             log.warning("the journal keeps %s until a client opens it again", plural(self._waiting_rows, "row"))
-        if self._flusher is not None:
-            self._flusher.cancel()
-        for journal in (*self._old, *([self._journal] if self._journal else [])):
-            await asyncio.to_thread(journal.close)
-
-
-def _encode_record(batch: _WriteBatch, body: bytes) -> bytes:
-    """Encode a journal record."""
-    return encode([batch.dataset.name, batch.columns, len(batch.rows), body])
+        for task in filter(None, (*self._tasks, self._replaying)):
+            task.cancel()
+        self._flushing.close()
+        for journal in list(self._held):
+            is_own = self._source is not None and journal is self._source.journal
+            await asyncio.to_thread(journal.close, last_number if is_own and is_drained else None)
 
 
 def _as_values(dataset: Dataset, rows: Sequence[Row]) -> tuple[tuple[str, ...], list[Any]]:
@@ -368,12 +444,3 @@ def _as_values(dataset: Dataset, rows: Sequence[Row]) -> tuple[tuple[str, ...], 
     if [*map(tuple, rows)].count(columns) == len(rows):
         return columns, [tuple(row.values()) for row in rows]
     return columns, [tuple(map(row.get, columns)) for row in rows]
-
-
-def _resolve_callers(batch: _WriteBatch, problem: errors.TieringError | None) -> None:
-    for _, caller in batch.callers:
-        if not caller.done():  # otherwise it was cancelled
-            if problem is None:
-                caller.set_result(None)
-            else:
-                caller.set_exception(problem)

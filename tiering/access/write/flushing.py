@@ -1,31 +1,35 @@
 """Flush journal records to their databases, each row exactly once, and invalidate the affected cache keys.
 
 Table rows are copied in the transaction that advances the journal's position. Documents are upserted by `_id` before
-the position advances. Rows that a database permanently rejects are isolated by bisection and saved next to the journal,
-and the rest are written.
+the position advances. A batch is grouped by dataset. If the database refuses it, its halves are written one after the
+other. That restores the order which foreign keys need, and isolates the rows that are invalid (rejected.py).
 """
 
 from __future__ import annotations
 
 import asyncio
-import json
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import TypeVar
 
 from tiering import errors
 from tiering.access.directory import DatasetDirectory
-from tiering.access.invalidation import affected_key_texts, affected_keys, row_key
+from tiering.access.invalidation import affected_key_texts, affected_keys
 from tiering.access.metrics import ClientMetrics
-from tiering.access.stores.cache.client import CacheClient
+from tiering.access.plan.replay import ERASED, ErasedPeople
 from tiering.access.stores.journal.appending import WriteJournal
 from tiering.access.stores.journal_rows import CopyLines, put_lines
-from tiering.access.stores.mongo import AsyncMongoDatabase, pack_documents, unpack_documents
+from tiering.access.stores.mongo import AsyncMongoDatabase
 from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.write.conflicts import ConflictFinder, OwnVersions
+from tiering.access.write.forgetting import CacheInvalidator
+from tiering.access.write.records import JournalRecord, merge_records
+from tiering.access.write.rejected import RejectedRows, subject_names
 from tiering.access.write.replaced import ReplacedDocuments
-from tiering.model import Form
-from tiering.stores.postgres.copy_text import decode_columns, split_lines
+from tiering.access.write.versions import RowVersions, document_identity, document_version
+from tiering.model import Dataset
 
 log = logging.getLogger(__name__)
 
@@ -40,22 +44,32 @@ RETRYABLE = (errors.TransientError, errors.StoreFull, errors.AccessDenied)
 Result = TypeVar("Result")
 
 
-@dataclass(frozen=True, slots=True)
-class JournalRecord:
-    """A journal record: rows of one dataset with the same columns.
+@dataclass(eq=False, slots=True)
+class FlushSource:
+    """A journal that is being flushed.
 
     Attributes:
-        columns: empty for documents.
-        body: COPY text, or BSON for documents.
-        arrived_at: a monotonic time.
+        own: None unless this is a replay.
+        peers: the journals that are replayed with it.
+        outdated: the cache keys of the documents that the current batch has replaced.
+        listed: the rows of the current batch that are in `rejected.jsonl`, so that a retry does not repeat them.
+        documents_position: the last record whose documents are stored, so that a retry does not repeat them.
     """
 
-    number: int
-    dataset: str
-    columns: tuple[str, ...]
-    count: int
-    body: bytes
-    arrived_at: float
+    journal: WriteJournal
+    own: OwnVersions | None = None
+    peers: Sequence[WriteJournal] = ()
+    rejected_count: int = 0
+    outdated: set[str] = field(default_factory=set)
+    listed: set[tuple[float, str]] = field(default_factory=set)
+    documents_position: int = 0
+
+    def note_transaction(self, xid: int) -> None:
+        """Remember that the rows of a transaction come from this journal."""
+        for journal in self.peers or [self.journal]:
+            journal.notes.add("transaction", xid)
+        if self.own is not None:
+            self.own.replayed.add(xid)
 
 
 async def with_retries(attempt: Callable[[], Awaitable[Result]]) -> Result:
@@ -72,133 +86,156 @@ async def with_retries(attempt: Callable[[], Awaitable[Result]]) -> Result:
 
 
 class JournalFlusher:
-    """Writes journal records to the databases. Bound to one event loop."""
+    """Writes journal records to the databases. Bound to one event loop. `postgres` is the hot one and the ledger's."""
 
     def __init__(
         self,
         directory: DatasetDirectory,
-        hot: AsyncPostgres,
+        postgres: tuple[AsyncPostgres, AsyncPostgres],
         documents: AsyncMongoDatabase,
         replaced: ReplacedDocuments,
-        cache: CacheClient,
+        invalidator: CacheInvalidator,
+        rejected: RejectedRows,
         metrics: ClientMetrics,
     ) -> None:
-        self._directory, self._hot, self._documents = directory, hot, documents
-        self._replaced, self._cache, self._metrics = replaced, cache, metrics
-        self._outdated: set[str] = set()
-        """The keys of the documents that the current batch has replaced."""
+        self._directory, self._hot, self._documents = directory, postgres[0], documents
+        self._replaced, self._invalidator, self._metrics = replaced, invalidator, metrics
+        self.versions, self.rejected = RowVersions(directory, self._hot, documents), rejected
+        self.conflicts = ConflictFinder(self.versions, postgres[1])
+        self._personal = {dataset.name for dataset in directory.policies.datasets if dataset.subject}
         self._merging: dict[str, int] = {}
-        self._forgetting: asyncio.Task[None] | None = None
+        self._forgetting: set[asyncio.Task[None]] = set()
 
-    async def put(self, journal: WriteJournal, records: Sequence[JournalRecord]) -> None:
-        """Write records in order, and return once every row is stored or saved as rejected.
+    async def put(self, source: FlushSource, records: Sequence[JournalRecord]) -> None:
+        """Write records in order, and return once every row is stored or listed as rejected.
 
         Cache invalidation overlaps with the next batch. `wait_for_cache` waits for it.
         """
-        position, parts = records[-1].number, _merge_records(records)
-        try:
-            await with_retries(lambda: self._store(parts, journal.name, position))
-        except errors.TieringError:
-            # After a crash in this loop, the rows already written are upserted again.
-            for part in parts:
-                await self._store_or_reject(journal, part)
-            await with_retries(lambda: self._store([], journal.name, position))
+        await self._store_or_split(source, records, records[-1].number)
         await self.wait_for_cache()
-        outdated, self._outdated = self._outdated, set()
-        self._forgetting = asyncio.get_running_loop().create_task(self._invalidate_cache(parts, outdated))
+        task = asyncio.create_task(self.invalidate(merge_records(records), list(source.outdated)))
+        self._forgetting.add(task)
+        task.add_done_callback(self._forgetting.discard)
+        source.outdated.clear()
+        source.listed.clear()
 
     async def wait_for_cache(self) -> None:
-        """Wait until the cache keys of all written rows are invalidated."""
-        if self._forgetting is not None:
-            await self._forgetting
-            self._forgetting = None
+        """Wait until the cache keys of the rows that have been written are invalidated."""
+        if self._forgetting:
+            await asyncio.wait(self._forgetting)
 
-    async def _invalidate_cache(self, parts: Sequence[JournalRecord], outdated: set[str]) -> None:
+    def close(self) -> None:
+        """Stop invalidating. The replay of the journal finishes that."""
+        for task in self._forgetting:
+            task.cancel()
+
+    async def invalidate(self, parts: Sequence[JournalRecord], outdated: Sequence[str] = ()) -> None:
+        """Return once no client serves what these rows have replaced."""
+
+        async def attempt() -> None:
+            affected: list[set[str] | None] = [set(outdated)]
+            for part in parts:
+                with suppress(errors.NotFound, errors.MissingExtra):
+                    affected.append(await self._affected_keys(part))
+            await self._invalidator.forget(None if None in affected else set().union(*filter(None, affected)))
+
+        await with_retries(attempt)
+
+    async def _affected_keys(self, part: JournalRecord) -> set[str] | None:
+        dataset = self._directory.dataset(part.dataset)
+        if not part.columns:
+            return {key.text for document in part.rows() for key in affected_keys(dataset, document)}
+        shape = await self._directory.shape(dataset, FLUSH_SECONDS)
+        return affected_key_texts(dataset, shape.row_keys, part.columns, part.body)
+
+    async def _store_or_split(
+        self, source: FlushSource, records: Sequence[JournalRecord], position: int | None
+    ) -> None:
+        """Write the rows that the database accepts, and list the others. `position` is as for `put_lines`."""
         try:
-            affected = {text for part in parts for text in await self._affected_keys(part)}
-            await self._cache.forget_many(list(affected | outdated))
+            return await with_retries(lambda: self._store(source, records, position))
         except errors.TieringError as exc:
-            log.info("cache invalidation failed, so the entries stay until their TTL: %s", exc)
+            problem = exc
+        record = records[0]
+        if middle := len(records) // 2:
+            await self._store_or_split(source, records[:middle], records[middle - 1].number)
+            await self._store_or_split(source, records[middle:], position)
+        elif (middle := record.count // 2) and not isinstance(problem, errors.NotFound | errors.SchemaMismatch):
+            # After a crash in between, the first half is upserted again.
+            await self._store_or_split(source, [record.select(range(middle))], None)
+            await self._store_or_split(source, [record.select(range(middle, record.count))], position)
+        else:
+            await with_retries(lambda: self._sift(source, record, dict.fromkeys(range(record.count), problem.cause)))
+            await with_retries(lambda: self._store(source, [], position))
+        return None
 
-    async def _store(self, parts: Iterable[JournalRecord], journal: str, position: int | None) -> None:
-        tables = []
-        for part in parts:
-            dataset = self._directory.dataset(part.dataset)
-            if dataset.form is Form.DOCUMENTS:
-                documents = unpack_documents(part.body)
-                self._outdated |= {key.text for key in await self._replaced.keys_of(dataset, documents, FLUSH_SECONDS)}
-                await self._documents.put(dataset.hot_collection, documents, seconds=FLUSH_SECONDS, may_exist=False)
-            else:
-                shape = await self._directory.shape(dataset, FLUSH_SECONDS)
-                schema, table = dataset.hot_table.split(".")
-                tables.append(CopyLines(schema, table, part.columns, shape.key, part.body))
+    async def _store(self, source: FlushSource, records: Sequence[JournalRecord], position: int | None) -> None:
+        parts = merge_records([r for r in records if r.columns or r.number > source.documents_position])
+        if document_parts := [part for part in parts if not part.columns]:
+            for part in document_parts:
+                await self._store_documents(source, self._directory.dataset(part.dataset), part)
+            if position is not None:
+                source.documents_position = position
+                source.journal.notes.add("documents", position)
+        tables = [lines for part in parts if part.columns and (lines := await self._prepare_lines(source, part))]
         merge = any(self._merging.get(lines.table, 0) > 0 for lines in tables)
         for lines in tables:
             self._merging[lines.table] = max(0, self._merging.get(lines.table, 0) - 1)
-        if not await put_lines(self._hot, tables, journal, position, merge=merge, seconds=FLUSH_SECONDS):
+        arguments = self._hot, tables, source.journal.name, position, source.note_transaction
+        if not await put_lines(*arguments, merge=merge, seconds=FLUSH_SECONDS):
             self._merging.update((lines.table, MERGE_BATCHES) for lines in tables)
-            await put_lines(self._hot, tables, journal, position, merge=True, seconds=FLUSH_SECONDS)
+            await put_lines(*arguments, merge=True, seconds=FLUSH_SECONDS)
 
-    async def _store_or_reject(self, journal: WriteJournal, part: JournalRecord) -> None:
-        """Write the rows that the database accepts, and save the others next to the journal."""
-        try:
-            await with_retries(lambda: self._store([part], journal.name, None))
-        except errors.TieringError as exc:
-            if part.count > 1 and not isinstance(exc, errors.NotFound | errors.SchemaMismatch):
-                for half in _split_record(part):
-                    await self._store_or_reject(journal, half)
-                return
-            log.error("rows of %s were rejected and saved in %s/rejected.jsonl: %s", part.dataset, journal.name, exc)
-            lines = [
-                json.dumps({"dataset": part.dataset, "problem": exc.cause, "row": row}, default=str)
-                for row in _decode_rows(part)
-            ]
-            await asyncio.to_thread(journal.keep_rejected, "\n".join(lines))
-            self._metrics.rejected.inc(part.count)
-
-    async def _affected_keys(self, part: JournalRecord) -> Iterable[str]:
-        """Return the cache keys that the rows invalidate."""
-        dataset = self._directory.dataset(part.dataset)
-        if dataset.form is Form.DOCUMENTS:
-            documents = unpack_documents(part.body)
-            return [
-                key.text
-                for document in documents
-                for key in (row_key(part.dataset, ("_id",), document), *affected_keys(dataset, document))
-            ]
+    async def _prepare_lines(self, source: FlushSource, part: JournalRecord) -> CopyLines | None:
+        """Return the rows that may be written, and list the others."""
+        dataset, versions, problems = self._directory.dataset(part.dataset), [], {}
         shape = await self._directory.shape(dataset, FLUSH_SECONDS)
-        return affected_key_texts(dataset, shape.key, list(map(shape.type_of, shape.key)), part.columns, part.body)
+        if source.own is not None:
+            versions = await self.versions.read(part, FLUSH_SECONDS)
+            problems = await self.conflicts.find(dataset, part, versions, source.own)
+        places = await self._sift(source, part, problems)
+        if not places:
+            return None
+        kept, (schema, table) = part.select(places), dataset.hot_table.split(".")
+        lines = CopyLines(schema, table, part.columns, shape.key, kept.body)
+        if source.own is None:
+            return lines
+        lookup = await self.versions.key_lookup(kept, FLUSH_SECONDS)
+        return replace(lines, expected=(lookup, [versions[place] for place in places]))
 
+    async def _store_documents(self, source: FlushSource, dataset: Dataset, part: JournalRecord) -> None:
+        documents, collection = part.rows(), dataset.hot_collection
+        source.outdated |= {key.text for key in await self._replaced.keys_of(dataset, documents, FLUSH_SECONDS)}
+        if source.own is None:
+            if kept := [documents[place] for place in await self._sift(source, part, {})]:
+                await self._documents.put(collection, kept, seconds=FLUSH_SECONDS, may_exist=False)
+            return
+        stored = await self.versions.stored_documents(part, FLUSH_SECONDS)
+        problems = await self.conflicts.find(dataset, part, list(map(document_version, stored)), source.own)
+        last_places = {document_identity(documents[place]): place for place in await self._sift(source, part, problems)}
+        if swaps := [(stored[place], documents[place]) for place in last_places.values()]:
+            source.own.replayed.update(document_version(document) for _, document in swaps)
+            await self._documents.swap(collection, swaps, seconds=FLUSH_SECONDS)
 
-def _merge_records(records: Sequence[JournalRecord]) -> list[JournalRecord]:
-    """Concatenate records that one COPY can write, preserving the order within each dataset."""
-    runs: list[list[JournalRecord]] = []
-    latest: dict[str, list[JournalRecord]] = {}
-    for record in records:
-        run = latest.get(record.dataset)
-        if run is None or run[0].columns != record.columns:
-            run = latest[record.dataset] = []
-            runs.append(run)
-        run.append(record)
-    return [
-        run[0]
-        if len(run) == 1
-        else replace(run[0], count=sum(record.count for record in run), body=b"".join([record.body for record in run]))
-        for run in runs
-    ]
-
-
-def _split_record(part: JournalRecord) -> tuple[JournalRecord, JournalRecord]:
-    middle = part.count // 2
-    if part.columns:
-        bodies = split_lines(part.body, middle)
-    else:
-        documents = unpack_documents(part.body)
-        bodies = pack_documents(documents[:middle]), pack_documents(documents[middle:])
-    return replace(part, count=middle, body=bodies[0]), replace(part, count=part.count - middle, body=bodies[1])
-
-
-def _decode_rows(part: JournalRecord) -> list[dict[str, Any]]:
-    if not part.columns:
-        return unpack_documents(part.body)
-    return [dict(zip(part.columns, row, strict=True)) for row in zip(*decode_columns(part.body), strict=True)]
+    async def _sift(self, source: FlushSource, part: JournalRecord, problems: dict[int, str]) -> Sequence[int]:
+        """List the rows that have a problem or belong to an erased person, and return the places of the others."""
+        erased = ErasedPeople([])
+        if part.dataset in self._personal:
+            since = min(origin.written_at for origin in part.origins)
+            erased = await self.rejected.erased_since(since)
+        if not problems and erased.last_at < 0:
+            return range(part.count)
+        unlisted, identities = {}, set()
+        for place, (row, origin) in enumerate(zip(part.rows(), part.origins, strict=True)):
+            names = subject_names(self._directory.dataset(part.dataset), row) if erased.last_at > 0 else ()
+            if erased.covers(names, origin.written_at):
+                problems[place] = ERASED
+            if place in problems and (identity := (origin.written_at, repr(row))) not in source.listed:
+                unlisted[place] = problems[place]
+                identities.add(identity)
+        if unlisted:
+            await self.rejected.keep(source.journal.directory, part, unlisted, erased)
+            source.listed |= identities
+            source.rejected_count += len(unlisted)
+            self._metrics.rejected.inc(len(unlisted))
+        return [place for place in range(part.count) if place not in problems]

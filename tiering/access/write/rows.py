@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
 from typing import Any
 
-from tiering.access.directory import missing_key_error
-from tiering.access.invalidation import Row, row_key
+from tiering.access.directory import TableShape, missing_key_error
+from tiering.access.invalidation import Row
+from tiering.access.plan.keys import Key
 from tiering.model import Dataset
 
 
-def group_by_columns(dataset: Dataset, key: Sequence[str], rows: Sequence[Row]) -> list[Sequence[Row]]:
+def distinct_keys(shape: TableShape, rows: Sequence[Row]) -> list[Key] | None:
+    """Return keys that are equal exactly for the rows with one primary key; None if only PostgreSQL can tell."""
+    keys = [key for row in rows if shape.row_keys.exact_key(row) and (key := shape.row_keys.written_key(row))]
+    return keys if len(keys) == len(rows) else None
+
+
+def group_by_columns(dataset: Dataset, shape: TableShape, rows: Sequence[Row]) -> list[Sequence[Row]]:
     """Group rows by the columns that they name, so that no row sets a column that it omits.
 
-    If there are several groups, rows of one key are combined first, so the order of the groups does not matter.
+    Rows of one key are combined first, so the order of the groups does not matter. If the keys cannot be compared
+    here, or a row may refer to another, only neighbours are grouped.
 
     Raises:
         PermanentError: a row lacks its key.
@@ -21,11 +30,15 @@ def group_by_columns(dataset: Dataset, key: Sequence[str], rows: Sequence[Row]) 
     first_columns = rows[0].keys()
     if all(row.keys() == first_columns for row in rows):
         return [rows]
-    rows_by_key: dict[str, dict[str, Any]] = {}
     for row in rows:
-        if missing := [name for name in key if row.get(name) is None]:
+        if missing := [name for name in shape.key if row.get(name) is None]:
             raise missing_key_error(dataset, missing)
-        rows_by_key.setdefault(row_key(dataset.name, key, row).text, {}).update(row)
+    keys = distinct_keys(shape, rows)
+    if keys is None or shape.refers_to_itself:
+        return [list(group) for _, group in groupby(rows, frozenset)]
+    rows_by_key: dict[Key, dict[str, Any]] = {}
+    for key, row in zip(keys, rows, strict=True):
+        rows_by_key.setdefault(key, {}).update(row)
     groups: dict[frozenset[str], list[Row]] = {}
     for row in rows_by_key.values():
         groups.setdefault(frozenset(row), []).append(row)

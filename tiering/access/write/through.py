@@ -33,10 +33,11 @@ from tiering.access.read.by_key import KeyReader
 from tiering.access.stores.cache.client import CacheClient
 from tiering.access.stores.cache.entries import FENCE_SECONDS, VALUE, new_token, pack_header
 from tiering.access.stores.cache.trust import CacheTrust
-from tiering.access.stores.mongo import AsyncMongoDatabase, pack_documents, unpack_documents
+from tiering.access.stores.mongo import AsyncMongoDatabase, pack_documents
 from tiering.access.stores.postgres import AsyncPostgres, quote_name
+from tiering.access.write.forgetting import CacheInvalidator
 from tiering.access.write.replaced import ReplacedDocuments
-from tiering.access.write.rows import group_by_columns
+from tiering.access.write.rows import distinct_keys, group_by_columns
 from tiering.model import Dataset
 from tiering.stores.postgres.copy_text import require_unambiguous
 
@@ -84,6 +85,7 @@ class WriteThrough:
     ) -> None:
         self._cache, self._trust, self._directory, self._reading = cache, trust, directory, reading
         self._hot, self._documents, self._replaced, self._metrics = hot, documents, replaced, metrics
+        self._invalidator = CacheInvalidator(cache, trust, metrics)
         self._statements: dict[tuple[str, tuple[str, ...], bool], tuple[TableShape | None, str]] = {}
 
     async def write(self, dataset: Dataset, rows: Sequence[Row], seconds: float) -> Written:
@@ -103,7 +105,9 @@ class WriteThrough:
         await self._directory.require_complete_rows(dataset, rows, seconds)
         if shape is not None:  # that check may have found a dropped column
             shape = await self._directory.shape(dataset, seconds)
-        row_keys = [row_key(dataset.name, key, row) for row in rows]
+            row_keys = list(filter(None, map(shape.row_keys.written_key, rows)))
+        else:
+            row_keys = [row_key(dataset.name, key, row) for row in rows]
         other_keys = dict.fromkeys(k for row in rows for k in affected_keys(dataset, row))
         if len(row_keys) + len(other_keys) > FENCED_MAX:
             hint = "Write smaller batches, or use mode='analytical'."
@@ -127,7 +131,9 @@ class WriteThrough:
                     token,
                 )
             raise
-        values: dict[Key, Row | None] = {**dict.fromkeys(other_keys), **dict(zip(row_keys, stored_rows, strict=True))}
+        values: dict[Key, Row | None] = dict.fromkeys((*other_keys, *row_keys))
+        if shape is not None:
+            await self._invalidator.forget(_place_rows(shape, stored_rows, values))
         if is_fenced:
             replacements = [self._replacement(cache_key, row, epoch) for cache_key, row in values.items()]
             if time.monotonic() - began > SAFE_SECONDS or not self._cache.unfence_soon(token, replacements, began):
@@ -175,45 +181,41 @@ class WriteThrough:
 
     async def _store(
         self, dataset: Dataset, shape: TableShape | None, rows: Sequence[Row], seconds: float
-    ) -> Sequence[Row | None]:
+    ) -> list[Row]:
         if shape is None:
-            stored_rows = unpack_documents(pack_documents(rows))  # as a read returns them: UTC, to the millisecond
+            pack_documents(rows)  # so that none is written if one cannot be encoded
             await self._documents.put(dataset.hot_collection, rows, seconds=seconds, may_exist=True)
-            return stored_rows
+            return []
         try:
             return await self._insert(dataset, shape, rows, seconds)
         except errors.SchemaMismatch:
             self._directory.forget_shape(dataset.name)
             raise
 
-    async def _insert(
-        self, dataset: Dataset, shape: TableShape, rows: Sequence[Row], seconds: float
-    ) -> list[Row | None]:
-        """Upsert rows and return them as stored; None for a row that a trigger suppressed."""
+    async def _insert(self, dataset: Dataset, shape: TableShape, rows: Sequence[Row], seconds: float) -> list[Row]:
+        """Upsert rows and return them as stored, except for those that a trigger suppressed."""
         if len(rows) == 1:
             (statement,) = self._build_upserts(dataset.name, shape, rows)
             stored_rows = await self._hot.run(
                 lambda connection: connection.fetch(*statement), seconds, "write", dataset.name
             )
-            return [dict(stored_rows[0]) if stored_rows else None]
-        groups = group_by_columns(dataset, shape.key, rows)
+            return list(map(dict, stored_rows))
+        groups = group_by_columns(dataset, shape, rows)
         statements = [statement for group in groups for statement in self._build_upserts(dataset.name, shape, group)]
 
         async def write(connection: Any) -> list[Any]:
             async with connection.transaction() if len(statements) > 1 else nullcontext():
                 return [row for statement in statements for row in await connection.fetch(*statement)]
 
-        stored_rows = await self._hot.run(write, seconds, "write", dataset.name)
-        by_key = {row_key(dataset.name, shape.key, row): dict(row) for row in stored_rows}
-        return [by_key.get(row_key(dataset.name, shape.key, row)) for row in rows]
+        return list(map(dict, await self._hot.run(write, seconds, "write", dataset.name)))
 
     def _build_upserts(self, dataset: str, shape: TableShape, rows: Sequence[Row]) -> list[tuple[Any, ...]]:
         """Build the statements, with their parameters, for rows that name the same columns."""
         columns = tuple(rows[0])
-        if len(rows) == 1 or _has_arrays(shape, rows):
+        if len(rows) == 1 or _has_arrays(shape, rows) or not (keys := distinct_keys(shape, rows)):
             statement = self._statement(dataset, shape, columns, True)
             return [(statement, *map(row.get, columns)) for row in rows]
-        last = {row_key(dataset, shape.key, row): row for row in rows}.values()  # an upsert cannot hit a key twice
+        last = dict(zip(keys, rows, strict=True)).values()  # an upsert cannot hit a key twice
         return [(self._statement(dataset, shape, columns, False), *([row[name] for row in last] for name in columns))]
 
     def _statement(self, dataset: str, shape: TableShape, columns: tuple[str, ...], is_one: bool) -> str:
@@ -222,6 +224,19 @@ class WriteThrough:
             statement = upsert_statement(self._directory.dataset(dataset).hot_table, shape, columns, is_one)
             self._statements[dataset, columns, is_one] = shape, statement
         return statement
+
+
+def _place_rows(shape: TableShape, stored_rows: Sequence[Row], values: dict[Key, Row | None]) -> list[str]:
+    """Give each fenced key its row. Return the keys without a fence, such as one that a trigger has changed."""
+    unfenced = []
+    for row in stored_rows:
+        exact_key = shape.row_keys.exact_key(row)
+        if key := exact_key or shape.row_keys.written_key(row):
+            if key in values:
+                values[key] = row if exact_key else None
+            else:
+                unfenced.append(key.text)
+    return unfenced
 
 
 def upsert_statement(table: str, shape: TableShape, columns: Sequence[str], is_one: bool) -> str:

@@ -25,7 +25,7 @@ def record_changed_rows(
     key = primary_key(connection, hot)
     columns = [name for name, _, _ in partitions.described_columns(connection, hot) if name in (*key, *KEY_INPUTS)]
     has_all = all(set(columns) <= {mapping.column for mapping in reader.matched.inputs} for reader in readers)
-    if row_count > changed.rows_max or not has_all:
+    if row_count > changed.rows_max or not has_all or not key:
         changed.add_unknown()
         return
     create = "CREATE TEMP TABLE {} ON COMMIT DROP AS SELECT {} FROM {} WITH NO DATA"

@@ -101,10 +101,10 @@ def decode_columns(lines: bytes) -> Sequence[Sequence[str | None]]:
     return [list(map(_unescape_cell, column)) if "\\" in "".join(column) else column for column in columns]
 
 
-def split_lines(lines: bytes, count: int) -> tuple[bytes, bytes]:
-    """Split the lines after the first `count` rows."""
-    remainder = lines.split(b"\n", count)[-1]
-    return lines[: len(lines) - len(remainder)], remainder
+def select_lines(lines: bytes, places: Iterable[int]) -> bytes:
+    """Return the lines of the rows at some places."""
+    rows = lines.split(b"\n")
+    return b"".join([rows[place] + b"\n" for place in places])
 
 
 def _unescape_cell(text: str | None) -> str | None:

@@ -5,7 +5,8 @@ regardless of `appendfsync`. The journal survives `kill -9` of every process, bu
 matters, use `real_time` writes, which reach the database before they are acknowledged.
 
 A journal is a directory of segments (segments.py), each named after its first record number. One process holds a
-directory at a time (flock). A process that opens the root takes over the directories of dead processes.
+directory at a time (flock). A process that opens the root takes over the directories of dead processes. A forked
+child closes its copies of the descriptors, so that it neither writes to its parent's journal nor keeps it locked.
 """
 
 from __future__ import annotations
@@ -19,12 +20,15 @@ import os
 import queue
 import re
 import threading
+import time
 import uuid
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from tiering import errors
+from tiering.access.stores.journal.notes import FlushNotes
 from tiering.access.stores.journal.segments import FORMAT, has_known_format, pack_record, read_segment, repair
 
 log = logging.getLogger(__name__)
@@ -32,6 +36,7 @@ log = logging.getLogger(__name__)
 SEGMENT_BYTES = 64 << 20
 SEGMENT_BYTES_MAX = 1 << 30
 """A new segment starts after SEGMENT_BYTES, so a segment exceeds that size by at most one group of records."""
+LOCK_SECONDS = 10.0
 GROUP_MAX = 512
 BLOCK_BYTES = 4 << 20
 _JOURNAL_NAME = re.compile(r"[0-9a-f]{32}")
@@ -68,6 +73,8 @@ class WriteJournal:
         self._queue: queue.SimpleQueue[list[_PendingAppend] | None] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
+        self.notes = FlushNotes(directory / "notes")
+        _held_journals.add(self)
 
     def __repr__(self) -> str:
         return f"Journal({self.name})"
@@ -128,14 +135,16 @@ class WriteJournal:
             if self._file is not None:
                 with contextlib.suppress(OSError):
                     os.ftruncate(self._file, begin)  # or recovery would replay a rejected write
-                os.close(self._file)
-                self._file = None
+                self._close_segment()
             raise
 
+    def _close_segment(self) -> None:
+        descriptor, self._file = self._file, None  # first, or a forked child could close a number that is reused
+        if descriptor is not None:
+            os.close(descriptor)
+
     def _begin_segment(self, number: int) -> None:
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
+        self._close_segment()
         path = self.directory / f"{number:020d}.log"
         # An existing file of this name is empty: its only record was torn or rejected.
         self._file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND | os.O_DSYNC, 0o600)
@@ -167,8 +176,10 @@ class WriteJournal:
                     self.name, ", ".join(map(str, segment.damaged)), path.name, backup_path.name,
                 )  # fmt: skip
             elif segment.torn_at is not None:
+                modified_at = path.stat().st_mtime
                 with path.open("r+b") as file:
                     file.truncate(segment.torn_at)
+                    os.utime(path, (modified_at, modified_at))
                     os.fsync(file.fileno())
             self._next = max(self._next, int(path.stem))
             for number, payload in segment.records:
@@ -187,31 +198,60 @@ class WriteJournal:
                 path.unlink(missing_ok=True)
         self.is_long = len(self._segments()) > 1
 
-    def keep_rejected(self, text: str) -> None:
-        """Append rows that their database rejected to `rejected.jsonl`, for manual inspection."""
-        descriptor = os.open(self.directory / "rejected.jsonl", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        try:
-            os.write(descriptor, text.encode() + b"\n")
-            os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
+    def modified_at(self) -> float:
+        """Return the time of the last append, in seconds since 1970."""
+        return max((path.stat().st_mtime for path in self._segments()), default=0.0)
+
+    @property
+    def last_number(self) -> int:
+        """The number of the last record."""
+        return self._next - 1
+
+    def clear(self) -> None:
+        """Delete the records, all of which must be flushed. An empty segment keeps the numbering."""
+        if segments := self._segments():
+            next_path = self.directory / f"{self._next:020d}.log"
+            os.close(os.open(next_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
+            for path in set(segments) - {next_path}:
+                path.unlink()
+        self.notes.clear()
+        self.is_long = False
 
     def _segments(self) -> list[Path]:
         return sorted(self.directory.glob("*.log"))
 
-    def close(self) -> None:
-        """Write the queued records and release the directory."""
+    def close(self, flushed: int | None = None) -> None:
+        """Write the queued records and release the directory. Delete the records if `flushed` is the last."""
         self._is_closed = True  # first, because a record queued after the sentinel would wait forever
         if self._thread is not None:
             self._queue.put(None)
             self._thread.join()
-            self._thread = None
-        if self._file is not None:
-            os.close(self._file)
-            self._file = None
-        if self._lock is not None:
-            os.close(self._lock)
-            self._lock = None
+        if self._lock is not None and flushed == self.last_number:
+            with contextlib.suppress(OSError):  # the next client deletes them
+                self.clear()
+        self.drop_descriptors()
+
+    def drop_descriptors(self) -> None:
+        """Close the files. In a forked child, that leaves the parent's lock in place."""
+        descriptors = self._file, self._lock
+        self._is_closed, self._thread, self._file, self._lock = True, None, None, None
+        for descriptor in descriptors:
+            if descriptor is not None:
+                os.close(descriptor)
+
+
+_held_journals: weakref.WeakSet[WriteJournal] = weakref.WeakSet()
+_opening = threading.Lock()
+"""Held while a lock file is open but not yet in `_held_journals`. A fork waits for it."""
+
+
+def _drop_parents_journals() -> None:
+    _opening.release()
+    for journal in _held_journals:
+        journal.drop_descriptors()
+
+
+os.register_at_fork(before=_opening.acquire, after_in_parent=_opening.release, after_in_child=_drop_parents_journals)
 
 
 def _pack_blocks(head: bytes, records: Sequence[_PendingAppend]) -> Iterator[bytes]:
@@ -248,22 +288,65 @@ def open_journals(root: Path) -> list[WriteJournal]:
     Raises:
         StoreUnavailable: the directory cannot be created or read.
     """
-    try:
-        root.mkdir(mode=0o700, parents=True, exist_ok=True)
-        journals = [
-            journal
-            for path in sorted(root.iterdir())
-            if _JOURNAL_NAME.fullmatch(path.name) and (journal := _lock_journal(path))
-        ]
-        while not journals:  # another process may take over the new directory first
+    with _lock_root(root):
+        journals = [journal for path in _journal_directories(root) if (journal := _lock_journal(path))]
+    return journals or [create_journal(root)]
+
+
+def open_abandoned_journals(root: Path) -> list[WriteJournal]:
+    """Take over the unlocked journals that have records. Raises like `open_journals`."""
+    with _lock_root(root):
+        journals = [journal for path in _journal_directories(root) if (journal := _lock_journal(path))]
+        abandoned = [one for one in journals if any(path.stat().st_size for path in one.directory.glob("*.log"))]
+        for journal in set(journals) - set(abandoned):
+            journal.close()
+    return abandoned
+
+
+def create_journal(root: Path) -> WriteJournal:
+    """Create an empty journal. Raises like `open_journals`."""
+    with _lock_root(root):
+        while True:  # a process of an earlier release may take over the new directory first
             directory = root / uuid.uuid4().hex
             directory.mkdir(mode=0o700)
             _sync_directory(root)
-            journals = [new_journal] if (new_journal := _lock_journal(directory)) else []
+            if journal := _lock_journal(directory):
+                return journal
+
+
+def _journal_directories(root: Path) -> list[Path]:
+    return [path for path in sorted(root.iterdir()) if _JOURNAL_NAME.fullmatch(path.name)]
+
+
+@contextlib.contextmanager
+def _lock_root(root: Path) -> Iterator[None]:
+    """Let one process at a time take over journals. It gets them all, and can replay their writes in order."""
+    try:
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        with _opening, lock_directory(root):
+            yield
     except OSError as exc:
         hint = "Set TIERING_JOURNAL_DIR to a writable directory."
         raise errors.StoreUnavailable("open", "journal", exc.strerror or str(exc), hint) from exc
-    return journals
+
+
+@contextlib.contextmanager
+def lock_directory(directory: Path) -> Iterator[int]:
+    """Lock a directory for a moment, and yield its descriptor. Raises OSError, also after LOCK_SECONDS."""
+    descriptor, deadline = os.open(directory, os.O_RDONLY), time.monotonic() + LOCK_SECONDS
+    try:
+        while True:
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            except BlockingIOError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.005)
+        yield descriptor
+    finally:
+        fcntl.flock(descriptor, fcntl.LOCK_UN)  # a forked child may have a copy of the descriptor
+        os.close(descriptor)
 
 
 def _lock_journal(directory: Path) -> WriteJournal | None:

@@ -9,6 +9,7 @@ record. The marker locates the next record after it.
 from __future__ import annotations
 
 import os
+import shutil
 import struct
 import zlib
 from collections.abc import Sequence
@@ -16,7 +17,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-FORMAT = b"tiering journal 2\n"
+FORMAT = b"tiering journal 3\n"
+EARLIER_FORMAT = b"tiering journal 2\n"
+"""It differs only in its payloads (write/records.py)."""
+
 _MARKER = b"\xf5rec"  # 0xF5 never occurs in UTF-8
 _HEAD = struct.Struct(">4sIIQ")
 _SUM = struct.Struct(">I")
@@ -46,9 +50,10 @@ def pack_record(number: int, payload: bytes) -> bytes:
 
 
 def has_known_format(path: Path) -> bool:
-    """Return whether a segment has this format. A file that ends within the format line counts as empty."""
+    """Return whether a segment can be read. A file that ends within the format line counts as empty."""
     with path.open("rb") as file:
-        return FORMAT.startswith(file.read(len(FORMAT)))
+        line = file.read(len(FORMAT))
+    return FORMAT.startswith(line) or EARLIER_FORMAT.startswith(line)
 
 
 def read_segment(data: bytes) -> JournalSegment:
@@ -131,5 +136,6 @@ def repair(path: Path, records: Sequence[tuple[int, bytes]]) -> Path:
         os.fsync(file.fileno())
     with suppress(FileExistsError):  # from an interrupted repair; the name includes the content's checksum
         os.link(path, backup_path)
+    shutil.copystat(path, repaired_path)  # the modification time dates the records of the earlier format
     os.replace(repaired_path, path)
     return backup_path

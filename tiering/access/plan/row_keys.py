@@ -1,0 +1,178 @@
+"""The cache keys of rows: values that are equal in their column have one key, however they are spelled.
+
+A key is *exact* if no other row has it. Where only PostgreSQL knows a column's equality, as under a nondeterministic
+collation, several rows share a key. Such a key can be invalidated, but nothing is read from it or stored under it.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import MAX_PREC, ROUND_HALF_UP, Context, Decimal
+from numbers import Integral
+from typing import Any
+
+from tiering.access.plan import keys
+from tiering.access.plan.key_text import escape_parts
+from tiering.access.plan.keys import Key
+
+_UNLIMITED = Context(prec=MAX_PREC, rounding=ROUND_HALF_UP)
+_EXPONENT_MAX = 131_072
+"""PostgreSQL's limit on the digits of a `numeric`."""
+
+_POSTGRES_EPOCH, _MICROSECOND = datetime(2000, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+_INFINITIES = {"infinity": datetime.max, "-infinity": datetime.min}
+_UNREADABLE = (ValueError, TypeError, ArithmeticError, LookupError, AttributeError)
+_INTEGERS, _INSTANT = ("smallint", "integer", "bigint"), "timestamp with time zone"
+_UUID = re.compile("([0-9a-f]{8})" + "([0-9a-f]{4})" * 3 + "([0-9a-f]{12})")
+_SHARED_PART = "\\*"
+
+
+def format_key_part(value: Any) -> str:
+    """Format a value as PostgreSQL returns it, with the separator escaped."""
+    if isinstance(value, datetime):
+        return str(value.astimezone(UTC) if value.tzinfo else value)
+    if isinstance(value, Decimal):
+        return format(value.normalize(_UNLIMITED), "f") if value else "0"
+    return str(value).replace("\\", "\\\\").replace("|", "\\p") or "\\e"
+
+
+def _to_decimal(value: Any) -> Decimal:
+    number = Decimal(int(value) if isinstance(value, Integral) else value)
+    if abs(number.adjusted()) > _EXPONENT_MAX:
+        raise OverflowError
+    return number
+
+
+def _to_timestamp(value: Any) -> datetime:
+    if isinstance(value, str):
+        if re.search(r"\.\d{7}", value):
+            raise ValueError("PostgreSQL rounds nanoseconds, and Python drops them")
+        return _INFINITIES.get(value) or datetime.fromisoformat(value)
+    return datetime.combine(value, value.timetz() if isinstance(value, datetime) else datetime.min.time())
+
+
+def _to_instant(value: Any) -> datetime:
+    at = _to_timestamp(value)
+    if at.tzinfo is None and at not in _INFINITIES.values():
+        raise ValueError("the time has no zone")
+    return at.astimezone(UTC) if at.tzinfo else at.replace(tzinfo=UTC)
+
+
+def _fold_case(text: str) -> str:
+    """Return one text for all spellings that `lower()` makes equal in any locale."""
+    return text.upper().casefold().replace("\N{COMBINING DOT ABOVE}", "")
+
+
+def _to_uuid_text(value: Any) -> str:
+    groups = _UUID.fullmatch(str(value).strip("{}").replace("-", "").lower())
+    if groups is None:
+        raise ValueError("not a UUID")
+    return "-".join(groups.groups())
+
+
+def _to_bytes(value: Any) -> bytes:
+    if isinstance(value, str):
+        return bytes.fromhex(value[2:] if value.startswith("\\x") else "not in hex format")
+    return bytes(memoryview(value))
+
+
+_TYPES: dict[str, tuple[Callable[[Any], Any], tuple[type, ...]]] = {
+    **dict.fromkeys(("text", "character varying"), (str.__str__, (str,))),
+    **dict.fromkeys(_INTEGERS, (int, (int, Integral))),
+    "bpchar": (lambda text: text.rstrip(" "), (str,)),
+    "citext": (_fold_case, (str,)),
+    "uuid": (_to_uuid_text, (object,)),
+    "numeric": (_to_decimal, (Decimal, int, str)),
+    "double precision": (lambda value: float(value) + 0.0, (float, int)),  # -0.0 equals 0.0
+    "real": (lambda value: struct.unpack("f", struct.pack("f", float(value)))[0] + 0.0, (float, int)),
+    "boolean": (lambda value: {"true": True, "false": False}[str(value).lower()], (bool,)),
+    "bytea": (_to_bytes, (bytes, bytearray, memoryview)),
+    "date": (lambda value: _to_timestamp(value).date(), (date,)),
+    "timestamp without time zone": (lambda value: _to_timestamp(value).replace(tzinfo=None), (date,)),
+    _INSTANT: (_to_instant, (datetime,)),
+}
+"""By type: what converts a value or its COPY text to its one spelling, and the classes that have exact keys."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyColumn:
+    """A column of a primary key.
+
+    Attributes:
+        base: its type without domain and modifier. An enum counts as text. Empty if its equality is not its type's.
+        modifiers: the length, or the precision and scale.
+    """
+
+    name: str
+    base: str
+    modifiers: tuple[int, ...] = ()
+
+    def written_part(self, value: Any) -> str | None:
+        """Return the key part of the row that a write of this value reaches; None if only PostgreSQL can read it."""
+        if self.base not in _TYPES:
+            return _SHARED_PART
+        try:
+            return format_key_part(self._apply_modifiers(_TYPES[self.base][0](value)))
+        except _UNREADABLE:
+            return None
+
+    def exact_part(self, value: Any) -> str | None:
+        """Return the key part of the row that equals this value; None if it is not exact."""
+        convert, classes = _TYPES.get(self.base, (str, ()))
+        if not isinstance(value, classes) or (self.base == "citext" and not str(value).isascii()):
+            return None
+        try:
+            return format_key_part(convert(value))
+        except _UNREADABLE:
+            return None
+
+    def written_parts(self, texts: Sequence[str | None]) -> Sequence[str | None]:
+        """Apply `written_part` to a column in COPY text format. A NULL is never stored, so any part will do."""
+        parts = {text: _SHARED_PART if text is None else self.written_part(text) for text in set(texts)}
+        return list(map(parts.__getitem__, texts))
+
+    def _apply_modifiers(self, value: Any) -> Any:
+        """Round or trim a value as an assignment to the column does."""
+        if not self.modifiers:
+            return value
+        if isinstance(value, Decimal):
+            return value.quantize(Decimal(1).scaleb(-self.modifiers[-1]), context=_UNLIMITED)
+        if isinstance(value, datetime) and value.replace(tzinfo=None) != datetime.max:
+            step = 10 ** (6 - self.modifiers[0])
+            micros = (value.replace(tzinfo=UTC) - _POSTGRES_EPOCH) // _MICROSECOND
+            rounded = (abs(micros) + step // 2) // step * step
+            return value + ((rounded if micros > 0 else -rounded) - micros) * _MICROSECOND
+        if isinstance(value, str):
+            return value[: self.modifiers[0]] + value[self.modifiers[0] :].rstrip(" ")
+        return value
+
+
+@dataclass(frozen=True, slots=True)
+class RowKeys:
+    """Builds the cache keys of one table's rows."""
+
+    dataset: str
+    columns: tuple[KeyColumn, ...]
+
+    def exact_key(self, row: Mapping[str, Any]) -> Key | None:
+        """Return the key under which the row that equals these values is cached; None if it is not cached."""
+        return self._join([column.exact_part(row[column.name]) for column in self.columns])
+
+    def written_key(self, row: Mapping[str, Any]) -> Key | None:
+        """Return the key that a write of this row invalidates; None if it could be any."""
+        return self._join([column.written_part(row.get(column.name)) for column in self.columns])
+
+    def written_texts(self, columns: Mapping[str, Sequence[str | None]]) -> list[str] | None:
+        """Apply `written_key` to columns in COPY text format. None if any row's key is unknown."""
+        parts: list[Any] = [column.written_parts(columns.get(column.name, [None])) for column in self.columns]
+        if any(None in column for column in parts):
+            return None
+        prefix = keys.ROW.key(self.dataset, "x").text[:-1]
+        return [prefix + text for text in escape_parts(list(map("|".join, zip(*parts, strict=False))))]
+
+    def _join(self, parts: list[Any]) -> Key | None:
+        return None if None in parts else keys.ROW.key(self.dataset, "|".join(parts))

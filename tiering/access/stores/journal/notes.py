@@ -1,0 +1,51 @@
+"""What a replay needs to know of a journal's flushes, in the file `notes` of its directory.
+
+The file is not synced, and a failure to write it is ignored, so that a full disk does not stop the flush. Without a
+transaction's note, a replay takes its rows for another program's, and holds later writes of them back.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from contextlib import suppress
+from pathlib import Path
+from typing import Literal
+
+NOTES_MAX = 4096
+
+NoteKind = Literal["transaction", "documents", "horizon"]
+"""The ID of a flush's transaction, noted before its commit; the last record whose documents are stored; and the ID of
+the last transaction of the process that wrote the journal, noted before a replay."""
+
+
+class FlushNotes:
+    """The latest notes of one journal."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._lines: deque[str] = deque(maxlen=NOTES_MAX)
+        self._added_count = 0
+        with suppress(OSError):
+            self._lines += re.findall(r"[a-z]+ [0-9]{1,20}\n", path.read_text("latin-1"))
+
+    def values(self, kind: NoteKind) -> list[int]:
+        """List the values of one kind, oldest first."""
+        return [int(line.split()[1]) for line in self._lines if line.startswith(kind)]
+
+    def add(self, kind: NoteKind, value: int) -> None:
+        """Append a note, and now and then drop the old ones."""
+        self._lines.append(f"{kind} {value}\n")
+        self._added_count += 1
+        with suppress(OSError):
+            if self._added_count % NOTES_MAX:
+                with self._path.open("a") as file:
+                    file.write(self._lines[-1])
+            else:
+                self._path.with_suffix(".new").write_text("".join(self._lines))
+                self._path.with_suffix(".new").replace(self._path)
+
+    def clear(self) -> None:
+        """Delete the notes, once every record is flushed."""
+        self._lines.clear()
+        self._path.unlink(missing_ok=True)

@@ -1,0 +1,76 @@
+"""The file `rejected.jsonl` in a journal's directory: acknowledged rows that were not written, one on each line.
+
+Any process may rewrite it, to remove an erased person, so it has a lock of its own.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from tiering import errors
+from tiering.access.stores.journal.appending import lock_directory
+
+FILE_NAME = "rejected.jsonl"
+
+Entry = dict[str, Any]
+
+
+def list_files(root: Path) -> list[Path]:
+    """List the files of all journals."""
+    return sorted(root / name for name in glob.glob(f"*/{FILE_NAME}", root_dir=root))  # noqa: PTH207 - skips the unreadable
+
+
+def append_entries(directory: Path, entries: Sequence[Entry]) -> None:
+    """Append entries durably. Raises StoreUnavailable."""
+    with _lock_directory(directory), open(directory / FILE_NAME, "ab+", opener=_open_private) as file:
+        is_torn = file.tell() and os.pread(file.fileno(), 1, file.tell() - 1) != b"\n"
+        file.write(b"\n" * is_torn + b"".join(map(_encode_entry, entries)))
+        file.flush()
+        os.fsync(file.fileno())
+
+
+def read_entries(path: Path) -> Iterator[Entry]:
+    """Yield a file's entries. A torn line is skipped: its row stayed in the journal, and was listed again."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        for line in file:
+            with suppress(ValueError):
+                yield json.loads(line)
+
+
+def rewrite_entries(path: Path, change: Callable[[Entry], Entry]) -> None:
+    """Replace each entry, atomically. Raises StoreUnavailable."""
+    with _lock_directory(path.parent):
+        if all(change(entry) == entry for entry in read_entries(path)):
+            return
+        new_path, old_file = path.with_suffix(".new"), path.stat()
+        with open(new_path, "wb", opener=_open_private) as file:
+            os.fchown(file.fileno(), old_file.st_uid, -1)  # `tiering erase` may run as root
+            file.writelines(_encode_entry(change(entry)) for entry in read_entries(path))
+            file.flush()
+            os.fsync(file.fileno())
+        new_path.replace(path)
+
+
+def _encode_entry(entry: Entry) -> bytes:
+    return json.dumps(entry).encode() + b"\n"
+
+
+def _open_private(path: str, flags: int) -> int:
+    return os.open(path, flags | os.O_NOFOLLOW, 0o600)
+
+
+@contextmanager
+def _lock_directory(directory: Path) -> Iterator[None]:
+    try:
+        with lock_directory(directory) as descriptor:
+            yield
+            os.fsync(descriptor)
+    except OSError as exc:
+        hint = "Check the free space and the permissions of TIERING_JOURNAL_DIR."
+        raise errors.StoreUnavailable("write", str(directory / FILE_NAME), exc.strerror or str(exc), hint) from exc

@@ -1,0 +1,41 @@
+"""Ask the ledger what was erased, moved or deleted after a write.
+
+Times are exchanged as ages, so the clocks of this host and the server need not agree.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+from tiering.access.plan.replay import ErasedPeople, PastErasure, PastRemoval
+from tiering.access.stores.postgres import AsyncPostgres
+
+_ERASURE_AGE = "extract(epoch FROM now() - coalesce(closed_at, opened_at))::float8"
+_ERASURES = f"SELECT {_ERASURE_AGE}, salt, subject_hash FROM tiering.erasure WHERE {_ERASURE_AGE} <= $1"
+_REMOVALS = """
+    SELECT age, m.begin_at, m.end_at, coalesce((
+        SELECT min(substring(location FROM '[[:alnum:]_.]+_deleted')) FROM tiering.trash t
+        WHERE t.move_id = m.move_id AND reclaimed_at IS NULL AND m.transition = 'delete'), '')
+    FROM tiering.move m, LATERAL (SELECT extract(epoch FROM now() - m.changed_at)::float8) a (age)
+    WHERE m.dataset = $2 AND transition IN ('hot-to-warm', 'merge', 'delete') AND state <> 'PLANNED' AND age <= $1"""
+
+
+async def erased_since(ledger: AsyncPostgres, since: float, seconds: float) -> ErasedPeople:
+    """Return the people who were erased after a time. Raises like `AsyncPostgres.fetch`."""
+    return ErasedPeople([PastErasure(*row) for row in await _fetch_since(ledger, _ERASURES, since, seconds)])
+
+
+async def removals_since(ledger: AsyncPostgres, dataset: str, since: float, seconds: float) -> list[PastRemoval]:
+    """List a dataset's moves and deletes after a time. Raises like `AsyncPostgres.fetch`."""
+    return [PastRemoval(*row) for row in await _fetch_since(ledger, _REMOVALS, since, seconds, dataset)]
+
+
+async def _fetch_since(
+    ledger: AsyncPostgres, statement: str, since: float, seconds: float, *arguments: str
+) -> list[tuple[Any, ...]]:
+    async def fetch(connection: Any) -> list[tuple[Any, ...]]:
+        now = time.time()  # before the server's, so that a write which followed an erasure never counts as earlier
+        return [(now - age, *rest) for age, *rest in await connection.fetch(statement, now - since, *arguments)]
+
+    return await ledger.run(fetch, seconds, "read", "ledger")

@@ -1,0 +1,56 @@
+"""Concurrent analytical writes, which share one journal record."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from tiering import errors
+from tiering.access.stores.mongo import pack_documents
+from tiering.model import Dataset
+from tiering.stores.postgres.copy_text import encode_rows
+
+
+@dataclass(slots=True)
+class WriteBatch:
+    """The rows written to a dataset at the same time, and the callers that wait for them."""
+
+    dataset: Dataset
+    columns: tuple[str, ...]
+    types: tuple[str, ...]
+    budget: float
+    rows: list[Any] = field(default_factory=list)
+    callers: list[tuple[int, asyncio.Future[None]]] = field(default_factory=list)
+    """The index of each caller's first row, and its future."""
+
+    is_complete: bool = False
+    """The columns are all that the table has, so its unit's tier does not matter to a row."""
+
+    def join(self, values: Sequence[Any], caller: asyncio.Future[None]) -> asyncio.Future[None]:
+        """Add a caller's rows, and return its future."""
+        self.callers.append((len(self.rows), caller))
+        self.rows += values
+        return caller
+
+    def encode_body(self) -> bytes:
+        """Encode the rows for the journal."""
+        return encode_rows(self.rows, self.types, self.columns) if self.columns else pack_documents(self.rows)
+
+    def split_by_caller(self) -> list[WriteBatch]:
+        """Split into one part for each caller."""
+        ends = [begin for begin, _ in self.callers[1:]] + [len(self.rows)]
+        return [
+            WriteBatch(self.dataset, self.columns, self.types, self.budget, self.rows[begin:end], [(0, caller)])
+            for (begin, caller), end in zip(self.callers, ends, strict=True)
+        ]
+
+    def resolve_callers(self, problem: errors.TieringError | None) -> None:
+        """Acknowledge the rows, or raise a problem in each caller."""
+        for _, caller in self.callers:
+            if not caller.done():  # otherwise it was cancelled
+                if problem is None:
+                    caller.set_result(None)
+                else:
+                    caller.set_exception(problem)

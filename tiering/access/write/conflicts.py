@@ -1,0 +1,107 @@
+"""Find the rows of a dead process's journal that have changed since their write was acknowledged."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+
+from tiering import errors
+from tiering.access.invalidation import Row
+from tiering.access.plan.replay import ABSENT, DELETED, MOVED, find_conflict, is_xid_before
+from tiering.access.stores.later_changes import removals_since
+from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.write.records import JournalRecord
+from tiering.access.write.versions import RowVersions
+from tiering.model import Dataset
+from tiering.model.document_time import instant_of, time_field
+from tiering.model.table_time import is_epoch, time_of
+
+log = logging.getLogger(__name__)
+
+LOOKUP_SECONDS = 30.0
+
+
+@dataclass(slots=True)
+class OwnVersions:
+    """The versions that are no later changes for one journal's records.
+
+    Attributes:
+        transactions: those of the journal's own flushes.
+        horizon: the last transaction of the process that wrote it; 0 if there was none.
+        replayed: the versions that this replay has written, from any journal.
+        documents: the last record that has each version of a document.
+    """
+
+    transactions: set[int]
+    horizon: int
+    replayed: set[int]
+    documents: dict[int, int] = field(default_factory=dict)
+
+
+class ConflictFinder:
+    """Compares records with the hot tier and the ledger. Bound to one event loop."""
+
+    def __init__(self, versions: RowVersions, ledger: AsyncPostgres) -> None:
+        self._versions, self._ledger = versions, ledger
+
+    async def require_ledger(self) -> None:
+        """Raise PermanentError if this role may not read what was erased, moved and deleted."""
+        tables = "tiering.erasure, tiering.move, tiering.trash"
+        try:
+            await self._ledger.fetch(f"SELECT FROM {tables} LIMIT 0", seconds=LOOKUP_SECONDS, subject="ledger")
+        except errors.AccessDenied as exc:
+            raise errors.PermanentError("replay", "journal", exc.cause, f"Grant SELECT on {tables}.") from exc
+
+    async def find(
+        self, dataset: Dataset, record: JournalRecord, versions: Sequence[int], own: OwnVersions
+    ) -> dict[int, str]:
+        """Return the problem of each row that must be held back, by its place. `versions` are the present ones."""
+        problems = {}
+        for place, (origin, version) in enumerate(zip(record.origins, versions, strict=True)):
+            is_own = version in own.transactions or own.documents.get(version, 0) > origin.flushed
+            is_old = bool(record.columns) and is_xid_before(version, own.horizon)
+            if problem := find_conflict(origin, version, is_own=is_own or version in own.replayed, is_old=is_old):
+                problems[place] = problem
+        new_places = [place for place, version in enumerate(versions) if version == ABSENT and place not in problems]
+        if new_places and dataset.is_tiered:
+            removed = await self._find_removed(dataset, record.select(new_places))
+            problems |= {new_places[place]: problem for place, problem in removed.items()}
+        return problems
+
+    async def _find_removed(self, dataset: Dataset, record: JournalRecord) -> dict[int, str]:
+        """Check rows that the hot tier lacked and lacks: they may have been in another tier, or come and gone."""
+        since, times = min(origin.written_at for origin in record.origins), list(_row_times(dataset, record))
+        problems: dict[int, str] = {}
+        for removal in await removals_since(self._ledger, dataset.name, since, LOOKUP_SECONDS):
+            in_trash = await self._read_trash(record, removal.trash) if removal.trash else None
+            for place, (origin, at) in enumerate(zip(record.origins, times, strict=True)):
+                if origin.written_at > removal.at:
+                    continue
+                if in_trash and in_trash[place]:
+                    problems[place] = DELETED
+                elif not in_trash and (at is None or removal.begin <= at < removal.end):
+                    problems.setdefault(place, MOVED)
+        return problems
+
+    async def _read_trash(self, record: JournalRecord, trash: str) -> list[int] | None:
+        try:
+            return await self._versions.read(record, LOOKUP_SECONDS, trash)
+        except (errors.NotFound, errors.AccessDenied, errors.SchemaMismatch) as exc:
+            log.info("the rows of a delete are unknown: %s", exc)
+            return None
+
+
+def _row_times(dataset: Dataset, record: JournalRecord) -> Iterator[datetime | None]:
+    for row in record.rows():
+        yield _table_time(dataset, row) if record.columns else instant_of(dataset, time_field(dataset).value_in(row))
+
+
+def _table_time(dataset: Dataset, row: Row) -> datetime | None:
+    text = row.get(dataset.time_column) or ""
+    try:
+        return time_of(dataset, Decimal(text) if is_epoch(dataset) else datetime.fromisoformat(text))
+    except (ValueError, ArithmeticError):
+        return None

@@ -1,0 +1,109 @@
+"""The records of the journal: their encoding, and the rows in them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from tiering.access.codec import decode, encode
+from tiering.access.plan.replay import WriteOrigin
+from tiering.access.stores.mongo import pack_documents, unpack_documents
+from tiering.stores.postgres.copy_text import decode_columns, select_lines
+
+BATCH_ROWS_MAX, BATCH_BYTES_MAX = 10_000, 8 << 20
+"""The limits of one flush, when a backlog has built up."""
+
+
+@dataclass(slots=True)
+class JournalRecord:
+    """Rows of one dataset with the same columns.
+
+    Attributes:
+        columns: empty for documents.
+        body: COPY text, or BSON for documents.
+        origins: one for each row.
+        arrived_at: a monotonic time.
+        identities: see `RowVersions.identify`; filled when a later write asks.
+    """
+
+    dataset: str
+    columns: tuple[str, ...]
+    body: bytes
+    origins: list[WriteOrigin]
+    number: int = 0
+    arrived_at: float = 0.0
+    identities: frozenset[object] | None = field(default=None, init=False)
+
+    @property
+    def count(self) -> int:
+        """The number of rows."""
+        return len(self.origins)
+
+    def texts(self) -> dict[str, Sequence[str | None]]:
+        """Decode a table's rows into columns."""
+        return dict(zip(self.columns, decode_columns(self.body), strict=True))
+
+    def rows(self) -> list[dict[str, Any]]:
+        """Decode the documents, or the rows with PostgreSQL's text for each value."""
+        if not self.columns:
+            return unpack_documents(self.body)
+        return [dict(zip(self.columns, row, strict=True)) for row in zip(*decode_columns(self.body), strict=True)]
+
+    def select(self, places: Sequence[int]) -> JournalRecord:
+        """Return a record with only the rows at these ascending places."""
+        if len(places) == self.count:
+            return self
+        if self.columns:
+            body = select_lines(self.body, places)
+        else:
+            documents = self.rows()
+            body = pack_documents([documents[place] for place in places])
+        return replace(self, body=body, origins=[self.origins[place] for place in places])
+
+
+def encode_record(record: JournalRecord, versions: list[int] | None) -> bytes:
+    """Encode a new record, with the versions of the rows that it replaces."""
+    origin = record.origins[0]
+    content = [record.dataset, list(record.columns), record.count, record.body]
+    return encode([*content, origin.written_at, origin.flushed, versions])
+
+
+def decode_record(number: int, payload: bytes, modified_at: float, position: int) -> JournalRecord:
+    """Decode a record. One of format 2 has no origin, and gets the journal's modification time and position."""
+    dataset, columns, count, body, *origin = decode(payload)
+    written_at, flushed, versions = origin or (modified_at, position, None)
+    origins = [WriteOrigin(written_at, flushed, version) for version in versions or [None] * count]
+    return JournalRecord(dataset, tuple(columns), body, origins, number)
+
+
+def first_batch(backlog: Sequence[JournalRecord]) -> list[JournalRecord]:
+    """Return the records of the next flush."""
+    records: list[JournalRecord] = []
+    rows = size = 0
+    for record in backlog:
+        rows, size = rows + record.count, size + len(record.body)
+        if records and (rows > BATCH_ROWS_MAX or size > BATCH_BYTES_MAX):
+            break
+        records.append(record)
+    return records
+
+
+def merge_records(records: Sequence[JournalRecord]) -> list[JournalRecord]:
+    """Concatenate records that one COPY can write, preserving the order within each dataset."""
+    runs: list[list[JournalRecord]] = []
+    latest: dict[str, list[JournalRecord]] = {}
+    for record in records:
+        run = latest.get(record.dataset)
+        if run is None or run[0].columns != record.columns:
+            run = latest[record.dataset] = []
+            runs.append(run)
+        run.append(record)
+    return [
+        replace(
+            run[0],
+            body=b"".join([record.body for record in run]),
+            origins=[origin for record in run for origin in record.origins],
+        )
+        for run in runs
+    ]

@@ -1,0 +1,131 @@
+"""The list of acknowledged rows that were not written: their database rejected them, or a replay held them back.
+
+An entry of an erased person loses its row and its problem, which may quote the row.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+from uuid import UUID
+
+from tiering import errors
+from tiering.access import extras
+from tiering.access.plan.replay import ERASED, MAYBE_ERASED, ErasedPeople, PastErasure
+from tiering.access.stores.journal import rejected as files
+from tiering.access.stores.journal.rejected import Entry
+from tiering.access.stores.later_changes import erased_since
+from tiering.access.stores.postgres import AsyncPostgres
+from tiering.access.write.records import JournalRecord
+from tiering.lifecycle.plan.compliance import keyed_hash, subject_path
+from tiering.model import Dataset, Policies
+from tiering.model.text import plural
+
+if TYPE_CHECKING:
+    from tiering.access.stores import bson_values
+else:
+    bson_values = extras.DOCUMENTS.module("tiering.access.stores.bson_values")
+
+log = logging.getLogger(__name__)
+
+LEDGER_SECONDS = 30.0
+
+
+def subject_names(dataset: Dataset, row: Mapping[str, Any]) -> set[str]:
+    """Return the IDs under which the person of a journaled row may have been erased."""
+    path, names = subject_path(dataset), set()
+    for value in _values_at(row, [path] if path in row else path.split(".")):
+        names.add(value if isinstance(value, str) else str(value).removesuffix(".0"))
+        with suppress(ValueError):
+            names.add(str(UUID(str(value))))
+    return names
+
+
+def _values_at(value: Any, path: Sequence[str]) -> Iterator[Any]:
+    if isinstance(value, list):
+        for item in value:
+            yield from _values_at(item, path)
+    elif not path:
+        yield from [] if value is None else [value]
+    elif isinstance(value, Mapping):
+        yield from _values_at(value.get(path[0]), path[1:])
+
+
+def erase_from_files(root: Path, policies: Policies, name: str) -> None:
+    """Remove one person's rows from the lists of all journals. Raises StoreUnavailable."""
+    scrub_files(root, policies, ErasedPeople([PastErasure(time.time(), b"", keyed_hash(b"", name))]))
+
+
+def scrub_files(root: Path, policies: Policies, erased: ErasedPeople) -> None:
+    """Remove the rows of erased people from the lists of all journals. Raises StoreUnavailable."""
+    for path in files.list_files(root):
+        files.rewrite_entries(path, partial(_scrub_entry, policies, erased))
+
+
+def _scrub_entry(policies: Policies, erased: ErasedPeople, entry: Entry) -> Entry:
+    dataset = next((dataset for dataset in policies.datasets if dataset.name == entry["dataset"]), None)
+    written_at = datetime.fromisoformat(entry["written_at"]).timestamp() if "written_at" in entry else 0.0
+    row = entry["row"]
+    if dataset is None or not dataset.subject or row is None or written_at > erased.last_at:
+        return entry
+    if erased.covers(subject_names(dataset, row), written_at):
+        return entry | {"problem": ERASED, "row": None}
+    if "_id" not in row and dataset.subject not in row:  # an update of some columns of anybody's row
+        return entry | {"problem": MAYBE_ERASED, "row": {name: row[name] for name in dataset.key if name in row}}
+    return entry
+
+
+class RejectedRows:
+    """The lists of all journals under one root. Bound to one event loop."""
+
+    def __init__(self, root: Path, policies: Policies, ledger: AsyncPostgres) -> None:
+        self._root, self._policies, self._ledger = root, policies, ledger
+        self._has_warned = False
+
+    async def erased_since(self, since: float) -> ErasedPeople:
+        """Return the people who were erased after a time. A role that may not know gets one error in the log."""
+        try:
+            return await erased_since(self._ledger, since, LEDGER_SECONDS)
+        except errors.AccessDenied as exc:
+            if not self._has_warned:
+                log.error("buffered rows cannot be checked for erasures; grant SELECT on tiering.erasure: %s", exc)
+            self._has_warned = True
+            return ErasedPeople([])
+
+    async def keep(
+        self, directory: Path, record: JournalRecord, problems: Mapping[int, str], erased: ErasedPeople
+    ) -> None:
+        """List the rows at some places of a record, each with its problem. Raises StoreUnavailable."""
+        rows, entries = record.rows(), []
+        for place, problem in problems.items():
+            row = rows[place] if record.columns else json.loads(bson_values.extended_json(rows[place]))
+            written_at = datetime.fromtimestamp(record.origins[place].written_at, UTC).isoformat()
+            entry = {"dataset": record.dataset, "written_at": written_at, "problem": problem}
+            entries.append(_scrub_entry(self._policies, erased, entry | {"row": None if problem == ERASED else row}))
+        await asyncio.to_thread(files.append_entries, directory, entries)
+        count, path = plural(len(entries), "acknowledged row"), directory / files.FILE_NAME
+        log.error("%s of %s rejected and listed in %s", count, record.dataset, path)
+
+    async def scrub(self) -> None:
+        """Remove the rows of the people who have been erased since they were listed."""
+        if await asyncio.to_thread(files.list_files, self._root):
+            erased = await self.erased_since(0.0)
+            if erased.last_at > 0:
+                await asyncio.to_thread(scrub_files, self._root, self._policies, erased)
+
+    async def read(self) -> list[Entry]:
+        """Return the entries of all journals, oldest first."""
+        await self.scrub()
+        return await asyncio.to_thread(self._read_files)
+
+    def _read_files(self) -> list[Entry]:
+        entries = [entry for path in files.list_files(self._root) for entry in files.read_entries(path)]
+        return sorted(entries, key=lambda entry: entry.get("written_at", ""))
