@@ -126,6 +126,10 @@ class DuplicateRows(PermanentError):
     """Rows of a unit share values that must be unique. The unit is quarantined; other units continue."""
 
 
+class ValueTooLarge(PermanentError):
+    """A value or row is above the supported size. Its unit is quarantined before it moves; other units continue."""
+
+
 class DocumentConflict(PermanentError):
     """Documents of different tiers cannot be matched without losing data. Every version is kept."""
 

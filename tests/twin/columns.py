@@ -144,12 +144,16 @@ IN_ARROW = {
 }
 """Where the client's Arrow type is not that of the lake. None stands for the value cast to `text`."""
 
+_LONG_FORMS = {"text": "{}", "bytea": "\\x{}", "jsonb": '["{}"]'}
+
 KEY_TYPES = ("bigint", "text", "uuid", "date", "price", "numeric", "enum")
 
 
-def choose(random, name, *, is_plain=False, is_extreme=False):
+def choose(random, name, long_bytes=0, *, is_plain=False, is_extreme=False):
     """Choose a value of a type, or NULL."""
     type_ = TYPES[name]
+    if long_bytes and name in _LONG_FORMS and random.random() < 0.25:
+        return _LONG_FORMS[name].format(random.randbytes(16).hex() * (long_bytes // 32))
     if is_extreme and type_.extreme and random.random() < 0.1:
         return random.choice(type_.extreme)
     return None if random.random() < 0.15 else random.choice(type_.plain + (() if is_plain else type_.hard))

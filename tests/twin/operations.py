@@ -33,6 +33,7 @@ class Table:
         layout: `partitions` or `rows` for an owner's table (existing.py).
         time: the kind of its time column, a key of `TIMES` there.
         on_delete: the action of its foreign key, if it has one.
+        long_bytes: the size of a quarter of the `text`, `bytea` and `jsonb` values.
     """
 
     databases: int
@@ -44,6 +45,7 @@ class Table:
     layout: str = ""
     time: str = "timestamptz"
     on_delete: str = ""
+    long_bytes: int = 0
 
 
 @dataclass(frozen=True)

@@ -118,7 +118,7 @@ class Tables(Pair):
         symbol, at = self.place_of(day, slot)
         row = {"symbol": symbol, "ts": str(at), "n": TYPES[self.setup.key].plain[slot // 6], "market": "US"}
         for column in given:
-            value = choose(Random(f"{seed} {slot} {column}"), self.columns[column], **options)
+            value = choose(Random(f"{seed} {slot} {column}"), self.columns[column], self.setup.long_bytes, **options)
             row[column] = TYPES[self.columns[column]].plain[0] if value is None and column in self.required else value
         return row
 

@@ -45,6 +45,16 @@ def test_the_postgres_engine_reads_and_deletes_every_type(servers):
 
 
 @pytest.mark.slow
+def test_long_values_give_the_same_answers(servers):
+    steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=day) for day in (0, 1, op.YOUNG_DAY)]
+    steps += [op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0), op.Write("upsert", 0, tuple(op.SLOTS)[:2], seed=9)]
+    steps += [op.Move("hot-to-warm", 1)]
+    steps += [op.Read(reader, 0, 1, 0) for reader in ("query rows", "query postgres", "read arrow")]
+    setup = op.Table(2, "text", ("text", "bytea", "jsonb"), long_bytes=1 << 20)
+    assert check(op.History(setup, tuple(steps)), servers)["compared: query postgres, cold"]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
 def test_a_kept_history(name, servers):
     assert not check(KEPT[name], servers)["skipped"]

@@ -1,38 +1,16 @@
 """UUID bounds make Spark miss rows. New files have none, and `compact` rewrites those of release 0.3.0."""
 
-import os
-import subprocess
-import sys
-
 import pyarrow.parquet as pq
 import pytest
 
-from tests.support.setups.installation import Installation
 from tests.support.setups.lake_table import outside_catalog
-from tests.upgrade.releases import check_out
+from tests.upgrade.visits import move_with_release
 
 TABLE = """
 CREATE TABLE visits (id int PRIMARY KEY, at timestamptz NOT NULL, visitor uuid);
 CREATE INDEX ON visits (at);
 INSERT INTO visits SELECT i, '2020-01-15', md5(i::text)::uuid FROM generate_series(1, 96) i;
 INSERT INTO visits VALUES (0, '2022-01-15', NULL)"""
-
-
-def move_with_release(settings, directory):
-    site = Installation.configured(settings, directory)
-    (directory / "deployments" / "policies.yaml").unlink()
-    site.sql(TABLE)
-    release = check_out("554dd816")
-    with site.entered():
-        for words in (
-            "init visits --after 6mo --out deployments/policies.yaml",
-            "install",
-            "run warm-to-cold --at 2022-01-16T00:00Z",
-        ):
-            command = [sys.executable, "-P", "-m", "tiering.cli", *words.split()]
-            subprocess.run(command, env={**os.environ, "PYTHONPATH": str(release)}, check=True)
-    site.ok("install")
-    return site
 
 
 def has_uuid_bounds(settings):
@@ -47,7 +25,7 @@ def has_uuid_bounds(settings):
 
 @pytest.mark.slow
 def test_compaction_removes_the_uuid_bounds_of_a_released_file(fresh_settings, tmp_path):
-    site = move_with_release(fresh_settings, tmp_path)
+    site = move_with_release(fresh_settings, tmp_path, TABLE)
     assert has_uuid_bounds(fresh_settings) == (True, True)
     assert "Spark misses rows" in site.tiering("doctor", "--json").out
     site.ok("compact")

@@ -32,6 +32,7 @@ from tiering.stores.postgres.copy_text import encode_rows
 
 log = logging.getLogger(__name__)
 
+SAMPLE_CHARACTERS_MAX = 65_536
 _MICROSECOND = timedelta(microseconds=1)
 _DATED_MICROS = range((EARLIEST - EPOCH) // _MICROSECOND, (LATEST - EPOCH) // _MICROSECOND)
 
@@ -87,7 +88,8 @@ class TableCondition(DeleteCondition):
     @override
     def sample_rows(self, count: int, span: Span | None) -> list[TextRow]:
         names = [column.name for column in read_layout(self.stores, self.dataset).live]
-        chunks = self._query([f"{quote_identifier(name)}::text" for name in names], span, f"ORDER BY 1 LIMIT {count:d}")
+        texts = [f"left({quote_identifier(name)}::text, {SAMPLE_CHARACTERS_MAX})" for name in names]
+        chunks = self._query(texts, span, f"ORDER BY 1 LIMIT {count:d}")
         rows = [row for chunk in chunks for row in zip(*(column.to_pylist() for column in chunk.columns), strict=True)]
         rows.sort(key=lambda row: _time_of_micros(row[0]) or LATEST)
         return [dict(zip(names, row[1:], strict=True)) for row in rows[:count]]

@@ -26,7 +26,7 @@ __all__ = ["BatchValidator", "find_problems", "validate_relation"]
 
 Expectations = Sequence[Mapping[str, Any]]
 
-BATCH_ROWS = 200_000
+BATCH_ROWS, BATCH_BYTES = 200_000, 32 << 20
 """A Checkpoint takes about 50 ms however few rows it has."""
 
 WHOLE_BYTES_MAX = 1 << 30
@@ -91,7 +91,7 @@ def _validate_in_pandas(
 
     validator, needed_columns = BatchValidator(expectations, key), columns_read(expectations)
     for names, rows in read_only_engine.read_rows(
-        connection, relation, needed_columns and needed_columns | set(key), BATCH_ROWS
+        connection, relation, needed_columns and needed_columns | set(key), BATCH_ROWS, BATCH_BYTES
     ):
         validator.add_frame(pandas.DataFrame(rows, columns=names, dtype=object).infer_objects())
     return validator.results()
@@ -110,7 +110,7 @@ class BatchValidator:
         self._totals: list[Json] = []
         self._pending: list[pandas.DataFrame] = []
         self._kept: list[pandas.DataFrame] = []
-        self._kept_bytes = 0
+        self._pending_bytes = self._kept_bytes = 0
 
     def add(self, rows: pa.RecordBatch) -> None:
         """Add a batch of typed rows."""
@@ -124,7 +124,8 @@ class BatchValidator:
         """Add a batch that is already a data frame."""
         if self._row_wise:
             self._pending.append(frame)
-            if sum(map(len, self._pending)) >= BATCH_ROWS:
+            self._pending_bytes += int(frame.memory_usage(deep=True).sum())
+            if sum(map(len, self._pending)) >= BATCH_ROWS or self._pending_bytes >= BATCH_BYTES:
                 self._validate_pending()
         if self._whole and self._kept_bytes <= WHOLE_BYTES_MAX:
             self._kept.append(frame[self._select_columns(list(frame.columns), self._whole)])
@@ -146,7 +147,7 @@ class BatchValidator:
         self._totals = (
             [_combine_results(*pair) for pair in zip(self._totals, results, strict=True)] if self._totals else results
         )
-        self._pending = []
+        self._pending, self._pending_bytes = [], 0
 
     def _validate_whole(self) -> list[Json]:
         if self._kept_bytes <= WHOLE_BYTES_MAX:

@@ -5,7 +5,7 @@ copies (docs/decisions/0013-compaction.md). The file is read back and its finger
 parts' before one transaction publishes it. A crash before that leaves an orphan object for the sweep.
 
 A file that is older than a column with a default is compacted even alone, which writes the default into it. So is
-a file of an earlier release with statistics of a UUID column.
+a file of an earlier release with statistics of a UUID column, or with an oversized row group.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from tiering.lifecycle.schema.columns import read_layout, record_layout
 from tiering.lifecycle.schema.defaults import default_row, with_defaults
 from tiering.model import Column, Dataset, Fingerprint, Form, Tier, Unit
 from tiering.model.originals import is_originals
+from tiering.stores.arrow.pages import open_parquet
 from tiering.stores.arrow.types import columns_in_file
 from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
@@ -46,6 +47,7 @@ from tiering.stores.ledger.survey import list_unit_records
 from tiering.stores.ledger.units import append_audit
 from tiering.stores.opening import Stores
 from tiering.stores.parquet import file as parquet
+from tiering.stores.parquet.row_groups import has_oversized_groups
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 
 log = logging.getLogger(__name__)
@@ -107,14 +109,14 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
     """Choose the groups of files to compact. Read-only."""
     with stores.warm.transaction("list compacted files of", dataset.name, read_only=True) as connection:
         compacted_files = list_compacted(connection, dataset.name)
-    in_lake = {file.location for file in stores.lake.files(dataset.name)} | {
-        p for file in compacted_files for p in file.parts
-    }
+    published = stores.lake.files(dataset.name)
+    in_lake = {file.location for file in published} | {p for file in compacted_files for p in file.parts}
     records = stores.ledger.units(dataset.name, fingerprints=False)
     cold = [r for r in records if r.tier is Tier.COLD and r.location in in_lake]
     parts = [CompactionPart(r.unit, r.location, r.size_bytes, r.row_count) for r in cold]
     partition = stores.lake.partition_transform(dataset.name)
     outdated_files = files_without_defaults(stores, dataset) | stores.lake.files_with_uuid_bounds(dataset.name)
+    outdated_files |= {file.location for file in published if _is_oversized(stores, file)}
     stale_locations = {
         part for file in compacted_files if file.location in outdated_files for part in file.parts
     } | outdated_files
@@ -124,6 +126,18 @@ def find_groups(stores: Stores, dataset: Dataset, target_bytes: int, small_bytes
     return plan_groups(
         parts, partition, compacted_parts, stale_locations, target_bytes=target_bytes, small_bytes=small_bytes
     )
+
+
+def _is_oversized(stores: Stores, file: LakeFile) -> bool:
+    """Return whether a file has an oversized row group. An unreadable file is left to `fsck`."""
+    if file.row_group_count < 3:  # groups have always had at most 16 MiB on average
+        return False
+    try:
+        with stores.objects.open(stores.key(file.location)) as content, open_parquet(content) as footer:
+            return has_oversized_groups(footer.metadata)
+    except (errors.NotFound, errors.InDeepArchive, pa.ArrowException, OSError) as exc:
+        log.warning("footer not read file=%s cause=%s", file.location, exc)
+        return False
 
 
 def files_without_defaults(stores: Stores, dataset: Dataset) -> set[str]:

@@ -20,6 +20,7 @@ from tiering.lifecycle.lake import lake_file, readable
 from tiering.lifecycle.move_context import MoveContext, fingerprint_relation, require_equal_fingerprints, verify_copy
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.lifecycle.tables import hot_to_warm
+from tiering.lifecycle.tables.large_values import require_supported_sizes
 from tiering.lifecycle.tables.seal import sealer_of
 from tiering.lifecycle.tables.stored_rows import same_key
 from tiering.lifecycle.tables.stored_unit import open_stored_unit
@@ -48,6 +49,7 @@ class TableMerge(CheckedTransitionEffects):
         """Move the current late rows into a sealed table. Rows that arrive afterwards wait for the next merge."""
         context.columns()  # raises on an incompatible type change before anything has moved
         require_converted(context.stores, context.dataset, tuple(ChangeKind))
+        require_supported_sizes(context)
         return sealer_of(context.stores, context.dataset).seal_late_rows(context)
 
     def check(self, context: MoveContext) -> CheckpointReport:
@@ -231,7 +233,8 @@ def _verify_appended_rows(context: MoveContext, old_copy: UnitRecord, old_rows: 
     if old_rows is not None:
         sources.append((old_rows, context.stored_columns()))
     count = sql.SQL("SELECT count(*) FROM {}")
-    missing = sql.SQL("(SELECT ROW({0})::text FROM {1} EXCEPT ALL SELECT ROW({0})::text FROM {2}) missing")
+    digest = "sha256(textsend(ROW({0})::text))"  # EXCEPT keeps its rows in memory, whatever `work_mem` is
+    missing = sql.SQL(f"(SELECT {digest} FROM {{1}} EXCEPT ALL SELECT {digest} FROM {{2}}) missing")
     with context.stores.warm.transaction("verify", str(context.unit), read_only=True) as connection:
         expected_count = fetch_value(connection, count.format(late_rows))
         expected_count += 0 if old_copy.tier is Tier.EXPIRED else old_copy.row_count

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True)
@@ -12,3 +12,5 @@ class LakeFile:
     location: str
     size_bytes: int
     row_count: int
+    row_group_count: int = field(default=0, compare=False)
+    """Known only for a file that was listed from its table."""

@@ -245,8 +245,10 @@ class IcebergLake:
 
     def files(self, dataset: str) -> tuple[LakeFile, ...]:
         """List the data files of the current snapshot."""
-        table = self._load_table(dataset)
-        return tuple(LakeFile(f.file_path, f.file_size_in_bytes, f.record_count) for f in self._live_data_files(table))
+        files = self._live_data_files(self._load_table(dataset))
+        return tuple(
+            LakeFile(f.file_path, f.file_size_in_bytes, f.record_count, len(f.split_offsets or ())) for f in files
+        )
 
     def files_without_columns(self, dataset: str, field_ids: set[int]) -> set[str]:
         """Return the locations of the current snapshot's data files that lack any of these columns."""

@@ -13,8 +13,10 @@ from psycopg2.extensions import cursor as Cursor
 from psycopg2.extras import register_default_json, register_default_jsonb
 
 from tiering import errors
-from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, translate_error
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch_value, translate_error
 from tiering.stores.postgres.startup import SessionConnection, open_session
+
+_FETCH_BYTES = 16 << 20
 
 
 @contextlib.contextmanager
@@ -65,19 +67,40 @@ def open_connector(like: Connection, operation: str) -> Iterator[Callable[[], Co
 
 
 def read_rows(
-    connection: Connection, relation: sql.Composable, wanted: Collection[str] | None, batch_rows: int
+    connection: Connection, relation: sql.Composable, wanted: Collection[str] | None, batch_rows: int, batch_bytes: int
 ) -> Iterator[tuple[list[str], list[tuple[Any, ...]]]]:
     """Yield the column names and rows of a relation in batches, at least one. JSON values stay text.
 
-    `wanted` limits the columns; names that the relation lacks are ignored.
+    `wanted` limits the columns; names that the relation lacks are ignored. A batch ends when it reaches either limit.
     """
     with connection.cursor() as cursor:
         cursor.execute(sql.SQL("SELECT * FROM {} LIMIT 0").format(relation))
         names = [column.name for column in cursor.description or () if wanted is None or column.name in wanted]
-    with connection.cursor("tiering_guest") as cursor:
-        register_default_json(cursor, loads=str)
-        register_default_jsonb(cursor, loads=str)
-        cursor.execute(sql.SQL("SELECT {} FROM {}").format(sql.SQL(", ").join(map(sql.Identifier, names)), relation))
-        yield names, cursor.fetchmany(batch_rows)
-        while rows := cursor.fetchmany(batch_rows):
+    rows: list[tuple[Any, ...]] = []
+    size_bytes = 0
+    for row in _iter_sized_rows(connection, relation, names):
+        if len(rows) >= batch_rows or size_bytes >= batch_bytes:
             yield names, rows
+            rows, size_bytes = [], 0
+        size_bytes += row[0]
+        rows.append(row[1:])
+    yield names, rows
+
+
+def _iter_sized_rows(connection: Connection, relation: sql.Composable, columns: list[str]) -> Iterator[tuple[Any, ...]]:
+    """Yield each row with its size in front. A cursor fetches by count, so each class of sizes has its own."""
+    names = [sql.Identifier(column) for column in columns]
+    lengths = [sql.SQL("coalesce(octet_length({}::text), 0)").format(name) for name in names]
+    size = sql.SQL(" + ").join([sql.SQL("0::bigint"), *lengths])
+    largest = fetch_value(connection, sql.SQL("SELECT coalesce(max({}), 0) FROM {}").format(size, relation))
+    select = sql.SQL("SELECT {} FROM {} WHERE int8range({}, {}) @> ({})")
+    begin, end = 0, 4096
+    while begin <= largest:
+        with connection.cursor("tiering_guest") as cursor:
+            register_default_json(cursor, loads=str)
+            register_default_jsonb(cursor, loads=str)
+            cursor.itersize = max(1, _FETCH_BYTES // end)
+            select_list = sql.SQL(", ").join([size, *names])
+            cursor.execute(select.format(select_list, relation, sql.Literal(begin), sql.Literal(end), size))
+            yield from cursor
+        begin, end = end, 64 * end

@@ -24,6 +24,7 @@ from tiering.stores.postgres.connection import (
     typed_literal,
 )
 from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.value_sizes import VARIABLE_KINDS, measure_largest_row, row_size
 
 SEGMENT_ROWS = 1000
 """Maximum rows per segment: enough to compress well, few enough that reading one symbol's day is cheap."""
@@ -31,7 +32,8 @@ SEGMENT_ROWS = 1000
 SLICED_ROWS_MAX = 32 * SEGMENT_ROWS
 """A series of fixed-size values up to this length is aggregated whole and then sliced, which saves a sort."""
 
-_UNBOUNDED = (Kind.TEXT, Kind.BYTES, Kind.EXACT_TEXT)
+SEGMENT_BYTES = 4 << 20
+"""The most that a segment holds besides its first row. The server builds and reads an array whole, in memory."""
 
 
 class Segments(sql.Composable):
@@ -77,7 +79,7 @@ def series_columns(dataset: Dataset) -> list[str]:
 def array_columns(dataset: Dataset, columns: Sequence[Column]) -> frozenset[str] | None:
     """Return the columns that are stored as arrays; None if a segment of them could be too large to send whole."""
     arrays = [column for column in columns if column.name not in series_columns(dataset)]
-    return None if any(c.kind in _UNBOUNDED for c in arrays) else frozenset(c.name for c in arrays)
+    return None if any(c.kind in VARIABLE_KINDS for c in arrays) else frozenset(c.name for c in arrays)
 
 
 def _array_type(column: Column) -> str:
@@ -177,11 +179,16 @@ def _select_segments(connection: Connection, dataset: Dataset, source: str, colu
         "order": order,
         "size": sql.Literal(SEGMENT_ROWS),
     }
-    if rows_max > limit:
+    is_wide = measure_largest_row(connection, source, arrays) * SEGMENT_ROWS > SEGMENT_BYTES
+    if rows_max > limit or is_wide:
+        # A new segment begins wherever the count or the bytes of the rows so far pass a multiple of their limit.
+        by_bytes = sql.SQL("+ (sum({}) OVER w)::bigint / {}").format(row_size(arrays), sql.Literal(SEGMENT_BYTES))
+        parts["by_bytes"] = by_bytes if is_wide else sql.SQL("")
         return sql.SQL(
             """SELECT segment, count(*), {values}
-               FROM (SELECT *, (row_number() OVER (PARTITION BY {series} ORDER BY {order}) - 1) / {size} AS segment
-                     FROM {source} ORDER BY {order}) rows GROUP BY {group}"""
+               FROM (SELECT *, (row_number() OVER w - 1) / {size} {by_bytes} AS segment FROM {source}
+                     WINDOW w AS (PARTITION BY {series} ORDER BY {order} ROWS UNBOUNDED PRECEDING)
+                     ORDER BY {order}) rows GROUP BY {group}"""
         ).format(series=column_list(group) if group else sql.SQL("1"), group=column_list([*group, "segment"]), **parts)
     series_query = sql.SQL(
         "(SELECT count(*)::int AS row_count, {values} FROM (TABLE {source} ORDER BY {order}) rows GROUP BY {}) whole"

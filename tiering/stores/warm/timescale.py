@@ -32,7 +32,11 @@ from tiering.stores.postgres.connection import (
     identifier,
 )
 from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.value_sizes import has_toast_data, measure_largest_row
 from tiering.stores.warm.native import NativeWarm, WarmTables, select_all, table_definition
+from tiering.stores.warm.segments import SEGMENT_ROWS
+
+_BATCH_BYTES = 64 << 20
 
 
 class TimescaleWarm:
@@ -104,6 +108,7 @@ class TimescaleWarm:
         The heap rows are gone after the commit, so the caller compares before and after inside the transaction.
         """
         _unfreeze_chunk(connection, record.location)
+        _limit_batch_rows(connection, record.location, columns)
         execute(
             connection, "SELECT compress_chunk(%s::regclass, if_not_compressed => true)", (regclass(record.location),)
         )
@@ -260,6 +265,15 @@ def _attach_chunk(connection: Connection, dataset: Dataset, unit: Unit, location
         "CALL attach_chunk(%s::regclass, %s::regclass, %s::jsonb)",
         (regclass(partitions.warm_parent(dataset.name)), regclass(location), json.dumps({dataset.time_column: bounds})),
     )
+
+
+def _limit_batch_rows(connection: Connection, location: str, columns: Sequence[Column]) -> None:
+    """Make compressed batches short enough for the chunk's largest row, until the transaction ends."""
+    row_bytes = measure_largest_row(connection, location, columns) if has_toast_data(connection, location) else 0
+    if row_bytes * SEGMENT_ROWS > _BATCH_BYTES:
+        statement = """SELECT set_config(name, %s, true) FROM pg_settings
+                       WHERE name = 'timescaledb.compression_batch_size_limit' AND context = 'user'"""
+        execute(connection, statement, (str(max(1, _BATCH_BYTES // row_bytes)),))
 
 
 def _freeze_chunk(connection: Connection, location: str) -> None:

@@ -1,0 +1,25 @@
+"""A table `visits` whose old rows release 0.3.0 has moved to the lake."""
+
+import os
+import subprocess
+import sys
+
+from tests.support.setups.installation import Installation
+from tests.upgrade.releases import check_out
+
+
+def move_with_release(settings, directory, table):
+    site = Installation.configured(settings, directory)
+    (directory / "deployments" / "policies.yaml").unlink()
+    site.sql(table)
+    release = check_out("554dd816")
+    with site.entered():
+        for words in (
+            "init visits --after 6mo --out deployments/policies.yaml",
+            "install",
+            "run warm-to-cold --at 2022-01-16T00:00Z",
+        ):
+            command = [sys.executable, "-P", "-m", "tiering.cli", *words.split()]
+            subprocess.run(command, env={**os.environ, "PYTHONPATH": str(release)}, check=True)
+    site.ok("install")
+    return site

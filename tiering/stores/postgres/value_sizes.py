@@ -1,0 +1,53 @@
+"""The sizes of values as a client receives them. On disk a value can be 250 times smaller, because TOAST compresses."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Column, Kind
+from tiering.stores.postgres.connection import fetch_value, identifier
+from tiering.stores.postgres.partitions import regclass
+
+VARIABLE_KINDS = (Kind.TEXT, Kind.BYTES, Kind.EXACT_TEXT)
+
+
+def value_size(column: Column, stored_bytes_min: int = 0) -> sql.Composable:
+    """Return the SQL for the size of a variable-length value; 0 for NULL.
+
+    Text and `bytea` have their size in a header. Other types must be formatted, which is slow, so the stored size
+    stands in for a value that is below `stored_bytes_min`, or short and not compressed.
+    """
+    name = sql.Identifier(column.name)
+    if column.kind is not Kind.EXACT_TEXT:
+        return sql.SQL("coalesce(octet_length({}), 0)").format(name)
+    return sql.SQL(
+        """CASE WHEN pg_column_size({0}) >= {1} AND (pg_column_size({0}) > 8192 OR pg_column_compression({0}) <> '')
+                THEN octet_length({0}::text) ELSE coalesce(pg_column_size({0}), 0) END"""
+    ).format(name, sql.Literal(stored_bytes_min))
+
+
+def row_size(columns: Sequence[Column]) -> sql.Composable:
+    """Return the SQL for the total size of a row's variable-length values."""
+    sizes = [value_size(column) for column in columns if column.kind in VARIABLE_KINDS]
+    return sql.SQL("({})").format(sql.SQL(" + ").join([sql.SQL("0::bigint"), *sizes]))
+
+
+def measure_largest_row(connection: Connection, table: str, columns: Sequence[Column]) -> int:
+    """Return the largest `row_size` in a table."""
+    if not any(column.kind in VARIABLE_KINDS for column in columns):
+        return 0
+    return int(
+        fetch_value(connection, sql.SQL("SELECT max({}) FROM {}").format(row_size(columns), identifier(table))) or 0
+    )
+
+
+def has_toast_data(connection: Connection, table: str) -> bool:
+    """Return whether a table or its partitions store values out of line. Without that, no row is above 2 MB."""
+    statement = """WITH RECURSIVE tree (oid) AS (
+                       SELECT to_regclass(%s)::oid
+                       UNION ALL SELECT inhrelid FROM pg_inherits JOIN tree ON inhparent = oid)
+                   SELECT bool_or(pg_relation_size(reltoastrelid) > 0) FROM tree JOIN pg_class USING (oid)"""
+    return bool(fetch_value(connection, statement, (regclass(table),)))
