@@ -129,7 +129,7 @@ class SortedRows:
             self._longest[name] = int(sizes.max(initial=longest))
             text_bytes += int(sizes.sum())
         self._text_bytes += text_bytes
-        return text_bytes + batch.num_rows * max(self._fixed_bytes, FIXED_BYTES)
+        return text_bytes + len(batch) * max(self._fixed_bytes, FIXED_BYTES)
 
     def _encode_column(self, name: str, array: pa.Array) -> pa.Array:
         if array.null_count == len(array):

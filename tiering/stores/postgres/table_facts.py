@@ -63,8 +63,9 @@ def _comparable_text(value: sql.Composable, column: Column) -> sql.Composed:
     elif column.pg_type.partition("(")[0] == "numeric" and not column.pg_type.endswith("[]"):
         template = "trim_scale({})::text"
     elif column.pg_type in ("json", "jsonb"):  # without the escapes and exponents that only json accepts
+        # Escapes are matched and kept: a lookbehind would take quadratic time, a minute for a few megabytes.
         template = r"""regexp_replace(regexp_replace({}::text, '\\u(0000|d[0-9a-f]{{3}})', '\\u0001', 'gi'),
-                                      '(?<!\\u[0-9a-f]{{0,3}})(e[+-]?\d{{4}})\d+', '\1', 'gi')::jsonb::text"""
+                                      '(\\u[0-9a-f]{{4}})|(e[+-]?\d{{4}})\d+', '\1\2', 'gi')::jsonb::text"""
     else:
         template = "{}::text"
     return sql.SQL(f'({template} COLLATE "C")').format(value)

@@ -215,7 +215,8 @@ def move_rows_back(
     for member in members[1:]:
         steps.append(_delete_children_cte(member, member.ours, sql.SQL("c.*"), [member.dataset.time_column]))
         steps.append(_insert_ctes(member, True))
-    difference = sql.SQL("EXISTS (SELECT ROW(d.*)::text FROM {} d EXCEPT ALL SELECT ROW(s.*)::text FROM {} s)")
+    digests = "SELECT sha256(textsend(ROW(r.*)::text)) FROM {} r"  # EXCEPT keeps its rows in memory, however long
+    difference = sql.SQL(f"EXISTS ({digests} EXCEPT ALL {digests})")
     tests = [difference.format(_cte_name("due", part.dataset), _cte_name("stored", part.dataset)) for part in members]
     statement = sql.SQL("WITH {} SELECT ARRAY[{}], (SELECT count(*) FROM {})").format(
         sql.SQL(", ").join(steps), sql.SQL(", ").join(tests), _cte_name("stored", first.dataset)
