@@ -39,7 +39,7 @@ def test_endless_line_is_refused_with_the_limit(fresh_settings, tmp_path):
     installation = Installation.on(fresh_settings, tmp_path)
     (tmp_path / "bars.csv.gz").write_bytes(gzip.compress(HEADER + b"x" * 40_000_000, 1))
     code, message = outcome(start(installation, "bars.csv.gz"))
-    assert (code, "line 2 is longer than the limit of 8 MB" in message) == (1, True), message
+    assert (code, "line 2 is longer than the limit of 32 MB" in message) == (1, True), message
 
 
 @pytest.mark.slow
@@ -52,7 +52,7 @@ def test_refusals_in_the_middle_of_a_file(fresh_settings, tmp_path):
         f"{line}: close 'much' is not a valid": b"A,US,1d,2024-01-05,much,x\n",
         f"{line}: a quote is not closed": b'A,US,1d,2024-01-05,1.5,"x\n',
         f"{line} is a comment": b"Source: me,,,,,\n",
-        f"{line} is longer than the limit": b"x" * 9_000_000 + b"\n",
+        f"{line} is longer than the limit": b"x" * 34_000_000 + b"\n",
         "the file is truncated": b"",
     }
     for cause, fault in faults.items():

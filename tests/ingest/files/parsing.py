@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import zipfile
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -57,3 +58,25 @@ def typed(name: str, text: str | None) -> Any:
         instant = datetime.fromisoformat(text)
         return instant.astimezone(UTC) if instant.tzinfo else instant.replace(tzinfo=UTC)
     return Decimal(text) if text and name in (*PRICES, "volume", "amount") else text
+
+
+def write_workbook(path: Path, sheets: dict[str, list[str]]) -> Path:
+    """Write an .xlsx file with text cells, given the comma-separated rows of each worksheet."""
+    base = "http://schemas.openxmlformats.org/officeDocument/2006/relationships"
+    link = '<Relationship Id="r{0}" Type="' + base + '/{1}" Target="{2}"/>'
+    cell = '<c r="{}{}" t="inlineStr"><is><t>{}</t></is></c>'
+    links = "".join(link.format(n, "worksheet", f"worksheets/{n}.xml") for n in range(len(sheets)))
+    names = "".join(f'<sheet name="{name}" sheetId="{n + 1}" r:id="r{n}"/>' for n, name in enumerate(sheets))
+    with zipfile.ZipFile(path, "w") as book:
+        book.writestr(
+            "_rels/.rels", f"<Relationships>{link.format(0, 'officeDocument', 'xl/workbook.xml')}</Relationships>"
+        )
+        book.writestr("xl/_rels/workbook.xml.rels", f"<Relationships>{links}</Relationships>")
+        book.writestr("xl/workbook.xml", f'<workbook xmlns:r="{base}"><sheets>{names}</sheets></workbook>')
+        for number, lines in enumerate(sheets.values()):
+            rows = ""
+            for row, line in enumerate(lines, 1):
+                cells = [cell.format(chr(65 + n), row, text) for n, text in enumerate(line.split(",")) if text]
+                rows += f'<row r="{row}">{"".join(cells)}</row>'
+            book.writestr(f"xl/worksheets/{number}.xml", f"<worksheet><sheetData>{rows}</sheetData></worksheet>")
+    return path

@@ -18,7 +18,7 @@ from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import wait_until
 from tiering.cli.commands import run
 from tiering.ingest.platform import api as ops
-from tiering.ingest.platform import documents, reading
+from tiering.ingest.platform import reading, set_aside
 from tiering.ingest.platform.plan.routes import UNKNOWN
 from tiering.ingest.platform.reading import estimate_copy
 from tiering.ingest.platform.stores.mongo import PlatformServer
@@ -52,7 +52,7 @@ def test_copy_converts_every_collection_exactly_once(adoption: Adoption) -> None
     kept = {"originals": sum(one.documents for one in platform.collections())}
     assert {one.dataset: one.written for one in copied} == adoption.expected.counts | adoption.expected.states | kept
     assert_migrated(adoption)
-    assert adoption.count(documents.ASIDE) == adoption.expected.aside
+    assert adoption.count(set_aside.ASIDE) == adoption.expected.aside
 
     # A later copy adds the new rows, even to units that have left the hot tier.
     for name in ("index_bars", "news"):

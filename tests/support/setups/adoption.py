@@ -14,7 +14,7 @@ from pymongo import MongoClient
 from tests.support.setups.platform_database import PASSWORD, Expected, PlatformDatabase
 from tests.support.setups.table_dataset import POLICIES
 from tiering.ingest.platform.api import install_targets
-from tiering.ingest.platform.documents import ASIDE
+from tiering.ingest.platform.set_aside import ASIDE
 from tiering.ingest.platform.stores.mongo import MAIN_DATABASE, PlatformServer
 from tiering.policy.parser import parse_policies
 from tiering.query.api import query

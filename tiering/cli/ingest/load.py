@@ -49,6 +49,10 @@ def load(
     header: Annotated[
         str, typer.Option("--header", metavar="<names>", help="Names for the file's columns: date,open,close,-,volume.")
     ] = "",
+    sheets: Annotated[Words, typer.Option("--sheet", metavar="<name>", help="Load only this sheet or member.")] = None,
+    skipped_rows: Annotated[
+        int, typer.Option("--skip-rows", min=0, max=10_000, help="Lines above the header, if it is not found.")
+    ] = 0,
     source_kind: Annotated[
         str,
         typer.Option("--source-kind", help="The data vendor, if it is not detected: tushare."),
@@ -79,7 +83,7 @@ def load(
 ) -> None:
     """Load CSV, Excel, JSON, Parquet or Feather files into a dataset.
 
-    Each file is loaded atomically, and numbers keep every digit. The format is detected from the content, and known
+    A table gets each file atomically, and numbers keep every digit. The format is detected from the content, and known
     data vendors from the column names. Ambiguous input is rejected with the name of the option that resolves it. JSON
     exports of TradingAgents-CN go to their own datasets: news, reports and users. See docs/guides/loading.md.
 
@@ -105,14 +109,15 @@ def load(
         output.note(f"skipped because of their file extension: {_abbreviate([path.name for path in skipped_paths])}")
     named_dataset = dataset if is_dataset_given else ""
     if documents := collections_in(paths, named_dataset, source_kind):
-        if constants or maps or ignored or header:
+        if constants or maps or ignored or header or sheets or skipped_rows:
             cause = "not supported for exports of TradingAgents-CN"
-            raise typer.BadParameter(cause, param_hint="--set, --map, --ignore, --header")
+            raise typer.BadParameter(cause, param_hint="--set, --map, --ignore, --header, --sheet, --skip-rows")
         _load_documents(documents, named_dataset, on_conflict, dry_run=dry_run, as_json=as_json)
         return
     names = [name.strip() for name in header.split(",")] if header else []
+    pairs = _parse_pairs(constants, "--set"), _parse_pairs(maps, "--map")
     options = ColumnOptions(
-        _parse_pairs(constants, "--set"), _parse_pairs(maps, "--map"), ignored or (), source_kind, header=names
+        *pairs, ignored or (), source_kind, header=names, sheets=sheets or (), skipped_rows=skipped_rows
     )
     times = {"time_format": time_format, "repeated_hour": repeated_hour}
     given_zone = require_zone(zone) if is_zone_given else None

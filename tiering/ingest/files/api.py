@@ -8,11 +8,13 @@ Rows that are too old for the hot tier stay there until the next lifecycle run.
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 from psycopg2.extensions import connection as Connection
@@ -24,6 +26,7 @@ from tiering.ingest.files.feed import Progress, ignore_progress, try_copy_in, tr
 from tiering.ingest.files.formats import open_sheets
 from tiering.ingest.files.inference import infer_reader
 from tiering.ingest.files.plan.columns import ColumnOptions
+from tiering.ingest.files.plan.documents import declared_columns, field_paths
 from tiering.ingest.files.plan.values import Notation, are_exact
 from tiering.ingest.files.plan.zones import require_zone
 from tiering.ingest.files.reading import LoadTarget, TableReader
@@ -32,7 +35,7 @@ from tiering.ingest.files.staging import DryRun, has_late_rows, load_staged, mak
 from tiering.ingest.files.validate import ValidationSummary, validate
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.planning.survey import require_dataset
-from tiering.model import Dataset
+from tiering.model import Dataset, TimeFormat
 from tiering.policy.spans import unit_bounds
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
@@ -96,10 +99,14 @@ def load_file(
     on_conflict: str = "refuse",
     progress: Progress = ignore_progress,
 ) -> Loaded:
-    """Validate a file and load it into a dataset's hot table. See `validate_file` and `load`."""
+    """Validate a file whose units are known to be right, and load it. See `validate_file` and `load`."""
     notation = Notation(zone=require_zone(zone) if zone else None)
     tables = validate_file(
-        path, describe_target(stores, dataset_name), ColumnOptions(constants or {}), notation, progress=progress
+        path,
+        describe_target(stores, dataset_name),
+        ColumnOptions(constants or {}, checks_amounts=False),
+        notation,
+        progress=progress,
     )
     return load(stores, tables, on_conflict)
 
@@ -113,7 +120,14 @@ def describe_target(stores: Stores, dataset_name: str) -> LoadTarget:
     if dataset.append_only:
         cause = "it is `append_only`, so no key tells which rows it already has"
         raise errors.BadArgument("load into", dataset.name, cause, f"Use COPY into {dataset.table}.")
+    if dataset.hot == "s3":
+        hint = f"Upload them to the files bucket, under {dataset.prefix}."
+        raise errors.BadArgument("load into", dataset.name, "it has whole files instead of rows", hint)
     require_definition(stores, dataset)
+    if dataset.hot == "mongodb":
+        if dataset.time_format is TimeFormat.OBJECT_ID:
+            raise errors.BadArgument("load into", dataset.name, "its times are ObjectIds", "Use mongoimport.")
+        return LoadTarget(dataset.name, dataset.time_column, declared_columns(dataset), paths=field_paths(dataset))
     with stores.hot.transaction("describe", dataset.name) as connection:
         columns = partitions.described_columns(connection, partitions.hot_parent(dataset))
     with suppress(errors.PolicyError):  # a broken suite stops moves, not loads
@@ -140,9 +154,18 @@ def validate_file(
     """
     stamp = _file_stamp(path)
     tables = []
-    for sheet in open_sheets(path, encoding):
-        reader = infer_reader(sheet, target, options, notation)
-        summary = validate(reader, progress)
+    sheets = open_sheets(path, encoding, options.sheets, options.skipped_rows)
+    for sheet in sheets:
+        try:
+            reader = infer_reader(sheet, target, options, notation)
+            summary = validate(reader, progress)
+        except (errors.SchemaMismatch, errors.BadArgument) as exc:
+            if len(sheets) == 1:
+                raise
+            subject = exc.subject if exc.subject == sheet.name else f"{exc.subject} in {sheet.name}"
+            choices = " or ".join(f"--sheet {shlex.quote(other.member)}" for other in sheets[:FILES_SHOWN])
+            hint = f"{exc.hint} To load one table at a time, use {choices}."
+            raise type(exc)(exc.operation, subject, exc.cause, hint) from None
         tables.append(ValidatedTable(replace(reader, sheet=replace(sheet, head=())), summary, stamp))
     _require_unchanged_file(path, stamp)
     return tables
@@ -215,6 +238,9 @@ def load(
     assert on_conflict in CONFLICTS
     dataset = require_dataset(stores, tables[0].reader.target.name)
     path = tables[0].reader.sheet.path
+    if tables[0].reader.target.is_collection:
+        check_file = partial(_require_unchanged_file, path, tables[0].stamp)
+        return _load_collection(stores, dataset, tables, on_conflict, check_file)
     loaded = Loaded(dataset.name)
     # Create partitions first: the transaction's locks would block that.
     make_units(
@@ -254,6 +280,8 @@ def with_range(loaded: Loaded, tables: Sequence[ValidatedTable]) -> LoadedFile:
 def dry_run_load(stores: Stores, tables: Sequence[ValidatedTable], on_conflict: str) -> tuple[Loaded, list[str]]:
     """Return what `load` would count for these tables, one after the other, and notes. Raises as `load` would."""
     dataset = require_dataset(stores, tables[0].reader.target.name)
+    if tables[0].reader.target.is_collection:
+        return _load_collection(stores, dataset, tables, on_conflict, None), []
     total, dry_run = Loaded(dataset.name), DryRun(is_shared=len(tables) > 1)
     with closing(stores.hot.connect(f"compare files with {dataset.name}")) as connection:
         for table in tables:
@@ -263,6 +291,20 @@ def dry_run_load(stores: Stores, tables: Sequence[ValidatedTable], on_conflict: 
                 connection.commit()  # drops the staging tables and releases the locks
             total += Loaded(dataset.name, **counts)
     return total, dry_run.notes
+
+
+def _load_collection(
+    stores: Stores,
+    dataset: Dataset,
+    tables: Sequence[ValidatedTable],
+    on_conflict: str,
+    before_writing: Callable[[], None] | None,
+) -> Loaded:
+    from tiering.ingest.files.collection import load_documents  # imports MongoDB's driver and DuckDB
+
+    counts = load_documents(stores, dataset, [table.reader for table in tables], on_conflict, before_writing)
+    loaded = Loaded(dataset.name, sum(table.summary.rows for table in tables), **counts)
+    return replace(loaded, unchanged=loaded.rows - loaded.inserted - loaded.skipped - loaded.replaced)
 
 
 def _file_stamp(path: Path) -> tuple[int, int]:

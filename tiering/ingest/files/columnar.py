@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -14,21 +15,63 @@ from pyarrow import feather, parquet
 
 from tiering.ingest.files.plan.names import ParseError
 from tiering.ingest.files.plan.values import are_ticks
-from tiering.ingest.files.sheet import BATCH_ROWS, Batch, Sheet, map_file_errors
+from tiering.ingest.files.sheet import BATCH_BYTES, BATCH_ROWS, Batch, Sheet, map_file_errors
+from tiering.stores.arrow.sizes import split_batch
 
 ARROW_FILE, ARROW_STREAM, FEATHER_1 = b"ARROW1", b"\xff\xff\xff\xff", b"FEA1"
 TICKS_BELOW = 2_048
 """From this price on, 32-bit floats are so coarse that decimal prices look like binary fractions."""
+
+GROUP_BYTES_MAX, CAUTIOUS_ROWS = 64 << 20, 16
+"""A row group with more text is read few rows at a time, because its metadata does not say which rows have it."""
 
 
 def parquet_sheet(path: Path, encoding: str) -> Sheet:
     """Open a Parquet file. Its row numbers, starting at 1, serve as line numbers."""
 
     def read() -> Iterator[Any]:
-        with parquet.ParquetFile(path) as file:
-            yield from file.iter_batches(BATCH_ROWS)
+        with parquet.ParquetFile(path, buffer_size=1 << 20, pre_buffer=False) as file:
+            groups = range(file.num_row_groups)
+            readers = (file.iter_batches(_rows_per_read(path, file, n), [n], use_threads=False) for n in groups)
+            yield from _join_small_batches(chain.from_iterable(readers))
 
     return _make_sheet(path, "Parquet", parquet.read_schema(path).names, read, encoding)
+
+
+def _rows_per_read(path: Path, file: Any, number: int) -> int:
+    """Choose how many rows of a row group to decode at once. Every row may have the longest dictionary entry."""
+    group = file.metadata.row_group(number)
+    chunks = [chunk for chunk in map(group.column, range(group.num_columns)) if chunk.physical_type == "BYTE_ARRAY"]
+    text_bytes = sum(chunk.total_uncompressed_size for chunk in chunks)
+    row_bytes = group.total_byte_size // max(group.num_rows, 1) + 1
+    names = [chunk.path_in_schema for chunk in chunks if chunk.has_dictionary_page]
+    names = [name for name in names if name in file.schema_arrow.names]
+    if names and text_bytes <= GROUP_BYTES_MAX:
+        with parquet.ParquetFile(path, metadata=file.metadata, read_dictionary=names) as encoded:
+            for batch in islice(encoded.iter_batches(1, [number], names, use_threads=False), 1):
+                entries = (column.dictionary for column in batch.columns if pa.types.is_dictionary(column.type))
+                row_bytes += sum(pc.max(pc.binary_length(values)).as_py() or 0 for values in entries)
+    rows_max = BATCH_ROWS if text_bytes <= GROUP_BYTES_MAX else CAUTIOUS_ROWS
+    return max(1, min(rows_max, int(BATCH_BYTES // row_bytes)))
+
+
+def _join_small_batches(batches: Iterator[Any]) -> Iterator[Any]:
+    pending, rows, size = [], 0, 0
+    for batch in batches:
+        pending.append(batch)
+        rows, size = rows + batch.num_rows, size + batch.get_total_buffer_size()
+        if rows >= BATCH_ROWS or size >= BATCH_BYTES or any(map(pa.types.is_dictionary, batch.schema.types)):
+            yield pa.concat_batches(pending) if len(pending) > 1 else batch
+            pending, rows, size = [], 0, 0
+    if pending:
+        yield pa.concat_batches(pending)
+
+
+def _split_large_batch(batch: Any) -> Iterator[Any]:
+    """Split by the mean size of a row, which includes nested values, and then by the actual size of text."""
+    rows = max(1, min(BATCH_ROWS, BATCH_BYTES * batch.num_rows // (batch.get_total_buffer_size() + 1)))
+    for begin in range(0, batch.num_rows, rows):
+        yield from split_batch(batch.slice(begin, rows), BATCH_BYTES)
 
 
 def arrow_sheet(path: Path, start: bytes, encoding: str) -> Sheet:
@@ -48,7 +91,7 @@ def arrow_sheet(path: Path, start: bytes, encoding: str) -> Sheet:
         with pa.OSFile(str(path)) as file:
             for batch in open_batches(file)[1]:
                 batch.validate(full=True)  # the format's offsets are used as they are stored
-                yield from (batch.slice(row, BATCH_ROWS) for row in range(0, batch.num_rows, BATCH_ROWS))
+                yield batch
 
     with pa.OSFile(str(path)) as file:
         return _make_sheet(path, "Arrow IPC", open_batches(file)[0].names, read, encoding)
@@ -60,7 +103,7 @@ def _make_sheet(
     def batches(_skipped: int, _width: int) -> Iterator[Batch]:
         row = 1
         with map_file_errors(path):
-            for batch in read():
+            for batch in chain.from_iterable(map(_split_large_batch, read())):
                 yield (
                     pa.array(np.arange(row, row + batch.num_rows)),
                     batch.rename_columns([*map(str, range(len(names)))]),

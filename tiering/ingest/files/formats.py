@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import zipfile
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from glob import glob
 from pathlib import Path
 from typing import Any
@@ -13,8 +14,8 @@ import pyarrow as pa
 
 from tiering import errors
 from tiering.ingest.files.columnar import ARROW_FILE, ARROW_STREAM, FEATHER_1, arrow_sheet, parquet_sheet
-from tiering.ingest.files.json_text import json_sheet
-from tiering.ingest.files.sheet import HINT, Sheet, map_file_errors
+from tiering.ingest.files.json_text import json_sheets
+from tiering.ingest.files.sheet import HINT, Sheet, map_file_errors, select_members
 from tiering.ingest.files.text import HEAD_BYTES, encoding_of, text_sheet
 from tiering.ingest.files.workbook import workbook_sheets
 
@@ -73,13 +74,24 @@ def codec_named(name: str) -> str:
         raise errors.BadArgument("read --encoding", repr(name), "unknown encoding", hint) from None
 
 
-def open_sheets(path: Path, encoding: str = "") -> list[Sheet]:
-    """List the tables in a file. The encoding of text is detected unless `encoding` is given.
+def open_sheets(path: Path, encoding: str = "", names: Sequence[str] = (), skipped_rows: int = 0) -> list[Sheet]:
+    """List the tables in a file, or those with these `names`. The first `skipped_rows` of each count as blank.
+
+    The encoding of text is detected unless `encoding` is given.
 
     Raises:
         NotFound: the file does not exist.
         SchemaMismatch: the format is unknown, or the file is truncated.
+        BadArgument: the file has no such table, or no rows to skip.
     """
+    sheets = _open_by_format(path, encoding, names, skipped_rows)
+    members = select_members(path, [sheet.member for sheet in sheets], names)
+    if skipped_rows and not all(sheet.is_grid for sheet in sheets):
+        raise errors.BadArgument("load", path.name, "this format has no rows above its header", "Omit --skip-rows.")
+    return [sheet for sheet in sheets if not names or sheet.member in members]
+
+
+def _open_by_format(path: Path, encoding: str, names: Sequence[str], skipped_rows: int) -> list[Sheet]:
     with map_file_errors(path):
         with path.open("rb") as file:
             start = file.read(8)
@@ -90,10 +102,10 @@ def open_sheets(path: Path, encoding: str = "") -> list[Sheet]:
         if start.startswith((ARROW_FILE, ARROW_STREAM, FEATHER_1)):
             return [arrow_sheet(path, start, encoding)]
         if start.startswith(b"PK\x03\x04"):
-            return _open_zip_sheets(path, encoding)
+            return _open_zip_sheets(path, encoding, names, skipped_rows)
         if start.startswith(b"\xd0\xcf\x11\xe0"):
-            return workbook_sheets(path)
-        return [_open_text_sheet(path, path.name, lambda: open_decompressed(path), encoding)]
+            return workbook_sheets(path, names, skipped_rows)
+        return _open_text_sheets(path, path.name, lambda: open_decompressed(path), encoding, skipped_rows)
 
 
 def open_decompressed(path: Path) -> Any:
@@ -127,15 +139,15 @@ class _DecompressedStream:
 def _refuse_decompression_bomb(name: str, compressed_bytes: int, decompressed_bytes: int) -> None:
     if decompressed_bytes > max(EXPANDED_BYTES_MAX, compressed_bytes * EXPANSION_MAX):
         cause = f"it decompresses to more than {EXPANSION_MAX} times its size"
-        raise errors.SchemaMismatch("load", name, cause, "If it really contains market data, decompress it first.")
+        raise errors.SchemaMismatch("load", name, cause, "If that is right, decompress it first.")
 
 
-def _open_zip_sheets(path: Path, encoding: str) -> list[Sheet]:
+def _open_zip_sheets(path: Path, encoding: str, names: Sequence[str], skipped_rows: int) -> list[Sheet]:
     with zipfile.ZipFile(path) as archive:
         parts = [part for part in archive.infolist() if not part.is_dir() and not part.filename.startswith("__MACOSX")]
     members = [part.filename for part in parts]
     if any(name in _WORKBOOKS for name in members):
-        return workbook_sheets(path)
+        return workbook_sheets(path, names, skipped_rows)
     if not members:
         raise errors.SchemaMismatch("load", path.name, "the file is empty", HINT)
 
@@ -145,14 +157,20 @@ def _open_zip_sheets(path: Path, encoding: str) -> list[Sheet]:
     def opener(member: str) -> Callable[[], Any]:
         return lambda: pa.PythonFile(zipfile.ZipFile(path).open(member), "r")
 
-    return [_open_text_sheet(path, f"{path.name}: {member}", opener(member), encoding) for member in members]
+    return [
+        replace(sheet, member=member)
+        for member in select_members(path, members, names)
+        for sheet in _open_text_sheets(path, f"{path.name}: {member}", opener(member), encoding, skipped_rows)
+    ]
 
 
-def _open_text_sheet(path: Path, name: str, open_stream: Callable[[], Any], encoding: str) -> Sheet:
+def _open_text_sheets(
+    path: Path, name: str, open_stream: Callable[[], Any], encoding: str, skipped_rows: int
+) -> list[Sheet]:
     with open_stream() as stream:
         start = bytes(stream.read(HEAD_BYTES))
     coding = encoding or encoding_of(start, name)
     text = start.decode(coding, "ignore").lstrip("\ufeff \t\r\n")
     if text.startswith(("{", "[")):
-        return json_sheet(path, name, open_stream, text, coding)
-    return text_sheet(path, name, open_stream, start, coding)
+        return json_sheets(path, name, open_stream, text, coding, skipped_rows)
+    return [text_sheet(path, name, open_stream, start, coding, skipped_rows)]

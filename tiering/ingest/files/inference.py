@@ -19,10 +19,12 @@ import pyarrow.compute as pc
 from tiering import errors
 from tiering.ingest.files.columnar import as_text
 from tiering.ingest.files.plan import clocks, dates, numbers, timeframes, times, values
-from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, match_columns
-from tiering.ingest.files.plan.layout import SheetLayout, find_table
+from tiering.ingest.files.plan.columns import ColumnInput, ColumnOptions, match_columns, names_for
+from tiering.ingest.files.plan.documents import refuse_bad_paths, undeclared_fields
+from tiering.ingest.files.plan.layout import SheetLayout, find_known_header, find_table
 from tiering.ingest.files.plan.names import ParseError, find_stock_code
-from tiering.ingest.files.reading import LoadTarget, TableReader, without_comments
+from tiering.ingest.files.plan.zones import parse_zone
+from tiering.ingest.files.reading import LINE, LoadTarget, TableReader, without_comments
 from tiering.ingest.files.scaling import with_units
 from tiering.ingest.files.sheet import HEAD_ROWS, Batch, Sheet, batches_of
 
@@ -37,13 +39,23 @@ def infer_reader(sheet: Sheet, target: LoadTarget, options: ColumnOptions, notat
     Raises:
         SchemaMismatch: the columns do not match, or values are ambiguous. The error names the option to use.
     """
-    layout = find_table(sheet.head, sheet.name, options.header, is_grid=sheet.is_grid)
-    if symbol := layout.symbol or find_stock_code(sheet.path.name):
+    known_names = names_for([name for name, _, _ in target.table], options)
+    known_header = find_known_header(sheet.head, names_for([target.time_column], options), known_names)
+    layout = find_table(sheet.head, sheet.name, options.header, is_grid=sheet.is_grid, known_header=known_header)
+    if target.is_collection:
+        target, options = _with_undeclared_fields(sheet, layout, target, options)
+    if sheet.zone and not notation.zone:
+        notation = replace(notation, zone=parse_zone(sheet.zone))
+    if symbol := sheet.symbol or layout.symbol or find_stock_code(sheet.path.name):
         options = replace(options, hints={"symbol": symbol})
     sample = _read_sample(sheet, layout)
     rows = _first_rows(sheet, sample[1]) if sample else ()
     mapping = match_columns(layout.header, target.table, options, sheet.name, target.name, rows)
     reader = TableReader(sheet, target, layout, mapping, notation)
+    if target.is_collection:
+        refuse_bad_paths([target.paths.get(item.column, item.column) for item in mapping.inputs], LINE, sheet.name)
+        for column in (item.column for item in mapping.inputs if item.column not in (*target.paths, "_id")):
+            _record_finding(reader, column, "stored as text, because the policy's `fields` give it no type")
     if sample is None:
         return reader
     reader = _with_notation(reader, decimal=notation.decimal or _infer_decimal_separator(reader, sample))
@@ -51,7 +63,16 @@ def infer_reader(sheet: Sheet, target: LoadTarget, options: ColumnOptions, notat
     reader = _with_notation(reader, bar_seconds=_infer_bar_seconds(reader, sample))
     reader = _with_date_format(reader, sample)
     _record_zone(reader, sample)
-    return with_units(reader, *sample)
+    return with_units(reader, *sample, checks_amounts=options.checks_amounts)
+
+
+def _with_undeclared_fields(
+    sheet: Sheet, layout: SheetLayout, target: LoadTarget, options: ColumnOptions
+) -> tuple[LoadTarget, ColumnOptions]:
+    """Add text columns to a collection's. The typed values of JSON and Parquet need `--map` to become text."""
+    header = [name for name in layout.header if sheet.is_grid or name in ("_id", *target.paths.values())]
+    names, options = undeclared_fields(header, target.paths, options)
+    return replace(target, table=[*target.table, *((name, "text", False) for name in names)]), options
 
 
 def _with_notation(reader: TableReader, **changes: Any) -> TableReader:
@@ -188,6 +209,7 @@ def _with_date_format(reader: TableReader, sample: Batch) -> TableReader:
         if field.positions and _needs_all_rows(evidence, options):
             evidence = _collect_evidence(evidence, reader, [field], reader.rows())
         with _map_parse_errors(reader, f"{field.column}: ", "Use --date-order dmy, mdy or ymd"):
+            evidence.refuse_lost_zeros()
             if not options.is_unix:
                 dates.refuse_calendar_digits(reader.read_texts(field, sample[1]).drop_null().unique().to_pylist())
             if not options.order and field.positions and (order := evidence.choose(timeframe_names)):
@@ -215,7 +237,8 @@ def _with_date_format(reader: TableReader, sample: Batch) -> TableReader:
 
 def _needs_all_rows(evidence: dates.DateOrderEvidence, options: values.Notation) -> bool:
     is_open = evidence.is_ambiguous and not options.order, evidence.short and not options.first_year
-    return any(is_open) or bool(evidence.clock_numbers and not options.clock_digits)
+    has_digits = bool(evidence.five_digits and options.order) or any(map(str.isdecimal, evidence.ambiguous))
+    return any(is_open) or has_digits or bool(evidence.clock_numbers and not options.clock_digits)
 
 
 def _record_zone(reader: TableReader, sample: Batch) -> None:

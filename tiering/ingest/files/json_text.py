@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -12,6 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from tiering import errors
+from tiering.ingest.files.plan.dated_json import DatedRows, find_dated_tables
 from tiering.ingest.files.sheet import (
     HEAD_ROWS,
     HINT,
@@ -21,6 +25,7 @@ from tiering.ingest.files.sheet import (
     bad_rows_error,
     batches_of,
     map_file_errors,
+    take_rows,
 )
 from tiering.model.text import plural
 
@@ -69,6 +74,8 @@ class JsonText:
             except json.JSONDecodeError as exc:
                 if len(self._text) - self._at < VALUE_BYTES_MAX and self._read_chunk():
                     continue
+                if len(self._text) - self._at >= VALUE_BYTES_MAX and not self._is_last:
+                    raise self.line_error("a value is invalid or larger than 64 MB", "Write one row per line.") from exc
                 hint = "Expected one object per line, or an array of objects. Check that the file is complete."
                 raise self.line_error(f"invalid JSON: {exc.msg}", hint) from exc
             self.line += self._text.count("\n", self._at, end)
@@ -93,7 +100,7 @@ class JsonText:
         """Read the next chunk. Return False at the end of the file."""
         if self._is_last:
             return False
-        chunk = self._stream.read(PIECE_BYTES)
+        chunk = self._stream.read(max(PIECE_BYTES, len(self._text) - self._at))  # a long value is parsed few times
         self._is_last = not chunk
         data = self._rest + chunk
         # Cut at a point that cannot be inside a multibyte character or a number.
@@ -111,19 +118,23 @@ class _JsonNumber(str):
     __slots__ = ()
 
 
-def json_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: str, coding: str) -> Sheet:
-    """Open JSON Lines or an array, given its first characters. Raises SchemaMismatch if it is invalid.
+_make_decoder = partial(json.JSONDecoder, parse_float=_JsonNumber, parse_int=_JsonNumber, parse_constant=_JsonNumber)
+
+
+def json_sheets(
+    path: Path, name: str, open_stream: Callable[[], Any], start: str, coding: str, skipped_rows: int
+) -> list[Sheet]:
+    """Open JSON Lines, an array or an object of dates, given its first characters. Raises SchemaMismatch if invalid.
 
     The rows are either objects, whose keys name the columns, or lists of values. If rows share a line, their numbers
     in the array serve as line numbers.
     """
     is_line_of_values = re.match(r"\[\s*[^\s\[\]{]", start) is not None
     is_grid = is_line_of_values or re.match(r"\[\s*\[", start) is not None
-    decoder = json.JSONDecoder(parse_float=_JsonNumber, parse_int=_JsonNumber, parse_constant=_JsonNumber)
 
-    def rows() -> Iterator[tuple[int, Any]]:
+    def rows(**options: Any) -> Iterator[tuple[int, Any]]:
         with map_file_errors(path), open_stream() as stream:
-            text = JsonText(stream, name, coding, decoder)
+            text = JsonText(stream, name, coding, _make_decoder(**options))
             while text.peek():
                 for line, value in [(text.line, text.value())] if is_line_of_values else text.read_items():
                     if not isinstance(value, list if is_grid else dict):
@@ -131,6 +142,12 @@ def json_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: str
                         raise text.line_error(f"expected a JSON {'array' if is_grid else 'object'}")
                     yield line, value
 
+    def read_tables() -> dict[str, DatedRows]:
+        [(_, document)] = rows(object_pairs_hook=partial(_unique_members, name))
+        return find_dated_tables(document)
+
+    if start.startswith("{") and [bool(find_dated_tables(row)) for _, row in islice(rows(), 2)] == [True]:
+        return _dated_sheets(path, name, read_tables)
     keys: dict[str, None] = {}
     last_line, has_own_lines = 0, True
     for line, row in rows():
@@ -147,9 +164,35 @@ def json_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: str
     def batches(skipped: int, width: int) -> Iterator[Batch]:
         return batches_of(cells(skipped, width), width)
 
-    head_rows = [row for _, row in islice(rows(), HEAD_ROWS)] if is_grid else [keys]
-    head = tuple(tuple(_json_text(value) or "" for value in row) for row in head_rows)
-    return Sheet(name, path, "JSON", "", head, batches, is_grid=is_grid)
+    if not is_grid:
+        return [Sheet(name, path, "JSON", "", (tuple(keys),), batches, is_grid=False)]
+    texts = ((line, [*map(_json_text, row)]) for line, row in islice(rows(), skipped_rows, None))
+    head = tuple(tuple(text or "" for text in row) for _, row in take_rows(texts, HEAD_ROWS))
+    return [Sheet(name, path, "JSON", "", ((),) * skipped_rows + head, batches)]
+
+
+def _unique_members(name: str, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    members = dict(pairs)
+    if len(members) < len(pairs):
+        [(key, _)] = Counter(key for key, _ in pairs).most_common(1)
+        raise errors.SchemaMismatch("load", name, f"the key {key!r} is repeated", "Remove one; nothing was loaded.")
+    return members
+
+
+def _dated_sheets(path: Path, name: str, read_tables: Callable[[], dict[str, DatedRows]]) -> list[Sheet]:
+    """List the tables of an object of dates. Their rows are not kept, because many files may be open."""
+
+    def batches(member: str, keys: tuple[str, ...], _skipped: int, width: int) -> Iterator[Batch]:
+        cells = ([_json_text(row.get(key)) for key in keys] for row in read_tables()[member].rows)
+        return batches_of(enumerate(cells, 1), width)
+
+    sheets, tables = [], read_tables()
+    for member, table in tables.items():
+        keys = tuple(dict.fromkeys(key for row in table.rows for key in row))
+        title = name if len(tables) == 1 else f"{name}: {member}"
+        sheet = Sheet(title, path, "JSON", "", (keys,), partial(batches, member, keys), is_grid=False)
+        sheets.append(replace(sheet, member=member, symbol=table.symbol, zone=table.zone))
+    return sheets
 
 
 def _json_text(value: Any) -> str | None:

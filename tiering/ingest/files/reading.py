@@ -34,12 +34,22 @@ _HAS_DATE = r"^\W*(\d{4}[-/.年]\d{1,2}[-/.月]|\d{1,2}[-/.]\w{1,3}[-/.]\d{2,4}[
 
 @dataclass(frozen=True, slots=True)
 class LoadTarget:
-    """The destination of a load: a dataset's columns, and the expectations of its suite."""
+    """The destination of a load: a dataset's columns, and the expectations of its suite.
+
+    Attributes:
+        paths: for a collection, column → its path in a document.
+    """
 
     name: str
     time_column: str
     table: TableColumns
     expectations: tuple[Expectation, ...] = ()
+    paths: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def is_collection(self) -> bool:
+        """Whether the rows become documents."""
+        return bool(self.paths)
 
     @property
     def required(self) -> set[str]:

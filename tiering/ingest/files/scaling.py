@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 from decimal import Decimal
 from typing import Any
 
 from tiering import errors
-from tiering.ingest.files.plan import units, values
+from tiering.ingest.files.plan import average_price, units, values
 from tiering.ingest.files.plan.columns import ColumnInput
 from tiering.ingest.files.plan.names import ParseError
-from tiering.ingest.files.plan.sources import PRICES
+from tiering.ingest.files.plan.sources import PRICES, TRADED
 from tiering.ingest.files.platform_bars import has_row_units, with_row_units
 from tiering.ingest.files.reading import TableReader
 
-TRADED = ("volume", "amount")
 
-
-def with_units(reader: TableReader, lines: Any, batch: Any) -> TableReader:
+def with_units(reader: TableReader, lines: Any, batch: Any, *, checks_amounts: bool) -> TableReader:
     """Set the multipliers, given the first rows. Raises SchemaMismatch if a unit is unknown or ambiguous."""
     if has_row_units(reader):
         return with_row_units(reader)
@@ -26,6 +25,8 @@ def with_units(reader: TableReader, lines: Any, batch: Any) -> TableReader:
     scales.from_headers()
     scales.from_prices()
     scales.from_conventions()
+    if checks_amounts:
+        scales.check_average_price()
     inputs = tuple(replace(field, factor=scales.factors.get(field.column)) for field in reader.matched.inputs)
     return replace(reader, matched=replace(reader.matched, inputs=inputs))
 
@@ -47,6 +48,7 @@ class _Scales:
         markets, symbols = (
             names[n].drop_null().unique().to_pylist() if n in names else [] for n in ("market", "symbol")
         )
+        self._symbols = symbols
         self._is_chinese = markets == ["CN"]
         self._contract = next(filter(units.has_other_lots, symbols), "") if self._is_chinese else ""
         self._are_stocks = self._is_chinese and all(map(units.is_stock, symbols))
@@ -59,7 +61,9 @@ class _Scales:
                 continue
             unit = units.parse_unit(field.unit)
             if unit is None or (unit.is_lots and column != "volume"):
-                raise self._unit_error(f"{self._header_name(field)} has an unknown unit: {field.unit}", [column])
+                is_known = unit is None and all(map(units.parse_unit, field.unit.split(";")))
+                problem = "units that differ" if is_known else "an unknown unit"
+                raise self._unit_error(f"{self._header_name(field)} has {problem}: {field.unit}", [column])
             self._set_factor(
                 column, unit.factor * (units.LOT if unit.is_lots else 1), f"as the header says ({field.unit})"
             )
@@ -114,12 +118,47 @@ class _Scales:
             name = self._header_name(self._numbers["volume"])
             if name.lower() != "volume" or (layout.is_inferred and not self._contract):
                 cause = f"{name} could be in shares or in lots of 100, and the amounts are missing or inconclusive"
-                hint = (
-                    f"Use --map '{name}=volume*100' for lots or --map '{name}=volume*1' for shares; nothing was loaded."
-                )
+                lots, shares = self._map_option("volume", 100), self._map_option("volume", 1)
+                hint = f"Use {lots} for lots or {shares} for shares; nothing was loaded."
                 raise errors.SchemaMismatch("load", self._reader.sheet.name, cause, hint)
             if not self._contract:
                 self._reader.inferred["volume"] = f"taken as shares; for lots, use --map '{name}=volume*100'"
+
+    def check_average_price(self) -> None:
+        """Refuse multipliers that the prices contradict, unless `--map` gives them. Report any other difference."""
+        if (mismatch := self._find_mismatch()) is None:
+            return
+        column, missing = mismatch.small_column, 10 ** abs(mismatch.power)
+        other = "amount" if column == "volume" else "volume"
+        factor = self.factors.get(column, 1)
+        counts_shares = bool(units.SHARES.search(self._header_name(self._numbers["volume"])))
+        if self._numbers[column].factor:
+            return
+        if self._contract or not mismatch.is_wrong_unit(self._symbols, counts_shares=counts_shares):
+            fix = self._map_option(column, factor * missing if mismatch.power else "N")
+            note = f"{mismatch}, as it can be for an index, adjusted prices, contracts or pence; otherwise use {fix}"
+            self._reader.inferred[column] = "; ".join(filter(None, (self._reader.inferred.get(column), note)))
+            return
+        if self.factors.get(other) == missing:
+            cause, fix = f"the {other} is probably not in {mismatch.unit_name}", self._map_option(other, 1)
+        else:
+            unit = mismatch.unit_name if factor == 1 else f"units of {factor * missing:,}"
+            cause, fix = f"the {column} is probably in {unit}", self._map_option(column, factor * missing)
+        hint = f"Use {fix}, or {self._map_option(column, factor)} if the values are right; nothing was loaded."
+        raise errors.SchemaMismatch("load", self._reader.sheet.name, f"{mismatch}, so {cause}", hint)
+
+    def _find_mismatch(self) -> average_price.PriceMismatch | None:
+        if not self._symbols or not self._numbers.keys() >= {"close", *TRADED}:
+            return None
+        if self._numbers.keys() >= {"low", "high"}:
+            low, high = map(self._scaled_floats, ("low", "high"))
+        else:
+            close = self._scaled_floats("close")
+            low, high = close / average_price.CLOSE_SLACK, close * average_price.CLOSE_SLACK
+        return average_price.find_mismatch(low, high, *map(self._scaled_floats, TRADED))
+
+    def _map_option(self, column: str, factor: object) -> str:
+        return "--map " + shlex.quote(f"{self._header_name(self._numbers[column])}={column}*{factor}")
 
     def _set_factor(self, column: str, factor: int, reason: str) -> None:
         self.factors[column] = factor
@@ -134,7 +173,8 @@ class _Scales:
         try:
             return units.infer_units(low, high, volume, amount, pairs)
         except ParseError as exc:
-            hint = "Split the file by unit, or set the unit with --map volume='volume*100'; nothing was loaded."
+            options = " ".join(self._map_option(column, "N") for column in TRADED)
+            hint = f"Split the file by unit, or give all rows one multiplier N with {options}; nothing was loaded."
             raise errors.SchemaMismatch("load", self._reader.sheet.name, f"volume: {exc}", hint) from None
 
     def _scaled_floats(self, column: str) -> Any:
@@ -146,6 +186,6 @@ class _Scales:
         return self._reader.layout.header[field.positions[0]]
 
     def _unit_error(self, cause: str, columns: Sequence[str], advice: str = "") -> errors.SchemaMismatch:
-        options = [f"--map '{self._header_name(self._numbers[column])}={column}*N'" for column in columns]
+        options = [self._map_option(column, "N") for column in columns]
         hint = f"Use {' '.join(options)}, where N is the multiplier, such as 1 or 10000{advice}; nothing was loaded."
         return errors.SchemaMismatch("load", self._reader.sheet.name, cause, hint)

@@ -17,7 +17,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.model.text import plural
 
-BATCH_ROWS = 20_000
+BATCH_ROWS, BATCH_BYTES = 20_000, 4 << 20
 HEAD_ROWS = 200
 HINT = "Expected a table with a header, as CSV, JSON, Parquet, Feather or Excel; nothing was loaded."
 TRUNCATED_HINT = "Download or copy it again; nothing was loaded."
@@ -27,6 +27,7 @@ _TRUNCATED = re.compile(
     re.IGNORECASE,
 )
 
+NumberedRow = tuple[int, Sequence[str | None]]
 Batch = tuple[Any, Any]
 """An array of line numbers, and a record batch whose columns are named by position: `0`, `1` …
 
@@ -47,6 +48,8 @@ class Sheet:
         notes: other worksheets of the workbook that were skipped because they contain no table.
         is_grid: the header is a row like any other, and there may be titles, blank rows and comments.
         encoding: the encoding of columns that store text as bytes; empty for UTF-8.
+        member: its name in a workbook, archive or JSON object, for `--sheet`.
+        symbol, zone: what the file's metadata says, if anything.
     """
 
     name: str
@@ -59,6 +62,17 @@ class Sheet:
     notes: tuple[str, ...] = ()
     is_grid: bool = True
     encoding: str = ""
+    member: str = ""
+    symbol: str = ""
+    zone: str = ""
+
+
+def select_members(path: Path, members: Sequence[str], names: Sequence[str]) -> list[str]:
+    """Return the members that `--sheet` names, or all if it names none. Raises BadArgument for an unknown name."""
+    if unknown := [name for name in names if name not in members]:
+        hint = f"Use one of {', '.join(members)}." if any(members) else "Omit --sheet: it has only one table."
+        raise errors.BadArgument("read --sheet", repr(unknown[0]), f"{path.name} has no such sheet", hint)
+    return [member for member in members if not names or member in names]
 
 
 @contextmanager
@@ -91,10 +105,21 @@ def abbreviate(examples: Sequence[str], total: int) -> str:
     return "; ".join(examples) + (f"; and {total - len(examples):,} more" if total > len(examples) else "")
 
 
-def batches_of(rows: Iterable[tuple[int, Sequence[str | None]]], width: int) -> Iterator[Batch]:
+def take_rows(rows: Iterator[NumberedRow], count: int) -> list[NumberedRow]:
+    """Take up to `count` rows, but none after they have `BATCH_BYTES` characters."""
+    taken, size = [], 0
+    for row in islice(rows, count):
+        taken.append(row)
+        size += sum(map(len, filter(None, row[1])))
+        if size >= BATCH_BYTES:
+            break
+    return taken
+
+
+def batches_of(rows: Iterable[NumberedRow], width: int) -> Iterator[Batch]:
     """Group numbered rows into batches of `width` text columns. Empty strings become NULL."""
     remaining = iter(rows)
-    while chunk := list(islice(remaining, BATCH_ROWS)):
+    while chunk := take_rows(remaining, BATCH_ROWS):
         padded = [[*(cell or None for cell in row[:width]), *[None] * (width - len(row))] for _, row in chunk]
         arrays = [pa.array(column, pa.string()) for column in zip(*padded, strict=True)]
         yield (

@@ -12,7 +12,6 @@ import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from io import StringIO
-from itertools import takewhile
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -28,17 +27,20 @@ from tiering.ingest.files.sheet import HEAD_ROWS, HINT, TRUNCATED_HINT, Batch, S
 from tiering.model.text import plural
 
 BLOCK_BYTES = 4 << 20
-LINE_BYTES_MAX = 8 << 20
+LINE_BYTES_MAX = 32 << 20
 HEAD_BYTES = 1 << 20
 QUOTE = b'"'
 
 _MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 _LINE_END = re.compile(rb"\r\n?|\n")
+_OPENING_QUOTE = re.compile(r'(?:^|[,;|\t])"')
 _FIELD = re.compile(r'(?:"[^"]*"|[^ \t\r\n])+')
 
 
-def text_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: bytes, coding: str) -> Sheet:
-    """Open a delimited text table, given its first bytes.
+def text_sheet(
+    path: Path, name: str, open_stream: Callable[[], Any], start: bytes, coding: str, skipped_rows: int
+) -> Sheet:
+    """Open a delimited text table, given its first bytes. The first `skipped_rows` lines count as blank.
 
     Raises:
         SchemaMismatch: the file is empty, is HTML or XML, or has no line breaks.
@@ -55,8 +57,12 @@ def text_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: byt
         fields = max(text.count(separator) for separator in SEPARATORS)
         cause = f"the first line is longer than 1 MB and has more than {fields:,} fields"
         raise errors.SchemaMismatch("load", name, cause, "Check that the file has one record per line.")
-    head = lines[:1] + list(takewhile(lambda line: len(line) < csv.field_size_limit(), lines[1:HEAD_ROWS]))
+    if skipped_rows >= len(lines):
+        cause = f"its first megabyte has only {plural(len(lines), 'line')}"
+        raise errors.SchemaMismatch("load", name, cause, "Use a smaller --skip-rows.")
+    head = _head_lines(lines[skipped_rows:], is_whole=len(start) < HEAD_BYTES)
     separator = choose_separator(head)
+    head = ["\n"] * skipped_rows + head
     head = [*map(_collapse_spaces, head)] if separator == " " else head
     rows = tuple(tuple(row) for row in csv.reader(head, delimiter=separator))
 
@@ -77,6 +83,20 @@ def text_sheet(path: Path, name: str, open_stream: Callable[[], Any], start: byt
 
     format_name = f"{(SEPARATORS | {' ': 'space'}).get(separator, repr(separator))}-separated text, {coding.upper()}"
     return Sheet(name, path, format_name, separator, rows, batches, open_plain)
+
+
+def _head_lines(lines: list[str], *, is_whole: bool) -> list[str]:
+    """Return the first lines, up to a record that is cut off or too long for the `csv` module."""
+    end, size, is_quoted = 1, 0, False
+    for count, line in enumerate(lines[:HEAD_ROWS], 1):
+        size += len(line)
+        if size >= csv.field_size_limit():
+            return lines[:end]
+        if line.count('"') % 2:
+            is_quoted = not is_quoted and _OPENING_QUOTE.search(line) is not None
+        if not is_quoted:
+            end, size = count, 0
+    return lines if is_whole and len(lines) <= HEAD_ROWS else lines[:end]
 
 
 def _open_plain(path: Path, start: bytes, lines: int) -> BinaryIO | None:
@@ -145,7 +165,10 @@ def _read_batches(stream: Any, name: str, separator: str, skipped: int, width: i
 
 
 def _end_of_records(data: bytes) -> int:
-    """Find the last line end outside quotes; or simply the last, if a stray quote makes all of them seem inside."""
+    """Find the last line end outside quotes; 0 if the first record goes on.
+
+    If that record would exceed the limit, a stray quote is assumed, and the last line end is returned.
+    """
 
     def line_end_before(offset: int) -> int:
         return data.rfind(b"\n", 0, offset) + 1 or data.rfind(b"\r", 0, max(offset - 1, 0)) + 1
@@ -155,7 +178,9 @@ def _end_of_records(data: bytes) -> int:
     while quotes % 2:
         earlier = line_end_before(data.rfind(QUOTE, 0, end) + 1)
         quotes, end = quotes - data.count(QUOTE, earlier, end), earlier
-    return end or last
+    first_quote = data.find(QUOTE)
+    starts_value = first_quote == 0 or data[first_quote - 1 : first_quote] in b",;|\t "
+    return end if end or (starts_value and len(data) <= LINE_BYTES_MAX) else last
 
 
 def _parse_block(block: bytes, name: str, separator: str, line: int, width: int) -> tuple[Any, Any, int]:

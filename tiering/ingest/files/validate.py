@@ -17,7 +17,7 @@ from tiering.lifecycle.checkpoints.plan import CompiledCheck, compile_expectatio
 from tiering.model import Column, Kind
 from tiering.model.text import plural
 
-PREVIEW_ROWS = 5
+PREVIEW_ROWS, PREVIEW_CHARACTERS = 5, 2_000
 LINES_SHOWN = 5
 
 
@@ -48,7 +48,7 @@ def validate(reader: TableReader, progress: Any) -> ValidationSummary:
     hours: dict[int, int] | None = {}
     rules = _rules_on_numbers(reader)
     for batch in reader.batches(problems):
-        summary.preview += batch.slice(0, PREVIEW_ROWS - len(summary.preview)).to_pylist()
+        summary.preview += map(_shorten_values, batch.slice(0, PREVIEW_ROWS - len(summary.preview)).to_pylist())
         summary.rows += batch.num_rows
         hours = hours if hours is None else _add_hour_counts(hours, batch.column(reader.target.time_column))
         _record_violations(summary, rules, batch, problems.numbers)
@@ -67,6 +67,11 @@ def validate(reader: TableReader, progress: Any) -> ValidationSummary:
     if hours is not None:
         summary.hours = np.array(list(hours.items()), np.int32).reshape(-1, 2)
     return summary
+
+
+def _shorten_values(row: dict[str, Any]) -> dict[str, Any]:
+    long_names = [name for name, value in row.items() if len(str(value)) > PREVIEW_CHARACTERS]
+    return row | {name: f"{row[name][:PREVIEW_CHARACTERS]}…" for name in long_names}
 
 
 def _add_hour_counts(hours: dict[int, int], texts: Any) -> dict[int, int] | None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from datetime import date, datetime, time, timedelta
 from functools import partial
 from itertools import islice
@@ -16,7 +16,7 @@ from typing import Any
 
 from tiering import errors
 from tiering.ingest.files.plan.columns import is_figure
-from tiering.ingest.files.sheet import HEAD_ROWS, HINT, Batch, Sheet, batches_of
+from tiering.ingest.files.sheet import HEAD_ROWS, HINT, Batch, Sheet, batches_of, select_members, take_rows
 
 CELLS_MAX = 3_000_000
 """The limit for all worksheets together: about 250,000 bars, which take 400 MB."""
@@ -65,8 +65,10 @@ def _column_number(column: bytes) -> int:
     return number
 
 
-def workbook_sheets(path: Path) -> list[Sheet]:
+def workbook_sheets(path: Path, wanted: Sequence[str], skipped_rows: int) -> list[Sheet]:
     """List the non-empty worksheets. If some are tables, skip narrower ones that have no row with two numbers.
+
+    The arguments are those of `formats.open_sheets`.
 
     Raises:
         SchemaMismatch: the workbook is too large, corrupt or password-protected.
@@ -79,36 +81,45 @@ def workbook_sheets(path: Path) -> list[Sheet]:
         raise errors.SchemaMismatch("load", path.name, "the .xls file is larger than 128 MB", "Save the sheet as CSV.")
     try:
         with calamine.CalamineWorkbook.from_path(str(path)) as book:
-            first_rows = {name: [*map(_row_texts, _read_rows(book, name, HEAD_ROWS))] for name in book.sheet_names}
+            members = select_members(path, book.sheet_names, wanted)
+            first_rows = {name: _read_head(book, name, skipped_rows) for name in members}
     except (calamine.CalamineError, OSError) as exc:
         hint = "Check that it is complete and not password-protected, or save it as CSV."
         raise errors.SchemaMismatch("load", path.name, f"cannot read the workbook: {exc}", hint) from exc
-    heads = {name: tuple(map(tuple, rows)) for name, rows in first_rows.items() if rows}
+    heads = {name: ((),) * skipped_rows + rows for name, rows in first_rows.items() if rows or wanted}
 
     if not heads:
         raise errors.SchemaMismatch("load", path.name, "the file is empty", HINT)
 
     def batches(name: str, skipped: int, width: int) -> Iterator[Batch]:
         with calamine.CalamineWorkbook.from_path(str(path)) as book:
-            rows = enumerate(_read_rows(book, name, None), 1)
+            rows = enumerate(_read_rows(book, name), 1)
             yield from batches_of(((line, _row_texts(row)) for line, row in islice(rows, skipped, None)), width)
 
-    titles = {name: path.name if len(heads) == 1 else f"{path.name}: {name}" for name in heads}
+    titles = {name: path.name if len(heads) == 1 and not wanted else f"{path.name}: {name}" for name in heads}
     tables = [name for name, head in heads.items() if any(sum(map(is_figure, row)) > 1 for row in head)] or list(heads)
-    width = min(max(map(len, heads[name])) for name in tables)
+    width = min(max(map(len, heads[name]), default=0) for name in tables)
     # A worksheet as wide as a table may be a table of text values, so keep it.
-    notes = tuple(name for name, head in heads.items() if name not in tables and max(map(len, head)) < width)
+    notes = tuple(
+        name for name, head in heads.items() if name not in (*tables, *wanted) and max(map(len, head)) < width
+    )
     names = [name for name in heads if name not in notes]
     return [
-        Sheet(titles[name], path, "workbook", "", heads[name], partial(batches, name), notes=notes) for name in names
+        Sheet(titles[name], path, "workbook", "", heads[name], partial(batches, name), notes=notes, member=name)
+        for name in names
     ]
 
 
-def _read_rows(book: Any, name: str, count: int | None) -> Iterator[list[Any]]:
+def _read_head(book: Any, name: str, skipped_rows: int) -> tuple[tuple[str, ...], ...]:
+    rows = enumerate(map(_row_texts, islice(_read_rows(book, name), skipped_rows, None)))
+    return tuple(tuple(cell or "" for cell in row) for _, row in take_rows(rows, HEAD_ROWS))
+
+
+def _read_rows(book: Any, name: str) -> Iterator[list[Any]]:
+    """Yield the rows from the first on, including empty ones."""
     sheet = book.get_sheet_by_name(name)
-    first, _ = sheet.start or (0, 0)
-    yield from islice(([[]] * first), count)  # leading empty rows count as lines
-    yield from islice(sheet.iter_rows(), count)
+    if sheet.start is not None:
+        yield from sheet.iter_rows()
 
 
 def _row_texts(row: list[Any]) -> list[str]:

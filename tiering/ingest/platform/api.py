@@ -13,8 +13,8 @@ from pathlib import Path
 
 from tiering.context import backup_retention_days
 from tiering.errors import PermanentError, TieringError, VerificationError
+from tiering.ingest.documents import NOT_SAME
 from tiering.ingest.platform import state
-from tiering.ingest.platform.documents import NOT_SAME
 from tiering.ingest.platform.kept_originals import PassScope, open_mirror_pass
 from tiering.ingest.platform.plan.routes import DATASET_OF, DATASETS, ROUTES, is_watched
 from tiering.ingest.platform.reading import ConversionCounts, Progress

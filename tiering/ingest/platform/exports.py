@@ -14,11 +14,11 @@ from pathlib import Path
 from typing import Any
 
 from tiering import errors
+from tiering.ingest.documents import NOT_SAME, DocumentMatch
 from tiering.ingest.files.formats import open_decompressed
 from tiering.ingest.files.json_text import JsonText
 from tiering.ingest.files.sheet import map_file_errors
 from tiering.ingest.platform.detect import MANY
-from tiering.ingest.platform.documents import NOT_SAME, DocumentMatch
 from tiering.ingest.platform.plan.routes import DATASET_OF
 from tiering.ingest.platform.plan.values import parse_export_times
 from tiering.ingest.platform.reading import Progress, open_reader

@@ -16,8 +16,8 @@ from tiering.deletion import api as deletion
 from tiering.deletion.condition import DocumentCondition
 from tiering.deletion.plan import Deleted, SelectedKeys, Span
 from tiering.errors import HeldError
+from tiering.ingest import documents
 from tiering.ingest.cache_invalidation import invalidate_on_exit
-from tiering.ingest.platform import documents
 from tiering.ingest.platform.kept_originals import PassScope, open_mirror_pass
 from tiering.ingest.platform.plan import released
 from tiering.ingest.platform.plan.routes import NEWS, ROUTES, STATE_ROUTES, CollectionRoute

@@ -15,7 +15,7 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.ingest.cache_invalidation import invalidate_on_exit, primary_key
-from tiering.ingest.platform.documents import DocumentMatch, SetAside
+from tiering.ingest.documents import DocumentMatch
 from tiering.ingest.platform.plan.routes import STATE_ROUTES
 from tiering.ingest.platform.plan.users import (
     CONFIGURATIONS,
@@ -28,6 +28,7 @@ from tiering.ingest.platform.plan.users import (
     overlay_settings,
 )
 from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress
+from tiering.ingest.platform.set_aside import SetAside
 from tiering.lifecycle.planning.survey import require_dataset
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions

@@ -12,10 +12,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from tiering.ingest.platform import documents, state
-from tiering.ingest.platform.documents import NOT_SAME, DocumentMatch
+from tiering.ingest import documents
+from tiering.ingest.documents import NOT_SAME, DocumentMatch
+from tiering.ingest.platform import state
 from tiering.ingest.platform.plan.routes import DELETED_AT, NEWS, ROUTES, CollectionRoute
 from tiering.ingest.platform.reading import ConversionCounts, PlatformReader, Progress, article_digest
+from tiering.ingest.platform.set_aside import SetAside
 from tiering.ingest.platform.tables import load_differences, open_comparison
 from tiering.lifecycle.compliance import erased
 from tiering.lifecycle.plan.compliance import ErasureRegistry, subject_path
@@ -64,7 +66,7 @@ def sync(
         now = datetime.now(UTC)
         expired = {name: _ExpiredUnits(stores, require_dataset(stores, name), now) for name in routes}
         reader = replace(reader, is_expired=lambda name, row: name in expired and expired[name].covers(row))
-    aside = documents.SetAside(stores) if wanted else None
+    aside = SetAside(stores) if wanted else None
     results, counts = [], []
     for name, own_routes in routes.items():
         dataset = require_dataset(stores, name)
@@ -127,7 +129,7 @@ class _DatasetSource:
     routes: list[CollectionRoute]
     counts: list[ConversionCounts]
     progress: Progress
-    aside: documents.SetAside | None
+    aside: SetAside | None
 
     def __iter__(self) -> Iterator[tuple[str, dict[str, Any], dict[str, Any]]]:
         """Yield the collection name, source document and converted values of each document."""

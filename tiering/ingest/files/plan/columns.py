@@ -21,11 +21,14 @@ from tiering.ingest.files.plan.sources import (
     SIMILAR,
     SOURCES,
     TIMES,
+    TRADED,
     SourceFormat,
 )
 from tiering.ingest.files.plan.timeframes import DAY, seconds_of
-from tiering.ingest.files.plan.units import BRACKETS, parse_unit
+from tiering.ingest.files.plan.units import BRACKETS, parse_unit, trailing_unit
 from tiering.ingest.files.plan.values import is_number
+
+NO_NAME = "(no name)"
 
 _CUT = re.compile(r"[_. :]")
 _NO_SYMBOLS = ("adj", "adjusted", "pre", "prev", "previous", "next", "interest", "int", "time", "date", "price")
@@ -45,6 +48,9 @@ class ColumnOptions:
         kind: one of `KINDS`; if empty, the source is recognised by its columns.
         hints: table column → a fallback value from the file's title or name.
         header: names for the file's columns (`--header`).
+        sheets: the worksheets or members to load (`--sheet`); if empty, all.
+        skipped_rows: the lines to pass over before looking for the header (`--skip-rows`).
+        checks_amounts: refuse bars whose amount and volume do not fit their prices.
     """
 
     constants: Mapping[str, str]
@@ -53,6 +59,9 @@ class ColumnOptions:
     kind: str = ""
     hints: Mapping[str, str] = field(default_factory=dict)
     header: Sequence[str] = ()
+    sheets: Sequence[str] = ()
+    skipped_rows: int = 0
+    checks_amounts: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,6 +108,13 @@ def normalise_header(name: str) -> str:
     text = unicodedata.normalize("NFKC", name).strip("\ufeff \t'\"").lower()
     text = re.sub(r"^\d+\.\s*", "", BRACKETS.sub("", text)) or text
     return re.sub(r"[\s_.<>/*-]", "", text)
+
+
+def names_for(columns: Collection[str], options: ColumnOptions) -> set[str]:
+    """Return the normalised names that a header can have for these table columns."""
+    names = [name for name, target in options.maps.items() if target.partition("*")[0] in columns]
+    names += [alias for column in columns for alias in (column, *ALIASES.get(column, ()))]
+    return set(map(normalise_header, names))
 
 
 def is_figure(cell: str) -> bool:
@@ -177,7 +193,7 @@ def match_columns(
         if column not in inputs and column not in options.constants:
             if positions := _find_alias(column, names, free, source):
                 inputs[column] = ColumnInput(
-                    column, pg_type, positions, " + ".join(header[n] or "(no name)" for n in positions)
+                    column, pg_type, positions, " + ".join(header[n] or NO_NAME for n in positions)
                 )
             elif is_number(pg_type) and column not in PRICES and (suffixed := _find_unit_suffix(column, names, free)):
                 inputs[column] = ColumnInput(column, pg_type, (suffixed[0],), header[suffixed[0]], unit=suffixed[1])
@@ -186,6 +202,7 @@ def match_columns(
     duplicated += [header[n] for n in free if lower_names[n] in used]
     known_names = {normalise_header(alias) for column in types for alias in (column, *ALIASES.get(column, ()))}
     unrecognised = [n for n in free if normalise_header(names[n]) not in known_names | (EXTRAS if is_bars else set())]
+    unrecognised = [n for n in unrecognised if names[n] or any(any(row[n : n + 1]) for row in rows)]  # a trailing comma
     explicit = {column: (value, "--set") for column, value in options.constants.items()}
     for column, (value, origin) in (_implied_constants(source, options, types, symbol) | explicit).items():
         if column in types and (column in explicit or column not in inputs):
@@ -193,11 +210,13 @@ def match_columns(
     missing = [name for name, _, required in table if required and name not in inputs]
     unfilled = tuple(name for name in types if name not in inputs)
     doubtful = _doubtful_columns(unrecognised, names, rows, inputs, unfilled) if is_bars else unrecognised
-    unknown = [header[n] for n in doubtful] + sorted(options.constants.keys() - types)
+    unknown = [header[n] for n in doubtful]
     skipped = [header[n] for n in unrecognised if n not in doubtful]
-    _refuse_column_problems(
-        subject, dataset, table, {"unknown": unknown, "duplicate": duplicated, "missing": missing}, skipped
-    )
+    if misspelt := sorted(options.constants.keys() - types):
+        hint = f"Correct --set. The columns of {dataset} are {', '.join(types)}."
+        raise SchemaMismatch("load", subject, f"unknown column: {', '.join(misspelt)}", hint)
+    problems = {"unknown": unknown, "duplicate": duplicated, "missing": missing}
+    _refuse_column_problems(subject, dataset, table, problems, skipped)
     ordered = tuple(_with_header_unit(inputs[name], header) for name in types if name in inputs)
     unused_names = tuple(header[n] for n in (*left_out, *free) if header[n].strip())
     return ColumnMapping(ordered, unused_names, source, unfilled if skipped else ())
@@ -261,8 +280,13 @@ def _inputs_from_options(
             hint = f"Write --map FILE_COLUMN=COLUMN, and append *100 for lots. The columns are {', '.join(types)}."
             raise BadArgument("read --map", f"{name}={target}", cause, hint)
         position, factor = _column_position(header, name, "--map"), Decimal(times) if times else None
-        inputs[column] = ColumnInput(column, types[column], (position,), f"{name} (--map)", factor=factor)
-    return inputs, [_column_position(header, name, "--ignore") for name in options.ignored]
+        is_scaled = is_number(types[column]) and not trailing_unit(column, is_traded=True)
+        unit = trailing_unit(header[position], is_traded=column in TRADED) if is_scaled else ""
+        inputs[column] = ColumnInput(column, types[column], (position,), f"{name} (--map)", factor=factor, unit=unit)
+    left_out = [_column_position(header, name, "--ignore") for name in options.ignored if name != NO_NAME]
+    if options.header or NO_NAME in options.ignored:
+        left_out += [position for position, name in enumerate(header) if not name]
+    return inputs, left_out
 
 
 def _column_position(header: Sequence[str], name: str, option: str) -> int:
@@ -330,20 +354,20 @@ def _with_header_unit(item: ColumnInput, header: Sequence[str]) -> ColumnInput:
         unicodedata.normalize("NFKC", header[item.positions[0]]) if item.positions and is_number(item.pg_type) else ""
     )
     is_bracketed = not BRACKETS.sub("", name).strip() or name == item.column
-    return item if is_bracketed else replace(item, unit=" ".join((item.unit, *BRACKETS.findall(name))).strip())
+    return item if is_bracketed else replace(item, unit="; ".join(filter(None, (item.unit, *BRACKETS.findall(name)))))
 
 
 def _refuse_column_problems(
     subject: str, dataset: str, table: TableColumns, problems: Mapping[str, Sequence[str]], skipped: Sequence[str]
 ) -> None:
     remedies = {
-        "unknown": "Use --map NAME=COLUMN or --ignore NAME",
+        "unknown": "Use --map NAME=COLUMN or --ignore NAME, or --skip-rows N if the header is further down",
         "duplicate": "Drop one with --ignore NAME",
-        "missing": "Supply a constant with --set COLUMN=VALUE"
-        + (f", or --map NAME=COLUMN for one of {', '.join(skipped[:20])}" if skipped else ""),
+        "missing": "Supply a constant with --set COLUMN=VALUE, or --map NAME=COLUMN"
+        + (f" for one of {', '.join(skipped[:20])}" if skipped else ""),
     }
     for problem, names in problems.items():
-        if labels := [name or "(no name)" for name in dict.fromkeys(names)]:
+        if labels := [name or NO_NAME for name in dict.fromkeys(names)]:
             suffix = f" and {len(labels) - 20} more" if len(labels) > 20 else ""
             cause = f"{problem} {'column' if len(labels) == 1 else 'columns'}: {', '.join(labels[:20])}{suffix}"
             hint = f"{remedies[problem]}. The columns of {dataset} are {', '.join(name for name, _, _ in table)}."

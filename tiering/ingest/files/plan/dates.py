@@ -38,7 +38,11 @@ _WEEKDAY = re.compile(
     re.I,
 )
 _YEAR_FIRST = re.compile(r"(\d{4})(?:([-/.])(\d{1,2})\2(\d{1,2})|年\s*(\d{1,2})月\s*(\d{1,2})[日号]?)")
-_AMBIGUOUS_DATE = re.compile(r"(\d{1,2})([-/.])(\d{1,2})\2(\d{4}|\d{2})(?!\d)")
+_AMBIGUOUS_DATE = re.compile(r"(\d{1,2})([-/.]|(?<=^\d\d)(?=\d{4}(?:\.0+)?(?:[\sT]|$)))(\d{1,2})\2(\d{4}|\d{2})(?!\d)")
+"""Three numbers with separators, or six digits without."""
+
+_YEAR_MONTH = re.compile(r"(?:19|20)\d\d(?:0[1-9]|1[0-2])")
+_TIME_FIRST = re.compile(r"^(\d\d?:[\d:]{2,5}(?:\s*[ap]m)?(?:\s+(?:[ECMP][SD]?T|UTC|GMT))?)[,\s]+(\w.*)", re.I)
 _DAY_MONTH = re.compile(r"(\d{1,2})(?:st|nd|rd|th)?[-/. ]*([a-z]{3,9})\.?[-/, ]*(\d{4}|\d{2})(?!\d|:)", re.I)
 _MONTH_DAY = re.compile(r"([a-z]{3,9})\.?[-/ ]*(\d{1,2})(?:st|nd|rd|th)?[-/, ]+(\d{4})(?!\d|:)", re.I)
 _COMPACT = re.compile(r"((?:19|20)\d\d)(\d\d)(\d\d)(?:[T ]?(\d\d)(\d\d)(?:(\d\d)(\d{3})?)?)?(?!\d|:)")
@@ -48,7 +52,7 @@ _TIME = re.compile(
     re.I,
 )
 _CLOCK_NUMBER = re.compile(
-    r"(?:(?:\d{8}|\d{5})(?:\.0+)?|\d+[-/.]\w+[-/.]\d+|[^:]*月\s*\d+[日号]?|[^:]*[A-Za-z]{3}[^:]*\d{4})"
+    r"(?:(?:\d{8}|\d{5,6})(?:\.0+)?|\d+[-/.]\w+[-/.]\d+|[^:]*月\s*\d+[日号]?|[^:]*[A-Za-z]{3}[^:]*\d{4})"
     r"[T\s]+(?P<digits>\d{1,9})(?:\.0+)?$"
 )
 """A date followed by a time of day as a number."""
@@ -95,7 +99,7 @@ def parse_timestamp(
     if _NUMBER.fullmatch(text) and (numeric_time := _parse_numeric_time(text)):
         return numeric_time
     text = re.sub(r"^(\d+)\.0+$", r"\1", text)  # pandas writes 20240105.0 if the column has a missing date
-    text = _WEEKDAY.sub("", text, count=1).strip()
+    text = _date_first(text)
     if clock_match := _CLOCK_NUMBER.match(text):
         digits = clock_match["digits"]
         width = clock_digits or min(width for width in (4, 6, 9) if width >= len(digits))
@@ -114,6 +118,11 @@ def parse_timestamp(
     return ParsedTimestamp(
         day + offset, _resolve_zone(zone_text, zone) if zone_text else None, has_time=True, fraction=fraction
     )
+
+
+def _date_first(text: str) -> str:
+    """Remove the weekday, and put a leading time behind the date: `7:51 PM ET Fri, 17 July 2020`."""
+    return _WEEKDAY.sub("", _TIME_FIRST.sub(r"\2 \1", text), count=1).strip()
 
 
 def try_timestamp(text: str, order: str, first_year: int = 0) -> ParsedTimestamp | None:
@@ -246,6 +255,7 @@ class DateOrderEvidence:
         orders: the orders that are consistent with every date so far.
         short: the dates whose year has two digits.
         clock_numbers: the times of day that are written as numbers.
+        five_digits: a date of five digits, if there is one.
         reason: how `choose` has broken a tie, as the end of a sentence.
     """
 
@@ -253,17 +263,24 @@ class DateOrderEvidence:
     orders: tuple[str, ...] = tuple(ORDERS)
     short: set[str] = field(default_factory=set)
     clock_numbers: set[str] = field(default_factory=set)
+    five_digits: str = ""
     reason: str = ""
 
     def add(self, texts: Iterable[str | None]) -> None:
         """Add values of the column."""
-        cleaned = [_WEEKDAY.sub("", normalise_text(text), count=1).strip() for text in texts if text]
+        cleaned = [_date_first(normalise_text(text)) for text in texts if text]
         new_dates = {match[0] for text in cleaned if (match := _AMBIGUOUS_DATE.match(text))} - self.ambiguous
         self.ambiguous |= new_dates
         self.orders = tuple(order for order in self.orders if all(_parses_in_order(text, order) for text in new_dates))
         named_dates = {match[0] for text in cleaned if (match := _DAY_MONTH.match(text))}
-        self.short |= {text for text in new_dates | named_dates if not re.search(r"\d{4}$", text)}
+        self.short |= {text for text in new_dates | named_dates if not re.search(r"\D\d{4}$", text)}
         self.clock_numbers |= {match["digits"] for text in cleaned if (match := _CLOCK_NUMBER.match(text))}
+        self.five_digits = self.five_digits or next(filter(_SERIAL.match, cleaned), "")
+
+    def refuse_lost_zeros(self) -> None:
+        """Raise ParseError if six-digit dates are mixed with shorter ones, which look like a spreadsheet's serials."""
+        if self.five_digits and any(map(str.isdecimal, self.ambiguous)):
+            raise ParseError(f"{self.five_digits} has lost a leading zero", "Write all dates with six digits")
 
     @property
     def is_ambiguous(self) -> bool:
@@ -278,8 +295,12 @@ class DateOrderEvidence:
         """
         if not self.ambiguous:
             return ""
+        if all(map(_YEAR_MONTH.fullmatch, self.ambiguous)):
+            option = f", or use --date-order {' or '.join(self.orders)} if they are days" if self.orders else ""
+            raise ParseError(f"{min(self.ambiguous)} could be a year and a month", f"Add a day to each{option}")
         if not self.orders:
-            raise ParseError("inconsistent dates: some have the day first, others the month")
+            remedy = "Correct the lines that --date-order dmy, mdy or ymd then reports"
+            raise ParseError("inconsistent dates: some have the day first, others the month", remedy)
         if len(self.orders) == 1:
             return self.orders[0]
         if len(lengths := {days_between(timeframe) for timeframe in timeframes}) == 1 and (length := lengths.pop()):

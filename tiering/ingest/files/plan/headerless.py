@@ -71,7 +71,8 @@ def _matching_share(cells: Cells, test: Any) -> float:
 
 
 def _is_date(cell: str) -> bool:
-    return any(dates.try_timestamp(cell, order) for order in dates.ORDERS)
+    may_be_symbol = re.fullmatch(r"\d{6}(\.0+)?", dates.normalise_text(cell))
+    return not may_be_symbol and any(dates.try_timestamp(cell, order) for order in dates.ORDERS)
 
 
 def _are_symbols(cells: Cells, *, is_first: bool) -> bool:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 
 from tiering.errors import SchemaMismatch
+from tiering.ingest.files.plan.columns import normalise_header
+from tiering.ingest.files.plan.dates import ORDERS, try_timestamp
 from tiering.ingest.files.plan.headerless import name_columns
 from tiering.ingest.files.plan.names import ParseError, find_stock_code, normalise_name
 from tiering.ingest.files.plan.sources import PRICES, SOURCES
@@ -49,7 +51,9 @@ def choose_separator(lines: Sequence[str]) -> str:
         return declared[1]
     best, best_separator = (0, 0), ","
     for separator in SEPARATORS:
-        widths = Counter(len(row) for row in csv.reader(lines, delimiter=separator) if any(row))
+        widths = Counter[int]()
+        for row in filter(any, csv.reader(lines, delimiter=separator)):
+            widths[len(row)] += 1 + "".join(row).count("\n")  # a quoted value can span lines
         widths.pop(1, None)
         if widths:
             width, count = max(widths.items(), key=lambda item: (item[1], item[0]))
@@ -72,10 +76,12 @@ def _is_lone_value(cell: str) -> bool:
     return bool(is_value) and (cell.count(",") < 2 or bool(re.fullmatch(r"\d{1,3}(?:,\d{3})+(?:\.\d+)?", cell)))
 
 
-def find_table(rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, is_grid: bool = True) -> SheetLayout:
+def find_table(
+    rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, is_grid: bool = True, known_header: int = 0
+) -> SheetLayout:
     """Find the header and the first data row. `names` replace the header, or supply a missing one.
 
-    Unless `is_grid`, the only row is the header.
+    Unless `is_grid`, the only row is the header. No row above `known_header` is part of the table.
 
     Raises:
         SchemaMismatch: the columns of a file without a header are unclear, there are too many columns, or
@@ -92,7 +98,10 @@ def find_table(rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, 
     )
     if index is None:
         raise SchemaMismatch("load", subject, "the file is empty", "Expected a header line followed by rows.")
-    has_values = is_grid and sum(_is_value(cell.strip()) for cell in rows[index]) * 2 > counts[index]
+    index = max(index, known_header)
+    has_values = (
+        is_grid and not known_header and sum(_is_value(cell.strip()) for cell in rows[index]) * 2 > counts[index]
+    )
     title = " ".join(cell for row in rows[:index] for cell in row if cell.strip())
     first_cells = [normalise_name(cell).lower() for row in rows[index : index + 2] for cell in row[:1]]
     if sorted(first_cells) == ["price", "ticker"]:
@@ -110,6 +119,22 @@ def find_table(rows: Sequence[Row], subject: str, names: Sequence[str] = (), *, 
         cause = f"--header has {len(names)} names, but the file has {len(layout.header)} columns"
         raise SchemaMismatch("load", subject, cause, "Name every column, with - for one to skip.")
     return replace(layout, header=tuple("" if name == "-" else name for name in names)) if names else layout
+
+
+def find_known_header(rows: Sequence[Row], time_names: Collection[str], names: Collection[str]) -> int:
+    """Return the index of the first row that names the time and another column, unless rows of data are above it.
+
+    This finds a header below side calculations. The names are normalised; the result is 0 if there is no such row.
+    """
+    for index, row in enumerate(rows):
+        cells = [normalise_header(cell[:100]) for cell in row]
+        position = next((n for n, cell in enumerate(cells) if cell in time_names), None)
+        if position is None or sum(cell in names for cell in cells) < 2 or any(map(_DATE.match, row)):
+            continue
+        above = [other[position] for other in rows[:index] if position < len(other) and sum(map(bool, other)) > 1]
+        has_data = any(try_timestamp(cell, order) for cell in above for order in ORDERS)
+        return 0 if has_data else index
+    return 0
 
 
 def _is_value(cell: str) -> bool:
@@ -166,7 +191,12 @@ def _infer_header(rows: Sequence[Row], index: int, subject: str) -> tuple[tuple[
         return name_columns([row for row in rows[index:] if len(row) == len(first_cells) and not is_comment(row)]), True
     except ParseError as exc:
         cause = f"the columns have no header ({', '.join(first_cells[:4])} …), and {exc}"
-        raise SchemaMismatch("load", subject, cause, f"{exc.remedy}; nothing was loaded.") from None
+        raise SchemaMismatch(
+            "load",
+            subject,
+            cause,
+            f"{exc.remedy}, or use --skip-rows N if the header is further down; nothing was loaded.",
+        ) from None
 
 
 def _yfinance_layout(rows: Sequence[Row], index: int, subject: str) -> SheetLayout:

@@ -19,6 +19,7 @@ DATES = (
 TIMES = ("time", "tradetime", "hhmm", "hhmmss", "时间", "交易时间", "時間")
 
 PRICES = ("open", "high", "low", "close")
+TRADED = ("volume", "amount")
 
 LAST_PRICES = ("last", "lastprice", "最新价", "price")
 """Names of the close in a file that has no other."""

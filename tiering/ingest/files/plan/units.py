@@ -17,6 +17,7 @@ LOT = 100
 """The shares in a lot on China's stock exchanges. Other markets, bonds and futures have other sizes."""
 
 BRACKETS = re.compile(r"[(\[【〔{]([^()\[\]【】〔〕{}]*)[)\]】〕}]")
+SHARES = re.compile("share|股", re.I)
 
 _MAGNITUDES = {
     1: "十",
@@ -42,8 +43,11 @@ _UNSCALED = """
 """
 _PLAIN = _UNSCALED.split()
 _WORD = re.compile("|".join((r"[a-z]+|\d+[sk]?", *(word for word in _PLAIN if word[1:] and not word.isascii()), r"\S")))
+_WORD_START = re.compile(r"(?<=[\s_./'-])[^\W_]|(?<=[a-z])[A-Z]|[十百千万萬亿億]|(?i:lakh|crore)")
 _TITLE = re.compile(
-    r"[单單]位\s*[:：]\s*\S*[千万萬亿億手]\S*|\bin (?:\S+ )?(?:thousands|millions|billions|'?000s?)\b", re.I
+    r"[单單]位\s*[:：]\s*\S*[千万萬亿億手]\S*"
+    r"|\bin (?:\S+ )?(?:thousands|millions|billions|lakhs?|lacs|crores?|'?000s?)\b",
+    re.I,
 )
 
 
@@ -56,15 +60,51 @@ class HeaderUnit:
 
 
 def parse_unit(text: str) -> HeaderUnit | None:
-    """Parse a unit such as `万手`, `百万元`, `USD millions` or `'000`. Return None if any part of it is unknown."""
+    """Parse a unit such as `万手`, `USD millions` or `'000`. Return None if a part is unknown or contradicts another.
+
+    Each language, and each part between semicolons, states the unit by itself: `百万元; RMB mn` is one million.
+    """
     text = re.sub(r"(?<=\d)[,'’](?=\d)", "", unicodedata.normalize("NFKC", text).lower())
-    numerator, *per = text.split("/")
-    words, divisor = (_WORD.findall(re.sub(r"[,.:;'’*×_-]", " ", part)) for part in (numerator, " ".join(per)))
-    if any(word not in _PLAIN and word not in _FACTORS and word not in _LOTS for word in words):
+    statements = []
+    for part in text.split(";"):
+        numerator, *per = part.split("/")
+        words, divisor = (_WORD.findall(re.sub(r"[,.:'’*×_-]", " ", side)) for side in (numerator, " ".join(per)))
+        if any(word not in _PLAIN and word not in _FACTORS and word not in _LOTS for word in words):
+            return None
+        english, chinese = [word for word in words if word.isascii()], [word for word in words if not word.isascii()]
+        if any(word not in _PLAIN for word in divisor) or sum(word in _FACTORS for word in english) > 1:
+            return None
+        statements += [english, chinese]
+    return _agreed_unit(statements)
+
+
+def _agreed_unit(statements: Sequence[Sequence[str]]) -> HeaderUnit | None:
+    units = {
+        HeaderUnit(prod(_FACTORS.get(word, 1) for word in words), any(word in _LOTS for word in words))
+        for words in statements
+    } - {HeaderUnit()}
+    if len({unit.factor * (LOT if unit.is_lots else 1) for unit in units}) <= 1:
+        return min(units, key=lambda unit: unit.is_lots, default=HeaderUnit())
+    factors = {unit.factor for unit in units} - {1}
+    if len(factors) > 1 or any(SHARES.search(word) for words in statements for word in words):
         return None
-    if any(word not in _PLAIN for word in divisor) or sum(word.isascii() and word in _FACTORS for word in words) > 1:
-        return None
-    return HeaderUnit(prod(_FACTORS.get(word, 1) for word in words), any(word in _LOTS for word in words))
+    return HeaderUnit(factors.pop(), is_lots=True)  # `(万)(手)`
+
+
+def trailing_unit(name: str, *, is_traded: bool) -> str:
+    """Return the multiplier that ends a name without brackets, as in `TURNOVER_LACS`; empty if there is none.
+
+    Abbreviations count only for volumes and amounts (`is_traded`), because of names such as `width_mm`.
+    """
+    name = BRACKETS.sub("", unicodedata.normalize("NFKC", name))
+    for start in _WORD_START.finditer(name, 2):
+        ending = name[start.start() :].strip()
+        if (unit := parse_unit(ending)) and unit.factor > 1:
+            words = [word for word in _WORD.findall(ending.lower()) if word in _FACTORS]
+            pattern = r"[a-z]{2,}|000.*|[万萬亿億千]" if is_traded else r"[a-z]{4,}|[万萬亿億千]"
+            is_rate = re.search(r"((?<![a-z])per|Per|PER|每)[\W_]*$", name[: start.start()])
+            return ending if any(re.fullmatch(pattern, word) for word in words) and not is_rate else ""
+    return ""
 
 
 def unit_in_title(title: str) -> str:

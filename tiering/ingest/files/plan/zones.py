@@ -39,6 +39,7 @@ _ABBREVIATED = {
     **{"CET": 1, "CEST": 2, "EET": 2, "EEST": 3, "HKT": 8, "SGT": 8, "BJT": 8, "JST": 9, "KST": 9},
 }
 _NAMED = {"BEIJING": "Asia/Shanghai", "北京时间": "Asia/Shanghai", "北京": "Asia/Shanghai", "上海": "Asia/Shanghai"}
+_NAMED |= {"ET": "America/New_York"}
 _OFFSET = re.compile(r"(?:UTC|GMT)?\s*([+-]?)(\d{1,2})(?::?([0-5]\d))?", re.IGNORECASE)
 
 

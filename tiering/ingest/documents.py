@@ -1,4 +1,4 @@
-"""Compare migrated documents with a document dataset and write the differences. Documents keep their `_id`."""
+"""Compare documents with a document dataset and write the differences. Documents keep their `_id`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ import numpy as np
 
 from tiering.access.stores.mongo import unpack_documents
 from tiering.ingest.cache_invalidation import invalidate_on_exit
-from tiering.ingest.platform.plan.values import without_secrets
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.conflicts import whole_digest
 from tiering.model import Dataset
@@ -22,15 +21,13 @@ from tiering.query.api import query
 from tiering.query.engine import quote_identifier
 from tiering.stores.bson.batches import RawBatch
 from tiering.stores.bson.columns import MD5_COLUMN
-from tiering.stores.bson.encode import encode_document, encode_documents
+from tiering.stores.bson.encode import encode_document
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.conflicts import put_resolutions
 from tiering.stores.opening import Stores
 
 BATCH_DOCUMENTS, BATCH_BYTES = 500, 4 << 20
 MEMORY = "128MB"
-ASIDE = "adopt_set_aside"
-"""The collection that stores unusable source documents, each with the reason."""
 
 
 Span = tuple[datetime, datetime]
@@ -121,24 +118,3 @@ def _encode_batches(dataset: Dataset, documents: Iterable[dict[str, Any]]) -> It
             batch = RawBatch.from_documents(part)
             part, size = [], 0
             yield batch, to_lake_batch(batch, dataset)[0].column("_id").to_pylist()
-
-
-class SetAside:
-    """A buffered writer for unusable documents, so that the migration drops no history."""
-
-    def __init__(self, stores: Stores) -> None:
-        self._stores = stores
-        self._queue: list[dict[str, Any]] = []
-
-    def add(self, collection: str, document: dict[str, Any], reason: str) -> None:
-        """Queue a document. One that is already stored is left unchanged."""
-        identity = {"collection": collection, "_id": document["_id"]}
-        self._queue.append({"_id": identity, "reason": reason, "document": without_secrets(document)})
-        if len(self._queue) >= BATCH_DOCUMENTS:
-            self.flush()
-
-    def flush(self) -> None:
-        """Write the queued documents."""
-        if self._queue:
-            self._stores.hot_documents.insert_missing(ASIDE, encode_documents(self._queue))
-            self._queue = []

@@ -1,0 +1,117 @@
+"""Load the rows of tables as documents.
+
+All rows are checked, and compared with every tier, before the first is written. There is no transaction: an interrupted
+load is completed by repeating it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from datetime import datetime, timedelta
+from typing import Any
+from uuid import UUID
+
+from tiering import errors
+from tiering.ingest import documents
+from tiering.ingest.documents import NOT_SAME, DocumentMatch
+from tiering.ingest.files.plan.documents import build_document, parse_instant, parse_value
+from tiering.ingest.files.plan.names import ParseError, normalise_name
+from tiering.ingest.files.plan.values import ParseProblems
+from tiering.ingest.files.reading import LINE, TableReader
+from tiering.ingest.files.sheet import bad_rows_error
+from tiering.model import Dataset, TimeFormat
+from tiering.model.text import plural
+from tiering.model.trading import SYMBOL_COLUMN
+from tiering.policy.spans import merge_ranges, overlaps_any
+from tiering.stores.bson.encode import encode_document
+from tiering.stores.opening import Stores
+
+DOCUMENT_BYTES_MAX = 16 << 20
+ROUNDING = timedelta(seconds=1)
+
+
+def _check_documents(dataset: Dataset, readers: Sequence[TableReader]) -> documents.Span | None:
+    """Return the time span of the rows, if there are any. Raises SchemaMismatch for rows that cannot be stored."""
+    first, last = None, None
+    for instant, _ in _read_documents(dataset, readers):
+        first, last = min(first or instant, instant), max(last or instant, instant)
+    return (first - ROUNDING, last + ROUNDING) if first and last else None
+
+
+def load_documents(
+    stores: Stores,
+    dataset: Dataset,
+    readers: Sequence[TableReader],
+    on_conflict: str,
+    before_writing: Callable[[], None] | None,
+) -> dict[str, int]:
+    """Return the counts of inserted, skipped, replaced and late rows. Without `before_writing`, this is a dry run."""
+    if (span := _check_documents(dataset, readers)) is None:
+        return {}
+    has_ids = any(reader.matched.input_for("_id") for reader in readers)  # their documents can be of any time
+    existing = documents.read_digests(stores, dataset, None if has_ids else span)
+    matches = documents.compare(dataset, (document for _, document in _read_documents(dataset, readers)), existing)
+    if (different := matches[DocumentMatch.DIFFERENT]) and on_conflict == "refuse":
+        cause = f"conflicts with {plural(different, 'document')} of the same _id"
+        hint = (
+            "Use --on-conflict skip, or replace, which also drops the fields that the file lacks; nothing was loaded."
+        )
+        raise errors.SchemaMismatch("load", f"{readers[0].sheet.path.name} into {dataset.name}", cause, hint)
+    wanted = NOT_SAME if on_conflict == "replace" else frozenset((DocumentMatch.MISSING,))
+    counts = {"inserted": matches[DocumentMatch.MISSING], "replaced" if wanted is NOT_SAME else "skipped": different}
+    units = stores.ledger.units(dataset.name, fingerprints=False)
+    moved = merge_ranges((record.unit.begin, record.unit.end) for record in units)
+    if overlaps_any(*span, moved):
+        rows = _read_documents(dataset, readers)
+        late = (document for at, document in rows if overlaps_any(at, at + timedelta.resolution, moved))
+        late_matches = documents.compare(dataset, late, existing)
+        counts["late"] = sum(late_matches[match] for match in wanted)
+    if before_writing:
+        before_writing()
+        documents.write(stores, dataset, (row for _, row in _read_documents(dataset, readers)), existing, wanted)
+    return counts
+
+
+def _read_documents(dataset: Dataset, readers: Sequence[TableReader]) -> Iterator[tuple[datetime, dict[str, Any]]]:
+    """Yield each distinct document with its time. At the end of a table, raise SchemaMismatch for its bad rows."""
+    digests: dict[object, bytes] = {}
+    for reader in readers:
+        problems = ParseProblems()
+        for row in (row for batch in reader.batches(problems) for row in batch.to_pylist()):
+            try:
+                document = _to_document(dataset, reader, row)
+                digest = _digest(document)
+            except (ValueError, OverflowError) as exc:
+                problems.add(row[LINE], str(exc), getattr(exc, "remedy", ""))
+                continue
+            if document["_id"] not in digests:
+                digests[document["_id"]] = digest
+                yield parse_instant(row[dataset.time_column]), document
+            elif digests[document["_id"]] != digest:
+                problems.add(row[LINE], "same _id as an earlier line, with other values", "Use --ignore _id")
+        if problems.count:
+            raise bad_rows_error(reader.sheet.name, problems.shown, problems.count, problems.remedy)
+
+
+def _to_document(dataset: Dataset, reader: TableReader, row: dict[str, Any]) -> dict[str, Any]:
+    values = {}
+    for item in reader.matched.inputs:
+        if (text := row[item.column]) is None:
+            continue
+        text = normalise_name(text) if item.column == SYMBOL_COLUMN else text
+        time_format = dataset.time_format if item.column == dataset.time_column else TimeFormat.DATE
+        try:
+            value = parse_value(text, item.pg_type, time_format, is_rounded=reader.notation.is_rounded)
+            value = UUID(value) if item.pg_type == "uuid" else value
+        except (ValueError, RecursionError) as exc:
+            raise ParseError(f"{item.column} {text[:80]!r}: {exc}", getattr(exc, "remedy", "")) from None
+        values[reader.target.paths.get(item.column, item.column)] = value
+    return build_document(values)
+
+
+def _digest(document: dict[str, Any]) -> bytes:
+    content = encode_document(document)
+    if len(content) > DOCUMENT_BYTES_MAX:
+        raise ParseError("it is larger than MongoDB's limit of 16 MiB", "Leave out a column with --ignore NAME")
+    return hashlib.blake2b(content, digest_size=16).digest()

@@ -1,0 +1,108 @@
+"""Treat a collection as a table: its declared fields are typed columns, and a file's other columns are text."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+from tiering.errors import SchemaMismatch
+from tiering.ingest.files.plan.columns import ColumnOptions, TableColumns, normalise_header
+from tiering.ingest.files.plan.names import ParseError
+from tiering.ingest.files.plan.times import ZONED
+from tiering.model import Dataset, Kind, TimeFormat
+
+_TYPES = {
+    Kind.TEXT: "text",
+    Kind.FLOAT8: "double precision",
+    Kind.INT8: "bigint",
+    Kind.BOOL: "boolean",
+    Kind.TIMESTAMPTZ: ZONED,
+    Kind.UUID: "uuid",
+    Kind.EXACT_TEXT: "json",
+}
+_BOOLEANS = dict.fromkeys(("true", "t", "yes", "y", "1"), True) | dict.fromkeys(("false", "f", "no", "n", "0"), False)
+_TICK_MICROS = {"epoch_seconds": 1_000_000, "epoch_millis": 1_000, "epoch_micros": 1}
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def declared_columns(dataset: Dataset) -> TableColumns:
+    """List the time and the declared fields of a collection."""
+    fields = [(field.name, _TYPES[field.kind], False) for field in dataset.fields if field.name != dataset.time_column]
+    return [(dataset.time_column, ZONED, True), *fields]
+
+
+def field_paths(dataset: Dataset) -> dict[str, str]:
+    """Map each of the `declared_columns` to its path in a document."""
+    paths = {field.name: field.path for field in dataset.fields}
+    return paths | {dataset.time_column: dataset.time_path or dataset.time_column}
+
+
+def undeclared_fields(
+    header: Sequence[str], paths: Mapping[str, str], options: ColumnOptions
+) -> tuple[list[str], ColumnOptions]:
+    """List the other fields that a file and the options name. The new options map paths to their declared fields."""
+    handled = {normalise_header(name) for name in (*options.maps, *options.ignored)}
+    names = [name for name in header if name and normalise_header(name) not in handled]
+    maps = {path: name for name, path in paths.items() if path != name and path in names} | dict(options.maps)
+    declared = set(map(normalise_header, paths))
+    others = [name for name in names if name not in maps and (name == "_id" or normalise_header(name) not in declared)]
+    others += [name for name in (*options.maps.values(), *options.constants) if name not in paths and "*" not in name]
+    return list(dict.fromkeys(others)), replace(options, maps=maps)
+
+
+def refuse_bad_paths(paths: Sequence[str], reserved: str, subject: str) -> None:
+    """Raise SchemaMismatch unless one document can have all these paths."""
+    for path in paths:
+        is_parent = any(other.startswith(f"{path}.") for other in paths)
+        if is_parent or path == reserved or re.search(r"(^|\.)(\$|\.|$)|\x00|^_id\.", path):
+            cause = f"{path!r} has other columns as its subfields" if is_parent else f"a field cannot be named {path!r}"
+            raise SchemaMismatch("load", subject, cause, "Use --map NAME=FIELD or --ignore NAME; nothing was loaded.")
+
+
+def parse_value(text: str, pg_type: str, time_format: TimeFormat, *, is_rounded: bool) -> Any:
+    """Convert PostgreSQL's input syntax to the value of a field, except a UUID. Raises ValueError if invalid."""
+    if pg_type == ZONED:
+        return _parse_time(text, time_format, is_rounded)
+    if pg_type == "boolean":
+        if (word := text.strip().lower()) not in _BOOLEANS:
+            raise ValueError("expected true or false")
+        return _BOOLEANS[word]
+    parsers: dict[str, Any] = {"double precision": float, "bigint": int, "json": json.loads}
+    return parsers.get(pg_type, str)(text)
+
+
+def parse_instant(text: str) -> datetime:
+    """Parse ISO 8601, which is in UTC if it has no offset."""
+    instant = datetime.fromisoformat(text)
+    return instant.astimezone(UTC) if instant.tzinfo else instant.replace(tzinfo=UTC)
+
+
+def _parse_time(text: str, time_format: TimeFormat, is_rounded: bool) -> Any:
+    instant = parse_instant(text)
+    if time_format is TimeFormat.ISO:
+        return instant.isoformat().replace("+00:00", "Z")
+    tick = timedelta(microseconds=_TICK_MICROS.get(time_format, 1_000))
+    ticks = (instant - _EPOCH + tick // 2) // tick
+    if _EPOCH + ticks * tick != instant and not is_rounded:
+        raise ParseError("the field stores fewer digits of a second", "Use --round to round them")
+    return ticks if time_format in _TICK_MICROS else _EPOCH + ticks * tick
+
+
+def build_document(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Nest values by their paths. Without an `_id`, the hash of the values is used, so that a load can be repeated."""
+    items = sorted(values.items())
+    identity = values.get("_id") or hashlib.blake2b(json.dumps(items, default=str).encode(), digest_size=16).hexdigest()
+    object_id = re.fullmatch(r'(?:ObjectI[dD]\("?)?([0-9a-f]{24})(?:"?\))?', str(identity))
+    document: dict[str, Any] = {"_id": bytes.fromhex(object_id[1]) if object_id else identity}
+    for path, value in items:
+        *parents, name = path.split(".")
+        parent = document
+        for key in parents:
+            parent = parent.setdefault(key, {})
+        parent.setdefault(name, value)
+    return document
