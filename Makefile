@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow check format docs site lock bench faults matrix lowest engines installed image clean moved
+.PHONY: help demo up down status test test-all test-slow check format docs site lock bench faults matrix lowest engines client installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -229,8 +229,13 @@ engines: $(TEST_STAMP) $(ENGINES)/etcd $(ENGINES)/kube-apiserver $(ENGINES)/prom
 	  tests/recovery/test_logical_backups.py::test_a_lost_server_is_drilled_and_recovered_with_every_row \
 	  tests/infra/test_monitoring.py tests/stores/operators/test_kubernetes.py tests/stores/test_redis_services.py
 
-installed: $(TEST_STAMP) ## build and install the wheel, and run the steps in docs/getting-started/installed.md
-	@$(PY) -m pytest -q -s tests/installed/first_run.py
+client: $(STAMP) ## build the wheel of tiering-client in build/
+	@$(PY) -m pip wheel --quiet --no-deps --wheel-dir build ./infra/client
+	ls build/tiering_client-*.whl
+
+installed: $(TEST_STAMP) ## install both wheels and a Git URL, and follow the manual with them (FULL=1: the client's extras)
+	@$(VENV)/bin/tiering servers install >/dev/null
+	$(PY) -m pytest -q -s $(if $(FULL),,-m 'not slow') tests/installed/first_run.py tests/installed/light_client.py
 
 image: $(TEST_STAMP) ## build the image and run the steps in docs/guides/deployment.md; needs root and Podman
 	@$(PY) -m pytest -q -s tests/infra/first_run.py

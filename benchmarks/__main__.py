@@ -34,7 +34,7 @@ from benchmarks.moves import (
     round_trip,
     stream,
 )
-from benchmarks.released import compare
+from benchmarks.released import client, compare
 from benchmarks.rows import Group, Row
 from tests.runner.groups import (
     CPU_SECONDS_MAX,
@@ -59,7 +59,7 @@ GROUPS = tuple(
     group
     for module in (
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
-        *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading),
+        *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading, client),
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
     )
     for group in module.GROUPS

@@ -1,7 +1,8 @@
 """Run the steps of docs/getting-started/installed.md, verbatim, with the installed package: `make installed`.
 
 A wheel is built and installed into a new environment; the page's commands then run in an empty directory beside a
-foreign package `flows`. `make test` does not collect this file, because it starts a whole platform.
+foreign package `flows`. That installation, and one from the Git URL of the last commit, then run the tutorial.
+`make test` does not collect this file, because it starts a whole platform.
 """
 
 from __future__ import annotations
@@ -19,6 +20,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.onboarding.tutorial import follow_tutorial
+from tests.runbooks.pages import Shell
+from tiering.settings import Settings
+
 PROJECT = Path(__file__).parents[2]
 PAGE = PROJECT / "docs/getting-started/installed.md"
 
@@ -29,7 +34,7 @@ def steps() -> list[str]:
     return [re.sub(r"\s{3,}#.*", "", line) for line in block.splitlines()]
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def place() -> Iterator[Path]:
     """A directory with only a user's package. PostgreSQL's user cannot enter pytest's temporary directory."""
     directory = Path(tempfile.mkdtemp(prefix="tiering user's "))
@@ -51,18 +56,34 @@ def run(command: str, place: Path) -> str:
     return done.stdout
 
 
-def test_the_first_steps_of_the_page(place: Path) -> None:
-    make, install, *others = steps()
+def install(command: str, place: Path) -> Path:
+    """Create the page's environment in a directory, and run a `pip install` command."""
+    run(steps()[0].replace("python3", shlex.quote(sys.executable), 1), place)
+    # From its cache, uv installs in seconds what takes pip minutes.
+    uv = f"{shlex.quote(sys.executable)} -m uv pip install -q --python env/bin/python"
+    run(command.replace("pip install", uv), place)
+    return place / "env"
+
+
+@pytest.fixture(scope="module")
+def from_wheel(place: Path) -> Path:
     subprocess.run(
         [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "-w", place, PROJECT], check=True, cwd=place
     )
     (wheel,) = place.glob("tiering-*.whl")
-    written = re.search(r"file:///\S+\.whl", install)
-    assert written, install
-    run(make.replace("python3", shlex.quote(sys.executable), 1), place)
-    # From its cache, uv installs in seconds what takes pip minutes.
-    uv = f"{shlex.quote(sys.executable)} -m uv pip install -q --python env/bin/python"
-    run(install.replace("pip install", uv).replace(written[0], wheel.as_uri()), place)
+    return install(re.sub(r"file:///\S+\.whl", wheel.as_uri(), steps()[1]), place)
+
+
+@pytest.fixture
+def from_git_url(tmp_path: Path) -> Iterator[Path]:
+    (command,) = re.findall(r"pip install '[^']*git\+file:[^']*'", PAGE.read_text(encoding="utf-8"))
+    yield install(command.replace("/path/to/checkout", PROJECT.as_uri().removeprefix("file://")), tmp_path)
+    shutil.rmtree(tmp_path)
+
+
+@pytest.mark.usefixtures("from_wheel")
+def test_the_first_steps_of_the_page(place: Path) -> None:
+    others = steps()[2:]
     installed = {path for path in (place / "env").rglob("*") if "__pycache__" not in path.parts}
     try:
         told = {command.split()[1]: run(command, place) for command in others}
@@ -77,3 +98,13 @@ def test_the_first_steps_of_the_page(place: Path) -> None:
     assert {".env", ".stack"} <= {path.name for path in place.iterdir()}
     new = {path for path in (place / "env").rglob("*") if "__pycache__" not in path.parts} - installed
     assert not new, f"written into the installation: {new}"
+
+
+@pytest.mark.parametrize("source", ["from_wheel", "from_git_url"])
+def test_the_tutorial(source: str, request: pytest.FixtureRequest, fresh_settings: Settings) -> None:
+    environment = request.getfixturevalue(source)
+    with tempfile.TemporaryDirectory(prefix="tiering-tutorial-") as directory:
+        shell = Shell(directory, prepared=False, variables={"PYTHONPATH": ""}, installed=environment)
+        located = shell.run("command -v tiering; python -c 'import tiering; print(tiering.__file__)'")
+        assert located.out.count(str(environment)) == 2
+        follow_tutorial(shell, fresh_settings)

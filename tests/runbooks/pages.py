@@ -146,11 +146,13 @@ class Shell:
         directory: where it starts.
         prepared: run the shell setup of the runbook index first, which needs a `.env`.
         variables: additional environment variables.
+        installed: a virtual environment whose `tiering` runs every command, instead of this checkout's.
     """
 
-    def __init__(self, directory, *, prepared=True, variables=None):
+    def __init__(self, directory, *, prepared=True, variables=None, installed=None):
+        self._installed = installed
         inherited = {name: value for name, value in os.environ.items() if not _configures(name)}
-        path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        path = f"{installed / 'bin' if installed else Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         self.variables = inherited | {"PATH": path, "PWD": str(directory), "COLUMNS": "200"} | (variables or {})
         self._definitions = ""  # aliases, and variables that are not exported
         if prepared:
@@ -191,7 +193,7 @@ class Shell:
         """Run any command, and check its exit code unless `code` is None."""
         words = _plain_words(text)
         is_plain = len(words) > 1 and words[0] == "tiering" and words[1] not in OWN_PROCESS
-        ran = self._in_process(words[1:]) if is_plain else self._in_bash(text)
+        ran = self._in_process(words[1:]) if is_plain and not self._installed else self._in_bash(text)
         print(f"$ {text}\n{ran.out}{ran.err}")
         assert code in (None, ran.code), f"`{text}` exited with {ran.code}, not {code}:\n{ran.err}\n{ran.out}"
         return ran

@@ -61,15 +61,13 @@ def load(module: Any) -> ModuleType:
         return import_module(module._name)
 
 
-_LAKE_PACKAGES = ("boto3", "duckdb", "duckdb_extension_httpfs", "numba", "redis", "tenacity")
+_LAKE_PACKAGES = ("botocore", "duckdb", "duckdb_extension_httpfs", "numba", "pyiceberg", "redis", "tenacity")
 
 DOCUMENTS = Extra("documents", "MongoDB's documents", ("pymongo",))
 ARROW = Extra("arrow", "Arrow tables and DataFrames", ("pyarrow", "pandas"))
 COLD = Extra("cold", "cold reads", (*DOCUMENTS.packages, *ARROW.packages, *_LAKE_PACKAGES))
 LIFECYCLE = Extra(
-    "lifecycle",
-    "deletes and archival writes",
-    (*COLD.packages, "alembic", "cryptography", "great_expectations", "pyiceberg"),
+    "lifecycle", "deletes and archival writes", (*COLD.packages, "alembic", "cryptography", "great_expectations")
 )
 CALENDARS = Extra("calendars", "TTLs that follow trading hours", ("exchange_calendars",))
 TRACES = Extra("traces", "OpenTelemetry spans", ("opentelemetry", "opentelemetry.trace"))

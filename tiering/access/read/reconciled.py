@@ -34,6 +34,7 @@ from tiering.lifecycle.stores.mark_ledger import STATE_QUERY
 from tiering.model import Dataset, Form
 from tiering.model.definition import Definition
 from tiering.policy.spans import EARLIEST, LATEST
+from tiering.stores.ledger.definitions import UNITS_AWAY
 from tiering.stores.ledger.time_formats import CONFLICT
 
 if TYPE_CHECKING:
@@ -79,7 +80,10 @@ class ReconciliationCheck:
                 raise
             return  # it is read without the ledger
         policies, current, pinned = self._directory.policies, Definition.of(dataset), recorded.get(dataset.name)
-        is_edited = pinned is not None and (not dataset.is_tiered or bool(find_edits(pinned, current)))
+        is_edited = pinned is not None and bool(find_edits(pinned, current))
+        if pinned is not None and not dataset.is_tiered:  # that is harmless once all of its rows are back
+            counted = await self._ledger.fetch(UNITS_AWAY, dataset.name, seconds=seconds, subject=dataset.name)
+            is_edited = counted[0][0] > 0
         if is_edited or find_namesakes(dataset.name, current, recorded, policies):
             await self._compare_definitions(dataset)
         elif pinned is None and any(name == dataset.name or not policies.dataset(name) for name in unpinned):

@@ -21,6 +21,9 @@ _DEPENDENT_UNITS = """
         WHERE t.dataset = %(dataset)s AND reclaimed_at IS NULL AND (store = 'lake' OR NOT %(in_lake)s)
           AND (%(all_trash)s OR (transition <> 'untier' AND NOT details ? 'undone'))) units"""
 
+UNITS_AWAY = _DEPENDENT_UNITS % {"dataset": "$1", "in_lake": "false", "all_trash": "false"}
+"""For the client: counts the units of a dataset that are not, or may not stay, in the hot tier."""
+
 
 def read_definitions(connection: Connection) -> tuple[dict[str, Definition], dict[str, str]]:
     """Return the recorded definitions, and the identity of the table of each dataset that has only recorded columns.

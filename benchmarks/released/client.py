@@ -1,0 +1,55 @@
+"""The client's import and its cache hit, beside release 0.3.0 on the same servers."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+from benchmarks.flow.commands import COMMAND, cpu_seconds
+from benchmarks.ground import BenchmarkContext, as_values
+from benchmarks.rows import WITH_MONGO, Group, Row, alternate, lower
+from benchmarks.world import PROJECT
+from tests.support.setups.access_client import one_redis
+from tests.upgrade.releases import check_out
+
+RELEASE = "554dd816"
+IMPORT, HIT = "released.client_import_cpu_s", "released.client_hit_us"
+
+
+def _variables(project: Path) -> dict[str, str]:
+    return os.environ | {"PYTHONPATH": str(project), "TIERING_POLICIES": str(project / "deployments/policies.yaml")}
+
+
+def import_time(ground: BenchmarkContext) -> Iterator[Row]:
+    code = "from tiering.access import open_access"
+    ours, peer = (partial(cpu_seconds, project, _variables(project), code) for project in (PROJECT, check_out(RELEASE)))
+    yield lower(IMPORT, "s", alternate(ours, peer, ground.size(3, 7)), RELEASE, 0.35, f"the whole process of `{code}`")
+
+
+def _time_slice(reader: subprocess.Popen[str]) -> float:
+    print(file=reader.stdin, flush=True)
+    return float(reader.stdout.readline())
+
+
+def cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
+    command, sides = [sys.executable, "-P", Path(__file__).with_name("client_hits.py")], []
+    with one_redis() as server, ExitStack() as readers:
+        for name, project in (("hits_ours", PROJECT), ("hits_released", check_out(RELEASE))):
+            values = as_values(ground.create(name)) | {"redis_url": server.url.get_secret_value()}
+            variables = _variables(project) | {f"TIERING_{key.upper()}": value for key, value in values.items()}
+            options = {"cwd": ground.directory, "env": variables, "stdout": subprocess.PIPE, "text": True}
+            subprocess.run([sys.executable, "-c", COMMAND, "install"], check=True, **options)
+            reader = readers.enter_context(subprocess.Popen([*command, name], stdin=subprocess.PIPE, **options))
+            sides.append(partial(_time_slice, reader))
+        pairs = alternate(*sides, ground.size(60, 300))
+    yield lower(
+        HIT, "us", pairs, RELEASE, 1.0, "the median `get` of a cached bar, by one caller, in alternating slices"
+    )
+
+
+GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit, full_only=(HIT,), services=WITH_MONGO))
