@@ -12,7 +12,7 @@ from tests.support.setups.installation import NOW, Installation, days_ago
 from tiering import errors
 from tiering.access import Budgets, open_access
 from tiering.context import open_current_stores
-from tiering.ingest.platform import documents as adopted
+from tiering.ingest import documents as adopted
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.documents.guard import ReplacementGuard
 from tiering.lifecycle.documents.locations import hot_collection
