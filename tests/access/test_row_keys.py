@@ -7,12 +7,15 @@ from enum import Enum
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import pandas as pd
 import pytest
 
 from tests.support.seeds import choose_seed
 from tests.support.setups.access_client import EASY, run, until_values_are_taken
 from tests.support.setups.installation import Installation
-from tiering.access import open_access
+from tests.support.setups.killed_writer import write_and_kill
+from tiering.access import open_access, open_sync_access
+from tiering.settings import load_settings
 
 ID, AT = UUID(int=0xABCDEF), datetime(2024, 1, 4, 16, 30, tzinfo=UTC)
 NAIVE, SECOND = AT.replace(tzinfo=None), timedelta(seconds=1)
@@ -92,15 +95,16 @@ def test_every_spelling_reads_what_any_other_has_written(types, fresh_settings, 
 
 @pytest.mark.slow
 def test_keys_are_rounded_and_parsed_as_postgresql_does(fresh_settings, redis_url, tmp_path):
-    dice, types = random.Random(choose_seed()), ["numeric(40,2)", "timestamptz(1)", "date"]
+    dice, types = random.Random(choose_seed()), ["numeric(40,2)", "timestamptz(1)", "timestamptz", "date"]
     site = install(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path, types)
     numbers = [Decimal(f"{dice.randint(-(10**35), 10**35) * 5}E-{dice.randint(0, 4)}") for _ in range(50)]
     times = [AT + timedelta(milliseconds=25 * dice.randint(-(10**11), 10**10)) for _ in range(50)]
+    ticks = [pd.Timestamp(AT) + pd.Timedelta(nanoseconds=250 * dice.randrange(10**9)) for _ in range(50)]
 
     async def work():
         async with open_access(budgets=EASY) as access:
             await until_values_are_taken(access)
-            for table, keys in (("t0", numbers), ("t1", times), ("t2", ["January 5, 2024"])):
+            for table, keys in (("t0", numbers), ("t1", times), ("t2", ticks), ("t3", ["January 5, 2024"])):
                 for value in (1, 2):
                     await access.write(table, [{"id": key, "value": value} for key in keys], mode="analytical")
                     assert await access.flush(60)
@@ -109,3 +113,18 @@ def test_keys_are_rounded_and_parsed_as_postgresql_does(fresh_settings, redis_ur
 
     with site.entered():
         run(work())
+
+
+@pytest.mark.slow
+def test_a_replay_finds_rows_by_any_text_and_spelling(fresh_settings, redis_url, tmp_path):
+    site = install(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path, ["citext"])
+    dice, pieces = random.Random(choose_seed()), [*'a"\\,{} \t\n|股', "null", "\\n"]
+    keys = sorted({"".join(dice.choices(pieces, k=dice.randint(0, 4))) for _ in range(200)})
+    site.sql("INSERT INTO hot.t0 SELECT unnest(%s), 0", (keys,))
+    with site.entered():
+        write_and_kill(load_settings(), "t0", [{"id": key and key.upper(), "value": 1} for key in (None, *keys)])
+        site.sql("DELETE FROM hot.t0 WHERE id::text = ANY(%s)", (keys[::2],))
+        with open_sync_access(budgets=EASY) as access:
+            assert not access.recover(60)
+            assert len(access.rejected()) == len(keys[::2]) + 1
+    assert dict(site.sql("SELECT id, value FROM hot.t0")) == dict.fromkeys(keys[1::2], 1)

@@ -322,7 +322,8 @@ def _key_column(row: Any) -> KeyColumn:
         return KeyColumn(column.name, "")
     if row["is_enum"]:
         return KeyColumn(column.name, "text")
-    return KeyColumn(column.name, column.base, tuple(map(int, re.findall(r"(?<=[(,])-?\d+", column.element))))
+    modifiers = tuple(map(int, re.findall(r"(?<=[(,])-?\d+", column.element)))
+    return KeyColumn(column.name, column.base, modifiers, is_domain=column.declared != column.cast_type)
 
 
 def hot_table(dataset: Dataset) -> str:

@@ -28,6 +28,7 @@ _INFINITIES = {"infinity": datetime.max, "-infinity": datetime.min}
 _UNREADABLE = (ValueError, TypeError, ArithmeticError, LookupError, AttributeError)
 _INTEGERS, _INSTANT = ("smallint", "integer", "bigint"), "timestamp with time zone"
 _UUID = re.compile("([0-9a-f]{8})" + "([0-9a-f]{4})" * 3 + "([0-9a-f]{12})")
+_NANOSECONDS = re.compile(r"\.\d{7,}")
 _SHARED_PART = "\\*"
 
 
@@ -49,8 +50,8 @@ def _to_decimal(value: Any) -> Decimal:
 
 def _to_timestamp(value: Any) -> datetime:
     if isinstance(value, str):
-        if re.search(r"\.\d{7}", value):
-            raise ValueError("PostgreSQL rounds nanoseconds, and Python drops them")
+        if fraction := _NANOSECONDS.search(value):  # PostgreSQL rounds them, and Python drops them
+            return datetime.fromisoformat(value).replace(microsecond=0) + round(float(fraction[0]) * 1e6) * _MICROSECOND
         return _INFINITIES.get(value) or datetime.fromisoformat(value)
     return datetime.combine(value, value.timetz() if isinstance(value, datetime) else datetime.min.time())
 
@@ -105,11 +106,13 @@ class KeyColumn:
     Attributes:
         base: its type without domain and modifier. An enum counts as text. Empty if its equality is not its type's.
         modifiers: the length, or the precision and scale.
+        is_domain: `encode_rows` passes any text for it, and not only the spelling of its keys.
     """
 
     name: str
     base: str
     modifiers: tuple[int, ...] = ()
+    is_domain: bool = False
 
     def written_part(self, value: Any) -> str | None:
         """Return the key part of the row that a write of this value reaches; None if only PostgreSQL can read it."""
@@ -132,6 +135,12 @@ class KeyColumn:
 
     def written_parts(self, texts: Sequence[str | None]) -> Sequence[str | None]:
         """Apply `written_part` to a column in COPY text format. A NULL is never stored, so any part will do."""
+        is_encoded_one_way = self.base in ("text", *_INTEGERS, _INSTANT) and not self.modifiers and not self.is_domain
+        if is_encoded_one_way and all(texts):
+            all_text = "".join(filter(None, texts))
+            has_nanoseconds = self.base == _INSTANT and _NANOSECONDS.search(all_text)
+            if not has_nanoseconds and not any(special in all_text for special in ("\\", "|", "infinity")):
+                return texts
         parts = {text: _SHARED_PART if text is None else self.written_part(text) for text in set(texts)}
         return list(map(parts.__getitem__, texts))
 

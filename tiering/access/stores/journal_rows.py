@@ -37,7 +37,7 @@ class KeyLookup:
     async def versions(self, connection: Any, *, locks: bool = False) -> list[int]:
         """Return the `xmin` of the row with each key, or ABSENT."""
         places = range(1, len(self.names) + 1)
-        arrays, aliases = ", ".join(f"${n}::text[]" for n in places), ", ".join(f"k{n}" for n in places)
+        arrays, aliases = ", ".join(f"${n}::text::text[]" for n in places), ", ".join(f"k{n}" for n in places)
         values = ", ".join(f"k{n}::{self.types[n - 1]}" for n in places)
         matches = " AND ".join(f"t.{quote_name(self.names[n - 1])} = k.k{n}" for n in places)
         # OFFSET 0 casts each value once. LIMIT 1 makes it one index lookup for each key, whatever the statistics say.
@@ -47,7 +47,7 @@ class KeyLookup:
             LATERAL (SELECT t.xmin AS version FROM {self.relation} t WHERE {matches}
                      {"LIMIT 1" * self.has_index} {"FOR NO KEY UPDATE" * locks}) r"""
         versions = [ABSENT] * len(self.texts[0])
-        for place, version in await connection.fetch(statement, *self.texts):
+        for place, version in await connection.fetch(statement, *map(_array_literal, self.texts)):
             versions[place - 1] = version
         return versions
 
@@ -63,6 +63,15 @@ class CopyLines:
     text: bytes
     expected: tuple[KeyLookup, list[int]] | None = None
     """In a replay, the versions that the rows must still have."""
+
+
+def _array_literal(texts: Sequence[str | None]) -> str:
+    """Format a `text[]` of keys, faster than asyncpg encodes one. No text has a NUL byte."""
+    present = [text for text in texts if text is not None]
+    if len(present) < len(texts):
+        return "{" + ",".join("NULL" if text is None else _array_literal([text])[1:-1] for text in texts) + "}"
+    escaped = "\0".join(present).replace("\\", "\\\\").replace('"', '\\"')
+    return '{"' + escaped.replace("\0", '","') + '"}'
 
 
 def is_constraint_violation(problem: errors.TieringError) -> bool:
