@@ -10,11 +10,12 @@ from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from benchmarks.flow.commands import COMMAND, cpu_seconds
+from benchmarks.flow.commands import cpu_seconds
 from benchmarks.ground import BenchmarkContext, as_values
-from benchmarks.rows import WITH_MONGO, Group, Row, alternate, lower
+from benchmarks.rows import Group, Row, alternate, lower
 from benchmarks.world import PROJECT
 from tests.support.setups.access_client import one_redis
+from tests.support.setups.table_dataset import open_world
 from tests.upgrade.releases import check_out
 
 RELEASE = "554dd816"
@@ -38,12 +39,13 @@ def _time_slice(reader: subprocess.Popen[str]) -> float:
 
 def cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
     command, sides = [sys.executable, "-P", Path(__file__).with_name("client_hits.py")], []
-    with one_redis() as server, ExitStack() as readers:
+    settings = ground.create("released_hits")
+    with one_redis() as server, open_world(settings), ExitStack() as readers:
+        values = as_values(settings) | {"redis_url": server.url.get_secret_value()}
+        del values["policies"]  # each side reads its own
         for name, project in (("hits_ours", PROJECT), ("hits_released", check_out(RELEASE))):
-            values = as_values(ground.create(name)) | {"redis_url": server.url.get_secret_value()}
             variables = _variables(project) | {f"TIERING_{key.upper()}": value for key, value in values.items()}
             options = {"cwd": ground.directory, "env": variables, "stdout": subprocess.PIPE, "text": True}
-            subprocess.run([sys.executable, "-c", COMMAND, "install"], check=True, **options)
             reader = readers.enter_context(subprocess.Popen([*command, name], stdin=subprocess.PIPE, **options))
             sides.append(partial(_time_slice, reader))
         pairs = alternate(*sides, ground.size(60, 300))
@@ -52,4 +54,4 @@ def cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
     )
 
 
-GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit, full_only=(HIT,), services=WITH_MONGO))
+GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit, full_only=(HIT,)))

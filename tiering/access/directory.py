@@ -20,9 +20,9 @@ from tiering.lifecycle.plan.placement import hot_until
 from tiering.model import Dataset, Form, Policies, StorageClass, Tier
 from tiering.model.definition import Definition
 from tiering.model.table_time import time_of
+from tiering.model.trash_name import GIVE_BACK
 from tiering.policy.spans import EARLIEST, LATEST
 from tiering.stores.ledger.definitions import DEFINITIONS
-from tiering.stores.ledger.trash import GIVE_BACK
 
 WRITE_DELAY_MAX = timedelta(hours=1)
 """How late an accepted row may reach its table: it waits in the journal while the database is down."""

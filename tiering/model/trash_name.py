@@ -10,6 +10,9 @@ from datetime import UTC, datetime, timedelta
 
 from tiering.model import Unit
 
+GIVE_BACK = "give-back"
+"""The audit action with which an undo announces that rows are in the hot tier again, before it hides them elsewhere."""
+
 IDENTIFIER_LENGTH_MAX = 63
 SHORT_TAG = r"\d{4}[0-9a-z]{3}x[0-9a-z]+"
 TRASH_COLLECTION = r"trash_{dataset}_\d+(_hot|_warm|_deleted)?"

@@ -20,7 +20,6 @@ from tiering.model import (
     Dataset,
     Field,
     Importance,
-    Kind,
     Placement,
     Policies,
     Policy,
@@ -34,6 +33,7 @@ from tiering.model.trading import INDEX_DEFAULT
 from tiering.policy import backups, gateway, recovery, regions, scaling, schedules, usage
 from tiering.policy.children import read_datasets
 from tiering.policy.classes import check_stages, read_ages, read_classes
+from tiering.policy.field_kinds import FIELD_KINDS
 from tiering.policy.obstacles import CHANGE_STREAMS, SHARDING
 from tiering.policy.reader import PolicyKey, read_yaml
 from tiering.policy.sources import check_sources, read_collection, read_table
@@ -61,16 +61,6 @@ OPTIONAL_KEYS = (
     *("time_format", "time_zone", "schema", "index", "table", "collection"),
     *("fields", "subject", "lock", "importance", "storage", "prefix", "wait_for_backup", "late", "cold_rows"),
 )
-FIELD_KINDS = {
-    "text": Kind.TEXT,
-    "double": Kind.FLOAT8,
-    "long": Kind.INT8,
-    "bool": Kind.BOOL,
-    "date": Kind.TIMESTAMPTZ,
-    "uuid": Kind.UUID,
-    "json": Kind.EXACT_TEXT,
-}
-"""The types of declared document fields, under their MongoDB names."""
 
 NAME_LENGTH_MAX = 40
 """PostgreSQL truncates identifiers at 63 bytes, and partition and stage names add up to 23 to a dataset's name."""

@@ -11,7 +11,7 @@ from tiering.model import Dataset, Policies, TimeFormat, Unit
 from tiering.model.definition import Definition, PinnedColumn
 from tiering.model.document_time import TimeField, time_field
 from tiering.model.text import plural
-from tiering.policy.parser import FIELD_KINDS
+from tiering.policy.field_kinds import FIELD_KINDS
 from tiering.policy.spans import unit_bounds
 
 _FIELD_TYPES = {str(kind): name for name, kind in FIELD_KINDS.items()}

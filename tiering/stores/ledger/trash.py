@@ -12,15 +12,13 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.model import Transition, Unit
+from tiering.model.trash_name import GIVE_BACK as GIVE_BACK
 from tiering.stores.ledger.records import TrashRecord
 from tiering.stores.ledger.units import TRASH_COLUMNS, append_audit
 from tiering.stores.postgres.connection import execute, fetch, fetch_one, fetch_value
 
 NO_MOVE = 0
 """The `move_id` of trash that no move of this ledger has superseded."""
-
-GIVE_BACK = "give-back"
-"""The audit action with which an undo announces that rows are in the hot tier again, before it hides them elsewhere."""
 
 
 def server_time(connection: Connection) -> datetime:
