@@ -32,6 +32,7 @@ from benchmarks.moves import (
     ordinary,
     plan,
     round_trip,
+    space,
     stream,
 )
 from benchmarks.released import client, compare
@@ -61,6 +62,7 @@ GROUPS = tuple(
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading, client),
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
+        space,
     )
     for group in module.GROUPS
 )

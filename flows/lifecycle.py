@@ -5,7 +5,8 @@ of due units seal → check → copy → verify → commit (`submit_move`). Smal
 
 A run ends as **Failed** if a unit or dataset failed; the message names them, and the others were still moved. It ends
 as **Quarantined**, a completed state, while a unit of its datasets is in quarantine and needs an operator. Otherwise
-it ends as Completed. Units that another run has leased are reported and skipped.
+it ends as Completed. Units that another run has leased are reported and skipped. So are those that wait for a
+budget of disk space or WAL, but a wait that needs a person fails the run.
 """
 
 from __future__ import annotations
@@ -13,7 +14,6 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -28,6 +28,7 @@ from tasks.logs import is_self_explanatory
 from tasks.runner import ThreadsOrDask, groups_at_once
 from tiering.model import Move, Plan, Receipt, Transition
 from tiering.model.results import MoveResult
+from tiering.model.space import BudgetWait
 from tiering.model.text import plural
 
 
@@ -162,6 +163,7 @@ def _run_transitions(
     due: list[Move] = []
     receipts: list[Receipt] = []
     quarantined: list[str] = []
+    waits: list[BudgetWait] = []
     datasets = lifecycle.choose_datasets(data_class, dataset)
     if not datasets:
         reason = f"nothing to do: no dataset of the class {data_class} moves between tiers"
@@ -176,7 +178,7 @@ def _run_transitions(
                     quarantined += report.quarantined_units(plan)
                     get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))
                     if plan.moves and not dry_run:
-                        receipts += _run_moves(plan, now, problems, wait_seconds)
+                        receipts += _run_moves(plan, now, problems, waits, wait_seconds)
         except Exception as exc:  # datasets are independent: report the failure at the end and continue
             problems |= dict.fromkeys(
                 [name, *lifecycle.datasets_blocked_by(exc, name, datasets[index + 1 :])], str(exc)
@@ -191,7 +193,9 @@ def _run_transitions(
     quarantined = list(dict.fromkeys(quarantined))
     if quarantined:
         summary += f"; {len(quarantined)} in quarantine until `tiering release`: {lifecycle.abbreviate(quarantined)}"
-    result = MoveResult(summary, done_count, problems, tuple(due), tuple(receipts), tuple(quarantined))
+    summary += "".join(f"; {wait.dataset}: {wait.text}" for wait in waits if not wait.is_stalled)
+    problems = {wait.dataset: wait.text for wait in waits if wait.is_stalled} | problems
+    result = MoveResult(summary, done_count, problems, tuple(due), tuple(receipts), tuple(quarantined), tuple(waits))
     return conclude_run(result, "Quarantined" if quarantined else "Completed")
 
 
@@ -211,25 +215,32 @@ def _plan_rounds(dataset: str, transitions: Sequence[Transition], now: datetime,
         yield plan
 
 
-def _run_moves(plan: Plan, now: datetime, problems: Problems, wait_seconds: float) -> list[Receipt]:
+def _run_moves(
+    plan: Plan, now: datetime, problems: Problems, waits: list[BudgetWait], wait_seconds: float
+) -> list[Receipt]:
     """Run the plan's moves, several groups in parallel, and add the failures to `problems`."""
     began = time.monotonic()
     # The undo window starts now. A run that is days late must not give its superseded copies an expired window.
     since = now if runtime.flow_run.parameters.get("at") else datetime.now(UTC)
     lanes = groups_at_once()
-    groups = lifecycle.begin_moves(replace(plan, stays=()), since, owner(), lanes)
-    submitted_at = time.monotonic()
     failures: Problems = {}
-    fan_out(groups, lanes, _track_progress(plan, failures))
-    problems.update(failures)
-    receipts = lifecycle.take_receipts([move_id for group in groups for move_id in group.units])
+    move_ids: list[int] = []
+    on_group_end, moving_seconds = _track_progress(plan, failures), 0.0
+    for groups in lifecycle.begin_waves(plan, since, owner(), lanes, waits):
+        submitted_at = time.monotonic()
+        fan_out(groups, lanes, on_group_end)
+        moving_seconds += time.monotonic() - submitted_at
+        move_ids += [move_id for group in groups for move_id in group.units]
+        problems.update(failures)
+    recording_seconds = time.monotonic() - began - moving_seconds
+    receipts, space = lifecycle.take_receipts(move_ids)
     seconds = {
         "waiting for a worker": wait_seconds,
-        "recording the plan": submitted_at - began,
-        "moving": time.monotonic() - submitted_at,
+        "recording the plan": recording_seconds,
+        "moving": moving_seconds,
         "database and S3 time, summed over all units": sum(receipt.seconds for receipt in receipts),
     }
-    report.show_receipts(runtime.flow_run.flow_name, plan.dataset, receipts, failures, seconds)
+    report.show_receipts(runtime.flow_run.flow_name, plan.dataset, receipts, failures, seconds, space)
     return receipts
 
 

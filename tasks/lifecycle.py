@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -19,6 +20,7 @@ from tiering.lifecycle.plan.steps import MoveGroup as MoveGroup
 from tiering.lifecycle.plan.steps import MoveStep, StepFailed, group_moves
 from tiering.lifecycle.plan.steps import group_of as group_of
 from tiering.model import Plan, Receipt, Transition
+from tiering.model.space import BudgetWait, SpaceUsage
 from tiering.model.text import plural
 from tiering.policy.kinds import rules_of
 from tiering.policy.usage import MONGODB
@@ -105,16 +107,39 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], w
 
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
 def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveGroup]:
-    """Record the plan's moves in the ledger, and return them in groups for that many parallel `lanes`."""
-    from tiering.lifecycle import api as lifecycle
+    """Record the plan's moves that fit into the budgets, and return them in groups for that many parallel `lanes`."""
     from tiering.lifecycle.retention import unusual_expiry
+    from tiering.lifecycle.space.budget import begin_wave
 
     with open_task_stores() as stores:
-        move_ids = lifecycle.begin_moves(stores, plan)
-        if warning := unusual_expiry.format_warning(stores, move_ids):
+        wave = begin_wave(stores, plan)
+        if warning := unusual_expiry.format_warning(stores, [*wave.values()]):
             get_run_logger().warning("%s", warning)
-    ids = iter(move_ids)
-    return [MoveGroup({next(ids): move.unit for move in moves}, now, owner) for moves in group_moves(plan.moves, lanes)]
+    return [MoveGroup({wave[move]: move.unit for move in moves}, now, owner) for moves in group_moves([*wave], lanes)]
+
+
+@task(name="defer moves", task_run_name="defer moves of {plan.dataset}", **EFFECT)
+def defer_moves(plan: Plan) -> BudgetWait:
+    """Leave moves that fit into no budget to a later run, and say why."""
+    from tiering.lifecycle.space.budget import record_wait
+
+    with open_task_stores() as stores:
+        wait = record_wait(stores, plan)
+    get_run_logger().warning("%s: %s", wait.dataset, wait.text)
+    return wait
+
+
+def begin_waves(
+    plan: Plan, now: datetime, owner: str, lanes: int, waits: list[BudgetWait]
+) -> Iterator[list[MoveGroup]]:
+    """Begin each wave when the caller has run the one before. If moves remain, append the reason to `waits`."""
+    plan = replace(plan, stays=())
+    while plan.moves and (groups := begin_moves(plan, now, owner, lanes)):
+        yield groups
+        begun_units = {unit for group in groups for unit in group.units.values()}
+        plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit not in begun_units))
+    if plan.moves:
+        waits.append(defer_moves(plan))
 
 
 def _task_run_namer(step: MoveStep) -> Callable[..., str]:
@@ -193,12 +218,15 @@ def abbreviate(names: Sequence[str]) -> str:
 
 
 @task(name="take receipts", **PLAN)
-def take_receipts(move_ids: Sequence[int]) -> list[Receipt]:
-    """Read the result or the progress of each move, in the given order."""
+def take_receipts(move_ids: Sequence[int]) -> tuple[list[Receipt], SpaceUsage | None]:
+    """Read the result or the progress of one dataset's moves, in the given order, and its disk space after them."""
     from tiering.lifecycle import api as lifecycle
+    from tiering.lifecycle.space.reclaim import read_usage
 
     with open_task_stores() as stores:
-        return lifecycle.read_receipts(stores, move_ids)
+        receipts = lifecycle.read_receipts(stores, move_ids)
+        dataset = stores.policies.dataset(receipts[0].unit.dataset) if receipts else None
+        return receipts, read_usage(stores, dataset) if dataset else None
 
 
 @task(name="sweep copies", **EFFECT)

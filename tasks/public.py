@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
@@ -23,6 +22,7 @@ from tiering.context import reuse_stores, select_datasets
 from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, require_zone
 from tiering.model import Receipt, Transition
+from tiering.model.space import BudgetWait
 from tiering.model.text import plural
 
 if TYPE_CHECKING:
@@ -115,7 +115,7 @@ def run_checkpoint(
 
     span, now = TimeRange(begin, end), _now(at)
     with reuse_stores():
-        _move_due_units((seal, check), dataset, TRANSITIONS["hot-to-warm"], span, now)
+        _move_due_units((seal, check), dataset, TRANSITIONS["hot-to-warm"], span, now, [])
         with open_task_stores() as stores:
             return api.read_verdict(stores, api.require_dataset(stores, dataset), span, now)
 
@@ -139,7 +139,7 @@ def move_range(
         at: the time to plan for. Default: now.
 
     Raises:
-        TieringError: a unit failed. The others were still moved.
+        TieringError: a unit failed, or its wait for a budget needs a person. The others were still moved.
     """
     if transition not in TRANSITIONS:
         hint = f"Use one of {', '.join(TRANSITIONS)}."
@@ -150,10 +150,14 @@ def move_range(
             (seal, check, copy, verify, commit),
             lifecycle.transition_rounds(dataset, TRANSITIONS[transition]),
         )
-        move_ids = [move_id for batch in rounds for move_id in _move_due_units(steps, dataset, batch, span, now)]
-        receipts = lifecycle.take_receipts(move_ids) if move_ids else []
+        waits: list[BudgetWait] = []
+        move_ids = [move_id for batch in rounds for move_id in _move_due_units(steps, dataset, batch, span, now, waits)]
+        receipts, space = lifecycle.take_receipts(move_ids) if move_ids else ([], None)
     if receipts:
-        report.show_receipts(f"range-{transition}", dataset, receipts, {}, {"in all": time.monotonic() - began})
+        report.show_receipts(f"range-{transition}", dataset, receipts, {}, {"in all": time.monotonic() - began}, space)
+    for wait in waits:
+        if wait.is_stalled:
+            raise errors.TieringError("move", dataset, wait.text)
     return receipts
 
 
@@ -163,7 +167,12 @@ def _now(at: datetime | None) -> datetime:
 
 
 def _move_due_units(
-    steps: Sequence[Task[..., Any]], dataset: str, transitions: Sequence[Transition], span: TimeRange, now: datetime
+    steps: Sequence[Task[..., Any]],
+    dataset: str,
+    transitions: Sequence[Transition],
+    span: TimeRange,
+    now: datetime,
+    waits: list[BudgetWait],
 ) -> list[int]:
     """Take the range's due units through the steps, waiting for those that another run has leased. Return move ids."""
     owner = f"{runtime.flow_run.name or runtime.task_run.name} ({runtime.flow_run.id or runtime.task_run.id})"
@@ -173,9 +182,10 @@ def _move_due_units(
     pause, waited = 1, 0
     while True:
         plan = span.limit_plan(lifecycle.plan_moves(dataset, now, transitions))
-        groups = lifecycle.begin_moves(replace(plan, stays=()), now, owner, 1) if plan.moves else []
-        move_ids.update(move_id for group in groups for move_id in group.units)
-        outcomes = [_run_steps(steps, group) for group in groups]
+        outcomes: list[MoveGroup] = []
+        for groups in lifecycle.begin_waves(plan, now, owner, 1, waits):
+            move_ids.update(move_id for group in groups for move_id in group.units)
+            outcomes += [_run_steps(steps, group) for group in groups]
         if failures := [error for group in outcomes for error in group.failed.values()]:
             cause = f"{plural(len(failures), 'unit')} failed: {'; '.join(text[:400] for text in failures[:NAMED_MAX])}"
             raise errors.TieringError("move", dataset, cause)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from tasks.artifacts import ROWS_MAX, artifact_key, format_time, publish_page, publish_table
 from tiering.model import Plan, Receipt, Stay
+from tiering.model.space import SpaceUsage
 from tiering.model.text import Link, markdown, one_line, plural
 from tiering.settings import load_settings
 
@@ -65,7 +66,12 @@ def quarantined_units(plan: Plan) -> tuple[str, ...]:
 
 
 def show_receipts(
-    flow_name: str, dataset: str, receipts: Sequence[Receipt], problems: Mapping[str, str], seconds: Mapping[str, float]
+    flow_name: str,
+    dataset: str,
+    receipts: Sequence[Receipt],
+    problems: Mapping[str, str],
+    seconds: Mapping[str, float],
+    space: SpaceUsage | None = None,
 ) -> None:
     """Publish each unit's result, problems first, and the time spent in each step."""
     from tiering.lifecycle.integrity import validation_results
@@ -96,6 +102,8 @@ def show_receipts(
     times = ", ".join(f"{name} {value:.1f} s" for name, value in seconds.items())
     row_total = plural(sum(receipt.row_count for receipt in receipts), "row")
     text = f"{plural(len(rows), 'unit')}{_truncation_note(len(rows))}, {row_total}; {times}."
+    if space:
+        text += f" Disk space: {space}."
     publish_table(rows, artifact_key(flow_name, dataset), text)
 
 

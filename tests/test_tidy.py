@@ -137,6 +137,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/backup/mongo/oplog.py", "_merge_run"): "ranges that a merged, verified object contains",
     ("environment", "tiering/embedded/processes.py", "inherited_environment"): "what a started server inherits",
     ("environment", "tiering/backup/stores/postgres/dump_programs.py", "_login_options"): "libpq's own variables",
+    ("environment", "tiering/lifecycle/stores/table_rewrite.py", "_run_repack"): "libpq's own variables",
     ("environment", "tiering/cli/main.py", "main"): "sets a variable that NumPy reads on import",
     ("environment", "tiering/stores/objects/connection.py", "load_models"): "botocore's own variable",
     ("environment", "deployments/runtime/engine.py", "main"): "standard library only, for speed: where the socket is",

@@ -19,6 +19,7 @@ from flows.lifecycle import archive, compress, expire, hot_to_warm, warm_to_cold
 from flows.sweep import sweep
 from tasks.public import flow_result
 from tests.support.setups.flow_runs import artifact, ask, environment, refuse_unit, run, states
+from tests.support.setups.installation import SHIPPED
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago
 from tiering.ingest.seed.api import SeedScale, seed
 from tiering.lifecycle import api as lifecycle
@@ -323,3 +324,23 @@ def test_warm_to_cold_alone_takes_a_hot_unit_to_the_lake(world, monkeypatch, tmp
     assert run(warm_to_cold, dataset=BARS).message == "1 unit done"
     assert [unit.tier for unit in world.stores.ledger.units(BARS)] == [Tier.COLD]
     assert world.rows() == rows
+
+
+@pytest.mark.slow
+def test_a_run_ends_when_its_budget_is_used_up_and_fails_if_that_lasts(
+    world: InstalledTable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for days in (0, 30, 31):
+        world.insert_day(days_ago(days))
+    run(hot_to_warm, dataset=BARS)
+    budget_kb = world.stores.ledger.units(BARS)[0].size_bytes // 3000
+    policy = tmp_path / "policies.yaml"
+    policy.write_text(SHIPPED.read_text().replace("grace: 1d", f"grace: 1d, disk_budget: {budget_kb}kB"))
+    monkeypatch.setenv("TIERING_POLICIES", str(policy))
+
+    ended = run(compress, dataset=BARS)
+    assert ended.is_completed()
+    assert str(ended.message).startswith("1 unit done; market_bars: 1 unit waits")
+    assert run(compress, dataset=BARS, at=days_ago(-6)).is_failed()
+    run(sweep, at=days_ago(-6))
+    assert run(compress, dataset=BARS, at=days_ago(-6)).message == "1 unit done"

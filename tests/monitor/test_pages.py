@@ -106,6 +106,7 @@ def test_map_has_the_numbers_of_explain(settings, command, visit):
         with stores.hot.transaction("insert", "a late row, and one without a partition") as connection:
             execute(connection, "INSERT INTO hot.trades VALUES (0, %s), (0, %s)", (NOW - 900 * DAY, NOW + 90 * DAY))
         page = visit(url)
+    assert re.search(r"B in the trash, .*B reusable.*B returned", page)
     status = {one["dataset"]: one["tiers"] for one in json.loads(command("status", "--json"))["datasets"]}
     for name in NAMES:
         units = json.loads(command("explain", name, "--json"))["units"]

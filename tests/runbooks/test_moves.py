@@ -9,6 +9,7 @@ import pytest
 
 from tests.runbooks.pages import Shell, follows
 from tests.support.setups.installation import NOW, days_ago
+from tests.support.setups.shop import OrdersInstallation
 from tiering.context import open_current_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
@@ -88,6 +89,18 @@ def test_unit_leased_by_a_dead_client_moves_after_its_backend_is_terminated(serv
     assert unit(site, "market_bars/2024-01-08")["tier"] == "cold"
     shell.inline("stuck-unit", "Verification", "tiering fsck")
     assert site.count("market_bars") == 21
+
+
+@pytest.mark.slow
+@follows("full-disk-or-bucket", "A nearly full disk")
+def test_a_table_on_a_nearly_full_disk_gets_smaller(fresh_settings, tmp_path):
+    shop, size = OrdersInstallation.open(fresh_settings, tmp_path), "SELECT pg_total_relation_size('events')"
+    shop.set_policy(("hot_to_warm: 3mo, compression: 3mo, ", ""), ("window: 1d", "window: 0h, disk_budget: 1MB"))
+    [(first_size,)] = shop.own(size)
+    Shell(shop.directory).follow("full-disk-or-bucket", "A nearly full disk")
+    assert shop.own(size)[0][0] < 0.4 * first_size
+    assert not shop.sql("SELECT 1 FROM pg_tables WHERE schemaname = 'tier_trash'")
+    shop.assert_same_answer("events")
 
 
 @follows("stuck-unit", "Overlapping partitions")

@@ -71,6 +71,7 @@ SECTIONS = {
         "delete": "deletion:delete",
         "erase": "erasure:erase",
         "sweep": "lifecycle.maintenance:sweep",
+        "shrink": "lifecycle.shrink:shrink",
         "undo": "lifecycle.undo:undo",
     },
     "Back up and restore": {

@@ -137,11 +137,11 @@ def _report_tables(sources: list[dict[str, Any]], after: str, currency: str) -> 
         age_sizes = [format_bytes(size) if source["time_column"] else "" for size in source["older_bytes"].values()]
         sizes.append((name, source["time_column"], source["rows"], format_bytes(source["size_bytes"]), *age_sizes))
         if source["time_column"]:
-            moved_sizes = format_bytes(source["freed_bytes"]), format_bytes(source["lake_bytes"])
+            moved_sizes = [format_bytes(source[f"{kind}_bytes"]) for kind in ("freed", "lake", "extra", "wal")]
             savings.append((name, source["is_ready"], *moved_sizes, f"{source['per_month']:,.2f}"))
         findings += [(f["source"], f["is_blocking"], f"{f['text']}. {f['remedy']}".strip()) for f in source["findings"]]
     ages = [f"over {age}" for age in sources[0]["older_bytes"]]
-    headers = ["source", "ready", "leaves", "in the lake", f"{currency} a month"]
+    headers = ["source", "ready", "leaves", "in the lake", "extra disk", "WAL", f"{currency} a month"]
     return [
         output.Table("size by age", ["source", "time", "rows", "size", *ages], sizes, optional=ages[:2]),
         output.Table(f"estimated saving if rows go to the lake after {after}", headers, savings),

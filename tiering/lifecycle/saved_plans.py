@@ -12,7 +12,7 @@ import json
 import logging
 import os
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -31,7 +31,10 @@ from tiering.lifecycle.planning.survey import (
     surveyor_of,
 )
 from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.space.budget import begin_waves, predict_wait
+from tiering.lifecycle.space.estimate import estimate_costs
 from tiering.model import Dataset, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
+from tiering.model.space import BudgetWait, SpaceCost
 from tiering.stores.ledger import survey as records
 from tiering.stores.opening import Stores
 
@@ -79,6 +82,8 @@ class EstimatedPlans:
         estimates: one per move, in plan order.
         position: the id of the ledger's last move when the plan was made.
         survey_seconds: how long the survey took, for reports.
+        space: the cost of all moves, if no budget makes them wait for a sweep.
+        waits: the moves that a budget would hold back now.
     """
 
     now: datetime
@@ -87,6 +92,8 @@ class EstimatedPlans:
     totals: PlanTotals
     position: int
     survey_seconds: float
+    space: SpaceCost
+    waits: tuple[BudgetWait, ...]
 
     @property
     def plans(self) -> tuple[Plan, ...]:
@@ -121,18 +128,24 @@ def make_plans(
     surveys = [(dataset, *survey_dataset(stores, dataset)) for dataset in datasets]
     pins = [read_active_pins(stores, dataset, now) for dataset, _, _ in surveys]
     seconds = time.perf_counter() - started_at
-    surveyed = []
+    surveyed, waits, costs = [], [], dict[Move, SpaceCost]()
     for (dataset, residences, newest), dataset_pins in zip(surveys, pins, strict=True):
         plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), dataset_pins)
         surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, dataset_pins, plan))
+        dataset_costs = estimate_costs(stores, dataset, plan.moves, residences)
+        costs |= dataset_costs
+        if wait := predict_wait(stores, plan, dataset_costs):
+            waits.append(wait)
     samples = (
         MoveSample(p.dataset, Transition(p.transition), p.bytes_before, p.bytes_after, p.stage_seconds)
         for p in past_moves
     )
-    estimator = MoveEstimator(stores.policies.prices, compute_statistics(samples), stores.is_one_database)
+    lake_bytes = {move.unit: cost.lake_bytes for move, cost in costs.items()}
+    estimator = MoveEstimator(stores.policies.prices, compute_statistics(samples), stores.is_one_database, lake_bytes)
     estimates = tuple(estimate for entry in surveyed for estimate in _estimate_moves(estimator, entry))
     units = ((entry.dataset, residence) for entry in surveyed for residence in entry.residences)
-    return EstimatedPlans(now, tuple(surveyed), estimates, estimator.total(units, estimates), position, seconds)
+    totals, space = estimator.total(units, estimates), sum(costs.values(), SpaceCost())
+    return EstimatedPlans(now, tuple(surveyed), estimates, totals, position, seconds, space, tuple(waits))
 
 
 def _estimate_moves(estimator: MoveEstimator, surveyed: SurveyedDataset) -> list[MoveEstimate]:
@@ -261,7 +274,9 @@ def apply_plan(
     if open_rows:
         _require_fresh_plan(stores, document, open_rows, now)
     problems: dict[str, str] = {}
-    receipts = _run_moves(stores, _begin_moves(stores, open_rows, now, problems), now, owner, problems, progress)
+    receipts: list[Receipt] = []
+    for wave in _begin_moves(stores, open_rows, now, problems):
+        receipts += _run_moves(stores, wave, now, owner, problems, progress)
     receipts += _run_moves(stores, _begin_exports(stores, rows, now), now, owner, problems, progress)
     return AppliedPlan(done_before, tuple(receipts), problems)
 
@@ -399,23 +414,19 @@ def _describe_change(row: Mapping[str, Any], residence: Residence | None, verdic
 
 def _begin_moves(
     stores: Stores, rows: Sequence[dict[str, Any]], now: datetime, problems: dict[str, str]
-) -> list[tuple[Move, int]]:
-    """Record the moves. A unit for which another run has started a different move is added to `problems`."""
-    open_moves: list[tuple[Move, int]] = []
+) -> Iterator[list[tuple[Move, int]]]:
+    """Record the moves, a wave at a time. Units that wait, or that another run has taken, are added to `problems`."""
+    waits: list[BudgetWait] = []
     for name, dataset_rows in _group_by_dataset(rows).items():
-        moves = tuple(_parse_move(row) for row in dataset_rows)
-        plan = Plan(name, now, None, moves, ())
-        ids = stores.ledger.open_moves(plan, stores.policies.version)
-        unusual_expiry.review_plan(stores, plan)
-        if warning := unusual_expiry.format_warning(stores, ids):
-            log.warning("%s", warning)
-        for move, move_id in zip(moves, ids, strict=True):
-            record = stores.ledger.read_move(move_id)
-            if (record.transition, record.unit.generation) == (move.transition, move.unit.generation):
-                open_moves.append((move, move_id))
-            else:
-                problems[str(move.unit)] = f"another run started {record} meanwhile; the unit was skipped"
-    return open_moves
+        plan = Plan(name, now, None, tuple(map(_parse_move, dataset_rows)), ())
+        for wave in begin_waves(stores, plan, waits):
+            if warning := unusual_expiry.format_warning(stores, [*wave.values()]):
+                log.warning("%s", warning)
+            for move, record in zip(wave, stores.ledger.read_moves([*wave.values()]), strict=True):
+                if (record.transition, record.unit.generation) != (move.transition, move.unit.generation):
+                    problems[str(move.unit)] = f"another run started {record} meanwhile; the unit was skipped"
+            yield [(move, move_id) for move, move_id in wave.items() if str(move.unit) not in problems]
+    problems.update({wait.dataset: wait.text for wait in waits})
 
 
 def _parse_move(row: Mapping[str, Any]) -> Move:

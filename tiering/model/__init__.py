@@ -16,6 +16,7 @@ from tiering.model.fingerprint import FINGERPRINT_VERSION as FINGERPRINT_VERSION
 from tiering.model.fingerprint import ColumnPrint as ColumnPrint
 from tiering.model.fingerprint import Fingerprint as Fingerprint
 from tiering.model.regions import RegionPolicy
+from tiering.model.space import SpaceBudget
 from tiering.model.time_format import TimeFormat as TimeFormat
 
 
@@ -387,6 +388,7 @@ class Policies:
     file: str = field(default="", compare=False)
     restore_window: Span = Span()
     backup_window: timedelta = timedelta()
+    budget: SpaceBudget = SpaceBudget()
 
     def dataset(self, name: str) -> Dataset | None:
         """Find a dataset by name."""

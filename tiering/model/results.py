@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from tiering.model import Move, Receipt
 from tiering.model.backup import CatalogueEntry
+from tiering.model.space import BudgetWait
 
 
 @dataclass(frozen=True)
@@ -32,11 +33,13 @@ class MoveResult(FlowResult):
         due: the planned moves, also those of a dry run.
         receipts: one for each move that the run worked on.
         quarantined: the units of the run's datasets that wait for `tiering release`.
+        waiting: why due units were left to a later run.
     """
 
     due: tuple[Move, ...] = ()
     receipts: tuple[Receipt, ...] = ()
     quarantined: tuple[str, ...] = ()
+    waiting: tuple[BudgetWait, ...] = ()
 
 
 @dataclass(frozen=True)

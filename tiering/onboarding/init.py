@@ -9,7 +9,7 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
@@ -22,6 +22,9 @@ from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.plan.definitions import refuse_taken_names
 from tiering.lifecycle.schema.hot_table import find_problems
 from tiering.lifecycle.schema.table_layout import table_layout_of
+from tiering.lifecycle.space import lake_sample
+from tiering.lifecycle.space.kinds import DOCUMENT_COPIES, read_table_profile
+from tiering.lifecycle.stores.table_space import sample_table
 from tiering.model import Dataset, Span, TimeFormat
 from tiering.model.document_time import TimeField, time_field
 from tiering.onboarding.children import find_chains, find_referring_tables
@@ -138,6 +141,11 @@ class _Inspection:
         self._complete_entry(candidate, time)
         for member, dataset in zip(candidate.family, datasets, strict=True):
             member.findings += dict.fromkeys(_table_findings(database, dataset, datasets))
+            member.profile = read_table_profile(database.connection, dataset, is_one_database=True)
+            # Without a sample, as of compressed chunks, the estimates follow from the size on disk.
+            with suppress(errors.PermanentError), map_errors("sample", member.name):
+                sample = sample_table(database.connection, member.name, () if dataset.append_only else dataset.key)
+                member.sizes = lake_sample.size_table_rows(database.server, dataset, sample)
 
     def inspect_collection(self, server: MongoDatabase, candidate: TieringCandidate) -> None:
         """Draft a collection's dataset, and list its findings."""
@@ -160,6 +168,9 @@ class _Inspection:
         candidate.days = {day: count / len(documents) * max(1, candidate.row_count) for day, count in days.items()}
         self._complete_entry(candidate, column)
         candidate.findings += _collection_findings(server, dataset, indexes)
+        candidate.profile = DOCUMENT_COPIES
+        with suppress(errors.PermanentError):
+            candidate.sizes = lake_sample.size_documents(server, candidate.name, dataset)
 
     def _choose_time(
         self, candidate: TieringCandidate, columns: Sequence[TimeColumn], partition_column: str | None = None

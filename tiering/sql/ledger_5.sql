@@ -85,3 +85,20 @@ CREATE TABLE IF NOT EXISTS tiering.conflict_resolution (
     PRIMARY KEY (dataset, digest)
 );
 GRANT SELECT ON tiering.conflict_check, tiering.conflict_resolution TO PUBLIC;   -- every reader warns of conflicts
+
+-- Disk space -------------------------------------------------------------------------------------------------
+
+-- Since when due moves have waited for a budget without any progress (lifecycle/space/budget.py).
+CREATE TABLE IF NOT EXISTS tiering.budget_wait (
+    dataset    text        NOT NULL,
+    transition text        NOT NULL,
+    since      timestamptz NOT NULL,
+    PRIMARY KEY (dataset, transition)
+);
+
+-- What `tiering shrink` has returned to the file system.
+CREATE TABLE IF NOT EXISTS tiering.returned_space (
+    dataset    text   PRIMARY KEY,
+    size_bytes bigint NOT NULL
+);
+GRANT SELECT ON tiering.budget_wait, tiering.returned_space TO PUBLIC;

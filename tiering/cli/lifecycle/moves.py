@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import astuple
 from datetime import datetime
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated
@@ -21,6 +22,7 @@ from tiering.policy.spans import add_span, parse_span
 if TYPE_CHECKING:
     from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
     from tiering.model import Dataset, Receipt
+    from tiering.model.space import BudgetWait, SpaceUsage
     from tiering.stores.opening import Stores
 
 hold_app = typer.Typer(
@@ -51,20 +53,26 @@ def run(
         tiering run hot-to-warm
         tiering run warm-to-cold --dataset market_bars
     """
+    from tiering.lifecycle.space.reclaim import read_usage
+
     now, transition = parse_time_option(at), Transition(transition)
     receipts: list[Receipt] = []
     problems: list[errors.TieringError] = []
     warnings: list[str] = []
+    waits: list[BudgetWait] = []
     with open_current_stores() as stores:
         targets = select_datasets(stores.policies, dataset)
         if transition is Transition.EXPIRE:
             confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
         for target in targets:
             try:
-                warnings += filter(None, [_run_dataset(stores, target, transition, now, receipts, problems)])
+                warnings += filter(None, [_run_dataset(stores, target, transition, now, receipts, problems, waits)])
             except errors.TieringError as exc:
                 # Still run and report the other datasets.
                 problems.append(exc)
+        moved_names = {receipt.unit.dataset for receipt in receipts}
+        usages = {target.name: read_usage(stores, target) for target in targets if target.name in moved_names}
+    problems += [errors.StoreFull("move", wait.dataset, wait.text) for wait in waits if wait.is_stalled]
     headers = ["unit", "state", "rows", "size", "new size", "seconds"]
     rows = [
         (r.unit, r.state, r.row_count, *map(format_bytes, (r.bytes_before, r.bytes_after)), r.seconds)
@@ -75,9 +83,12 @@ def run(
         "receipts": receipts,
         "failed": [str(problem) for problem in problems],
         "warnings": warnings,
+        "waiting": waits,
+        "space": usages,
     }
     title = f"{transition} moves at {now:%Y-%m-%d %H:%M}Z"
-    output.emit(document, as_json, output.Table(title, headers, rows, ["seconds", "size"]))
+    output.emit(document, as_json, output.Table(title, headers, rows, ["seconds", "size"]), *_space_tables(usages))
+    output.notes([f"{wait.dataset}: {wait.text}." for wait in waits if not wait.is_stalled])
     for warning in warnings:
         output.note(f"WARNING: {warning}")
     for receipt in receipts:
@@ -89,6 +100,13 @@ def run(
     output.exit_on_problems(dict.fromkeys(map(str, problems)))  # a missing server is the same error for each dataset
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
         raise typer.Exit(output.DIFFERENCES)
+
+
+def _space_tables(usages: Mapping[str, SpaceUsage | None]) -> list[output.Table]:
+    sizes = {name: astuple(usage) for name, usage in usages.items() if usage}
+    rows = [(name, *map(format_bytes, row)) for name, row in sizes.items() if any(row)]
+    title = "disk space: the sweep empties the trash, and `tiering shrink` returns what is reusable"
+    return [output.Table(title, ["dataset", "trash", "reusable", "returned"], rows)] if rows else []
 
 
 def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
@@ -112,8 +130,9 @@ def _run_dataset(
     now: datetime,
     receipts: list[Receipt],
     problems: list[errors.TieringError],
+    waits: list[BudgetWait],
 ) -> str:
-    """Run a dataset's due moves, appending to `receipts` and `problems`. A failed move does not stop the others.
+    """Run a dataset's due moves, appending to the three lists. A failed move does not stop the others.
 
     A move that another run has leased is reported, but is not a problem. Returns the warning of an unusual expiry.
     """
@@ -121,6 +140,7 @@ def _run_dataset(
     from tiering.lifecycle import install
     from tiering.lifecycle.plan.moves import plan_rounds
     from tiering.lifecycle.retention import unusual_expiry
+    from tiering.lifecycle.space.budget import begin_waves
     from tiering.settings import load_settings
 
     install.install_dataset(stores, dataset)
@@ -136,16 +156,18 @@ def _run_dataset(
             for reason in stay.reasons:
                 if reason.code == "leased":
                     output.note(f"{stay.unit}: {reason.text}")
-        ids = lifecycle.begin_moves(stores, plan)
-        with output.progress(f"{transitions[0]} {dataset.name}", len(ids)) as advance:
-            for result in lifecycle.run_in_groups(stores, plan.moves, ids, now, actor(), lanes):
-                if isinstance(result, errors.LeaseHeld):
-                    output.note(str(result))
-                elif isinstance(result, errors.TieringError):
-                    problems.append(result)
-                else:
-                    receipts.append(result)
-                advance(1, "", len(ids))
+        ids: list[int] = []
+        with output.progress(f"{transitions[0]} {dataset.name}", len(plan.moves)) as advance:
+            for wave in begin_waves(stores, plan, waits):
+                ids += wave.values()
+                for result in lifecycle.run_in_groups(stores, [*wave], [*wave.values()], now, actor(), lanes):
+                    if isinstance(result, errors.LeaseHeld):
+                        output.note(str(result))
+                    elif isinstance(result, errors.TieringError):
+                        problems.append(result)
+                    else:
+                        receipts.append(result)
+                    advance(1, "", len(plan.moves))
     return unusual_expiry.format_warning(stores, ids) if transition is Transition.EXPIRE else ""
 
 

@@ -24,14 +24,15 @@ from tiering.cli.common import (
 )
 from tiering.cli.table import format_value
 from tiering.context import open_current_stores, select_datasets
-from tiering.model import State
+from tiering.model import Reason, State
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
     from tiering.lifecycle.plan.estimates import PlanTotals
     from tiering.lifecycle.plan.placement import PlacementDecision
     from tiering.lifecycle.saved_plans import EstimatedPlans, SurveyedDataset
-    from tiering.model import Dataset, Move, Pin, Reason, Residence, Stay
+    from tiering.model import Dataset, Move, Pin, Residence, Stay
+    from tiering.model.space import SpaceCost
 
 UNITS_MAX = 60
 """How many units `explain` prints without --all or --json."""
@@ -49,7 +50,7 @@ def plan(
     yes: Yes = False,
     as_json: Json = False,
 ) -> None:
-    """Show the moves that are due, with estimated time and cost.
+    """Show the moves that are due, with their time, space and cost.
 
     Also counts the units that stay, by reason, and the rows past their retention. Changes nothing unless --apply is
     given.
@@ -91,12 +92,13 @@ def plan(
         "ledger_position": plans.position,
         "notes": notes,
     }
-    document |= {"past_retention": past_retention}
+    document |= {"past_retention": past_retention, "space": plans.space, "waiting": plans.waits}
     tables = () if as_json else _plan_tables(plans)
     output.emit(document | ({"file": out_file} if out_file else {}), as_json, *tables)
     for name, note in ((name, note) for name, reasons in notes.items() for note in reasons):
         output.note(f"{name}: {note.code}: {note.text}")
     output.notes(past_retention)
+    output.notes([f"{wait.dataset}: {wait.text}." for wait in plans.waits])
     if out_file:
         output.note(f"Saved {plural(len(plans.estimates), 'move')}. To apply: `tiering plan --apply {out_file}`.")
 
@@ -139,7 +141,7 @@ def _plan_tables(plans: EstimatedPlans) -> list[output.Table]:
     return [
         output.Table(f"moves due at {plans.now:%Y-%m-%d %H:%M}Z", headers, moves, optional),
         output.Table("units that stay", ["dataset", "tier", "reason", "units", "next change"], stay_rows),
-        *_total_tables(plans.totals, sorted({e.basis for e in plans.estimates})),
+        *_total_tables(plans.totals, plans.space, sorted({e.basis for e in plans.estimates})),
     ]
 
 
@@ -151,7 +153,7 @@ def _next_date(reasons: Sequence[Reason]) -> datetime | None:
     return min((reason.until for reason in reasons if reason.until), default=None)
 
 
-def _total_tables(totals: PlanTotals, bases: Sequence[str]) -> list[output.Table]:
+def _total_tables(totals: PlanTotals, space: SpaceCost, bases: Sequence[str]) -> list[output.Table]:
     places = [
         (
             place.place,
@@ -167,6 +169,9 @@ def _total_tables(totals: PlanTotals, bases: Sequence[str]) -> list[output.Table
     sums = [
         ("time with one worker", f"{totals.seconds:,.1f} s"),
         ("lock time (total, longest)", f"{totals.lock_seconds:,.2f} s, {totals.lock_seconds_max:.3f} s"),
+        ("peak extra disk, without a budget", format_bytes(space.extra_bytes)),
+        ("WAL", format_bytes(space.wal_bytes)),
+        ("added to the lake", format_bytes(space.lake_bytes)),
         ("storage cost", f"{_format_cost_change(totals.month_after - totals.month_before)} {totals.currency} a month"),
         ("request cost", f"{totals.once:.4f} {totals.currency} once"),
         ("based on", "; ".join(bases) or "no moves"),
@@ -231,8 +236,10 @@ def explain(
             return
         target = select_datasets(stores.policies, dataset)[0]
         only_unit = parse_unit(stores, name) if name else None
-        (survey,) = saved_plans.make_plans(stores, [target], now).surveyed
+        plans = saved_plans.make_plans(stores, [target], now)
+        (survey,) = plans.surveyed
         notes = saved_plans.find_dataset_notes(stores, target)
+        notes += tuple(Reason("budget", wait.text) for wait in plans.waits)
         surveyed = (survey.residences, survey.newest)
         terms = (
             placement.format_decisions(placement.score_dataset(stores, stores.heat, target, now, surveyed))

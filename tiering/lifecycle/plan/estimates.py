@@ -12,7 +12,7 @@ from datetime import datetime
 from statistics import median
 
 from tiering.lifecycle.plan.moves import next_storage
-from tiering.model import Dataset, Form, Move, Prices, Residence, Tier, Transition
+from tiering.model import Dataset, Form, Move, Prices, Residence, Tier, Transition, Unit
 from tiering.model.text import plural
 
 GIB = 1024**3
@@ -157,11 +157,13 @@ class MoveEstimator:
     Attributes:
         past: the result of `compute_statistics`.
         is_one_database: if true, HOT_TO_WARM of a table copies no rows.
+        lake_bytes: the size in the lake of the units for which a sample or earlier files predict it.
     """
 
     prices: Prices
     past: Mapping[tuple[str, Transition], MoveStatistics] = field(default_factory=dict)
     is_one_database: bool = True
+    lake_bytes: Mapping[Unit, int] = field(default_factory=dict)
 
     def estimate(self, dataset: Dataset, residence: Residence, move: Move, reference: datetime | None) -> MoveEstimate:
         """Estimate one move. `reference` is the plan's reference clock."""
@@ -262,7 +264,7 @@ class MoveEstimator:
             return 0 if move.transition is Transition.EXPIRE else residence.size_bytes
         if move.transition is Transition.HOT_TO_WARM and dataset.form is Form.TABLE:
             return residence.size_bytes
-        return int(residence.size_bytes * statistics.shrink)
+        return self.lake_bytes.get(move.unit) or int(residence.size_bytes * statistics.shrink)
 
     def _request_cost(self, dataset: Dataset, residence: Residence, move: Move) -> float:
         objects = residence.row_count if dataset.form is Form.FILES else 1

@@ -24,6 +24,7 @@ from tiering.lifecycle.integrity.validation_results import RESULTS_MAX
 from tiering.lifecycle.lake.registrations import refresh_catalogs
 from tiering.lifecycle.maintenance import rehydrate
 from tiering.lifecycle.plan.marks import LAKE
+from tiering.lifecycle.space.reclaim import vacuum_tables
 from tiering.lifecycle.sweep import leftovers, successors, trash
 from tiering.lifecycle.sweep.lake import sweep_lake
 from tiering.lifecycle.sweep.leftovers import unused_stage_tables as unused_stage_tables
@@ -84,6 +85,7 @@ def sweep(stores: Stores, now: datetime, actor: str, *, dry_run: bool = False) -
     try_job(partial(leftovers.sweep_sessions, stores, now, dry_run))
     try_job(partial(_sweep_read_copies, run))
     if not dry_run:
+        vacuum_tables(stores)
         with stores.warm.transaction("close", "moves") as connection:
             close_moves(connection)
             prune_results(connection, RESULTS_MAX)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Generic, TypeVar
@@ -15,7 +15,9 @@ from tiering.context import load_policies
 from tiering.lifecycle.integrity import validation_results
 from tiering.lifecycle.plan.moves import plan_moves
 from tiering.lifecycle.planning.survey import read_active_pins, require_dataset, survey_dataset
+from tiering.lifecycle.space.reclaim import read_usage
 from tiering.model import Move, Prices, Residence, Stay
+from tiering.model.space import SpaceUsage
 from tiering.monitor.coverage import CoverageCollector
 from tiering.monitor.data_map import collect_maps
 from tiering.monitor.plan.data_map import DatasetMap
@@ -79,10 +81,11 @@ class CachedCollection(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class PricedDataMap:
-    """The data map, and the prices of the policy file that it was collected under."""
+    """The data map, the prices of the policy file that it was collected under, and the datasets' disk space."""
 
     maps: list[DatasetMap]
     prices: Prices
+    space: dict[str, SpaceUsage] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +118,10 @@ class PageSources:
 
     def _collect_data(self, now: datetime) -> PricedDataMap:
         stores = self._stores()
-        return PricedDataMap(collect_maps(stores), stores.policies.prices)
+        maps = collect_maps(stores)
+        datasets = [data_map.dataset for data_map in maps if data_map.span and not data_map.problem]
+        space = {dataset.name: usage for dataset in datasets if (usage := read_usage(stores, dataset))}
+        return PricedDataMap(maps, stores.policies.prices, space)
 
     def _collect_units(self, name: str, now: datetime) -> list[UnitRow]:
         stores = self._stores()

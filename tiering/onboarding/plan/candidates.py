@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any
 
-from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS, GIB
-from tiering.model import Prices, Span, StorageClass, Transition
+from tiering.lifecycle.plan.estimates import GIB
+from tiering.lifecycle.plan.space import CopyProfile, RowSizes, estimate_rows
+from tiering.model import Prices, Span, StorageClass
+from tiering.model.space import SpaceCost
 from tiering.policy.parser import NAME_LENGTH_MAX
 from tiering.policy.spans import subtract_span, unit_bounds
 
@@ -37,6 +39,7 @@ class TieringCandidate:
         entry: its dataset in the policy; empty if none can be drafted.
         days: the estimated rows per day; under None, those without a time.
         children: the tables whose rows move with its rows.
+        profile, sizes: how its rows would be copied, and their sizes in a sample.
     """
 
     kind: str
@@ -49,6 +52,8 @@ class TieringCandidate:
     days: Mapping[datetime | None, float] = field(default_factory=dict)
     findings: list[CandidateFinding] = field(default_factory=list)
     children: list[TieringCandidate] = field(default_factory=list)
+    profile: CopyProfile = CopyProfile()
+    sizes: RowSizes = RowSizes()
 
     @property
     def family(self) -> list[TieringCandidate]:
@@ -69,6 +74,8 @@ class SavingEstimate:
     freed_bytes: int
     lake_bytes: int
     per_month: float
+    extra_bytes: int
+    wal_bytes: int
 
 
 def split_words(name: str) -> list[str]:
@@ -121,12 +128,17 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
     def share_before(before: datetime) -> float:
         return sum(part for day, part in days.items() if day < before)
 
-    size, data = (
-        sum(member.size_bytes for member in candidate.family),
-        sum(member.data_bytes for member in candidate.family),
-    )
-    due_share = share_before(unit_bounds(subtract_span(reference, after), unit_length(candidate))[0])
-    freed_bytes, lake = round(size * due_share), round(data * due_share * DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD])
+    size, unit = sum(member.size_bytes for member in candidate.family), unit_length(candidate)
+    due_before = unit_bounds(subtract_span(reference, after), unit)[0]
+    due_share, unit_count = share_before(due_before), len({unit_bounds(day, unit) for day in days if day < due_before})
+    cost = SpaceCost()
+    for member in candidate.family:
+        sizes = replace(member.sizes, file_bytes=member.sizes.file_bytes * unit_count)
+        # Child rows also pass through their late table.
+        copies = member.profile.hot_copies + member.profile.export_copies + (member is not candidate)
+        profile = replace(member.profile, hot_copies=copies)
+        cost += estimate_rows(profile, sizes, member.row_count * due_share, member.data_bytes * due_share)
+    freed_bytes, lake = round(size * due_share), cost.lake_bytes
     price = dict(prices.gib_month)
     per_month = (freed_bytes * price.get("hot", 0) - lake * price.get(StorageClass.STANDARD, 0)) / GIB
     return SavingEstimate(
@@ -134,4 +146,6 @@ def estimate_saving(candidate: TieringCandidate, after: Span, now: datetime, pri
         freed_bytes,
         lake,
         per_month,
+        cost.extra_bytes,
+        cost.wal_bytes,
     )

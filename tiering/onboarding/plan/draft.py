@@ -17,6 +17,8 @@ CLASS_NAME, RETENTION = "history", "1000y"
 RESTORE_WINDOW = "35d"
 """The longest retention of automated backups that Amazon RDS and Azure Database for PostgreSQL offer."""
 WIDTH = 116
+BUDGET_GB_MIN = 10
+"""A backlog that needs more disk space gets a budget: a fifth of what it needs, and at least this."""
 
 _HEADER_TEMPLATE = """\
 # Drafted by `tiering init`. Keep only the datasets whose old rows your application no longer reads or changes:
@@ -30,6 +32,7 @@ _HEADER_TEMPLATE = """\
 # is kept this long, so that such a backup can still be restored. Set it to the age of your oldest backup.
 sweep:
   restore_window: {restore_window}
+  disk_budget: {budget}  # the space for copies, such as 20GB; a larger backlog waits for the sweep
 
 # Example prices, for estimates only.
 {prices}
@@ -42,6 +45,8 @@ def draft_policy(candidates: Sequence[TieringCandidate], after: Span, now: datet
     """Return the policy's text. A dataset that cannot move yet is commented out, below the reasons."""
     section = {"currency": prices.currency, "gib_month": dict(prices.gib_month)}
     values = {"name": CLASS_NAME, "after": after, "retention": RETENTION, "restore_window": RESTORE_WINDOW}
+    extra_gb = sum(estimate_saving(candidate, after, now, prices).extra_bytes for candidate in candidates) // 10**9
+    values["budget"] = f"{max(BUDGET_GB_MIN, extra_gb // 5)}GB" if extra_gb >= BUDGET_GB_MIN else "none"
     lines = [_HEADER_TEMPLATE.format(**values, prices=_dump_yaml("prices", section))]
     for candidate in candidates:
         freed_size = format_bytes(estimate_saving(candidate, after, now, prices).freed_bytes)

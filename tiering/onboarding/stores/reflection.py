@@ -102,8 +102,8 @@ class TableKeys:
 class DatabaseReflection:
     """One database. Each statement is a transaction of its own, so no lock is held for long."""
 
-    def __init__(self, connection: Connection, inspector: sqlalchemy.Inspector) -> None:
-        self.connection, self._inspector = connection, inspector
+    def __init__(self, server: Postgres, connection: Connection, inspector: sqlalchemy.Inspector) -> None:
+        self.server, self.connection, self._inspector = server, connection, inspector
         self.tables = {row[0]: TieringCandidate("table", *row) for row in fetch(connection, _TABLES)}
         self._dimensions: dict[str, str] = {}
         self._time_columns: dict[str, list[TimeColumn]] = {}
@@ -276,7 +276,7 @@ def open_reflection(database: Postgres) -> Iterator[DatabaseReflection]:
             "postgresql+psycopg2://", creator=lambda: connection, poolclass=sqlalchemy.StaticPool
         )
         with engine.connect() as engine_connection:
-            yield DatabaseReflection(connection, sqlalchemy.inspect(engine_connection))
+            yield DatabaseReflection(database, connection, sqlalchemy.inspect(engine_connection))
 
 
 @contextmanager

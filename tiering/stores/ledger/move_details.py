@@ -76,6 +76,8 @@ class MoveDetails(BaseModel):
     """Set by a merge, an expiry, an untier, and a delete that rewrote the unit."""
     undone_generation: int = 0
     """The generation that the unit got when this move was undone or cancelled; 0 if it stands."""
+    reserved_bytes: int = 0
+    """Its part of `sweep.disk_budget` while it is open."""
 
     # A copy in the lake
     object_key: str = ""

@@ -1,0 +1,171 @@
+"""Disk space on real servers: estimates, the budgets, the vacuum after the sweep, and `tiering shrink`."""
+
+import random
+from datetime import timedelta
+
+import pytest
+from pydantic import SecretStr
+
+from tests.support.servers.older_postgres import older_postgres
+from tests.support.setups.installation import NOW, days_ago
+from tests.support.setups.shop import FAMILY, OrdersInstallation
+from tests.support.wait import wait_until
+from tiering.context import open_current_stores
+from tiering.lifecycle.api import begin_moves, plan_dataset
+from tiering.lifecycle.space.budget import begin_wave
+
+BACKLOG = """
+    DELETE FROM events WHERE id > 0; ALTER TABLE events ADD body text;
+    INSERT INTO events SELECT n, n, timestamptz '2025-01-01Z' + n * interval '1 h', repeat(md5(n::text), 30)
+    FROM generate_series(1, 2150) n; ANALYZE events"""
+"""Three months of about 0.8 MB."""
+FILE = "SELECT pg_relation_filenode('events'), pg_total_relation_size('events')"
+
+
+def limit(shop, keys):
+    shop.set_policy(("hot_to_warm: 3mo, compression: 3mo, ", ""), ("grace: 1d", f"grace: 1d, {keys}"))
+
+
+def run(shop, days=0, dataset="events"):
+    return shop.tiering("run", "warm-to-cold", "--dataset", dataset, "--at", NOW + timedelta(days), "--json")
+
+
+def waiting(result):
+    return result.code, sum(wait["unit_count"] for wait in result.json["waiting"])
+
+
+def test_a_backlog_waits_for_the_sweep_and_its_space_is_returned(shop):
+    shop.both(BACKLOG)
+    limit(shop, "disk_budget: 2MB")
+    plan, first_file = shop.ok("plan", "--dataset", "events", "--at", NOW, "--json"), shop.own(FILE)
+    first = run(shop)
+    assert waiting(plan) == waiting(first) == (0, 1)
+    assert "sweep.disk_budget" in first.err
+    space = first.json["space"]["events"]
+    assert 1e6 < space["trash_bytes"] < 2e6
+    assert (space["reusable_bytes"], space["returned_bytes"]) == (pytest.approx(space["trash_bytes"], rel=0.3), 0)
+    assert waiting(run(shop, 5)) == (1, 1), "no sweep for days needs a person"
+
+    shop.ok("sweep", "--at", NOW + timedelta(5))
+    assert shop.own("SELECT pg_stat_get_vacuum_count('events'::regclass)") == [(1,)]
+    assert waiting(run(shop, 5)) == (0, 0)
+    for cost, table in (("extra_bytes", "trash"), ("lake_bytes", "unit")):
+        [(actual,)] = shop.sql(f"SELECT sum(size_bytes)::bigint FROM tiering.{table}")
+        assert plan.json["space"][cost] == pytest.approx(actual, rel=0.3)
+
+    assert "EXCLUSIVE" in shop.ok("shrink", "events").err
+    assert shop.own(FILE)[0][0] == first_file[0][0]
+    shop.both("ALTER TABLE events ADD channel text DEFAULT 'web'")  # which a rewrite makes PostgreSQL forget
+    [(_, size_before)] = shop.own(FILE)
+    space = shop.ok("shrink", "events", "--apply", "--json").json["space"]["events"]
+    assert (space["reusable_bytes"], space["returned_bytes"]) == (0, pytest.approx(size_before, rel=0.1))
+    shop.assert_same_answer("events")
+
+
+@pytest.mark.slow
+def test_a_budget_holds_for_planned_moves_saved_plans_and_other_runs(shop):
+    shop.both(BACKLOG)
+    with shop.entered(), open_current_stores() as stores:  # as a run leaves them that has filled the disk
+        plan = plan_dataset(stores, stores.policies.dataset("events"), NOW)
+        begin_moves(stores, plan)
+    limit(shop, "disk_budget: 100kB")
+    assert waiting(run(shop)) == (1, 3), "no unit can ever fit"
+    limit(shop, "disk_budget: 900kB")
+    with shop.entered(), open_current_stores() as stores:
+        assert list(begin_wave(stores, plan)) == list(begin_wave(stores, plan)) == [plan.moves[0]]
+    assert waiting(run(shop, dataset="orders")) == (0, 2)
+    assert "sweep.disk_budget" in shop.ok("explain", "orders", "--at", NOW).err
+    shop.ok("plan", "--dataset", "events", "--at", NOW, "--out", "plan.json")
+    applied = shop.tiering("plan", "--apply", "plan.json", "--at", NOW, "--json")
+    assert (applied.code, len(applied.json["receipts"]), list(applied.json["problems"])) == (1, 2, ["events"])
+
+
+@pytest.mark.slow
+def test_a_family_gets_through_a_small_budget_and_shrinks(any_shop):
+    shop = any_shop
+    limit(shop, f"disk_budget: {220 if shop.setting('hot_pg_url') == shop.setting('warm_pg_url') else 340}kB")
+    assert waiting(run(shop, 0, "orders")) == (0, 1)
+    shop.ok("sweep", "--at", NOW + timedelta(2))
+    assert waiting(run(shop, 2, "orders")) == (0, 0)
+    with shop.uncommitted("SELECT FROM orders"):
+        assert shop.tiering("shrink", "orders", "--apply").code == 1
+    assert len(shop.ok("shrink", "orders", "--apply", "--json").json["steps"]) == len(FAMILY)
+    shop.assert_same_answer(*FAMILY)
+
+
+@pytest.fixture
+def packaged_shop(fresh_settings, tmp_path):
+    """The shop on a server of its own, which archives its WAL."""
+    with older_postgres(15, None, "-c", "archive_mode=on") as url:
+        urls = dict.fromkeys(("hot_pg_url", "warm_pg_url"), SecretStr(url("shop")))
+        yield OrdersInstallation.open(fresh_settings.model_copy(update=urls), tmp_path)
+
+
+@pytest.mark.slow
+def test_moves_wait_for_a_slot_and_for_the_archive(packaged_shop):
+    shop = packaged_shop
+
+    def archive_with(command, condition):
+        shop.sql(f"ALTER SYSTEM SET archive_command = '{command}'")
+        shop.sql("SELECT pg_reload_conf(), pg_logical_emit_message(true, 'test', ''), pg_switch_wal()")
+        wait_until(lambda: shop.sql(f"SELECT 1 FROM pg_stat_archiver WHERE {condition}"), condition)
+
+    shop.both(BACKLOG)
+    limit(shop, "wal_budget: 700kB")
+    shop.sql("CHECKPOINT; SELECT pg_create_physical_replication_slot('behind', true)")
+    result = run(shop)
+    assert waiting(result) == (0, 2), "the first wave has used up the budget"
+    assert "slot behind" in result.json["waiting"][0]["text"]
+    shop.sql("SELECT pg_drop_replication_slot('behind'), pg_switch_wal()")
+    limit(shop, "wal_budget: 10MB")
+    archive_with("false", "failed_count > 0")
+    assert "archive_command" in run(shop).json["waiting"][0]["text"]
+    [(file,)] = shop.sql("SELECT pg_walfile_name(pg_current_wal_insert_lsn())")
+    archive_with("true", f"last_archived_wal >= '{file}'")
+    assert waiting(run(shop)) == (0, 0)
+
+
+@pytest.mark.slow
+def test_pg_repack_is_used_where_installed_and_is_no_migration(packaged_shop):
+    shop = packaged_shop
+    if not shop.sql("SELECT 1 FROM pg_available_extensions WHERE name = 'pg_repack'"):
+        pytest.skip("pg_repack is not installed here")
+    shop.sql("CREATE EXTENSION pg_repack")
+    shop.move("orders", "hot-to-warm")
+    shop.both("ALTER TABLE orders ADD channel text DEFAULT 'web'")
+    for step in shop.ok("shrink", "orders", "--apply", "--json").json["steps"]:
+        assert (step["method"], step["bytes_after"] < step["size_bytes"]) == ("pg_repack", True)
+    shop.both("INSERT INTO orders (number, total, created_at) VALUES ('late', 1, '2025-01-05')")
+    shop.move("orders", "merge")
+    assert shop.count("orders") == 10
+    shop.assert_same_answer(*FAMILY)
+
+
+@pytest.fixture
+def no_snapshot_history(site):
+    """MongoDB otherwise keeps deleted documents for five minutes."""
+    with site.mongo() as database:
+        before = database.client.admin.command("setParameter", minSnapshotHistoryWindowInSeconds=0)["was"]
+        yield
+        database.client.admin.command("setParameter", minSnapshotHistoryWindowInSeconds=before)
+
+
+@pytest.mark.slow
+def test_a_collection_is_estimated_budgeted_and_compacted(site, no_snapshot_history):
+    """MongoDB leaves a file alone that has less than 20 MB to free."""
+    rng = random.Random(0)
+    with site.mongo() as database:
+        for days in (100, 60, 0):
+            fields = {"publish_time": days_ago(days), "symbol": "AAPL", "source": "test", "title": "A"}
+            database.news.insert_many({**fields, "image": rng.randbytes(60_000)} for _ in range(300 if days else 9))
+        database.client.admin.command("fsync")
+        [source] = site.ok("init", "news", "--after", "1d", "--at", NOW, "--json").json["sources"]
+        assert source["lake_bytes"] == pytest.approx(36e6, rel=0.3)
+        for budget, count in (("45MB", 1), ("none", 0)):
+            site.set_policy(("grace: 1d", f"grace: 1d, disk_budget: {budget}"))
+            assert waiting(site.ok("run", "hot-to-warm", "--dataset", "news", "--at", NOW, "--json")) == (0, count)
+        database.client.admin.command("fsync")
+    hot, warm = site.ok("shrink", "news", "--apply", "--json").json["steps"]
+    assert (hot["location"], warm["location"]) == ("news", "warm_news")
+    assert hot["bytes_after"] < 0.4 * source["size_bytes"], hot
+    assert site.count("news") == 609

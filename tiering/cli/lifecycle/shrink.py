@@ -1,0 +1,52 @@
+"""`tiering shrink`: return the space of moved rows to the file system."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from tiering.cli import output
+from tiering.cli.common import Json, actor
+from tiering.context import open_current_stores, select_datasets
+from tiering.model.text import format_bytes
+
+
+def shrink(
+    dataset: Annotated[str, typer.Argument(help="A dataset; its child tables are included.")],
+    apply: Annotated[bool, typer.Option("--apply", help="Rewrite it, with the stated lock.")] = False,
+    as_json: Json = False,
+) -> None:
+    """Return the disk space of moved rows to the file system.
+
+    Uses pg_repack where it is installed, and otherwise VACUUM FULL; for MongoDB, compact. Without --apply, it only
+    states the method, its lock and the free space that it needs.
+
+    Examples:
+        tiering shrink news
+        tiering shrink news --apply
+    """
+    from tiering.lifecycle.space import reclaim
+
+    with open_current_stores() as stores:
+        plans = {target: reclaim.plan_shrink(stores, target) for target in select_datasets(stores.policies, dataset)}
+        steps = [step for plan in plans.values() for step in plan]
+        for step in steps:
+            output.note(f"{step.location}: {step.method} {step.lock}.")
+            if step.needed_bytes:
+                output.note(f"It needs about {format_bytes(step.needed_bytes)} of free space, and writes as much WAL.")
+        new_sizes = [step.size_bytes - step.reusable_bytes for step in steps]
+        if apply and steps:
+            new_sizes = []
+            for target, plan in plans.items():
+                new_sizes += reclaim.shrink_dataset(stores, target, plan, actor())
+        usages = {target.name: reclaim.read_usage(stores, target) for target in plans}
+    results = list(zip(steps, new_sizes, strict=True))
+    entries = [output.plain(step) | {"bytes_after": size} for step, size in results]
+    rows = [(step.location, step.method, format_bytes(step.size_bytes), format_bytes(size)) for step, size in results]
+    table = output.Table("shrunk" if apply else "would shrink", ["location", "method", "size", "new size"], rows)
+    output.emit({"applied": apply, "steps": entries, "space": usages}, as_json, table)
+    if not steps:
+        output.note(f"{dataset} needs no rewrite: the sweep returns its space.")
+    elif not apply:
+        output.note(f"Nothing was changed. To go ahead: `tiering shrink {dataset} --apply`.")

@@ -1,0 +1,156 @@
+"""Estimate what moves cost in disk space and WAL, and decide which of them fit into the policy's budgets."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from tiering.lifecycle.plan.estimates import DEFAULT_SIZE_RATIOS
+from tiering.model import Dataset, Move, Transition
+from tiering.model.space import SpaceBudget, SpaceCost
+from tiering.model.text import format_bytes
+
+WAL_RECORD_BYTES = 82
+"""The record of a row's DELETE, and what that of its INSERT has besides the row."""
+
+COMPRESSED_IMAGE_SHARE = 0.3
+"""What `wal_compression` typically leaves of a full-page image."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowSizes:
+    """The mean bytes of a row, by a sample or by earlier moves. Zero means unknown.
+
+    Attributes:
+        table_bytes, key_bytes: in a new table, and in the index of its key.
+        lake_bytes: in a lake file, which has `file_bytes` besides its rows.
+        child_bytes: of the child rows that leave with it.
+    """
+
+    table_bytes: float = 0.0
+    key_bytes: float = 0.0
+    lake_bytes: float = 0.0
+    file_bytes: int = 0
+    child_bytes: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class CopyProfile:
+    """How a dataset's rows travel.
+
+    Attributes:
+        hot_copies, export_copies: how often a row is written to a database when it leaves the hot and the warm tier.
+        deletes_rows: whether rows leave by DELETE, which also logs an image of each page.
+    """
+
+    hot_copies: int = 0
+    export_copies: int = 0
+    deletes_rows: bool = False
+    writes_wal: bool = False
+    compresses_wal: bool = False
+
+
+def estimate_rows(profile: CopyProfile, sizes: RowSizes, row_count: float, size_bytes: float) -> SpaceCost:
+    """Estimate taking rows out of the hot tier and into one lake file. `size_bytes` stands in for unknown sizes."""
+    table_bytes, key_bytes = row_count * sizes.table_bytes or size_bytes, row_count * sizes.key_bytes
+    child_bytes = row_count * sizes.child_bytes
+    # Child rows wait in their late table, from which their own move takes them by another DELETE.
+    copied_bytes = profile.hot_copies * (table_bytes + child_bytes) + child_bytes
+    image_share = COMPRESSED_IMAGE_SHARE if profile.compresses_wal else 1.0
+    wal_bytes = copied_bytes + profile.hot_copies * key_bytes * (1 + image_share) / 2  # keys compress poorly
+    if profile.deletes_rows:
+        wal_bytes += row_count * WAL_RECORD_BYTES + (table_bytes + child_bytes) * image_share
+    lake_bytes = row_count * sizes.lake_bytes or size_bytes * DEFAULT_SIZE_RATIOS[Transition.WARM_TO_COLD]
+    return SpaceCost(
+        round(copied_bytes + profile.hot_copies * key_bytes),
+        round(wal_bytes) if profile.writes_wal else 0,
+        round(lake_bytes + sizes.file_bytes) if row_count else 0,
+    )
+
+
+def is_export(dataset: Dataset, move: Move) -> bool:
+    """Return whether the run that makes a move also takes its unit to the lake."""
+    is_passing = move.transition is Transition.HOT_TO_WARM and dataset.policy.skips_warm
+    return is_passing or move.transition is Transition.WARM_TO_COLD
+
+
+def estimate_move(dataset: Dataset, profile: CopyProfile, sizes: RowSizes, move: Move) -> SpaceCost:
+    """Estimate one move.
+
+    The first move of rows that are bound for another also bears that one's cost. The second then never waits for
+    space that only it could free.
+    """
+    rows = estimate_rows(profile, sizes, move.row_count, move.size_bytes)
+    extra_bytes = wal_bytes = 0
+    if move.transition is Transition.HOT_TO_WARM and not dataset.parent:
+        extra_bytes, wal_bytes = rows.extra_bytes, rows.wal_bytes
+        if dataset.policy.skips_warm:
+            extra_bytes += profile.export_copies * move.size_bytes
+    elif move.transition is Transition.WARM_TO_COLD and not dataset.policy.skips_warm:
+        extra_bytes = profile.export_copies * move.size_bytes
+    elif move.transition is Transition.MERGE and not dataset.parent:
+        extra_bytes = wal_bytes = max(move.size_bytes, round(move.row_count * sizes.table_bytes))
+    elif move.transition is Transition.COMPRESS:
+        extra_bytes = wal_bytes = round(move.size_bytes * DEFAULT_SIZE_RATIOS[Transition.COMPRESS])
+    lake_bytes = rows.lake_bytes if is_export(dataset, move) else 0
+    return SpaceCost(extra_bytes, wal_bytes if profile.writes_wal else 0, lake_bytes)
+
+
+@dataclass(frozen=True, slots=True)
+class BudgetUse:
+    """How much of the budgets is in use.
+
+    Attributes:
+        wal_reader, wal_bytes: the archive or replica that is furthest behind, and by how much; empty if there is none.
+        begun: the start of each unit whose move has begun. It continues, because only its end frees space.
+    """
+
+    disk_bytes: int = 0
+    wal_reader: str = ""
+    wal_bytes: int = 0
+    begun: Collection[datetime] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Admission:
+    """The moves that may begin now, and why others wait. With `is_oversized`, no sweep can make room for one."""
+
+    moves: tuple[Move, ...]
+    reason: str = ""
+    is_oversized: bool = False
+
+
+def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: BudgetUse) -> Admission:
+    """Admit moves in order until a budget is used up. No unit overtakes an older one that could ever fit."""
+    moves: list[Move] = []
+    oversized: list[Move] = []
+    disk_bytes, wal_bytes, reason = use.disk_bytes, use.wal_bytes, ""
+    for move, cost in costs.items():
+        if move.unit.begin in use.begun or not (cost.extra_bytes or cost.wal_bytes):
+            moves.append(move)
+        elif budget.disk_bytes is not None and cost.extra_bytes > budget.disk_bytes:
+            oversized.append(move)
+        elif reason:
+            continue
+        elif budget.disk_bytes is not None and disk_bytes + cost.extra_bytes > budget.disk_bytes:
+            reason = (
+                f"{move.unit.name} needs {format_bytes(cost.extra_bytes)}, and other copies take "
+                f"{format_bytes(disk_bytes)} of `sweep.disk_budget` ({format_bytes(budget.disk_bytes)}) until the "
+                "sweep after their undo window. `tiering sweep --dry-run` lists what it keeps"
+            )
+        elif budget.wal_bytes is not None and use.wal_reader and wal_bytes >= budget.wal_bytes:
+            reason = (
+                f"{use.wal_reader} is {format_bytes(use.wal_bytes)} of WAL behind, and `sweep.wal_budget` is "
+                f"{format_bytes(budget.wal_bytes)}. Check that it is receiving WAL"
+            )
+        else:
+            moves.append(move)
+            disk_bytes, wal_bytes = disk_bytes + cost.extra_bytes, wal_bytes + cost.wal_bytes
+    return Admission(tuple(moves), _oversize_reason(oversized, costs) if oversized else reason, bool(oversized))
+
+
+def _oversize_reason(moves: Sequence[Move], costs: Mapping[Move, SpaceCost]) -> str:
+    largest = max(moves, key=lambda move: costs[move].extra_bytes)
+    size = format_bytes(costs[largest].extra_bytes)
+    return f"{largest.unit.name} alone needs {size}, more than `sweep.disk_budget`. Raise it if the disk has the space"

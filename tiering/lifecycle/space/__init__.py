@@ -1,0 +1,4 @@
+"""Disk space: what moves will cost (estimate.py), may use (budget.py) and have saved (reclaim.py).
+
+plan/space.py has the arithmetic and the decisions, and kinds.py what differs between tables and collections.
+"""

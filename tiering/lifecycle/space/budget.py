@@ -1,0 +1,103 @@
+"""Keep a backlog within the policy's budgets of disk space and WAL.
+
+A run begins the moves that fit, runs them, and asks again: each such wave is measured before the next begins. When
+none fits, the run ends and says why. Nothing sleeps, and the next scheduled run continues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from datetime import timedelta
+
+from tiering.lifecycle.plan.space import BudgetUse, RowSizes, admit_moves, estimate_move
+from tiering.lifecycle.planning.survey import require_dataset
+from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.space.kinds import space_of
+from tiering.model import Move, Plan
+from tiering.model.space import BudgetWait, SpaceCost
+from tiering.model.text import plural
+from tiering.policy.spans import subtract_span
+from tiering.stores.ledger import space as ledger
+from tiering.stores.opening import Stores
+from tiering.stores.postgres.connection import take_advisory_lock
+
+STALLED_AFTER = timedelta(days=3)
+"""Beyond the undo window. A daily sweep and a daily run take up to two days to continue."""
+
+
+def begin_wave(stores: Stores, plan: Plan) -> dict[Move, int]:
+    """Record those of a plan's moves that fit into the budgets, and return them with their ids. Idempotent."""
+    costs, budget = _estimate_plan(stores, plan), stores.policies.budget
+    if not any(cost.extra_bytes for cost in costs.values()):
+        return _open_moves(stores, plan)
+    with stores.warm.transaction("reserve space for", plan.dataset) as connection:
+        if budget.disk_bytes:
+            take_advisory_lock(connection, "tiering.disk_budget")  # the runs of all datasets share it
+        use = _read_use(stores, plan)
+        wave = _open_moves(stores, replace(plan, moves=admit_moves(costs, budget, use).moves))
+        if budget.disk_bytes:
+            ledger.reserve_bytes(connection, {move_id: costs[move].extra_bytes for move, move_id in wave.items()})
+        ledger.end_wait(connection, plan.dataset, [move for move in wave if move.unit.begin not in use.begun])
+    return wave
+
+
+def begin_waves(stores: Stores, plan: Plan, waits: list[BudgetWait]) -> Iterator[dict[Move, int]]:
+    """Begin each wave when the caller has run the one before. If moves remain, append the reason to `waits`."""
+    while plan.moves and (wave := begin_wave(stores, plan)):
+        yield wave
+        plan = replace(plan, moves=tuple(move for move in plan.moves if move not in wave))
+    if plan.moves:
+        waits.append(record_wait(stores, plan))
+
+
+def record_wait(stores: Stores, plan: Plan) -> BudgetWait:
+    """Record that none of a plan's moves could begin, and say why."""
+    admission = admit_moves(_estimate_plan(stores, plan), stores.policies.budget, _read_use(stores, plan))
+    with stores.warm.transaction("record the wait of", plan.dataset) as connection:
+        since = ledger.record_wait(connection, plan)
+    is_overdue = since + STALLED_AFTER < subtract_span(plan.now, stores.policies.undo_window)
+    units = plural(len(plan.moves), "unit waits", "units wait")
+    duration = f", without progress since {since:%Y-%m-%d %H:%M}Z" if is_overdue else ""
+    text = f"{units}{duration}: {admission.reason or 'a budget was used up, and the next run continues'}"
+    return BudgetWait(plan.dataset, len(plan.moves), text, is_overdue or admission.is_oversized)
+
+
+def predict_wait(stores: Stores, plan: Plan, costs: Mapping[Move, SpaceCost]) -> BudgetWait | None:
+    """Say which of a plan's moves a run would leave waiting now. Read-only."""
+    if not any(cost.extra_bytes for cost in costs.values()):
+        return None
+    disk_costs = {move: replace(cost, wal_bytes=0) for move, cost in costs.items()}  # WAL drains between the waves
+    admission = admit_moves(disk_costs, stores.policies.budget, _read_use(stores, plan))
+    count = len(plan.moves) - len(admission.moves)
+    text = f"{plural(count, 'due unit')} would wait: {admission.reason}"
+    return BudgetWait(plan.dataset, count, text, admission.is_oversized) if count else None
+
+
+def _open_moves(stores: Stores, plan: Plan) -> dict[Move, int]:
+    move_ids = stores.ledger.open_moves(plan, stores.policies.version)
+    unusual_expiry.review_plan(stores, plan)
+    return dict(zip(plan.moves, move_ids, strict=True))
+
+
+def _estimate_plan(stores: Stores, plan: Plan) -> dict[Move, SpaceCost]:
+    dataset = require_dataset(stores, plan.dataset)
+    space = space_of(stores, dataset)
+    profile = space.read_profile(plan.moves)
+    sizes = space.sample_rows(plan.moves) if plan.moves and stores.policies.budget.disk_bytes else RowSizes()
+    return {move: estimate_move(dataset, profile, sizes, move) for move in plan.moves}
+
+
+def _read_use(stores: Stores, plan: Plan) -> BudgetUse:
+    policies, space = stores.policies, space_of(stores, require_dataset(stores, plan.dataset))
+    wal_bytes, wal_reader = space.find_wal_lag(plan.moves) if policies.budget.wal_bytes else (0, "")
+    with stores.warm.transaction("list moves of", plan.dataset, read_only=True) as connection:
+        begun = ledger.list_begun_units(connection, plan.dataset)
+    if not policies.budget.disk_bytes:
+        return BudgetUse(0, wal_reader, wal_bytes, begun)
+    spaces = [space_of(stores, dataset) for dataset in policies.datasets if dataset.is_tiered]
+    copying = [other.dataset.name for other in spaces if other.copies_hot_rows()]
+    passing = [dataset.name for dataset in policies.datasets if dataset.policy.skips_warm]
+    with stores.warm.transaction("measure", "the trash", read_only=True) as connection:
+        disk_bytes = ledger.sum_extra_bytes(connection, copying, passing, subtract_span(plan.now, policies.undo_window))
+    return BudgetUse(disk_bytes + sum(other.count_waiting_bytes() for other in spaces), wal_reader, wal_bytes, begun)

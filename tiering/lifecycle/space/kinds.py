@@ -1,0 +1,256 @@
+"""How tables and collections use disk space, and how they give it back."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.lifecycle.documents import locations
+from tiering.lifecycle.plan.space import CopyProfile, RowSizes
+from tiering.lifecycle.stores import table_rewrite, table_space
+from tiering.model import Dataset, Move, Transition, Unit
+from tiering.model.space import ShrinkStep
+from tiering.stores.ledger import space as ledger
+from tiering.stores.opening import Stores
+from tiering.stores.postgres import partitions, times
+from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
+from tiering.stores.postgres.rows.catalog import moves_by_rows
+
+DOCUMENT_COPIES = CopyProfile(hot_copies=2, export_copies=1)
+"""A moved document is written to the next tier, and to the trash."""
+
+VACUUM_SHARE_MIN = 0.02
+"""VACUUM reads whole indexes, so a table that has lost fewer of its rows is left to autovacuum."""
+
+
+def space_of(stores: Stores, dataset: Dataset) -> DatasetSpace:
+    """Return the implementation for a dataset's hot store."""
+    return {"postgresql": _TableSpace, "mongodb": _CollectionSpace}.get(dataset.hot, DatasetSpace)(stores, dataset)
+
+
+@dataclass(frozen=True)
+class DatasetSpace:
+    """A dataset's space in the databases. The defaults are those of files, which have none."""
+
+    stores: Stores
+    dataset: Dataset
+
+    def copies_hot_rows(self) -> bool:
+        """Return whether a unit is copied on leaving the hot tier. It asks no server but the ledger's."""
+        return False
+
+    def read_profile(self, moves: Sequence[Move]) -> CopyProfile:
+        """Return how these moves copy rows."""
+        return CopyProfile()
+
+    def sample_rows(self, moves: Sequence[Move], *, with_lake: bool = False) -> RowSizes:
+        """Measure a sample of these moves' rows."""
+        return RowSizes()
+
+    def find_wal_lag(self, moves: Sequence[Move]) -> tuple[int, str]:
+        """Return the largest lag in bytes on the servers that these moves write to, and who has it."""
+        return 0, ""
+
+    def count_waiting_bytes(self) -> int:
+        """Return the space for rows that have left their table, but have no move yet."""
+        return 0
+
+    def measure_reusable(self) -> int | None:
+        """Estimate the free space inside its files. None if units take their files with them."""
+        return None
+
+    def vacuum(self) -> None:
+        """Make the space of the rows that have left reusable."""
+
+    def plan_shrink(self) -> list[ShrinkStep]:
+        """List the rewrites that would return the reusable space."""
+        return []
+
+    def shrink(self, step: ShrinkStep) -> int:
+        """Run one rewrite, and return the new size."""
+        return step.size_bytes
+
+
+def read_table_profile(connection: Connection, dataset: Dataset, *, is_one_database: bool) -> CopyProfile:
+    """Return how rows leave a hot table."""
+    is_by_rows = moves_by_rows(connection, dataset)
+    return CopyProfile(
+        hot_copies=is_by_rows + (not is_one_database),
+        deletes_rows=is_by_rows,
+        writes_wal=True,
+        compresses_wal=table_space.compresses_wal(connection),
+    )
+
+
+def _take_hot_rows(moves: Sequence[Move]) -> bool:
+    return any(move.transition in (Transition.HOT_TO_WARM, Transition.MERGE) for move in moves)
+
+
+class _TableSpace(DatasetSpace):
+    def _read(self, database: Postgres) -> AbstractContextManager[Connection]:
+        return database.transaction("measure", self.dataset.name, read_only=True, lock_timeout_ms=LOCK_TIMEOUT_MS)
+
+    def _is_by_rows(self) -> bool:
+        if not self.dataset.table:
+            return False
+        with self._read(self.stores.hot) as connection:
+            return moves_by_rows(connection, self.dataset)
+
+    def copies_hot_rows(self) -> bool:
+        return not self.stores.is_one_database or self._is_by_rows()
+
+    def read_profile(self, moves: Sequence[Move]) -> CopyProfile:
+        if not _take_hot_rows(moves):  # the hot database may be down meanwhile
+            return CopyProfile(writes_wal=True)
+        with self._read(self.stores.hot) as connection:
+            return read_table_profile(connection, self.dataset, is_one_database=self.stores.is_one_database)
+
+    def sample_rows(self, moves: Sequence[Move], *, with_lake: bool = False) -> RowSizes:
+        dataset, child_bytes = self.dataset, 0.0
+        database = self.stores.hot if _take_hot_rows(moves) else self.stores.warm
+        with self._read(database) as connection:
+            if not (table := self._choose_table(connection, moves)):
+                return RowSizes()
+            span = Unit(dataset.name, moves[0].unit.begin, moves[-1].unit.end)
+            key = () if dataset.append_only else dataset.key
+            sample = table_space.sample_table(connection, table, key, times.unit_condition(span, dataset))
+            if not sample.row_count:
+                sample = table_space.sample_table(connection, table, key)
+            if dataset.children and table == dataset.table:
+                parents, *children = (table_space.sample_table(connection, m.table, m.key) for m in dataset.family)
+                total_bytes = sum(child.row_count * (child.table_bytes + child.key_bytes) for child in children)
+                child_bytes = total_bytes / max(1.0, parents.row_count)
+        if not with_lake:
+            return RowSizes(sample.table_bytes, sample.key_bytes, child_bytes=child_bytes)
+        from tiering.lifecycle.space.lake_sample import size_table_rows
+
+        return replace(size_table_rows(database, dataset, sample), child_bytes=child_bytes)
+
+    def _choose_table(self, connection: Connection, moves: Sequence[Move]) -> str:
+        """Choose one partition where there are any: a scan of their parent would lock them all."""
+        dataset, unit = self.dataset, max(moves, key=lambda move: move.size_bytes).unit
+        if not _take_hot_rows(moves):
+            table = partitions.warm_partition(unit)
+        elif moves_by_rows(connection, dataset):
+            table = partitions.late_partition(connection, dataset)
+        else:
+            partition = partitions.find_partition(connection, dataset, dataset.hot_table, unit)
+            table = partition.name if partition else partitions.late_partition(connection, dataset)
+        return table if partitions.relation_exists(connection, table) else ""
+
+    def find_wal_lag(self, moves: Sequence[Move]) -> tuple[int, str]:
+        lags = []
+        for database in {self.stores.warm, self.stores.hot if _take_hot_rows(moves) else self.stores.warm}:
+            with self._read(database) as connection:
+                lags.append(table_space.find_wal_lag(connection))
+        return max(lags)
+
+    def count_waiting_bytes(self) -> int:
+        if not self.dataset.parent:
+            return 0
+        with self._read(self.stores.hot) as connection:
+            table = partitions.late_partition(connection, self.dataset)
+            if not partitions.relation_exists(connection, table):
+                return 0
+            size_bytes, free_bytes = table_space.measure_table(connection, table)
+            return 2 * (size_bytes - free_bytes) if partitions.has_rows(connection, table) else 0  # and their copy
+
+    def measure_reusable(self) -> int | None:
+        if not self._is_by_rows():
+            return None
+        with self._read(self.stores.hot) as connection:
+            return table_space.measure_table(connection, self.dataset.table)[1]
+
+    def vacuum(self) -> None:
+        if not self.dataset.table:
+            return
+        with self._read(self.stores.warm) as connection:
+            moved_count = ledger.count_unswept_rows(connection, self.dataset.name)
+        if not moved_count or not self._is_by_rows():
+            return
+        with self._read(self.stores.hot) as connection:
+            row_count = table_space.read_row_estimate(connection, self.dataset.table)
+            late_table = partitions.late_partition(connection, self.dataset)
+        if moved_count >= VACUUM_SHARE_MIN * row_count:
+            table_rewrite.vacuum_table(self.stores.hot, self.dataset.table, truncates=False)
+        if self.dataset.parent:
+            table_rewrite.vacuum_table(self.stores.hot, late_table, truncates=True)
+
+    def plan_shrink(self) -> list[ShrinkStep]:
+        if not self._is_by_rows():
+            return []
+        with self._read(self.stores.hot) as connection:
+            tables = table_space.list_leaf_tables(connection, self.dataset.table)
+        return [self._plan_rewrite(table) for table in tables]
+
+    def _plan_rewrite(self, table: str) -> ShrinkStep:
+        with self._read(self.stores.hot) as connection:
+            table_rewrite.require_rewritable(connection, table)
+            size_bytes, reusable_bytes = table_space.measure_table(connection, table)
+            obstacle = table_rewrite.find_repack_obstacle(connection, table)
+        method, lock = "pg_repack", "blocks reads and writes briefly at its start and end, and DDL throughout"
+        if obstacle:
+            method, lock = "VACUUM FULL", f"blocks all reads and writes until it ends (ACCESS EXCLUSIVE); {obstacle}"
+        return ShrinkStep("hot", table, method, lock, size_bytes, reusable_bytes, size_bytes - reusable_bytes)
+
+    def shrink(self, step: ShrinkStep) -> int:
+        try:
+            table_rewrite.rewrite_table(self.stores.hot, step.location, is_online=step.method == "pg_repack")
+        except errors.CommitConflict as exc:
+            hint = "Find it in pg_stat_activity, and run again when it has ended."
+            raise errors.CommitConflict("shrink", step.location, "a long transaction uses it", hint) from exc
+        with self._read(self.stores.hot) as connection:
+            return partitions.size_bytes(connection, step.location)
+
+
+class _CollectionSpace(DatasetSpace):
+    def _collection(self, store: str) -> locations.DatasetCollection:
+        locate = locations.hot_collection if store == "hot" else locations.warm_collection
+        return locate(self.stores, self.dataset)
+
+    def _measure(self, store: str) -> tuple[int, int]:
+        from tiering.lifecycle.stores.collection_space import measure_collection
+
+        place = self._collection(store)
+        return measure_collection(place.documents, place.collection)
+
+    def copies_hot_rows(self) -> bool:
+        return True
+
+    def read_profile(self, moves: Sequence[Move]) -> CopyProfile:
+        return DOCUMENT_COPIES
+
+    def sample_rows(self, moves: Sequence[Move], *, with_lake: bool = False) -> RowSizes:
+        if not with_lake:
+            return RowSizes()
+        from tiering.lifecycle.space.lake_sample import size_documents
+
+        place = self._collection("hot" if _take_hot_rows(moves) else "warm")
+        return size_documents(place.documents, place.collection, self.dataset)
+
+    def measure_reusable(self) -> int | None:
+        return self._measure("hot")[1] + self._measure("warm")[1]
+
+    def plan_shrink(self) -> list[ShrinkStep]:
+        steps = []
+        lock = "blocks only drops and index builds. It frees nothing on secondaries, nor what moved in the last minutes"
+        for store in ("hot", "warm"):
+            place = self._collection(store)
+            if place.documents.is_router:
+                hint = "Run `compact` on the members of each shard."
+                raise errors.PermanentError("shrink", place.collection, "mongos has no command `compact`", hint)
+            size_bytes, reusable_bytes = self._measure(store)
+            if size_bytes:
+                steps.append(ShrinkStep(store, place.collection, "compact", lock, size_bytes, reusable_bytes, 0))
+        return steps
+
+    def shrink(self, step: ShrinkStep) -> int:
+        from tiering.lifecycle.stores.collection_space import compact_collection
+
+        place = self._collection(step.store)
+        compact_collection(place.documents, place.collection)
+        return self._measure(step.store)[0]

@@ -1,0 +1,77 @@
+"""The space of moved rows: report where it is, make it reusable after the sweep, and return it on request."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from tiering import errors
+from tiering.lifecycle.definitions.check import require_definition
+from tiering.lifecycle.integrity import marks
+from tiering.lifecycle.space.kinds import space_of
+from tiering.model import Dataset
+from tiering.model.space import ShrinkStep, SpaceUsage
+from tiering.stores.ledger import space as ledger
+from tiering.stores.ledger.survey import lease_owners
+from tiering.stores.ledger.units import append_audit
+from tiering.stores.opening import Stores
+
+log = logging.getLogger(__name__)
+
+
+def read_usage(stores: Stores, dataset: Dataset) -> SpaceUsage | None:
+    """Measure a dataset's space. None if a store does not answer, which must not fail the report that it is part of."""
+    try:
+        reusable_bytes = space_of(stores, dataset).measure_reusable()
+        with stores.warm.transaction("measure", dataset.name, read_only=True) as connection:
+            trash_bytes = ledger.sum_trash_bytes(connection, dataset.name)
+            if reusable_bytes is None:
+                saved_bytes = ledger.sum_saved_bytes(connection, dataset.name)
+                return SpaceUsage(trash_bytes, 0, max(0, saved_bytes - trash_bytes))
+            return SpaceUsage(trash_bytes, reusable_bytes, ledger.read_shrunk_bytes(connection, dataset.name))
+    except errors.TieringError as exc:
+        log.info("disk space is unknown dataset=%s cause=%s", dataset.name, exc.cause)
+        return None
+
+
+def vacuum_tables(stores: Stores) -> None:
+    """Vacuum the tables that rows have left since the last sweep. Autovacuum makes up for a failure."""
+    for dataset in stores.policies.datasets:
+        try:
+            space_of(stores, dataset).vacuum()
+        except errors.TieringError as exc:
+            log.warning("not vacuumed dataset=%s cause=%s", dataset.name, exc.cause)
+
+
+def plan_shrink(stores: Stores, dataset: Dataset) -> list[ShrinkStep]:
+    """List the rewrites that would return a dataset's reusable space. Read-only."""
+    require_definition(stores, dataset)
+    return space_of(stores, dataset).plan_shrink()
+
+
+def shrink_dataset(stores: Stores, dataset: Dataset, steps: Sequence[ShrinkStep], actor: str) -> list[int]:
+    """Run the rewrites, and return the new sizes.
+
+    Raises:
+        LeaseHeld: a move of the dataset, or another shrink, is running.
+        NotOwner, NotReconciled: the database is a copy, or the stores diverge.
+    """
+    from tiering.lifecycle.install import install_dataset  # a slow import
+
+    marks.require_reconciled(stores, "shrink")
+    hint, new_sizes = "Run again when it has ended.", []
+    with stores.warm.lock_operation("shrink", dataset.name, hint):
+        with stores.warm.transaction("list moves of", dataset.name, read_only=True) as connection:
+            for owner in lease_owners(connection, dataset.root.name).values():
+                raise errors.LeaseHeld("shrink", dataset.name, f"{owner} is moving its rows", hint)
+        # A rewrite forgets the defaults of added columns and hides a migration's traces, so both are recorded first.
+        install_dataset(stores, dataset)
+        for step in steps:
+            new_sizes.append(space_of(stores, dataset).shrink(step))
+            returned_bytes = max(0, step.size_bytes - new_sizes[-1])
+            with stores.warm.transaction("record the shrink of", dataset.name) as connection:
+                ledger.add_shrunk_bytes(connection, dataset.name, returned_bytes)
+                details = {"location": step.location, "method": step.method, "bytes": returned_bytes}
+                append_audit(connection, actor, "shrink", dataset.name, None, details)
+        install_dataset(stores, dataset)  # or the new file, with later deletes, could be taken for a TRUNCATE
+    return new_sizes

@@ -1,0 +1,105 @@
+"""Free the space of a table's deleted rows: VACUUM makes it reusable; VACUUM FULL and pg_repack return it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+from contextlib import closing
+
+from psycopg2.extensions import connection as Connection
+
+from tiering import errors
+from tiering.stores.postgres.connection import (
+    LOCK_TIMEOUT_MS,
+    Postgres,
+    execute,
+    execute_format,
+    fetch,
+    fetch_value,
+    map_errors,
+)
+from tiering.stores.postgres.partitions import regclass
+from tiering.stores.postgres.urls import parse_url
+
+REPACK_DIRECTORIES = ("/usr/lib/postgresql/{}/bin", "/usr/pgsql-{}/bin")
+"""Where Debian and Red Hat install it, outside PATH."""
+REPACK_WAIT_SECONDS = 60
+_IRREGULAR_VARIABLES = {"dbname": "PGDATABASE", "connect_timeout": "PGCONNECT_TIMEOUT", "application_name": "PGAPPNAME"}
+
+
+def vacuum_table(database: Postgres, table: str, *, truncates: bool) -> None:
+    """Vacuum a table at autovacuum's pace, unless it is locked. Only with `truncates` can that block anyone."""
+    with closing(database.connect("vacuum")) as connection, map_errors("vacuum", table):
+        connection.autocommit = True
+        execute(connection, "SET vacuum_cost_delay = 2; SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
+        execute_format(connection, f"VACUUM (SKIP_LOCKED, TRUNCATE {truncates}) {{}}", table)
+
+
+def require_rewritable(connection: Connection, table: str) -> None:
+    """Raise unless the role may rewrite a table, and no pg_repack is at work on it."""
+    statement = """SELECT pg_has_role(relowner, 'USAGE') OR pg_has_role(datdba, 'USAGE'), relowner::regrole::text,
+                       EXISTS (SELECT FROM pg_trigger WHERE tgrelid = c.oid AND tgname = 'repack_trigger')
+                   FROM pg_class c, pg_database WHERE c.oid = %s::regclass AND datname = current_database()"""
+    [(is_allowed, owner, has_trigger)] = fetch(connection, statement, (regclass(table),))
+    if not is_allowed:
+        raise errors.AccessDenied("shrink", table, f"it belongs to {owner}", "Connect as a member of that role.")
+    if has_trigger:
+        hint = "If no pg_repack is running, clean up: `DROP EXTENSION pg_repack CASCADE; CREATE EXTENSION pg_repack`."
+        raise errors.PermanentError("shrink", table, "pg_repack is rewriting it, or was killed while it did", hint)
+
+
+def find_repack_obstacle(connection: Connection, table: str) -> str:
+    """Say why pg_repack cannot rewrite a table; empty if it can."""
+    if not fetch(connection, "SELECT FROM pg_extension WHERE extname = 'pg_repack'"):
+        return "the database lacks the extension pg_repack"
+    if not _find_repack(connection):
+        return "the program pg_repack is not on PATH"
+    if not fetch_value(connection, "SELECT has_schema_privilege('repack', 'CREATE')"):
+        return "the role may not use pg_repack"
+    if table.startswith("_timescaledb"):
+        return "pg_repack is not used on hypertables"
+    has_key = fetch(connection, "SELECT FROM repack.primary_keys WHERE indrelid = %s::regclass", (regclass(table),))
+    return "" if has_key else "pg_repack needs a primary key"
+
+
+def _find_repack(connection: Connection) -> str | None:
+    packages = os.pathsep.join(place.format(connection.server_version // 10000) for place in REPACK_DIRECTORIES)
+    return shutil.which("pg_repack", path=packages) or shutil.which("pg_repack")
+
+
+def rewrite_table(database: Postgres, table: str, *, is_online: bool) -> None:
+    """Rewrite a table with pg_repack or VACUUM FULL. Neither cancels another session, and a failure changes nothing."""
+    with closing(database.connect("shrink")) as connection, map_errors("shrink", table):
+        connection.autocommit = True
+        file_query = "SELECT pg_relation_filenode(%s::regclass)", (regclass(table),)
+        old_file = fetch_value(connection, *file_query)
+        execute(connection, "SET statement_timeout = 0; SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))
+        if is_online:
+            messages = _run_repack(database, connection, table)
+        else:
+            execute_format(connection, "VACUUM (FULL, ANALYZE) {}", table)
+            messages = " ".join(connection.notices)
+        if fetch_value(connection, *file_query) == old_file:  # both can skip a table, and still report success
+            cause = " ".join(messages.split())[-800:] or "it was skipped"
+            raise errors.PermanentError("shrink", table, cause, "The table is unchanged. Correct that, and run again.")
+
+
+def _run_repack(database: Postgres, connection: Connection, table: str) -> str:
+    """Run pg_repack and return its messages. It connects by libpq's variables, which no process list shows."""
+    parameters = parse_url(database.url, database.name) | {"dbname": connection.info.dbname}
+    parameters["options"] = f"{parameters.get('options', '')} -c row_security=off"  # hidden rows would be lost
+    environment = {name: value for name, value in os.environ.items() if name.startswith(("PG", "KRB5", "HOME"))}
+    for name, value in parameters.items():
+        environment[_IRREGULAR_VARIABLES.get(name, f"PG{name.replace('_', '').upper()}")] = str(value)
+    options = ("--no-password", "--no-superuser-check", "--no-kill-backend", f"--wait-timeout={REPACK_WAIT_SECONDS}")
+    command = [str(_find_repack(connection)), *options, f"--table={regclass(table)}"]
+    with subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment
+    ) as process:
+        try:
+            return process.communicate()[0].decode(errors="replace")
+        finally:
+            process.send_signal(signal.SIGINT)  # after Ctrl-C: a killed pg_repack would leave its trigger behind
+            process.wait(REPACK_WAIT_SECONDS)

@@ -1,0 +1,108 @@
+"""Measure the disk space of PostgreSQL's tables and WAL. Read-only; a sample has a fixed number of pages."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from psycopg2 import sql
+from psycopg2.extensions import connection as Connection
+
+from tiering.stores.postgres import partitions
+from tiering.stores.postgres.connection import fetch, fetch_one, fetch_value, identifier
+from tiering.stores.postgres.rows.catalog import TREE
+
+PAGE_BYTES, SAMPLE_PAGES = 8192, 512
+ROW_HEADER_BYTES, INDEX_HEADER_BYTES = 34, 12
+"""With the line pointer, and for a row the usual padding."""
+INDEX_FILL, TOAST_CHUNK_BYTES = 0.9, 2000
+ALL_ROWS = sql.SQL("true")
+
+_WAL_READERS = """
+    SELECT 'the replication slot ' || slot_name, restart_lsn FROM pg_replication_slots WHERE NOT temporary
+    UNION ALL SELECT 'the replica ' || application_name, flush_lsn FROM pg_stat_replication
+              WHERE state IN ('streaming', 'catchup')
+    UNION ALL SELECT 'the server''s archive_command', max(
+                  (substr(file, 9, 8) || '/0')::pg_lsn + (('x' || substr(file, 17, 8))::bit(32)::bigint + 1)
+                  * pg_size_bytes(current_setting('wal_segment_size'))::numeric)
+              FROM pg_stat_archiver, unnest(ARRAY[last_archived_wal, last_failed_wal]) file
+              WHERE file ~ '^[0-9A-F]{24}$' AND current_setting('archive_mode') <> 'off'
+                AND coalesce(last_archived_wal ~ '^[0-9A-F]{24}$' OR last_failed_time > last_archived_time, true)"""
+
+
+@dataclass(frozen=True, slots=True)
+class TableSample:
+    """Some rows of a table.
+
+    Attributes:
+        rows: a relation of them, page by page in random order.
+        row_count: the estimated number of such rows in the whole table.
+        table_bytes, key_bytes: the mean size of one in a new table, and in an index of the key.
+    """
+
+    table: str
+    rows: sql.Composable
+    row_count: float
+    table_bytes: float
+    key_bytes: float
+
+
+def sample_table(
+    connection: Connection, table: str, key: Sequence[str] = (), where: sql.Composable = ALL_ROWS
+) -> TableSample:
+    """Measure rows that meet a condition, as they are stored. No value is decompressed or fetched from TOAST."""
+    size_query = f"{TREE} SELECT sum(pg_relation_size(id))::float8 FROM tree"
+    heap_bytes = fetch_value(connection, size_query, {"table": partitions.regclass(table)})
+    fraction = min(1.0, SAMPLE_PAGES * PAGE_BYTES / (heap_bytes or 1))
+    names = [name for name, _, _ in partitions.described_columns(connection, table)]
+    source = sql.SQL("FROM {} TABLESAMPLE SYSTEM ({}) REPEATABLE (0) WHERE {}").format(
+        identifier(table), sql.Literal(100 * fraction), where
+    )
+    sums = sql.SQL(", ").join(sql.SQL("sum(pg_column_size({}))").format(sql.Identifier(name)) for name in names)
+    [(count, totals)] = fetch(connection, sql.SQL("SELECT count(*), ARRAY[{}] {}").format(sums, source))
+    rows = sql.SQL("(SELECT * {} ORDER BY hashtext(split_part(ctid::text, ',', 1)), ctid) sampled").format(source)
+    if not count:
+        return TableSample(table, rows, 0.0, 0.0, 0.0)
+    means = {name: (total or 0) / count for name, total in zip(names, totals, strict=True)}
+    row_bytes = ROW_HEADER_BYTES + sum(means.values())
+    page_fill = 1 - min(row_bytes, TOAST_CHUNK_BYTES) / 2 / PAGE_BYTES
+    key_bytes = (INDEX_HEADER_BYTES + sum(means.get(name, 8) for name in key)) / INDEX_FILL if key else 0.0
+    return TableSample(table, rows, count / fraction, row_bytes / page_fill, key_bytes)
+
+
+def measure_table(connection: Connection, table: str) -> tuple[int, int]:
+    """Return a table's size with its indexes, and an estimate of how much of that no row needs."""
+    statement = f"""{TREE} SELECT sum(pg_total_relation_size(id))::bigint,
+                        sum(pg_relation_size(id) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0))::bigint
+                    FROM tree JOIN pg_class ON oid = id"""
+    sample = sample_table(connection, table)
+    [(total_bytes, data_bytes)] = fetch(connection, statement, {"table": partitions.regclass(table)})
+    free_bytes = max(0.0, data_bytes - PAGE_BYTES - sample.row_count * sample.table_bytes)
+    return total_bytes, round(total_bytes * free_bytes / (data_bytes or 1))
+
+
+def list_leaf_tables(connection: Connection, table: str) -> list[str]:
+    """List a table, or its partitions or chunks, smallest first."""
+    statement = f"""{TREE} SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
+                    WHERE c.oid IN (TABLE tree) AND relkind = 'r' AND pg_total_relation_size(c.oid) > 0
+                    ORDER BY pg_total_relation_size(c.oid), 1"""
+    return [name for (name,) in fetch(connection, statement, {"table": partitions.regclass(table)})]
+
+
+def read_row_estimate(connection: Connection, table: str) -> float:
+    """Return a table's row count at its last VACUUM or ANALYZE."""
+    statement = f"{TREE} SELECT sum(greatest(reltuples, 0)) FROM pg_class WHERE oid IN (TABLE tree) AND relkind = 'r'"
+    return float(fetch_value(connection, statement, {"table": partitions.regclass(table)}) or 0)
+
+
+def compresses_wal(connection: Connection) -> bool:
+    """Return whether the server compresses full-page images."""
+    return bool(fetch_value(connection, "SELECT current_setting('wal_compression') <> 'off'"))
+
+
+def find_wal_lag(connection: Connection) -> tuple[int, str]:
+    """Return how many bytes the slowest archive or replica is behind, and its name; empty if there is none."""
+    statement = f"""SELECT greatest(0, pg_current_wal_lsn() - lsn)::bigint, name FROM ({_WAL_READERS}) r (name, lsn)
+                    WHERE lsn IS NOT NULL AND NOT pg_is_in_recovery() ORDER BY lsn, name LIMIT 1"""
+    row = fetch_one(connection, statement)
+    return (row[0], row[1]) if row else (0, "")

@@ -1,0 +1,103 @@
+"""What the ledger knows of disk space in the databases. Functions join the caller's transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+
+from psycopg2.extensions import connection as Connection
+
+from tiering.model import Move, Plan
+from tiering.stores.postgres.connection import execute, fetch, fetch_value
+
+_RUNNING = "state IN ('PLANNED', 'SEALED', 'COPIED', 'VERIFIED')"
+_IN_DATABASE = "reclaimed_at IS NULL AND store IN ('hot', 'warm', 'documents')"
+
+
+def sum_extra_bytes(connection: Connection, copying: list[str], passing: list[str], since: datetime) -> int:
+    """Sum what moves have added to the databases: their reservations, their trash and new warm copies.
+
+    Args:
+        connection: to the ledger.
+        copying: the datasets whose rows are copied out of the hot tier. An exported partition of another is no copy.
+        passing: the datasets whose warm units are on their way to the lake.
+        since: the warm units of the other datasets count if they were written after this.
+    """
+    statement = f"""
+        SELECT coalesce(sum(size), 0) FROM (
+            SELECT (details->>'reserved_bytes')::bigint FROM tiering.move WHERE {_RUNNING}
+            UNION ALL SELECT size_bytes FROM tiering.trash t LEFT JOIN tiering.move USING (move_id)
+                WHERE {_IN_DATABASE} AND (t.dataset = ANY(%(copying)s) OR transition IN ('merge', 'compress'))
+            UNION ALL SELECT size_bytes FROM tiering.unit WHERE tier = 'warm' AND dataset = ANY(%(copying)s)
+                AND (dataset = ANY(%(passing)s) OR changed_at > %(since)s)
+        ) copies (size)"""
+    return int(fetch_value(connection, statement, {"copying": copying, "passing": passing, "since": since}))
+
+
+def list_begun_units(connection: Connection, dataset: str) -> set[datetime]:
+    """Return the start of each unit whose open move is sealed or has a reservation."""
+    statement = f"""SELECT begin_at FROM tiering.move WHERE dataset = %s AND {_RUNNING}
+                    AND (state <> 'PLANNED' OR details ? 'reserved_bytes')"""
+    return {begin for (begin,) in fetch(connection, statement, (dataset,))}
+
+
+def reserve_bytes(connection: Connection, sizes: Mapping[int, int]) -> None:
+    """Reserve disk space for open moves, by their id, until they end."""
+    statement = f"""UPDATE tiering.move SET details = details || jsonb_build_object('reserved_bytes', size)
+                    FROM unnest(%s::bigint[], %s::bigint[]) reserved (id, size)
+                    WHERE move_id = id AND {_RUNNING} AND NOT details ? 'reserved_bytes'"""
+    execute(connection, statement, (list(sizes), list(sizes.values())))
+
+
+def record_wait(connection: Connection, plan: Plan) -> datetime:
+    """Record that a plan's moves wait, and return since when such moves have."""
+    statement = """INSERT INTO tiering.budget_wait AS w VALUES (%s, %s, %s) ON CONFLICT (dataset, transition)
+                   DO UPDATE SET since = least(w.since, excluded.since) RETURNING since"""
+    since: datetime = fetch_value(connection, statement, (plan.dataset, plan.moves[0].transition, plan.now))
+    return since
+
+
+def end_wait(connection: Connection, dataset: str, moves: Iterable[Move]) -> None:
+    """Record that moves of these transitions make progress. A role whose moves never wait needs no right to write."""
+    if not fetch(connection, "SELECT FROM tiering.budget_wait WHERE dataset = %s", (dataset,)):
+        return
+    statement = "DELETE FROM tiering.budget_wait WHERE dataset = %s AND transition = ANY(%s)"
+    execute(connection, statement, (dataset, list({str(move.transition) for move in moves})))
+
+
+def sum_trash_bytes(connection: Connection, dataset: str) -> int:
+    """Sum a dataset's trash in the databases."""
+    statement = f"SELECT coalesce(sum(size_bytes), 0) FROM tiering.trash WHERE dataset = %s AND {_IN_DATABASE}"
+    return int(fetch_value(connection, statement, (dataset,)))
+
+
+def sum_saved_bytes(connection: Connection, dataset: str) -> int:
+    """Return by how much the moved units are smaller in the databases than when they last left the hot tier."""
+    statement = """
+        SELECT coalesce(sum(bytes_before - CASE tier WHEN 'warm' THEN size_bytes ELSE 0 END), 0) FROM tiering.unit
+        JOIN (SELECT DISTINCT ON (begin_at) begin_at, bytes_before FROM tiering.move
+              WHERE dataset = %(dataset)s AND transition = 'hot-to-warm' ORDER BY begin_at DESC, move_id DESC
+             ) moved USING (begin_at)
+        WHERE dataset = %(dataset)s"""
+    return int(fetch_value(connection, statement, {"dataset": dataset}))
+
+
+def count_unswept_rows(connection: Connection, dataset: str) -> int:
+    """Count the rows of the hot-to-warm moves that this sweep is going to close."""
+    statement = """SELECT coalesce(sum(row_count), 0) FROM tiering.move m
+                   WHERE dataset = %s AND state = 'COMMITTED' AND transition = 'hot-to-warm' AND NOT EXISTS
+                     (SELECT FROM tiering.trash t WHERE t.move_id = m.move_id AND reclaimed_at IS NULL)"""
+    return int(fetch_value(connection, statement, (dataset,)))
+
+
+def read_shrunk_bytes(connection: Connection, dataset: str) -> int:
+    """Return what `tiering shrink` has returned of a dataset."""
+    statement = "SELECT size_bytes FROM tiering.returned_space WHERE dataset = %s"
+    return int(fetch_value(connection, statement, (dataset,)) or 0)
+
+
+def add_shrunk_bytes(connection: Connection, dataset: str, size_bytes: int) -> None:
+    """Add to what `tiering shrink` has returned."""
+    statement = """INSERT INTO tiering.returned_space AS r VALUES (%s, %s)
+                   ON CONFLICT (dataset) DO UPDATE SET size_bytes = r.size_bytes + excluded.size_bytes"""
+    execute(connection, statement, (dataset, size_bytes))
