@@ -76,6 +76,7 @@ class Campaign:
         self.rows, self.sessions = defaultdict(Register), defaultdict(Register)
         self.unflushed: dict[str, Write] = {}
         self.last_writer: dict[str, int] = {}
+        self.killed_at: dict[int, float] = {}
         self.versions = (f"v{number:07d}" for number in itertools.count())
         self.think_seconds, self.is_over = 0.0, False
 
@@ -110,6 +111,7 @@ class Campaign:
             if mode == "analytical":
                 self.unflushed[version], self.last_writer[server] = write, write.worker
                 self.counts[f"{server}_journaled"] += 1
+                write.settled_at = self.killed_at.get(write.worker, write.settled_at)
             else:
                 write.settled_at = write.acknowledged_at
             if reply["value"]:  # it is in the database, or on a replica
@@ -155,6 +157,7 @@ class Campaign:
             await self.pause(worker, self.dice.uniform(0.5, 4))
             return
         os.kill(worker, signal.SIGKILL)
+        self.killed_at[worker] = time.monotonic()
         for write in self.unflushed.values():
             if write.worker == worker:
                 write.settled_at = time.monotonic()
@@ -194,7 +197,7 @@ class Campaign:
             held_back = str(await access.rejected())
         for version, write in self.unflushed.items():
             if version in held_back:
-                assert write.settled_at < time.monotonic(), f"{version} was held back, but its worker was not killed"
+                assert write.worker in self.killed_at, f"{version} was held back, but its worker was not killed"
                 self.counts["held_back"] += 1
             else:
                 write.visible_at = write.acknowledged_at

@@ -23,6 +23,7 @@ async def lifespan(app):
     assert isinstance(asyncio.get_running_loop(), uvloop.Loop)
     if hasattr(app.state, "access"):
         yield
+        await call("flush")  # uvicorn ends by raising SIGTERM again, which skips exit handlers
     else:
         async with open_access(budgets=BUDGETS) as app.state.access:
             yield
