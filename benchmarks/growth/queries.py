@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from datetime import datetime, timedelta
@@ -15,11 +16,12 @@ from functools import partial
 
 import pyarrow as pa
 
-from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out, libpq_environment
+from benchmarks.flow.commands import COMMAND
+from benchmarks.ground import OLD, BenchmarkContext, as_values, fill, lay_out, libpq_environment
 from benchmarks.growth.cost import cost
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, alternate, lower
-from benchmarks.world import DATASET, DAY, NOW, OWNER, begin, carry_out, opened
+from benchmarks.world import DATASET, DAY, NOW, OWNER, PROJECT, begin, carry_out, opened
 from tiering.embedded.binaries import find_postgres_bin
 from tiering.lifecycle.lake.lake_file import lake_key
 from tiering.lifecycle.maintenance.compact import compact_dataset
@@ -47,6 +49,7 @@ QUESTIONS = {
     "access.query_near_scan_cpu_s": ("psql", f"{SUMS} WHERE {NEAR} GROUP BY symbol"),
 }
 COMPACTED = "access.query_compacted_symbol_cpu_s"
+LONG_LIST = "access.query_long_list_cpu_s"
 TARGETS = {COMPACTED: 0.4, "access.query_near_symbol_cpu_s": 1.5, "access.query_near_scan_cpu_s": 1.5}
 
 
@@ -113,4 +116,28 @@ def fill_lake(stores: Stores, dataset: Dataset, first: datetime, days: int, minu
     return [file.location for file in files]
 
 
-GROUPS = (Group((*QUESTIONS, COMPACTED), run, full_only=tuple(TARGETS)),)
+def run_long_list(ground: BenchmarkContext) -> Iterator[Row]:
+    """Run `tiering query` with a long and a short IN list, on one hot, one warm and one cold day."""
+    settings = ground.create(NAME)
+    with opened(settings, DAY) as (stores, dataset):
+        lay_out(stores, dataset)
+        fill_lake(stores, dataset, OLD, 1, 3)
+        walk = bars.Walk(ground.seed)
+        for day in (NOW - timedelta(days=back) for back in (40, 1)):
+            fill(stores, dataset, Unit(DATASET, *unit_bounds(day, DAY)), [walk.chunk(day, 3)])
+        carry_out(stores, begin(stores, dataset, Transition.HOT_TO_WARM))
+    variables = {f"TIERING_{name.upper()}": value for name, value in as_values(settings).items()}
+    variables |= {"TIERING_POLICIES": str(PROJECT / "deployments" / "policies.yaml"), "PYTHONPATH": str(PROJECT)}
+
+    def measure(count: int) -> float:
+        symbols = ", ".join(f"'{600_000 + number}.SH'" for number in range(count))
+        statement = f"SELECT count(*) FROM {DATASET} WHERE symbol IN ({symbols})".encode()
+        command = partial(subprocess.check_output, [sys.executable, "-c", COMMAND, "query", "-", "--json"])
+        return cost(ground, lambda: command(input=statement, cwd=ground.directory, env=os.environ | variables))
+
+    pairs = alternate(partial(measure, 20_000), partial(measure, 2), ground.pairs)
+    yield lower(LONG_LIST, "s", pairs, "IN with 2 values", 3, "IN with 20,000 values: the command and PostgreSQL")
+    ground.drop(NAME)
+
+
+GROUPS = (Group((*QUESTIONS, COMPACTED), run, full_only=tuple(TARGETS)), Group((LONG_LIST,), run_long_list))

@@ -32,7 +32,8 @@ from tiering.query.damage import explain_failure
 from tiering.query.engine import DatasetScan, Progress, open_engine
 from tiering.query.explain import PROFILE_PREFIX, ExplainMode, describe_plan, split_explain
 from tiering.query.fetching import fetch_scans
-from tiering.query.plan.syntax import find_dataset_needs, require_data_only, require_select
+from tiering.query.parsing import parse_select
+from tiering.query.plan.syntax import find_dataset_needs, require_data_only
 from tiering.query.scans import plan_scan
 from tiering.query.sources import resolve_sources
 from tiering.query.statement import prepare_statement, run_statement
@@ -70,7 +71,7 @@ def query(
     login wrote the statement: it may then read untiered tables, and gets warnings about DuckDB's dialect.
 
     Raises:
-        BadQuery: the SQL is invalid, is not a single SELECT, accesses files, hosts or settings, or applies
+        BadQuery: the SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or applies
             an operation to a column that cannot give PostgreSQL's answer.
         CorruptCopy: a lake object is damaged.
         InDeepArchive: some rows must be restored first. The restore was requested, and the error says when to retry.
@@ -78,13 +79,13 @@ def query(
         StoreUnavailable: a server is down, or units moved during every attempt.
         TimedOut: the query ran for longer than `timeout`.
     """
+    explain_mode, statement = split_explain(statement)
     with (
         open_engine(stores, memory_limit, threads) as engine,
         _diagnose_bad_objects(stores) as scans,
         _enforce_timeout(timeout, engine, progress) as progress,
+        parse_select(engine, statement) as select,
     ):
-        explain_mode, statement = split_explain(statement)
-        select = require_select(duck.parse_sql(engine, statement))
         require_data_only(select)
         sources = resolve_sources(stores, select, allows_untiered=is_ad_hoc)
         column_names = {name: [column.name for column in source.columns] for name, source in sources.items()}

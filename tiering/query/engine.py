@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any
 
 import pyarrow as pa
@@ -52,7 +53,7 @@ KINDS_WITH_SPECIALS = (Kind.DECIMAL, Kind.DATE, Kind.TIMESTAMP, Kind.TIMESTAMPTZ
 """Column kinds that can have values which only `_exact` can hold."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class BoundFilter:
     """A pushed-down filter with its constants evaluated."""
 
@@ -60,10 +61,15 @@ class BoundFilter:
     operator: str
     values: tuple[Any, ...]
 
+    @cached_property
+    def extremes(self) -> tuple[Any, Any]:
+        """The least and the greatest value."""
+        return min(self.values), max(self.values)
+
     def as_sql(self, collation: str = "") -> sql.Composable:
         """Return the condition for PostgreSQL. The values are literals, because COPY takes no parameters."""
-        literals = sql.SQL(", ").join(sql.Literal(value) for value in self.values)
-        form = "{}{} IN ({})" if len(self.values) > 1 else "{}{} " + self.operator + " {}"
+        literals = sql.Literal(self.values if len(self.values) > 1 else self.values[0])
+        form = "{}{} IN {}" if len(self.values) > 1 else "{}{} " + self.operator + " {}"
         collate = sql.SQL(" COLLATE {}").format(sql.Identifier(collation)) if collation else sql.SQL("")
         return sql.SQL(form).format(sql.Identifier(self.column), collate, literals)
 
@@ -169,7 +175,9 @@ class DatasetScan(ABC):
         return max((min(self._bound_times(bound)) for bound in lower_bounds), default=EARLIEST)
 
     def _bound_times(self, bound: BoundFilter) -> Iterator[datetime]:
-        return filter(None, (time_of(self.dataset, value) for value in bound.values))
+        """Yield the earliest and the latest time of a bound, and perhaps others."""
+        times = [time_of(self.dataset, value) for value in bound.extremes]
+        return filter(None, times if all(times) else (time_of(self.dataset, value) for value in bound.values))
 
     def overlaps(self, begin: datetime | None, end: datetime | None) -> bool:
         """Return whether `[begin, end)` can contain a matching row. None means unbounded."""

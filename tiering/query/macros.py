@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pyarrow as pa
@@ -16,9 +16,11 @@ import pyarrow as pa
 from tiering import errors
 from tiering.model.text import format_bytes
 from tiering.query.engine import quote_identifier, quote_literal
+from tiering.query.plan import nodes
 from tiering.query.plan.nodes import TextOrigin
 from tiering.query.plan.operands import Macro, MacroPurpose, column_error
 from tiering.query.plan.rewrite import INTERVAL_OF_PARTS, INTERVAL_PARTS
+from tiering.query.plan.syntax import Node, walk_tree
 from tiering.query.plan.text_types import DIGITS, ComparisonFamily, decimal_conversion
 from tiering.query.stores import catalog
 from tiering.query.views import DatasetView
@@ -151,6 +153,18 @@ class Macros:
                 column, f"coalesce((SELECT chosen FROM {table} WHERE x = {stored_value}), {stored_value})"
             )
         return bool(count)
+
+
+def respell_constants(database: Postgres, select: Node, macro: Macro) -> None:
+    """Apply an EQUALITY macro to its constants in a statement. Each call would otherwise expand to all spellings."""
+    origin = macro.origin
+    with _explain_comparison_errors(origin):
+        spellings = catalog.canonical_spellings(database, origin.type, sorted(origin.constants))
+    for call in [node for node in walk_tree(select) if node.get("function_name") == macro.name]:
+        if (text := nodes.constant_text(call["children"][0], origin.type, "")) in spellings:
+            nodes.replace_node(call, nodes.text(spellings[text]))
+    remaining_texts = {nodes.constant_text(node, origin.type, "") for node in walk_tree(select)}
+    macro.origin = replace(origin, constants=origin.constants & remaining_texts)
 
 
 @contextmanager

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import json
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from decimal import Decimal
@@ -11,11 +12,12 @@ from typing import Any
 from tiering import errors
 from tiering.model import Column, Dataset, Kind
 from tiering.policy.spans import EPOCH
-from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan
+from tiering.query.engine import KINDS_WITH_SPECIALS, BoundFilter, DatasetScan, quote_literal
 from tiering.query.kinds import scan_class_of
 from tiering.query.plan.syntax import ColumnFilter, DatasetNeed, Node, count_filters
 from tiering.query.stores import duck
 
+_UNCHANGED, _CONSTANTS_AT_ONCE = "({})", 500
 _NUMBERS = (Kind.INT2, Kind.INT4, Kind.INT8, Kind.FLOAT8, Kind.DECIMAL)
 _TRUNCATING_KINDS = (Kind.TIMESTAMP, Kind.DATE)
 """The cast of a constant to these can drop a part of it, so their bounds may let more rows pass than the query does."""
@@ -62,9 +64,8 @@ def _evaluate_filter(engine: Any, condition: ColumnFilter, kind: Kind) -> BoundF
     elif kind is Kind.UUID:
         form = "({})::UUID::VARCHAR"
     else:
-        form = "({})"
-    for node in condition.values:
-        value = _evaluate_constant(engine, node, form)
+        form = _UNCHANGED
+    for value in _evaluate_constants(engine, condition.values, form):
         if is_time and isinstance(value, int):
             try:
                 values.append(EPOCH + timedelta(microseconds=value))
@@ -87,9 +88,20 @@ def _is_comparable(kind: Kind, operator: str, value: object) -> bool:
     return kind in _NUMBERS and type(value) is int and abs(value) < 2**53
 
 
-def _evaluate_constant(engine: Any, node: Mapping[str, Any], form: str) -> Any:
+def _evaluate_constants(engine: Any, constants: Sequence[Node], form: str) -> Iterator[Any]:
+    """Yield the values of constant expressions within the SQL `form`. None means that one has an error."""
+    types = {node["value"]["type"]["id"] if node["class"] == "CONSTANT" else "" for node in constants}
     try:
         with duck.map_errors("evaluate", "constant"):
-            return engine.execute(f"SELECT {form.format(duck.expression_text(engine, node))}").fetchone()[0]
+            if form == _UNCHANGED and types <= {"VARCHAR", "INTEGER", "BIGINT"}:
+                yield from (node["value"].get("value") for node in constants)
+            elif types == {"VARCHAR"}:
+                texts = json.dumps([node["value"].get("value") for node in constants])
+                statement = f"SELECT {form.format('text')} FROM unnest({quote_literal(texts)} ->> '$[*]') AS t (text)"
+                yield from (value for (value,) in engine.execute(statement).fetchall())
+            else:  # as columns, because a list would give them a common type
+                for start in range(0, len(constants), _CONSTANTS_AT_ONCE):
+                    row = duck.select_text(engine, constants[start : start + _CONSTANTS_AT_ONCE])
+                    yield from engine.execute(f"SELECT {form.format('COLUMNS(*)')} FROM ({row})").fetchone()
     except errors.TieringError:
-        return None  # running the query will report the error
+        yield None  # running the query will report the error

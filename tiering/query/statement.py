@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -18,7 +18,7 @@ from tiering.model import EXACT_COLUMN
 from tiering.query.engine import DatasetScan
 from tiering.query.export.values import NUMBER_AS_TEXT
 from tiering.query.kinds import TableScan
-from tiering.query.macros import Macros
+from tiering.query.macros import Macros, respell_constants
 from tiering.query.plan.dialect import (
     NUMERIC_CAST,
     DialectDifference,
@@ -27,7 +27,7 @@ from tiering.query.plan.dialect import (
     has_misread_json_operator,
 )
 from tiering.query.plan.nodes import UNKNOWN, ResultField, TextOrigin, is_plain_numeric
-from tiering.query.plan.operands import Macro, OperandRewriter
+from tiering.query.plan.operands import Macro, MacroPurpose, OperandRewriter
 from tiering.query.plan.rewrite import StatementRewriter
 from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, require_select, walk_tree
 from tiering.query.stores import catalog, duck
@@ -35,6 +35,7 @@ from tiering.query.summaries import rewrite_over_summaries
 from tiering.query.views import DatasetView
 from tiering.stores.opening import Stores
 
+_MACRO_CONSTANTS_MAX = 16
 _OVERFLOW = re.compile(r"Overflow in \w+ of DECIMAL|Needed scale \d+")
 _OTHER_ENGINE = "`--engine postgres` gives PostgreSQL's result."
 _JSON_HINT = "`->` and `->>` bind more loosely than AND in DuckDB. Add parentheses: `(props ->> 'plan') = 'a'`."
@@ -98,8 +99,11 @@ def prepare_statement(
     rewriter = StatementRewriter(OperandRewriter(text), partial(duck.expression_text, engine))
     new_select, outputs, warnings = select, [], []
     if any(field.origin for fields in datasets.values() for field in fields):
-        new_select = deepcopy(select)
+        new_select = json.loads(json.dumps(select))  # several times as fast as deepcopy
         outputs = rewriter.rewrite(new_select, datasets)
+    for macro in rewriter.operands.macros.values():
+        if macro.purpose is MacroPurpose.EQUALITY and len(macro.origin.constants) > _MACRO_CONSTANTS_MAX:
+            respell_constants(stores.hot, new_select, macro)
     if scans and scans[0].summary:
         new_select = rewrite_over_summaries(engine, select, scans[0], scans[0].summary)
     if names := ", ".join(sorted(rewriter.unconverted)):

@@ -40,6 +40,8 @@ from tiering.stores.warm.segments import Segments, array_columns, series_columns
 
 TABLES_PER_STATEMENT = 100
 """Tables per statement. Each costs planning time and two locks, and a server has locks for a few thousand tables."""
+STATEMENT_BYTES = 1 << 20
+"""A long IN list is repeated for each table, and the server needs about a hundred times its size to plan it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,7 +294,11 @@ def _union_relations(
     """
     select, pending_relations = sql.SQL("SELECT {} FROM ").format(column_list(column_names)), iter(relations)
     where = sql.SQL(" WHERE ") + sql.SQL(" AND ").join(tests) if tests else sql.SQL("")
+    if (first_relation := next(pending_relations, None)) is None:
+        return
     # Render this once: quoting it for each table takes as long as reading a small one.
+    pending_relations, where = chain([first_relation], pending_relations), sql.SQL(where.as_string(connection))
     separator = sql.SQL((where + sql.SQL(" UNION ALL ") + select).as_string(connection))
-    while group := list(islice(pending_relations, TABLES_PER_STATEMENT)):
+    group_size = min(TABLES_PER_STATEMENT, 1 + STATEMENT_BYTES // len(separator.string))
+    while group := list(islice(pending_relations, group_size)):
         yield sql.SQL("({}{}{}) AS united").format(select, separator.join(group), where)

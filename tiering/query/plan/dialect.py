@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 from itertools import takewhile
 from typing import Any
 
@@ -71,7 +72,7 @@ def find_differences(select: Node, text: str, columns: Iterable[Column]) -> list
     """List the differences in a statement, given the columns of its tables."""
     checker = _DialectChecker(select, text, columns)
     differences: list[DialectDifference] = []
-    for node, ancestors in _walk_expressions(select, ()):
+    for node, ancestors in _walk_expressions(select):
         differences += map(DialectDifference, checker.check_expression(node, ancestors))
         differences += checker.check_data(node, ancestors)
     return list(dict.fromkeys(differences))
@@ -98,12 +99,16 @@ class _DialectChecker:
         self._select, self._bytes = select, text.encode().lower()
         self._words = _QUOTES_AND_COMMENTS.sub(" ", text.lower())
         self._types = StatementTypes(select, columns)
+        # Each of these searches the whole statement, so it must not run for every expression.
+        self._has_words = cache(lambda pattern: re.search(pattern, self._words) is not None)
+        self._has_constant = cache(partial(_has_matching_constant, select))
+        self._has_outer_join = any(part.get("join_type", "INNER") != "INNER" for part in walk_tree(select))
 
     def check_expression(self, node: Node, ancestors: Sequence[Node]) -> Iterator[str]:
         """Yield the warnings that an expression needs whatever the data."""
         if node["class"] == "CAST" and node["cast_type"]["id"] in _CAST_WORDS:
             pattern, warning = _CAST_WORDS[node["cast_type"]["id"]]
-            if re.search(pattern, self._words):
+            if self._has_words(pattern):
                 yield warning
         elif node["type"].startswith("COMPARE_"):
             yield from self._check_comparison(node)
@@ -128,8 +133,7 @@ class _DialectChecker:
 
     def _check_characters(self, operands: list[Node], characters: str, warning: str) -> Iterator[DialectDifference]:
         sources = [self._types.columns_of(node) for node in walk_tree(operands) if node.get("class") == "COLUMN_REF"]
-        constants = walk_tree(operands if all(sources) else self._select)
-        if any(re.search(characters, _string_value(node)) for node in constants):
+        if _has_matching_constant(operands, characters) if all(sources) else self._has_constant(characters):
             yield DialectDifference(warning)
         elif sources:
             names = frozenset(column.name for columns in sources for column in columns)
@@ -151,8 +155,7 @@ class _DialectChecker:
         if node["class"] == "CONSTANT":
             return is_null(node)
         columns = self._types.columns_of(node)
-        has_outer_join = any(part.get("join_type", "INNER") != "INNER" for part in walk_tree(self._select))
-        return has_outer_join or not columns or any(column.nullable for column in columns)
+        return self._has_outer_join or not columns or any(column.nullable for column in columns)
 
     def _check_arithmetic(self, node: Node, ancestors: Sequence[Node]) -> Iterator[str]:
         name, types = _function_name(node), [self._types.of(argument) for argument in node["children"]]
@@ -174,8 +177,8 @@ class _DialectChecker:
     def _check_call(self, node: Node) -> Iterator[str]:
         first_text, second_text, *_ = [*map(_string_value, node["children"]), ""]
         match _function_name(node):
-            case "regexp_full_match" if not self._bytes[node["query_location"] :].startswith(b"regexp_full_match"):
-                if re.search(r"\bsimilar\s+to\b", self._words):
+            case "regexp_full_match" if not self._bytes.startswith(b"regexp_full_match", node["query_location"]):
+                if self._has_words(r"\bsimilar\s+to\b"):
                     yield SIMILAR_TO
                 if "~" in self._words and not re.fullmatch(r"\^[^|]*(?<!\\)\$", second_text):
                     yield REGEX_MATCH
@@ -189,15 +192,22 @@ class _DialectChecker:
                 yield SUBSTRING_PATTERN
 
 
-def _walk_expressions(part: Any, ancestors: tuple[Node, ...]) -> Iterator[tuple[Node, tuple[Node, ...]]]:
-    """Yield every expression with those around it, the outermost first."""
-    if isinstance(part, dict):
-        if "class" in part:
-            yield part, ancestors
-            ancestors = (*ancestors, part)
-        part = list(part.values())
-    for child in part if isinstance(part, list) else ():
-        yield from _walk_expressions(child, ancestors)
+def _walk_expressions(select: Node) -> Iterator[tuple[Node, tuple[Node, ...]]]:
+    """Yield every expression that is not a constant, with those around it, the outermost first."""
+    pending: list[tuple[Any, tuple[Node, ...]]] = [(select, ())]
+    while pending:
+        part, ancestors = pending.pop()
+        if isinstance(part, dict) and part.get("class") != "CONSTANT":
+            if "class" in part:
+                yield part, ancestors
+                ancestors = (*ancestors, part)
+            part = list(part.values())
+        if isinstance(part, list):
+            pending += [(child, ancestors) for child in reversed(part)]
+
+
+def _has_matching_constant(part: Any, pattern: str) -> bool:
+    return any(re.search(pattern, _string_value(node)) for node in walk_tree(part))
 
 
 def _function_name(node: Node) -> str:

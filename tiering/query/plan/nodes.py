@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
+from functools import lru_cache
 
 from tiering.query.plan.syntax import Node
 from tiering.query.plan.text_types import ComparisonFamily, TextType
@@ -159,7 +160,20 @@ def select_position(node: Node) -> int | None:
 def is_plain_numeric(node: Node, statement: str) -> bool:
     """Return whether an expression is a cast to NUMERIC without a precision, which DuckDB parses as DECIMAL(18,3)."""
     size = (node["cast_type"].get("type_info") or {}) if node.get("class") == "CAST" else {}
-    return (size.get("width"), size.get("scale")) == (18, 3) and not re.search(r"\(\s*18\s*,\s*3\s*\)", statement)
+    return (size.get("width"), size.get("scale")) == (18, 3) and not _has_default_precision(statement)
+
+
+@lru_cache(maxsize=1)
+def _has_default_precision(statement: str) -> bool:
+    return re.search(r"\(\s*18\s*,\s*3\s*\)", statement) is not None
+
+
+@lru_cache(maxsize=1)
+def _literals_by_double(statement: str) -> dict[float, set[Decimal]]:
+    literals: dict[float, set[Decimal]] = {}
+    for word in _NUMBER.findall(statement):
+        literals.setdefault(float(word), set()).add(Decimal(word))
+    return literals
 
 
 def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
@@ -177,7 +191,7 @@ def constant_text(node: Node, kind: TextType, statement: str) -> str | None:
     if not is_numeric:
         return None
     if value_type["id"] == "DOUBLE":  # it has an exponent or over 38 digits, and the parser has rounded it
-        literals = {Decimal(word) for word in _NUMBER.findall(statement) if float(word) == abs(value)}
+        literals = list(_literals_by_double(statement).get(abs(value), ()))
         return f"{literals.pop().copy_sign(Decimal(value)):f}" if len(literals) == 1 else None
     digits = (value["upper"] << 64) + value["lower"] if isinstance(value, dict) else value
     scale = (value_type.get("type_info") or {}).get("scale", 0)

@@ -60,6 +60,8 @@ class StatementTypes:
         self._columns: dict[str, list[Column]] = defaultdict(list)
         self._aliases: dict[str, list[Node]] = defaultdict(list)
         self._types_by_name: dict[str, set[NumberType]] = {}
+        self._types_by_node: dict[int, set[NumberType]] = {}
+        self._open_names = 0
         for column in columns:
             self._columns[column.name.lower()].append(column)
         for node in walk_tree(select):
@@ -73,11 +75,21 @@ class StatementTypes:
 
     def of(self, node: Node) -> set[NumberType]:
         """Return the types that an expression can have."""
+        if id(node) in self._types_by_node:
+            return self._types_by_node[id(node)]
+        types = self._of_expression(node)
+        if not self._open_names:  # otherwise an alias has only some of its types yet
+            self._types_by_node[id(node)] = types
+        return types
+
+    def _of_expression(self, node: Node) -> set[NumberType]:
         match node["class"]:
             case "COLUMN_REF":
                 return self._of_name(node["column_names"][-1].lower())
             case "CONSTANT" if node["value"]["type"]["id"] == "VARCHAR":
                 return {NumberType.INTEGER}  # it takes the type of the other operand
+            case "CONSTANT" if node["value"]["type"]["id"] == "INTEGER":
+                return {NumberType.INTEGER}
             case "CONSTANT":
                 return _match_types(_TYPE_NAMES, node["value"]["type"]["id"]) or _UNKNOWN
             case "CAST":
@@ -96,9 +108,11 @@ class StatementTypes:
         if name not in self._types_by_name:
             types = {number_type for column in self._columns[name] for number_type in _column_types(column)}
             self._types_by_name[name] = types  # for `sum(x) AS x`
+            self._open_names += 1
             for node in self._aliases[name]:
                 if node.get("column_names", [""])[-1].lower() != name:
                     types.update(self.of(node))
+            self._open_names -= 1
         return set(self._types_by_name[name] or _UNKNOWN)
 
     def _of_call(self, name: str, arguments: Sequence[Node]) -> set[NumberType]:

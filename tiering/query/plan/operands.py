@@ -90,8 +90,9 @@ class OperandRewriter:
                     return
                 raise column_error(origin, "has members that cannot be ordered after `->`")
         if shared_origin := self.common_origin(operands, origins):
+            macro_name = self.require_macro(purpose, shared_origin)
             for operand in operands:
-                nodes.wrap_in_call(operand, self.require_macro(purpose, shared_origin))
+                nodes.wrap_in_call(operand, macro_name)
             return
         for operand, origin in zip(operands, origins, strict=True):
             is_text = is_equality and origin and origin.type.family in (ComparisonFamily.ENUM, ComparisonFamily.CITEXT)

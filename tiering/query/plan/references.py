@@ -13,7 +13,7 @@ def find_table_references(part: Any, cte_names: frozenset[str] = frozenset()) ->
     if isinstance(part, list):
         for child in part:
             yield from find_table_references(child, cte_names)
-    elif isinstance(part, dict):
+    elif isinstance(part, dict) and part.get("class") != "CONSTANT":
         if part.get("type") == "BASE_TABLE" and (part["schema_name"] or part["table_name"].lower() not in cte_names):
             yield part
         for entry in part.get("cte_map", {}).get("map", ()):

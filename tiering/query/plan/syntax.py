@@ -243,11 +243,12 @@ def _comparison_filter(column: str | None, operator: str, value: Node) -> Iterat
 
 def _is_constant(node: Node, with_now: bool = False) -> bool:
     """Return whether an expression is constant or, `with_now`, never decreases over time. A subquery is neither."""
-    if any(part.get("class") == "SUBQUERY" for part in walk_tree(node)):
-        return False
     kind = node.get("class")
     if kind == "CONSTANT":
         return True
+    clauses = [part for key, part in node.items() if key not in ("child", "children")]  # those are checked below
+    if any(part.get("class") == "SUBQUERY" for part in walk_tree(clauses)):
+        return False
     if kind == "COLUMN_REF":
         return with_now and ".".join(node["column_names"]).lower() in _NOW_KEYWORDS
     if kind == "CAST":
@@ -265,23 +266,51 @@ def _is_constant(node: Node, with_now: bool = False) -> bool:
 
 
 def walk_tree(value: Any) -> Iterator[Node]:
-    """Yield every node of a tree."""
-    if isinstance(value, dict):
-        yield value
-        for child in value.values():
-            yield from walk_tree(child)
-    elif isinstance(value, list):
-        for child in value:
-            yield from walk_tree(child)
+    """Yield every node of a tree, each before its parts. A constant has no parts."""
+    pending = [value]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, dict):
+            yield part
+            if part.get("class") != "CONSTANT":
+                pending += reversed(part.values())
+        elif isinstance(part, list):
+            pending += reversed(part)
+
+
+def measure_depth(tree: Node) -> int:
+    """Return how deeply expressions, queries and joins are nested."""
+    pending: list[tuple[Any, int]] = [(tree, 0)]
+    depth_max = 0
+    while pending:
+        part, depth = pending.pop()
+        if isinstance(part, dict):
+            depth += "class" in part or "cte_map" in part or "join_type" in part
+            depth_max = max(depth_max, depth)
+            part = () if part.get("class") == "CONSTANT" else part.values()
+        pending += [(child, depth) for child in part if isinstance(child, (dict, list))]
+    return depth_max
+
+
+def measure_constant_depth(tree: Node) -> int:
+    """Return how deeply calls and operators are nested that have only constants as their operands."""
+    depths: dict[int, int] = {}
+    for node in reversed(list(walk_tree(tree))):
+        if node.get("class") in ("CONSTANT", "CAST", "FUNCTION"):
+            operands = [node["child"]] if "child" in node else node.get("children", [])
+            if all(id(operand) in depths for operand in operands):
+                depths[id(node)] = 1 + max((depths[id(operand)] for operand in operands), default=0)
+    return max(depths.values(), default=0)
 
 
 def _iter_strings(value: Any) -> Iterator[str]:
     """Yield every string in the tree in lower case, which includes every column name that the query uses."""
-    if isinstance(value, str):
-        yield value.lower()
-    elif isinstance(value, dict):
-        for child in value.values():
-            yield from _iter_strings(child)
-    elif isinstance(value, list):
-        for child in value:
-            yield from _iter_strings(child)
+    pending = [value]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, str):
+            yield part.lower()
+        elif isinstance(part, dict):
+            pending += (part["alias"], part["value"].get("value")) if part.get("class") == "CONSTANT" else part.values()
+        elif isinstance(part, list):
+            pending += part

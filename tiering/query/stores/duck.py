@@ -137,6 +137,11 @@ def parse_sql(connection: duckdb.DuckDBPyConnection, statement: str) -> dict[str
     return dict(json.loads(tree))
 
 
+def count_tokens(statement: str) -> int:
+    """Count the words, constants and operators of a text, without parsing it."""
+    return len(duckdb.tokenize(statement))
+
+
 def query_text(connection: duckdb.DuckDBPyConnection, select: Mapping[str, Any]) -> str:
     """Return the SQL of a SELECT's syntax tree."""
     tree = json.dumps({"error": False, "statements": [{"node": select}]})
@@ -146,8 +151,13 @@ def query_text(connection: duckdb.DuckDBPyConnection, select: Mapping[str, Any])
 
 def expression_text(connection: duckdb.DuckDBPyConnection, expression: Mapping[str, Any]) -> str:
     """Return the SQL of an expression's syntax tree, which is also the name of its column in a result."""
-    select = parse_sql(connection, "SELECT 1")["statements"][0]["node"] | {"select_list": [expression]}
-    return query_text(connection, select).removeprefix("SELECT ")
+    return select_text(connection, [expression]).removeprefix("SELECT ")
+
+
+def select_text(connection: duckdb.DuckDBPyConnection, expressions: Sequence[Mapping[str, Any]]) -> str:
+    """Return a SELECT of expressions, without FROM."""
+    select = parse_sql(connection, "SELECT 1")["statements"][0]["node"]
+    return query_text(connection, select | {"select_list": expressions})
 
 
 def allow_files(connection: duckdb.DuckDBPyConnection, files: Sequence[str]) -> None:

@@ -1,0 +1,72 @@
+"""Parse a statement within the limits on its size and depth, which docs/reference/limits.md states."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+
+from tiering.query.plan.syntax import BadQuery, Node, measure_constant_depth, measure_depth, require_select
+from tiering.query.stores import duck
+
+CHARACTERS_MAX, TOKENS_MAX, DEPTH_MAX = 8_000_000, 250_000, 800
+CONSTANT_DEPTH_MAX = 200
+"""DuckDB evaluates a constant operand again at each level: a sum of 800 numbers would take 20 s."""
+
+_ORDINARY_DEPTH_MAX, _FRAMES_PER_LEVEL = 64, 10
+_RECURSION_LOCK = threading.RLock()
+_PARSER_DEPTH_ERRORS = ("Max expression depth", "memory exhausted")
+
+
+@contextmanager
+def parse_select(engine: duck.Connection, text: str) -> Iterator[Node]:
+    """Yield a SELECT's syntax tree, into which the body can recurse.
+
+    Raises:
+        BadQuery: the text is not one SELECT, or is too long or too deep.
+    """
+    if len(text) > CHARACTERS_MAX:
+        raise _too_long_error(len(text), CHARACTERS_MAX, "characters")
+    if len(text) > TOKENS_MAX and (token_count := duck.count_tokens(text)) > TOKENS_MAX:
+        raise _too_long_error(token_count, TOKENS_MAX, "tokens (words, values and commas)")
+    with ExitStack() as stack:
+        try:
+            tree = duck.parse_sql(engine, text)
+        except RecursionError:
+            with _allow_deep_recursion():
+                tree = duck.parse_sql(engine, text)
+        depth = measure_depth(tree)
+        if depth > DEPTH_MAX or tree.get("error_message", "").startswith(_PARSER_DEPTH_ERRORS):
+            raise _too_deep_error()
+        if depth > _ORDINARY_DEPTH_MAX:
+            if measure_constant_depth(tree) > CONSTANT_DEPTH_MAX:
+                raise _too_deep_error("an expression of constants", CONSTANT_DEPTH_MAX)
+            stack.enter_context(_allow_deep_recursion())
+            # This pass is cubic in the depth: it takes 3 s for a sum of 600 terms.
+            engine.execute("SET disabled_optimizers = 'common_subexpressions'")
+        yield require_select(tree)
+
+
+@contextmanager
+def _allow_deep_recursion() -> Iterator[None]:
+    """Raise Python's recursion limit. All threads share it, so deep statements take turns."""
+    with _RECURSION_LOCK:
+        limit = sys.getrecursionlimit()
+        sys.setrecursionlimit(limit + DEPTH_MAX * _FRAMES_PER_LEVEL)
+        try:
+            yield
+        except RecursionError:
+            raise _too_deep_error() from None
+        finally:
+            sys.setrecursionlimit(limit)
+
+
+def _too_long_error(count: int, limit: int, noun: str) -> BadQuery:
+    hint = "Put a long list of values into a table, and write `IN (SELECT …)`."
+    return BadQuery("query", "SQL", f"the statement has {count:,} {noun}; the limit is {limit:,}", hint)
+
+
+def _too_deep_error(subject: str = "the statement", limit: int = DEPTH_MAX) -> BadQuery:
+    hint = "Each operator of a chain is one level. Group its terms: `(a + b) + (c + d)`."
+    return BadQuery("query", "SQL", f"{subject} is nested too deeply; the limit is {limit} levels", hint)
