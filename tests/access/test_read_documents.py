@@ -3,6 +3,7 @@
 import asyncio
 import random
 import re
+from collections import UserDict
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
@@ -161,3 +162,19 @@ def test_a_declared_name_stands_for_its_path(site):
         for where in ({"user_id": "u-1"}, {"author.user_id": "u-1"}):
             found = access.read("social_posts", *EVER, where=where, columns=["user_id", "tags.a", "tags.1.a", "none"])
             assert found == [{"user_id": "u-1", "tags.a": [1, 2], "tags.1.a": 2, "none": None}] * 2
+
+
+@pytest.mark.slow
+def test_ticket_fails_after_an_exception_that_is_not_ours(site):
+    async def fetch():
+        async with open_access(budgets=EASY) as access:
+            value = UserDict(a=1)
+            ticket = access.fetch("news", *EVER, where={"nested": {"$eq": value}})
+            del value.data  # the driver fails when it encodes the filter
+            with pytest.raises(AttributeError):
+                await ticket.result(60)
+            return ticket.status
+
+    with site.entered():
+        status = asyncio.run(finish(fetch()))
+    assert (status.state, status.problem) == ("failed", "AttributeError")

@@ -168,10 +168,17 @@ class TicketedReads:
             status = TicketStatus(TicketState.READY, row_count=table.num_rows)
             await self._publish(ticket, status)
             ticket.note(status, answer=table)
-        except errors.TieringError as exc:
-            status = TicketStatus(TicketState.FAILED, problem=str(exc))
-            await self._publish(ticket, status)
-            ticket.note(status, error=exc)
+        except Exception as exc:
+            is_expected = isinstance(exc, errors.TieringError)
+            # Other processes read the status, and only our own messages are known to have no secrets.
+            status = TicketStatus(TicketState.FAILED, problem=str(exc) if is_expected else type(exc).__name__)
+            if ticket.status.state is not TicketState.READY:  # otherwise a callback has failed, not the read
+                try:
+                    await self._publish(ticket, status)
+                finally:
+                    ticket.note(status, error=exc)
+            if not is_expected:
+                raise  # the event loop logs it, even if nobody waits
         finally:
             self._open.pop(request.digest, None)
 
