@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence, Set
 from dataclasses import replace
 from datetime import datetime
-from itertools import islice
 
 import pyarrow as pa
 from psycopg2.extensions import connection as Connection
@@ -42,8 +41,6 @@ from tiering.stores.ledger.records import MoveRecord, TrashRecord, UnitRecord
 from tiering.stores.ledger.superseded import clear_superseded, list_superseded, put_superseded
 from tiering.stores.ledger.units import read_units
 from tiering.stores.opening import Stores
-
-IDS_AT_ONCE = 1000
 
 
 def _trash_collection(context: MoveContext) -> DatasetCollection:
@@ -220,14 +217,11 @@ class DocumentDeletion(DeletionEffects):
 
 
 def _find_by_ids(place: DatasetCollection, keys: Iterable[bytes]) -> Iterator[RawBatch]:
-    remaining_keys = iter(keys)
-    while chunk := list(islice(remaining_keys, IDS_AT_ONCE)):
-        if len(batch := place.documents.find(place.collection, chunk)):
-            yield batch
+    return place.documents.find_batches(place.collection, list(keys))
 
 
 def _ids_in(place: DatasetCollection, batch: RawBatch) -> set[bytes]:
-    return {*document_keys(place.documents.find(place.collection, document_keys(batch)))}
+    return place.documents.find_keys(place.collection, document_keys(batch))
 
 
 def _filter_by_ids(batch: RawBatch, keys: Set[bytes]) -> RawBatch:
@@ -293,14 +287,12 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
     """
     hot, warm, count = collections.hot_collection(context), collections.warm_collection(context), 0
     for batch in _find_by_ids(warm, target.keys):
-        hot_versions, in_unit = (
-            hot.documents.find(hot.collection, document_keys(batch)),
-            _filter_by_unit(context.dataset, context.unit, batch),
-        )
-        strays = without_ids(
-            _filter_by_ids(batch, {*document_keys(_unchanged_documents(hot_versions, target))}),
-            {*document_keys(in_unit)},
-        )
+        hot_ids, selected_ids = set[bytes](), set[bytes]()
+        for hot_versions in _find_by_ids(hot, document_keys(batch)):
+            hot_ids.update(document_keys(hot_versions))
+            selected_ids.update(document_keys(_unchanged_documents(hot_versions, target)))
+        in_unit = _filter_by_unit(context.dataset, context.unit, batch)
+        strays = _filter_by_ids(batch, selected_ids - {*document_keys(in_unit)})
         times = (
             to_lake_batch(strays, context.dataset)[0].column(context.dataset.time_column).to_pylist()
             if len(strays)
@@ -309,26 +301,20 @@ def _remove_warm_documents(context: MoveContext, connection: Connection, target:
         other_units = {Unit(context.dataset.name, *unit_bounds(at, context.dataset.unit)) for at in times if at}
         for unit in other_units:
             require_no_hold(context.with_record(replace(context.record, unit=unit)), connection, "delete from")
-        for old_versions in (_filter_by_ids(in_unit, {*document_keys(hot_versions)}), strays):
+        for old_versions in (_filter_by_ids(in_unit, hot_ids), strays):
             if len(old_versions):
                 warm.documents.remove_unchanged(warm.collection, old_versions)
-                if len(_unchanged_in(warm, old_versions)):
+                if collections.find_unchanged_keys(warm, document_keys(old_versions), old_versions):
                     cause = "another transaction has locked the older versions of its documents"
                     raise errors.CommitConflict("delete from", context.unit.name, cause, "Run it again.")
         for unit in other_units:
             _recount_warm_unit(context, connection, unit)
         if _copy_to_trash(
             context,
-            unchanged_batch := _unchanged_documents(without_ids(in_unit, {*document_keys(hot_versions)}), target),
+            unchanged_batch := _unchanged_documents(without_ids(in_unit, hot_ids), target),
         ):
             count += warm.documents.remove_unchanged(warm.collection, unchanged_batch)
     return count
-
-
-def _unchanged_in(place: DatasetCollection, batch: RawBatch) -> RawBatch:
-    """Return the documents of a batch that the collection has with the same bytes."""
-    stored_batch = place.documents.find(place.collection, document_keys(batch))
-    return without_ids(stored_batch, {*document_keys(collections.differing_documents(stored_batch, batch))})
 
 
 def _recount_warm_unit(context: MoveContext, connection: Connection, unit: Unit) -> None:

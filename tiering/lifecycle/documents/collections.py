@@ -55,6 +55,8 @@ from tiering.stores.postgres import fingerprint as pghash
 
 LANES = 3
 """Batches that are retired at a time. MongoDB uses one core for each, and then waits for its journal."""
+LANE_BYTES_MAX = 6 << 20
+"""Larger batches are retired one at a time, because a lane holds several copies of its batch."""
 
 RECOPIES_MAX = 3
 """How often a copy is repeated because source documents were deleted meanwhile, before the move fails."""
@@ -194,19 +196,25 @@ def write_documents(context: MoveContext, target: DatasetCollection, batch: RawB
     with hold_lease(context):
         if target.documents.insert_missing(target.collection, batch) == len(batch):
             return batch
-        other_versions = differing_documents(target.documents.find(target.collection, document_keys(batch)), batch)
-        if not len(other_versions):
-            return batch
-        # Read the source only now: what it still has is newer than what the target had before.
-        source = hot_collection(context)
-        source_versions = source.documents.find(source.collection, document_keys(other_versions))
-        outdated_ids = {*document_keys(other_versions)} - {*document_keys(source_versions)} | {
-            *document_keys(differing_documents(source_versions, batch))
-        }
-        batch = without_ids(batch, outdated_ids)
-        move_to_trash(context, target, without_ids(other_versions, outdated_ids))
-        target.documents.insert_missing(target.collection, batch)
-        return batch
+        outdated_ids: set[bytes] = set()
+        for stored_batch in target.documents.find_batches(target.collection, document_keys(batch)):
+            other_versions = differing_documents(stored_batch, batch)
+            if other_ids := {*document_keys(other_versions)}:
+                # Read the source only now: what it still has is newer than what the target had before.
+                current_ids = find_unchanged_keys(hot_collection(context), list(other_ids), batch)
+                outdated_ids |= other_ids - current_ids
+                move_to_trash(context, target, without_ids(other_versions, outdated_ids))
+                replacements = without_ids(batch, {*document_keys(batch)} - current_ids)
+                target.documents.insert_missing(target.collection, replacements)
+        return without_ids(batch, outdated_ids)
+
+
+def find_unchanged_keys(place: DatasetCollection, keys: Sequence[bytes], batch: RawBatch) -> set[bytes]:
+    """Return those of the keys whose document in a collection has the same bytes as in the batch."""
+    unchanged_keys: set[bytes] = set()
+    for stored in place.documents.find_batches(place.collection, keys):
+        unchanged_keys |= {*document_keys(stored)} - {*document_keys(differing_documents(stored, batch))}
+    return unchanged_keys
 
 
 def differing_documents(documents: RawBatch, batch: RawBatch) -> RawBatch:
@@ -229,7 +237,7 @@ def move_to_trash(context: MoveContext, place: DatasetCollection, old_versions: 
     trash = trash_collection(context)
     trash.documents.insert_missing(trash.collection, old_versions)
     place.documents.remove_unchanged(place.collection, old_versions, place.time_field)
-    if len(place.documents.find(place.collection, document_keys(old_versions))):
+    if place.documents.find_keys(place.collection, document_keys(old_versions)):
         raise errors.CommitConflict(
             "supersede", str(context.unit), "another transaction has locked the superseded documents", "Run it again."
         )
@@ -367,10 +375,19 @@ def retire_source(context: MoveContext) -> None:
 def _remove_unchanged(context: MoveContext, place: DatasetCollection) -> None:
     """Remove in rounds with one fence each. Overlapping fences would keep a takeover waiting until the end."""
     remove = partial(place.documents.remove_unchanged, place.collection, time_field=place.time_field)
+
+    def remove_large_batches(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
+        for batch in batches:
+            if batch.size_bytes > LANE_BYTES_MAX:
+                remove(batch)
+            else:
+                yield batch
+
     batches = _read_removable_documents(context, place)
     for first in batches:
         with hold_lease(context):
-            list(map_in_background(remove, chain([first], islice(batches, 3 * LANES - 1)), LANES))
+            small_batches = remove_large_batches(chain([first], islice(batches, 3 * LANES - 1)))
+            list(map_in_background(remove, small_batches, LANES))
 
 
 def _record_superseded(context: MoveContext) -> None:
@@ -390,15 +407,17 @@ def find_moved_ids(context: MoveContext, batch: RawBatch) -> list[bytes]:
 
     A document that is in conflict with the hot one is not superseded by it.
     """
-    hot_batch, warm_batch = (
-        place.documents.find(place.collection, document_keys(batch))
+    hot_batches, warm_batches = (
+        place.documents.find_batches(place.collection, document_keys(batch))
         for place in (hot_collection(context), warm_collection(context))
     )
-    if keys := _keys_outside_unit(context, hot_batch):
-        finder = ConflictFinder(context.stores, context.dataset)
-        newer, older = documents_by_key(hot_batch), documents_by_key(batch)
-        keys = [key for key in keys if key in older and not finder.is_open(VersionPair(key, newer[key], older[key]))]
-    return keys + _keys_outside_unit(context, warm_batch)
+    finder, moved_keys = ConflictFinder(context.stores, context.dataset), []
+    for hot_batch in hot_batches:
+        if keys := _keys_outside_unit(context, hot_batch):
+            newer, older = documents_by_key(hot_batch), documents_by_key(batch)
+            pairs = (VersionPair(key, newer[key], older[key]) for key in keys if key in older)
+            moved_keys += [pair.key for pair in pairs if not finder.is_open(pair)]
+    return moved_keys + [key for warm_batch in warm_batches for key in _keys_outside_unit(context, warm_batch)]
 
 
 def _keys_outside_unit(context: MoveContext, documents: RawBatch) -> list[bytes]:

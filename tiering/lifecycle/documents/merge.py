@@ -116,7 +116,8 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
         yield collections.without_ids(batch, seen_ids)
         seen_ids.update(document_keys(batch))
         with collections.hold_lease(context):  # in any unit, because its time may have changed
-            collections.move_to_trash(context, warm, warm.documents.find(warm.collection, document_keys(batch)))
+            for old_versions in warm.documents.find_batches(warm.collection, document_keys(batch)):
+                collections.move_to_trash(context, warm, old_versions)
     for batch in warm.read(context.unit):
         yield collections.without_ids(batch, seen_ids)
         seen_ids.update(document_keys(batch))

@@ -18,8 +18,6 @@ from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.superseded import put_superseded
 
-IDS_AT_ONCE = 10_000
-
 
 def hide_in_other_files(context: MoveContext) -> None:
     """Record the other cold units' versions of the unit's hot documents as superseded. Their next merge drops them."""
@@ -32,14 +30,13 @@ def hide_in_other_files(context: MoveContext) -> None:
         # A document that was written after the move's copy has not been checked.
         finder = ConflictFinder(stores, dataset, [(record.unit.begin, record.unit.end)], record.unit)
         keys = list(set(found_keys) - finder.conflicting_keys(found_keys))
-        for start in range(0, len(keys), IDS_AT_ONCE):
-            _mark_superseded(context, record, keys[start : start + IDS_AT_ONCE])
+        _mark_superseded(context, record, keys)
 
 
 def _mark_superseded(context: MoveContext, record: UnitRecord, keys: Sequence[bytes]) -> None:
     """Mark those `_id`s that are hot with a time outside the cold unit. Such a document is the newer one."""
     hot, unit = locations.hot_collection(context.stores, context.dataset), record.unit
-    if len(batch := hot.documents.find(hot.collection, keys)):
+    for batch in hot.documents.find_batches(hot.collection, keys):
         times = to_lake_batch(batch, context.dataset)[0].column(context.dataset.time_column).to_pylist()
         newer_ids = [
             key for key, at in zip(document_keys(batch), times, strict=True) if not (at and unit.begin <= at < unit.end)

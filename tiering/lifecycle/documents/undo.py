@@ -29,8 +29,6 @@ from tiering.stores.ledger.takeover import recount_unit
 from tiering.stores.ledger.trash import remove_from_trash
 from tiering.stores.opening import Stores
 
-IDS_AT_ONCE = 1000
-
 
 class DocumentUndo:
     """Undoes and cancels the moves of a collection."""
@@ -94,7 +92,7 @@ class DocumentUndo:
             batches = (collections.without_ids(batch, excluded_ids) for batch in _read_trash(context, item))
             if is_updatable:
                 batches = (
-                    collections.without_ids(b, {*document_keys(warm.documents.find(warm.collection, document_keys(b)))})
+                    collections.without_ids(b, warm.documents.find_keys(warm.collection, document_keys(b)))
                     for b in batches
                 )
             _insert_missing(hot if item.location.startswith("hot:") else warm, batches)
@@ -186,10 +184,7 @@ def _ids_deleted_since(context: MoveContext, plan: UndoPlan, keys: Set[bytes]) -
     moves = ledger.read_moves([item.move_id for item in items])
     by_delete = {m.details.delete_number: i for i, m in zip(items, moves, strict=True) if not m.details.is_given_back}
     for place in filter(None, (trash.open_trash(context.stores, context.dataset, item) for item in by_delete.values())):
-        for start in range(0, len(wanted_ids), IDS_AT_ONCE):
-            deleted_ids.update(
-                document_keys(place.documents.find(place.collection, wanted_ids[start : start + IDS_AT_ONCE]))
-            )
+        deleted_ids.update(place.documents.find_keys(place.collection, wanted_ids))
     return deleted_ids
 
 
@@ -241,6 +236,6 @@ def _insert_missing(place: DatasetCollection, batches: Iterable[RawBatch]) -> No
     """Insert the documents whose `_id` the collection lacks, and check that it then has them all."""
     for batch in batches:
         place.documents.insert_missing(place.collection, batch)
-        if len(place.documents.find(place.collection, document_keys(batch))) < len(batch):
+        if len(place.documents.find_keys(place.collection, document_keys(batch))) < len(batch):
             cause = "documents were deleted while they were copied back"
             raise errors.CommitConflict("undo", place.collection, cause, "Run it again.")

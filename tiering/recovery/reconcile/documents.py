@@ -290,8 +290,7 @@ class _UnitRepair:
             batch = collections.without_ids(collections.without_ids(full_batch, seen_ids), in_file)
             seen_ids.update(document_keys(batch))
             hot_keys, warm_keys = (
-                {*document_keys(place.documents.find(place.collection, document_keys(batch)))}
-                for place in (self.hot, self.warm)
+                place.documents.find_keys(place.collection, document_keys(batch)) for place in (self.hot, self.warm)
             )
             if hot_keys and self.record:
                 hot_keys -= finder.find_conflicts_with(batch)

@@ -184,7 +184,7 @@ def document_ids(batch: RawBatch) -> list[bytes]:
         CorruptCopy: a document is malformed or has no `_id`.
     """
     cells = _locate_ids(batch)
-    data, kinds = bytes(batch.data), cells.kinds[0].tobytes()
+    data, kinds = batch.data, cells.kinds[0].tobytes()
     starts, ends = cells.starts[0].tolist(), (cells.starts[0] + cells.lengths[0]).tolist()
     return [kinds[i : i + 1] + data[a:b] for i, (a, b) in enumerate(zip(starts, ends, strict=True))]
 

@@ -338,17 +338,28 @@ class MongoDatabase:
                         yield batch
 
     def find(self, collection: str, ids: Sequence[bytes]) -> RawBatch:
-        """Read the documents with these `_id`s, whatever their date. Missing ones are skipped."""
+        """Like `find_batches`, in one batch: for documents whose size the caller knows."""
+        from tiering.stores.bson.batches import RawBatch
+
+        return RawBatch.from_bytes(b"".join(batch.data for batch in self.find_batches(collection, ids)))
+
+    def find_keys(self, collection: str, ids: Sequence[bytes]) -> set[bytes]:
+        """Return those of the `_id`s that exist, as `document_keys` does."""
+        from tiering.stores.bson.batches import document_keys
+
+        return {key for batch in self.find_batches(collection, ids, ["_id"]) for key in document_keys(batch)}
+
+    def find_batches(self, collection: str, ids: Sequence[bytes], fields: Sequence[str] = ()) -> Iterator[RawBatch]:
+        """Read the documents with these `_id`s, whatever their date, 16 MiB at a time. Missing ones are skipped."""
         from tiering.stores.bson.batches import RawBatch
         from tiering.stores.mongo.remove import id_groups, ids_filter, iter_raw_batches
 
-        pieces: list[bytes] = []
         with map_errors("read", collection):
             source = self._collection(collection)
             for group in id_groups(ids):
-                with closing(source.find_raw_batches(ids_filter(group))) as cursor:
-                    pieces += list(iter_raw_batches(cursor))
-        return RawBatch.from_bytes(b"".join(pieces))
+                cursor = source.find_raw_batches(ids_filter(group), fields or None, batch_size=len(group) + 1)
+                with closing(cursor):
+                    yield from filter(len, map(RawBatch.from_bytes, iter_raw_batches(cursor)))
 
     def insert_missing(self, collection: str, batch: RawBatch) -> int:
         """Insert the documents whose `_id` does not exist yet, never overwriting; return how many.

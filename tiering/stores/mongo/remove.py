@@ -133,10 +133,9 @@ class ConditionalRemoval:
         keys, unchanged = list(expected), []
         for group in id_groups(keys):
             with closing(self._collection.find_raw_batches(ids_filter(group), session=session)) as cursor:
-                batch = RawBatch.from_bytes(b"".join(iter_raw_batches(cursor)))
-            unchanged += [
-                k for k, d in zip(document_ids(batch), batch.documents(), strict=True) if expected.get(k) == d
-            ]
+                for batch in map(RawBatch.from_bytes, iter_raw_batches(cursor)):
+                    pairs = zip(document_ids(batch), batch.documents(), strict=True)
+                    unchanged += [key for key, document in pairs if expected.get(key) == document]
         if not unchanged:
             return 0
         deletes = [DeleteMany(ids_filter(group)) for group in id_groups(unchanged)]
