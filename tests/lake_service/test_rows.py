@@ -140,7 +140,10 @@ def test_wide_rows_need_less_memory_than_one_fetch_has(fresh_settings, tmp_path)
     site = SlicedTable.create(fresh_settings, tmp_path, "body text", wide, rows=600)
     with site.served(reader_bytes=32 << 20):
         assert site.sql("SELECT sum(octet_length(body)) FROM slice.cold") == [(600 * 102_400,)]
-        assert site.refusal(f"SELECT f3, hf3 FROM slice.t WHERE files <> {FILES}").startswith("53200")
+        cursors = (f"DECLARE c{number} CURSOR FOR TABLE slice.cold; FETCH c{number}" for number in range(3))
+        assert site.refusal(f"ALTER FOREIGN TABLE slice.t OPTIONS (fetch_size '1'); {'; '.join(cursors)}").startswith(
+            "53200"
+        )
         assert site.sql("SELECT count(id) FROM slice.cold") == [(600,)]
 
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     import pyarrow as pa
 
     from tiering.query.export.files import ExportFormat
+    from tiering.query.export.spool import ResultSpool
+    from tiering.stores.opening import Stores
 
 STDOUT = Path("-")
 OUT_HELP = (
@@ -26,6 +28,7 @@ OUT_HELP = (
     ".parquet or .xlsx. `-` writes CSV to stdout."
 )
 ENGINE_HELP = "What runs the statement. `postgres` gives PostgreSQL's own answer, but reads no documents."
+MEMORY_HELP = "Memory limit before spilling to disk. `auto` is a quarter of the machine's or the cgroup's memory."
 TEMP_HELP = "With `--engine postgres`, the limit on temporary tables in the hot database."
 
 
@@ -39,7 +42,7 @@ class QueryEngine(StrEnum):
 def query(
     statement: Annotated[str, typer.Argument(metavar="SQL", help="One SELECT, or `-` to read stdin.")],
     limit: Annotated[int, typer.Option(min=0, help="Rows to print; --json and --out return all.")] = 50,
-    memory: Annotated[str, typer.Option(metavar="<size>", help="Memory limit before spilling to disk.")] = "512MB",
+    memory: Annotated[str, typer.Option(metavar="<size>", help=MEMORY_HELP)] = "auto",
     out_file: Annotated[Path | None, typer.Option("--out", dir_okay=False, help=OUT_HELP)] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Do not guard formulas in CSV and TSV.")] = False,
     bom: Annotated[bool, typer.Option("--bom", help="Start CSV and TSV with a byte order mark, for Excel.")] = False,
@@ -66,12 +69,29 @@ def query(
         tiering query "SELECT * FROM market_bars" --out bars.parquet
         tiering query "SELECT age(max(ts)) FROM market_bars" --engine postgres
     """
-    from tiering.query import api
+    from tiering.query.export.spool import open_spool
 
     form = _choose_export_format(out_file, raw, bom, as_json)
     text = sys.stdin.read() if statement == "-" else statement
+    with open_current_stores() as stores, open_spool(stores.scratch_dir) as spool:
+        result, warnings = _run_query(stores, text, engine, memory, temp_mb_max, spool if form else None)
+        extra = {"warnings": warnings} if warnings else {}
+        if out_file and form:
+            _export_result(result, out_file, form, as_json, extra)
+        else:
+            _print_result(result, limit, as_json, extra)
+    for warning in warnings:
+        output.note(f"Warning: {warning}")
+
+
+def _run_query(
+    stores: Stores, text: str, engine: QueryEngine, memory: str, temp_mb_max: int, spool: ResultSpool | None
+) -> tuple[pa.Table | ResultSpool, list[str]]:
+    """Return a statement's result and its warnings. Only DuckDB uses the spool."""
+    from tiering.query import api
+
     warnings: list[str] = []
-    with open_current_stores() as stores, output.progress("reading") as advance:
+    with output.progress("reading") as advance:
 
         def progress(place: str, count: int) -> None:
             advance(count, place)
@@ -83,7 +103,7 @@ def query(
 
             result = postgres.query(stores, text, QueryOptions(now, warnings.append, progress, memory, temp_mb_max))
         else:
-            result = api.query(
+            table = api.query(
                 stores,
                 text,
                 now=now,
@@ -92,15 +112,10 @@ def query(
                 may_use_replica=True,
                 warn=warnings.append,
                 is_ad_hoc=True,
+                spool=spool,
             )
-    warnings = list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings
-    extra = {"warnings": warnings} if warnings else {}
-    if out_file and form:
-        _export_result(result, out_file, form, as_json, extra)
-    else:
-        _print_result(result, limit, as_json, extra)
-    for warning in warnings:
-        output.note(f"Warning: {warning}")
+            result = spool or table
+    return result, list(dict.fromkeys(warnings))  # a fetch that is retried repeats its warnings
 
 
 def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool) -> ExportFormat | None:
@@ -120,7 +135,9 @@ def _choose_export_format(path: Path | None, raw: bool, bom: bool, as_json: bool
     return replace(form, is_raw=raw, has_bom=bom) if form else None
 
 
-def _export_result(result: pa.Table, path: Path, form: ExportFormat, as_json: bool, extra: dict[str, Any]) -> None:
+def _export_result(
+    result: pa.Table | ResultSpool, path: Path, form: ExportFormat, as_json: bool, extra: dict[str, Any]
+) -> None:
     from tiering.query.export import files
 
     if path == STDOUT:

@@ -127,6 +127,9 @@ class SessionCursors:
             if (batch := next(cursor.batches, None)) is None:
                 return None
             size = 2 * batch.nbytes + _STREAM_BYTES  # the batch and its messages
+            if batch.nbytes <= self._usage.limits.reader_bytes:
+                # A row cannot be split, so one cursor at a time may hold a long one.
+                size = min(size, self._usage.limits.reader_bytes // 6)
             self._reserve(size)
             cursor.pending_bytes = size
             cursor.pending_rows = encode_rows(batch)

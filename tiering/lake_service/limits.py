@@ -89,6 +89,7 @@ class Cancellation:
             self.check()
 
 
-def out_of_memory(cause: str) -> Refusal:
+def out_of_memory(cause: str, advice: str = "") -> Refusal:
     """Return the error for a statement that needs more than a reader's memory."""
-    return Refusal(SqlState.OUT_OF_MEMORY, cause, "Select fewer columns, or raise TIERING_LAKE_SERVICE_READER_BYTES.")
+    hint = f"Select fewer columns, or raise TIERING_LAKE_SERVICE_READER_BYTES. {advice}"
+    return Refusal(SqlState.OUT_OF_MEMORY, cause, hint.rstrip())

@@ -14,7 +14,6 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lake_service.checks import ServedTable, describe_table, find_units
 from tiering.lake_service.limits import Cancellation, ServiceUsage, out_of_memory
-from tiering.lake_service.plan.rows import choose_batch_rows
 from tiering.lake_service.plan.statements import SliceScan
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.lake import readable
@@ -33,6 +32,7 @@ from tiering.query.engine import (
 from tiering.query.kinds import TableScan
 from tiering.query.lake import open_files
 from tiering.query.stores import duck
+from tiering.query.stores.streaming import stream_result
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.opening import Stores
 
@@ -40,8 +40,6 @@ Batches = Generator[pa.RecordBatch, None, None]
 
 _GLOBAL_SETTINGS = """SET GLOBAL TimeZone = 'UTC';
     SET GLOBAL parquet_metadata_cache = true; SET GLOBAL enable_http_metadata_cache = true"""
-_ROW_GROUPS = """SELECT file_name, max(row_group_num_rows), max(row_group_bytes / greatest(row_group_num_rows, 1))
-    FROM parquet_metadata($1) GROUP BY file_name"""
 
 
 class SliceReader:
@@ -77,13 +75,10 @@ class SliceReader:
         with self._diagnose_errors(scan, records):
             with self._cancellation.interrupting(self._engine.interrupt):
                 files, defaults = open_files(self._engine, stores, scan, records)
-                row_groups = self._engine.execute(_ROW_GROUPS, [files]).fetchall()
-            default_bytes = sum(len(text or "") for text in defaults.typed.values())
-            batch_rows = {file: choose_batch_rows(rows, size + default_bytes) for file, rows, size in row_groups}
             for file in files:
                 self._usage.count(files=1)
                 statement = f"SELECT {texts} FROM {read_parquet_call(scan, [file], defaults)} WHERE {condition}"
-                yield from self._stream(statement, batch_rows.get(file, 1))
+                yield from self._stream(statement, len(request.field_ids))
 
     @cached_property
     def _engine(self) -> Any:
@@ -92,18 +87,17 @@ class SliceReader:
         engine.execute(_GLOBAL_SETTINGS)
         return engine
 
-    def _stream(self, statement: str, batch_rows: int) -> Batches:
+    def _stream(self, statement: str, width: int) -> Batches:
         with closing(self._engine.cursor()) as connection:
-            with self._cancellation.interrupting(connection.interrupt):
-                # DuckDB counts 16 bytes for a string of any length, so its default would buffer 60,000 wide rows.
-                connection.execute("SET enable_progress_bar = false; SET streaming_buffer_size = '1B'")
-                batches = connection.execute(statement).to_arrow_reader(batch_rows)
+            connection.execute(f"{duck.SESSION_SETTINGS}; SET streaming_buffer_size = '1B'")
+            batches = stream_result(connection, statement, types=["VARCHAR"] * width)
             while True:
                 with self._cancellation.interrupting(connection.interrupt):
                     batch = next(batches, None)
                 if batch is None:
                     return
-                yield batch
+                if batch.num_rows:
+                    yield batch
 
     @contextmanager
     def _diagnose_errors(self, scan: TableScan, records: Sequence[UnitRecord]) -> Iterator[None]:
@@ -112,7 +106,9 @@ class SliceReader:
             with duck.map_stream_errors("read", scan.dataset.name):
                 yield
         except errors.StoreFull as exc:
-            raise out_of_memory(f"reading {scan.dataset.name} needs more memory than a reader has") from exc
+            raise out_of_memory(
+                f"reading {scan.dataset.name} needs more memory than a reader has", duck.COMPACT_HINT
+            ) from exc
         except (errors.StoreUnavailable, errors.PermanentError) as exc:
             if "404" in exc.cause:
                 readable.require_objects_exist(self._stores, records)

@@ -28,9 +28,11 @@ import pyarrow as pa
 from tiering import errors
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.lake import readable
+from tiering.query import memory
 from tiering.query.damage import explain_failure
 from tiering.query.engine import DatasetScan, Progress, open_engine
 from tiering.query.explain import PROFILE_PREFIX, ExplainMode, describe_plan, split_explain
+from tiering.query.export.spool import ResultSpool
 from tiering.query.fetching import fetch_scans
 from tiering.query.parsing import parse_select
 from tiering.query.plan.syntax import find_dataset_needs, require_data_only
@@ -42,7 +44,7 @@ from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
-MEMORY_LIMIT, THREADS = "512MB", 2
+MEMORY_LIMIT, THREADS = memory.AUTO, 2
 
 
 def query(
@@ -58,6 +60,7 @@ def query(
     timeout: timedelta | None = None,
     is_dry: bool = False,
     is_ad_hoc: bool = False,
+    spool: ResultSpool | None = None,
 ) -> pa.Table:
     """Run or EXPLAIN one SELECT in which each dataset is a table. Timestamps without a zone are UTC.
 
@@ -69,6 +72,7 @@ def query(
     long reads that no write depends on. `warn` is called with each reason why the result may differ from PostgreSQL's.
     `is_dry` checks the statement by running it on no rows. `is_ad_hoc` says that the holder of the database's
     login wrote the statement: it may then read untiered tables, and gets warnings about DuckDB's dialect.
+    With a `spool`, the rows go there instead of into the returned table.
 
     Raises:
         BadQuery: the SQL is invalid or too large, is not a single SELECT, accesses files, hosts or settings, or applies
@@ -101,9 +105,12 @@ def query(
             prepared = prepared.explained(PROFILE_PREFIX if explain_mode is ExplainMode.ANALYZE else "EXPLAIN ")
         fetch_scans(engine, stores, scans, progress, may_use_replica)
         duck.lock_down(engine)  # until here, only the statement's constants have been evaluated
-        result = run_statement(engine, stores, prepared, list(zip(scans, needs, strict=True)), warn)
+        scan_needs = list(zip(scans, needs, strict=True))
+        result = run_statement(engine, stores, prepared, scan_needs, warn, None if explain_mode else spool)
         if explain_mode:
-            return describe_plan(stores, planned_scans, result if explain_mode is ExplainMode.ANALYZE else None)
+            result = describe_plan(stores, planned_scans, result if explain_mode is ExplainMode.ANALYZE else None)
+            if spool:
+                spool.fill(result.to_batches())
         return result
 
 

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from tiering.query.engine import ColumnDefaults, DatasetScan, quote_identifier, quote_literal, read_parquet_call
+from tiering.query.staging import wrap_in_view
 from tiering.query.stores import duck
 from tiering.stores.bson.id_texts import HAS_NUMBER, comparable_texts, is_among
 
@@ -46,9 +47,9 @@ def hide_other_spellings(engine: duck.Connection, scan: DatasetScan, files: Sequ
                 FROM "cold versions" AS c JOIN "newer versions" AS n USING (key) WHERE c._id <> n._id"""
         )
         if warm.num_rows:
-            engine.execute(
-                f'CREATE OR REPLACE TEMP TABLE {sealed} AS FROM {sealed} ANTI JOIN "warm versions" USING (_id)'
-            )
+            hidden = _table(scan, "hidden")
+            engine.execute(f'CREATE OR REPLACE TEMP TABLE {hidden} AS SELECT _id FROM "warm versions"')
+            wrap_in_view(engine, f"{scan.dataset.name} sealed", f"ANTI JOIN {hidden} USING (_id)")
         for name in tables:
             engine.unregister(name)
     return pa.concat_tables([warm, cold.filter(is_among(cold["_id"].combine_chunks(), hot_keys))])

@@ -26,13 +26,12 @@ from tiering.query.document_versions import find_hidden_versions, hide_other_spe
 from tiering.query.engine import (
     DatasetScan,
     Progress,
-    append_batches,
     define_view,
     fill_superseded,
-    fill_table,
     quote_identifier,
 )
 from tiering.query.lake import open_files
+from tiering.query.staging import append_batches, fill_table
 from tiering.query.stores import duck
 from tiering.stores.arrow.types import arrow_schema
 from tiering.stores.bson.batches import RawBatch, id_only_batch
@@ -159,11 +158,9 @@ def _open_complete_files(
         return files
     from tiering.lifecycle.documents.collections import read_file_batches  # deferred, as this is rarely needed
 
-    for record in cold:
-        if record.location not in complete_files:  # also the parts of a compacted file
-            append_batches(
-                engine, scan, "warm", _typed_batches(scan, read_file_batches(stores, scan.dataset, record)), progress
-            )
+    older_records = [record for record in cold if record.location not in complete_files]  # also compacted ones
+    batches = (batch for record in older_records for batch in read_file_batches(stores, scan.dataset, record))
+    fill_table(engine, scan, "warm", _typed_batches(scan, batches), progress)
     return [record.location for record in cold if record.location in complete_files]
 
 
@@ -220,7 +217,7 @@ def _read_hot_outside_bounds(
     is_loaded = is_among(older_ids[0].combine_chunks(), comparable_texts(late_ids[0].combine_chunks()))
     older_ids = older_ids.filter(pc.invert(is_loaded))  # under another number type
     for batch in older_ids.to_batches(IDS_AT_ONCE):
-        yield hot.documents.find(hot.collection, list(map(parse_id, batch[0].to_pylist())))
+        yield from hot.documents.find_batches(hot.collection, list(map(parse_id, batch[0].to_pylist())))
 
 
 def _typed_batches(scan: DatasetScan, batches: Iterable[RawBatch]) -> Iterator[pa.RecordBatch]:

@@ -1,10 +1,10 @@
-"""Stage fetched rows in DuckDB, and define each dataset as a deduplicated view over all tiers."""
+"""Open DuckDB for a query, and define each dataset as a deduplicated view over all tiers."""
 
 from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -20,6 +20,7 @@ from tiering.model.trading import (
     SYMBOL_COLUMN,
 )
 from tiering.policy.spans import EARLIEST
+from tiering.query import memory
 from tiering.query.plan.aggregates import AggregateSummary
 from tiering.query.plan.syntax import Node
 from tiering.query.stores import duck
@@ -250,6 +251,8 @@ def exact_member(name: str) -> str:
 @contextmanager
 def open_engine(stores: Stores, memory_limit: str, threads: int) -> Iterator[Any]:
     """Open a DuckDB connection for one query. It spills to the scratch directory."""
+    if memory_limit == memory.AUTO:
+        memory_limit = f"{memory.default_limit_bytes()}B"
     with temporary_directory("tiering-query-", stores.scratch_dir) as spill_dir:
         engine = duck.duckdb_connection(None, memory_limit=memory_limit, threads=threads)
         try:
@@ -276,33 +279,6 @@ def single_threaded(engine: Any) -> Iterator[None]:
             yield
         finally:
             engine.execute(f"SET threads = {threads:d}")
-
-
-def fill_table(
-    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
-) -> int:
-    """Create or replace the DuckDB table `<dataset> <place>` from batches, and count their rows."""
-    table = quote_identifier(f"{scan.dataset.name} {place}")
-    columns = ", ".join(f"{quote_identifier(column.name)} {_duck_type(column)}" for column in scan.columns)
-    with duck.map_errors("fill", table):
-        engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} ({columns}, {EXACT_COLUMN} VARCHAR)")
-    return append_batches(engine, scan, place, batches, progress)
-
-
-def append_batches(
-    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
-) -> int:
-    """Add batches to the DuckDB table `<dataset> <place>`, and count their rows. Columns that they lack are NULL."""
-    table, count = quote_identifier(f"{scan.dataset.name} {place}"), 0
-    for batch in batches:
-        with duck.map_errors("fill", table):
-            # As a stream, the batch is scanned without pyarrow.dataset, which takes long to import.
-            engine.register("incoming", batch.__arrow_c_stream__())
-            engine.execute(f"INSERT INTO {table} BY NAME SELECT * FROM incoming")
-            engine.unregister("incoming")
-        progress(place, batch.num_rows)
-        count += batch.num_rows
-    return count
 
 
 def fill_superseded(engine: Any, scan: DatasetScan, groups: Sequence[tuple[pa.Array, datetime, datetime]]) -> None:
@@ -366,7 +342,7 @@ def _equality_condition(scan: DatasetScan, name: str) -> str:
 
 def read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:
     """Read lake files by field id, so that a column added after a file was written has its initial default."""
-    fields = [(c.field_id, c.name, _duck_type(c)) for c in scan.columns if c.name not in (MD5_COLUMN, RAW_COLUMN)]
+    fields = [(c.field_id, c.name, duck_type(c)) for c in scan.columns if c.name not in (MD5_COLUMN, RAW_COLUMN)]
     if {MD5_COLUMN, RAW_COLUMN} & {c.name for c in scan.columns}:
         fields.append((RAW_FIELD_ID, RAW_COLUMN, "BLOB"))
     fields += [(EXACT_FIELD_ID, EXACT_COLUMN, "VARCHAR")] if scan.wants_exact or scan.exact_identity else []
@@ -379,7 +355,8 @@ def read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: ColumnD
     return defaults.patch_exact_column(call) if scan.wants_exact else call
 
 
-def _duck_type(column: Column) -> str:
+def duck_type(column: Column) -> str:
+    """Return a column's type in DuckDB."""
     if column.kind is Kind.DECIMAL:
         return f"DECIMAL({column.precision},{column.scale})"
     return _TYPES[column.kind]

@@ -20,11 +20,11 @@ from tiering.query.engine import (
     ColumnDefaults,
     DatasetScan,
     Progress,
-    fill_table,
     quote_identifier,
 )
 from tiering.query.plan.aggregates import AggregateSummary, find_summary
 from tiering.query.plan.syntax import Node
+from tiering.query.staging import fill_table
 from tiering.query.tables import ScannedUnits, StatementSnapshot
 from tiering.stores.bson.columns import MD5_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.opening import Stores

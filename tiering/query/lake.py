@@ -18,6 +18,9 @@ from tiering.stores.opening import Stores
 
 log = logging.getLogger(__name__)
 
+CACHED_BYTES_MAX = 64 << 20
+"""DuckDB keeps what it has downloaded until it reaches its memory limit, so larger scans go without that cache."""
+
 
 def open_files(
     engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]
@@ -29,7 +32,7 @@ def open_files(
     duck.connect_to_files(engine, stores.objects, files)
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         suspects = list_damaged(connection)
-        compacted = list_compacted(connection, scan.dataset.name) if len(files) > 1 else []
+        compacted = list_compacted(connection, scan.dataset.name)
     defaults = scan.lake_defaults(engine, stores, files)
     # A location contains its content's hash, so this holds whatever has moved since `cold` was listed.
     unit_files = set(files)
@@ -42,6 +45,9 @@ def open_files(
     if damaged_file := find_damaged_object(engine, stores, unit_objects, suspects):
         raise describe_damage("read", damaged_file)
     files = [*(file.location for file in usable_files), *(file.location for file in unit_objects)]
+    if sum(record.size_bytes for record in cold) > CACHED_BYTES_MAX:
+        with duck.map_errors("open", "DuckDB"):
+            engine.execute("SET enable_external_file_cache = false")
     duck.allow_files(engine, files)
     return files, defaults
 

@@ -14,11 +14,11 @@ from tiering.model import Dataset
 from tiering.query.api import open_stored_view
 from tiering.query.engine import BoundFilter, quote_identifier, quote_literal
 from tiering.query.kinds import TableScan
+from tiering.query.stores.streaming import stream_result
 from tiering.stores.opening import Stores
 
 MEMORY, THREADS = "160MB", 1
 VALUES_LISTED_MAX = 2000
-ROWS_AT_ONCE = 2048
 
 VERSION = "coalesce(digest, version)"
 
@@ -56,8 +56,8 @@ def select_rows(
         if among[1]:
             engine.register("among", pa.table({"wanted": among[1]}))
             conditions.append(f"{among[0]} IN (FROM among)")
-        result = engine.execute(
+        select = (
             f"SELECT {select_list} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(conditions)} {clauses}"
         )
-        while rows := result.fetchmany(ROWS_AT_ONCE):
-            yield from rows
+        for batch in stream_result(engine, select):
+            yield from zip(*(column.to_pylist() for column in batch.columns), strict=True)

@@ -16,6 +16,7 @@ import pyarrow as pa
 from tiering import errors
 from tiering.model import EXACT_COLUMN
 from tiering.query.engine import DatasetScan
+from tiering.query.export.spool import ResultSpool
 from tiering.query.export.values import NUMBER_AS_TEXT
 from tiering.query.kinds import TableScan
 from tiering.query.macros import Macros, respell_constants
@@ -31,6 +32,7 @@ from tiering.query.plan.operands import Macro, MacroPurpose, OperandRewriter
 from tiering.query.plan.rewrite import StatementRewriter
 from tiering.query.plan.syntax import DIALECT, ONLY_DATA, BadQuery, DatasetNeed, Node, require_select, walk_tree
 from tiering.query.stores import catalog, duck
+from tiering.query.stores.streaming import stream_result
 from tiering.query.summaries import rewrite_over_summaries
 from tiering.query.views import DatasetView
 from tiering.stores.opening import Stores
@@ -142,34 +144,50 @@ def run_statement(
     prepared: PreparedStatement,
     scans: Sequence[tuple[DatasetScan, DatasetNeed]],
     warn: Callable[[str], None],
+    spool: ResultSpool | None,
 ) -> pa.Table:
     """Run a statement on the datasets' views. Raises BadQuery with a hint that fits DuckDB's error."""
     with _add_error_hints(stores, prepared), duck.map_errors("query", "SQL"):
         views = {need.dataset: DatasetView(engine, scan, need) for scan, need in scans}
         warnings = [*prepared.warnings, *Macros(engine, stores.hot, views).define(prepared.macros)]
-        result = _execute_with_widening(engine, prepared.text, list(views.values()))
+        result = _execute_with_widening(partial(_execute, engine, prepared.text, spool), list(views.values()))
         warnings += [warning for view in views.values() for warning in view.missing_values()]
         for difference in prepared.differences:
-            if _affects_data(difference, list(views.values()), result):
+            if _affects_data(difference, list(views.values()), spool or result):
                 warnings.append(prepared.with_other_engine(difference.warning))
     for warning in dict.fromkeys(warnings):
         warn(warning)
-    return _with_numbers_marked(result, prepared.outputs)
+    result = _with_numbers_marked(result, prepared.outputs)
+    if spool:
+        spool.schema = result.schema
+    return result
 
 
-def _affects_data(difference: DialectDifference, views: Sequence[DatasetView], result: pa.Table) -> bool:
+def _execute(engine: Any, text: str, spool: ResultSpool | None) -> pa.Table:
+    """Return a statement's result. If its rows go to a spool, that has only the columns."""
+    if spool is None:
+        return engine.execute(text).to_arrow_table()
+    relation = engine.sql(text)
+    relation.create_view("tiering result")
+    spool.fill(stream_result(engine, 'FROM "tiering result"', types=list(map(str, relation.types))))
+    return pa.Table.from_batches([], spool.schema).rename_columns(relation.columns)
+
+
+def _affects_data(difference: DialectDifference, views: Sequence[DatasetView], result: pa.Table | ResultSpool) -> bool:
     if difference.characters:
         return any(view.has_text(difference.characters, difference.columns) for view in views)
     if difference.padded_output:
         index, length = difference.padded_output
-        return any(len(str(text)) < length for text in result.column(index).drop_null().unique().to_pylist())
+        texts = (text for batch in result.to_batches() for text in batch[index].drop_null().unique().to_pylist())
+        return any(len(str(text)) < length for text in texts)
     if difference.needs_infinity:
-        floats = (column for column in result.columns if pa.types.is_floating(column.type))
+        columns = (column for batch in result.to_batches() for column in batch.columns)
+        floats = (column for column in columns if pa.types.is_floating(column.type))
         return any(not np.isfinite(column.drop_null().to_numpy()).all() for column in floats)
     return True
 
 
-def _execute_with_widening(engine: Any, text: str, views: Sequence[DatasetView]) -> pa.Table:
+def _execute_with_widening(execute: Callable[[], pa.Table], views: Sequence[DatasetView]) -> pa.Table:
     """Execute a statement. After an overflow, repeat it with wider decimals, and then with fewer decimal places.
 
     Starting with 128 bits would slow down every query and change the types in exported files.
@@ -177,13 +195,13 @@ def _execute_with_widening(engine: Any, text: str, views: Sequence[DatasetView])
     for trims in (False, True):
         try:
             with duck.map_errors("query", "SQL"):
-                return engine.execute(text).to_arrow_table()
+                return execute()
         except errors.PermanentError as exc:
             if not _OVERFLOW.search(exc.cause):
                 raise
         for view in views:
             view.widen_decimals(trims=trims)
-    return engine.execute(text).to_arrow_table()
+    return execute()
 
 
 @contextmanager

@@ -31,24 +31,26 @@ from tiering.query.engine import (
     define_view,
     exact_member,
     fill_superseded,
-    fill_table,
     quote_identifier,
     quote_literal,
 )
 from tiering.query.fetching import UNITS_HEATED_MAX
 from tiering.query.kinds import DocumentScan, TableScan
 from tiering.query.lake import open_files
+from tiering.query.staging import fill_table
+from tiering.query.stores.streaming import stream_result
 from tiering.stores.bson.columns import ID_COLUMN, RAW_COLUMN, document_columns
 from tiering.stores.bson.text import format_id
 from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.opening import Stores
 
-VALUES_AT_ONCE, DOCUMENTS_AT_ONCE = 20_000, 2048
+VALUES_AT_ONCE = 20_000
 
 Span = tuple[datetime, datetime]
 
 _TICK = timedelta(microseconds=1)
 _PUSHDOWN_KINDS = (Kind.TEXT, Kind.INT2, Kind.INT4, Kind.INT8, Kind.UUID)
+_LONG_KINDS = (Kind.TEXT, Kind.EXACT_TEXT, Kind.BYTES)
 _PLAIN_LITERAL = re.compile(r"-?\d+(\.\d+)?(e[+-]\d+)?|\d{4}-\d\d-\d\d( [\d:.]+(\+00)?)?")
 
 
@@ -109,6 +111,11 @@ def read_rows(stores: Stores, dataset: Dataset, span: Span, selection: ResultSel
             order += _sort_expressions(engine, rows, columns[name], rank)
         select_list = ", ".join(map(quote_identifier, (*selection.columns, EXACT_COLUMN)))
         direction = " DESC" if selection.newest_first else ""
+        if selection.limit and any(columns[name].kind in _LONG_KINDS for name in {*selection.columns} - {*dataset.key}):
+            # DuckDB's top-N keeps 10,000 candidates of any size, so the last time is found first.
+            time, edge = order[0], ">= (SELECT min" if selection.newest_first else "<= (SELECT max"
+            first_times = f"SELECT {time} FROM {rows} ORDER BY 1{direction} LIMIT {selection.limit}"
+            rows += f" AND {time} {edge}({time}) FROM ({first_times}))"
         statement = f"SELECT {select_list} FROM {rows} ORDER BY {', '.join(key + direction for key in order)}"
         return engine.execute(statement + (f" LIMIT {selection.limit}" if selection.limit else "")).to_arrow_table()
 
@@ -212,11 +219,10 @@ def read_lake_documents(
         files, defaults = open_files(engine, stores, scan, cold)
         hide_other_spellings(engine, scan, files)
         define_view(engine, scan, files, defaults)
-        result = engine.execute(
-            f"SELECT {RAW_COLUMN}, {is_equal} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(tests)}"
-        )
-        while batch := result.fetchmany(DOCUMENTS_AT_ONCE):
-            yield [raw for raw, equal in batch if equal], [raw for raw, equal in batch if not equal]
+        select = f"SELECT {RAW_COLUMN}, {is_equal} FROM {quote_identifier(dataset.name)} WHERE {' AND '.join(tests)}"
+        for batch in stream_result(engine, select, types=("BLOB", "BOOLEAN")):
+            rows = list(zip(batch[0].to_pylist(), batch[1].to_pylist(), strict=True))
+            yield [raw for raw, equal in rows if equal], [raw for raw, equal in rows if not equal]
 
 
 def _superseded_ids(stores: Stores, dataset: Dataset) -> list[tuple[pa.Array, datetime, datetime]]:

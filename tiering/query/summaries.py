@@ -11,9 +11,10 @@ import pyarrow as pa
 from psycopg2 import sql
 
 from tiering.model import EXACT_COLUMN, Kind
-from tiering.query.engine import DatasetScan, Progress, fill_table, quote_identifier
+from tiering.query.engine import DatasetScan, Progress, quote_identifier
 from tiering.query.plan.aggregates import AggregateSummary, combine_partial_aggregates
 from tiering.query.plan.syntax import Node
+from tiering.query.staging import fill_table
 from tiering.query.stores import duck
 
 _PLACE, _UNCHECKED = "summary", "aggregates"

@@ -21,9 +21,10 @@ from tiering.lifecycle.schema.columns import column_aligner, warm_columns
 from tiering.model import Column, Kind, Tier
 from tiering.query import summaries
 from tiering.query.defaults import warn_of_unknown_values
-from tiering.query.engine import DatasetScan, Progress, define_view, fill_table
+from tiering.query.engine import DatasetScan, Progress, define_view
 from tiering.query.lake import open_files
 from tiering.query.plan.partitions import PartitionRange, choose_partitions
+from tiering.query.staging import fill_table
 from tiering.query.stores import catalog
 from tiering.stores.ledger.records import UnitRecord
 from tiering.stores.ledger.survey import list_unit_records as homes_of

@@ -35,17 +35,25 @@ END $$;
 GRANT EXECUTE ON FUNCTION tiering_cold.list_files, tiering_cold.require_lake_known TO PUBLIC;
 
 -- The slices to create, and without bounds those to drop. A slice has the units of one cold range that begin in one
--- month, because each slice that a query reads holds memory until the query ends.
+-- month, because each slice that a query reads holds memory until the query ends. postgres_fdw holds a whole
+-- fetch in memory, so a slice with long rows fetches about 64 MB of them instead of the server's 1,000 rows.
 CREATE OR REPLACE FUNCTION tiering_cold.slice_changes(of_dataset text)
-RETURNS TABLE (name text, begins timestamptz, ends timestamptz) LANGUAGE sql STABLE AS $$
-    WITH slice AS (
-        SELECT min(begin_at) AS begins, max(end_at) AS ends FROM tiering_cold.lake_units(of_dataset)
+RETURNS TABLE (name text, begins timestamptz, ends timestamptz, fetch_rows bigint) LANGUAGE sql STABLE AS $$
+    WITH wide AS MATERIALIZED (
+        SELECT begin_at, max((details ->> 'row_bytes_max')::bigint) AS row_bytes FROM tiering.move
+        WHERE dataset = of_dataset AND state IN ('COMMITTED', 'RECLAIMED')
+          AND (details ->> 'row_bytes_max')::bigint > 64000
+        GROUP BY begin_at
+    ), slice AS (
+        SELECT min(begin_at) AS begins, max(end_at) AS ends, 1 + 64000000 / max(row_bytes) AS fetch_rows
+        FROM tiering_cold.lake_units(of_dataset) LEFT JOIN wide USING (begin_at)
         GROUP BY date_trunc('month', begin_at, 'UTC'),
                  width_bucket(begin_at, ARRAY(SELECT begins FROM tiering.cold_ranges(of_dataset) ORDER BY 1))
     )
-    SELECT name, begins, ends
+    SELECT name, begins, ends, fetch_rows
     FROM (SELECT *, of_dataset || to_char(begins AT TIME ZONE 'UTC', ' YYYY-MM ')
-                    || left(encode(sha256(timestamptz_send(begins) || timestamptz_send(ends)), 'hex'), 12) AS name
+                    || left(encode(sha256(timestamptz_send(begins) || timestamptz_send(ends)
+                                          || coalesce(int8send(fetch_rows), '')), 'hex'), 12) AS name
           FROM slice) wanted
     FULL JOIN (SELECT relname::text AS name FROM pg_inherits JOIN pg_class ON oid = inhrelid
                WHERE inhparent = to_regclass(format('tiering_cold.%I', of_dataset)) AND relkind = 'f') present
@@ -71,10 +79,11 @@ BEGIN
             EXECUTE format('DROP FOREIGN TABLE tiering_cold.%I', change.name);
         ELSE
             EXECUTE format('CREATE FOREIGN TABLE tiering_cold.%I PARTITION OF %s FOR VALUES FROM (%L) TO (%L)
-                                SERVER tiering_lake OPTIONS (schema_name %L, table_name %L)',
+                                SERVER tiering_lake OPTIONS (schema_name %L, table_name %L%s)',
                            change.name, parent, tiering.marker_bound(change.begins, scale),
                            tiering.marker_bound(change.ends, scale), of_dataset,
-                           floor(extract(epoch FROM change.begins)) || '_' || ceil(extract(epoch FROM change.ends)));
+                           floor(extract(epoch FROM change.begins)) || '_' || ceil(extract(epoch FROM change.ends)),
+                           ', fetch_size ' || quote_literal(change.fetch_rows));
         END IF;
     END LOOP;
     IF FOUND THEN

@@ -8,16 +8,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-BATCH_ROWS_MAX, BATCH_BYTES = 8192, 1 << 20
-
-
-def choose_batch_rows(group_rows: int, row_bytes: float) -> int:
-    """Choose the rows per batch from a file's largest row group, and the average row of its widest one.
-
-    Both matter: dictionary encoding hides the size of repeated values, but the writer has limited the group by it.
-    """
-    return max(1, min(BATCH_ROWS_MAX, group_rows, int(BATCH_BYTES / max(1, row_bytes))))
-
 
 def encode_rows(batch: pa.RecordBatch) -> pa.BinaryArray:
     """Return a DataRow message for each row of a batch of text columns."""

@@ -149,7 +149,12 @@ def write_batches(
             key = lake_key(unit, dataset.unit, file.receipt.sha256)
             context = context.with_record(context.advance_and_commit(State.SEALED, target=stores.location(key)))
             receipt = file.upload(unit, key, _object_lock_end(context), first_class(dataset, unit.end, context.now))
-    object_details = MoveDetails(object_key=key, sha256=receipt.sha256, field_id_max=max(c.field_id for c in columns))
+    object_details = MoveDetails(
+        object_key=key,
+        sha256=receipt.sha256,
+        row_bytes_max=file.receipt.row_bytes_max,
+        field_id_max=max(c.field_id for c in columns),
+    )
     return context.advance_and_commit(
         state, row_count=receipt.row_count, bytes_after=receipt.size_bytes, details=object_details | details()
     )

@@ -9,6 +9,7 @@ import codecs
 import gzip
 import json
 import os
+from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,7 +21,9 @@ from pyarrow import compute, csv, parquet
 from tiering.errors import BadArgument, PermanentError
 from tiering.model.plain import plain
 from tiering.query.export import xlsx
+from tiering.query.export.spool import ResultSpool
 from tiering.query.export.values import NUMBER_AS_TEXT, exact_text, python_values
+from tiering.stores.arrow.sizes import split_batch
 
 _TEXT_FORMATS = {"": "csv", ".txt": "csv", ".ndjson": "jsonl"} | {f".{n}": n for n in ("csv", "tsv", "json", "jsonl")}
 _FORMATS = _TEXT_FORMATS | {".parquet": "parquet", ".pq": "parquet", ".xlsx": "xlsx"}
@@ -29,7 +32,7 @@ _DELIMITERS = {"csv": ",", "tsv": "\t"}
 # Source: https://owasp.org/www-community/attacks/CSV_Injection
 _FORMULA = "^([\t\r\n]| *[-=+@\uff0d\uff1d\uff0b\uff20])"
 _NEGATIVE_NUMBER = r"^-\d+(\.\d+)?([eE][-+]?\d+)?$"
-ROWS_AT_ONCE = 10_000
+ROWS_AT_ONCE, ROW_GROUP_BYTES = 10_000, 16 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +75,7 @@ def format_of(path: Path) -> ExportFormat:
     return ExportFormat(name, is_compressed)
 
 
-def write_file(result: pa.Table, path: Path, form: ExportFormat) -> int:
+def write_file(result: pa.Table | ResultSpool, path: Path, form: ExportFormat) -> int:
     """Write all rows to a file that only its owner can read. An existing file is replaced atomically.
 
     Returns:
@@ -97,26 +100,59 @@ def write_file(result: pa.Table, path: Path, form: ExportFormat) -> int:
     return escaped_count
 
 
-def write_stream(result: pa.Table, file: IO[bytes], form: ExportFormat, subject: str) -> int:
+def write_stream(result: pa.Table | ResultSpool, file: IO[bytes], form: ExportFormat, subject: str) -> int:
     """Write all rows to an open file, and return the number of guarded cells. Raises BadArgument as `write_file`."""
-    result, escaped_count = _with_intervals_as_text(result), 0
+    schema = _with_intervals_as_text(pa.Table.from_batches([], result.schema)).schema
+    parts, escaped_count = _split_result(result), 0
     try:
         with gzip.GzipFile("", "wb", 6, file, mtime=0) if form.is_compressed else nullcontext(file) as stream:
             if form.is_delimited:
-                result, escaped_count = (result, 0) if form.is_raw else _escape_formulas(result)
-                stream.write(codecs.BOM_UTF8 if form.has_bom else b"")
-                # Arrow quotes all text, which distinguishes an empty string from NULL.
-                csv.write_csv(result, stream, csv.WriteOptions(delimiter=_DELIMITERS[form.name]))
+                escaped_count = _write_delimited(schema, parts, stream, form)
             elif form.name == "parquet":
-                parquet.write_table(result, stream, compression="zstd")
+                _write_parquet(schema, parts, stream)
             elif form.name == "xlsx":
-                xlsx.write_workbook(result, file, subject)
+                xlsx.write_workbook(schema, result.num_rows, parts, file, subject)
             else:
-                _write_json(result, stream, form.name == "json", subject)
+                _write_json(schema.names, parts, stream, form.name == "json", subject)
     except pa.ArrowException as exc:
         hint = "Cast the column in the SELECT (`::VARCHAR`), or write to a .parquet or .json file."
         raise BadArgument("write", subject, f"the format does not support a column's type: {exc}", hint) from exc
     return escaped_count
+
+
+def _split_result(result: pa.Table | ResultSpool) -> Iterator[pa.Table]:
+    """Yield a result's rows in parts that are small enough to convert to Python values."""
+    for batch in result.to_batches():
+        for start in range(0, batch.num_rows, ROWS_AT_ONCE):
+            for part in split_batch(batch.slice(start, ROWS_AT_ONCE)):
+                yield _with_intervals_as_text(pa.Table.from_batches([part]))
+
+
+def _write_delimited(schema: pa.Schema, parts: Iterable[pa.Table], stream: Any, form: ExportFormat) -> int:
+    """Write CSV or TSV, and count the guarded cells. Arrow quotes all text, so an empty string differs from NULL."""
+    names, delimiter = pa.array(schema.names, pa.string()), _DELIMITERS[form.name]
+    names, total = (names, 0) if form.is_raw else _escape_formula_texts(names)
+    header = pa.Table.from_batches([], schema).rename_columns(names.to_pylist())
+    stream.write(codecs.BOM_UTF8 if form.has_bom else b"")
+    csv.write_csv(header, stream, csv.WriteOptions(delimiter=delimiter))
+    for part in parts:
+        rows, count = (part, 0) if form.is_raw else _escape_formulas(part)
+        csv.write_csv(rows, stream, csv.WriteOptions(include_header=False, delimiter=delimiter))
+        total += count
+    return total
+
+
+def _write_parquet(schema: pa.Schema, parts: Iterable[pa.Table], stream: Any) -> None:
+    group, group_bytes = [], 0
+    with parquet.ParquetWriter(stream, schema, compression="zstd") as writer:
+        for part in parts:
+            group.append(part)
+            group_bytes += part.nbytes
+            if group_bytes >= ROW_GROUP_BYTES:
+                writer.write_table(pa.concat_tables(group))
+                group, group_bytes = [], 0
+        if group:
+            writer.write_table(pa.concat_tables(group))
 
 
 def _with_intervals_as_text(result: pa.Table) -> pa.Table:
@@ -129,15 +165,14 @@ def _with_intervals_as_text(result: pa.Table) -> pa.Table:
 
 
 def _escape_formulas(result: pa.Table) -> tuple[pa.Table, int]:
-    """Put an apostrophe before every name and text that a spreadsheet would take for a formula, and count them."""
-    names, total = _escape_formula_texts(pa.array(result.column_names, pa.string()))
-    columns = result.columns
+    """Put an apostrophe before every text that a spreadsheet would take for a formula, and count them."""
+    columns, total = result.columns, 0
     for index, field in enumerate(result.schema):
         kind = field.type.value_type if pa.types.is_dictionary(field.type) else field.type
         if kind in (pa.string(), pa.large_string(), pa.binary()) and field.metadata != NUMBER_AS_TEXT:
             columns[index], count = _escape_formula_texts(columns[index].cast(pa.string()))
             total += count
-    return pa.table(columns, names=names.to_pylist()), total
+    return pa.table(columns, names=result.column_names), total
 
 
 def _escape_formula_texts(texts: Any) -> tuple[Any, int]:
@@ -149,15 +184,14 @@ def _escape_formula_texts(texts: Any) -> tuple[Any, int]:
     return escaped_texts, compute.sum(is_formula).as_py()
 
 
-def _write_json(result: pa.Table, stream: Any, is_array: bool, subject: str) -> None:
+def _write_json(names: list[str], parts: Iterable[pa.Table], stream: Any, is_array: bool, subject: str) -> None:
     """Write an object for each row, one to a line, with the values in the forms of `--json`."""
-    names = result.column_names
     if duplicates := [name for name in names if names.count(name) > 1]:
         raise BadArgument("write", subject, f"two columns are named {duplicates[0]}", "Rename one of them with AS.")
     stream.write(b"[" if is_array else b"")
-    for start in range(0, result.num_rows, ROWS_AT_ONCE):
-        rows = zip(*map(python_values, result.slice(start, ROWS_AT_ONCE).columns), strict=True)
+    for number, part in enumerate(parts):
+        rows = zip(*map(python_values, part.columns), strict=True)
         lines = [json.dumps(plain(dict(zip(names, row, strict=True))), ensure_ascii=False) for row in rows]
-        text = ("," if start else "") + "\n" + ",\n".join(lines) if is_array else "\n".join(lines) + "\n"
+        text = ("," if number else "") + "\n" + ",\n".join(lines) if is_array else "\n".join(lines) + "\n"
         stream.write(text.encode())
     stream.write(b"\n]\n" if is_array else b"")

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import IO, Any
@@ -23,7 +23,6 @@ from tiering.query.export.values import NUMBER_AS_TEXT, exact_text, readable_val
 ROWS_MAX, COLUMNS_MAX, CHARACTERS_MAX, DIGITS_MAX = 1_048_576, 16_384, 32_767, 15
 BYTES_MAX = 2_000_000_000
 """A larger sheet needs ZIP64, which Excel does not read in the form that Python writes."""
-ROWS_AT_ONCE = 10_000
 
 _HINT = "Select less, or write to a .csv or .parquet file."
 _DAY_ZERO, _FIRST_DAY = datetime(1899, 12, 30, tzinfo=UTC), datetime(1900, 3, 1, tzinfo=UTC)  # Excel has a 1900-02-29
@@ -66,9 +65,9 @@ _PARTS = {
 }
 
 
-def write_workbook(result: pa.Table, file: IO[bytes], subject: str) -> None:
+def write_workbook(schema: pa.Schema, row_count: int, parts: Iterable[pa.Table], file: IO[bytes], subject: str) -> None:
     """Write a result with its header. Raises BadArgument if it has more rows, columns or text than a sheet holds."""
-    for count, limit, noun in ((result.num_rows, ROWS_MAX - 1, "rows"), (result.num_columns, COLUMNS_MAX, "columns")):
+    for count, limit, noun in ((row_count, ROWS_MAX - 1, "rows"), (len(schema), COLUMNS_MAX, "columns")):
         if count > limit:
             raise BadArgument("write", subject, f"the result has {count:,} {noun}, and a sheet holds {limit:,}", _HINT)
     with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
@@ -76,20 +75,20 @@ def write_workbook(result: pa.Table, file: IO[bytes], subject: str) -> None:
             archive.writestr(name, _DECLARATION + content)
         with archive.open("xl/worksheets/sheet1.xml", "w") as sheet:
             size = 0
-            for part in map(str.encode, _iter_sheet_xml(result, subject)):
+            for part in map(str.encode, _iter_sheet_xml(schema, row_count, parts, subject)):
                 if (size := size + len(part)) > BYTES_MAX:
                     raise BadArgument("write", subject, "the sheet would be larger than 2 GB", _HINT)
                 sheet.write(part)
 
 
-def _iter_sheet_xml(result: pa.Table, subject: str) -> Iterator[str]:
-    names, letters = result.column_names, [_column_letters(index) for index in range(result.num_columns)]
-    yield f'{_DECLARATION}<worksheet {_MAIN}><dimension ref="A1:{letters[-1]}{result.num_rows + 1}"/><cols>'
-    for number, field in enumerate(result.schema, start=1):  # Excel shows ### for a time that does not fit
+def _iter_sheet_xml(schema: pa.Schema, row_count: int, parts: Iterable[pa.Table], subject: str) -> Iterator[str]:
+    names, letters = schema.names, [_column_letters(index) for index in range(len(schema))]
+    yield f'{_DECLARATION}<worksheet {_MAIN}><dimension ref="A1:{letters[-1]}{row_count + 1}"/><cols>'
+    for number, field in enumerate(schema, start=1):  # Excel shows ### for a time that does not fit
         width = 25 if pa.types.is_timestamp(field.type) else 18
         yield f'<col min="{number}" max="{number}" width="{width}" customWidth="1"/>'
     yield "</cols><sheetData>"
-    for number, row in enumerate(_iter_rows(result), start=1):
+    for number, row in enumerate(_iter_rows(schema, parts), start=1):
         cells = []
         for name, letter, value in zip(names, letters, row, strict=True):
             if value is not None:
@@ -99,11 +98,11 @@ def _iter_sheet_xml(result: pa.Table, subject: str) -> Iterator[str]:
     yield "</sheetData></worksheet>"
 
 
-def _iter_rows(result: pa.Table) -> Iterator[tuple[Any, ...]]:
-    yield tuple(result.column_names)
-    for start in range(0, result.num_rows, ROWS_AT_ONCE):
-        columns = [readable_values(column) for column in result.slice(start, ROWS_AT_ONCE).columns]
-        for index, field in enumerate(result.schema):
+def _iter_rows(schema: pa.Schema, parts: Iterable[pa.Table]) -> Iterator[tuple[Any, ...]]:
+    yield tuple(schema.names)
+    for part in parts:
+        columns = [readable_values(column) for column in part.columns]
+        for index, field in enumerate(schema):
             if field.metadata == NUMBER_AS_TEXT:
                 columns[index] = [
                     Decimal(text) if text and _NUMBER.fullmatch(text) else text for text in columns[index]

@@ -17,6 +17,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 import duckdb
+import pyarrow as pa
 
 from tiering import errors
 from tiering.settings import read_ca_bundle
@@ -32,6 +33,13 @@ OFFLINE_CONFIG: dict[str, str | bool | int | float | list[str]] = {
     "autoinstall_known_extensions": False,
     "autoload_known_extensions": False,
 }
+
+SESSION_SETTINGS = "SET enable_progress_bar = false; SET enable_caching_operators = false"
+"""The bar would mix with our output. A caching filter or join gathers 2,048 rows of any size, beyond the limit."""
+
+SCRATCH_HINT = "Free disk space, or set TIERING_SCRATCH_DIR to a larger file system."
+COMPACT_HINT = "If a release up to 0.3 has moved wide rows, run `tiering compact` to rewrite their large row groups."
+_MEMORY_HINT = f"Select fewer rows or columns, or raise `--memory` of `tiering query`. {COMPACT_HINT}"
 
 _FILE_ERROR = re.compile(r"^(?!.*HTTP).*(parquet|corrupt|encoding|codec)", re.IGNORECASE)
 
@@ -63,7 +71,7 @@ def duckdb_connection(
     )
     try:
         with map_errors("open", "DuckDB"):
-            connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")  # it would mix with our output
+            connection.execute(f"SET TimeZone = 'UTC'; {SESSION_SETTINGS}")
             # Any SELECT can read settings. DuckDB cannot use a proxy URL with a password anyway.
             connection.execute("SET http_proxy = regexp_replace(current_setting('http_proxy'), '.*@.*', '')")
         if objects is not None:
@@ -235,7 +243,11 @@ def map_errors(operation: str, subject: str) -> Iterator[None]:
         if failed_request := _BUCKET_FILES_ERROR.match(str(exc)):
             raise errors.StoreUnavailable(operation, subject, failed_request[1]) from None
         family = next(error_class for duckdb_class, error_class in _ERROR_CLASSES if isinstance(exc, duckdb_class))
-        raise family(operation, subject, " ".join(str(exc).split())) from exc
+        cause = " ".join(str(exc).split())
+        if family is errors.StoreFull:
+            hint = SCRATCH_HINT if "max_temp_directory_size" in cause else _MEMORY_HINT
+            raise family(operation, subject, cause.partition(" Possible solutions")[0], hint) from exc
+        raise family(operation, subject, cause) from exc
 
 
 @contextmanager
@@ -245,7 +257,7 @@ def map_stream_errors(operation: str, subject: str) -> Iterator[None]:
     with map_errors(operation, subject):
         try:
             yield
-        except OSError as exc:
+        except (OSError, pa.ArrowException) as exc:
             raise classes.get(str(exc).partition(" Error")[0], duckdb.Error)(str(exc)) from exc
 
 

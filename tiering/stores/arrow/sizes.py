@@ -53,14 +53,14 @@ def split_by_size(sizes: Any, bytes_max: int, rows_max: int | None = None) -> It
 
 def split_batch(batch: pa.RecordBatch, bytes_max: int = BATCH_BYTES) -> Iterator[pa.RecordBatch]:
     """Yield a batch in slices of at most `bytes_max`, or of one row. Nothing is copied."""
-    if sum(map(_size_bound, batch.columns)) <= bytes_max:
+    if sum(map(size_bound, batch.columns)) <= bytes_max:
         yield batch
         return
     for rows in split_by_size(row_sizes(batch), bytes_max):
         yield batch[rows]
 
 
-def _size_bound(array: pa.Array) -> int:
+def size_bound(array: pa.Array) -> int:
     """Return an upper bound of an array's size without visiting its rows."""
     if not is_variable_length(array.type):
         return len(array) * FIXED_BYTES

@@ -82,6 +82,8 @@ class MoveDetails(BaseModel):
     # A copy in the lake
     object_key: str = ""
     sha256: str = ""
+    row_bytes_max: int = 0
+    """From the file's receipt. cold_rows.sql sizes PostgreSQL's fetches by it."""
     field_id_max: int | None = None
     """The newest column in the file. Later ones have their initial default in all of its rows."""
     fingerprint: FingerprintJson | None = None

@@ -65,6 +65,8 @@ class ParquetReceipt:
     row_count: int
     size_bytes: int
     sha256: str
+    row_bytes_max: int = 0
+    """No row has more text and binary data than this."""
 
 
 def write_parquet(
@@ -141,7 +143,9 @@ def _write_sorted_file(
         if footer:
             writer.add_key_value_metadata(footer)
     file.flush()
-    return ParquetReceipt(rows.row_count, output.size_bytes, output.digest.hexdigest())
+    return ParquetReceipt(
+        rows.row_count, output.size_bytes, output.digest.hexdigest(), sum(rows.longest_values.values())
+    )
 
 
 class _HashingWriter:

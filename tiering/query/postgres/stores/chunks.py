@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-import duckdb
 import pyarrow as pa
 
 from tiering.model import EXACT_COLUMN, Kind
 from tiering.query.engine import DatasetScan, quote_identifier
 from tiering.query.stores import duck
+from tiering.query.stores.streaming import stream_result
 
-CHUNK_BYTES, ROWS_PER_BATCH = 16 << 20, 2048
+CHUNK_BYTES = 16 << 20
 
 
 def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.RecordBatch]]:
@@ -29,17 +29,13 @@ def read_chunks(engine: duck.Connection, scan: DatasetScan) -> Iterator[list[pa.
         parameters.extend(bound.values)
     rows = f"{quote_identifier(scan.dataset.name)} WHERE {' AND '.join(tests)}"
     chunk, size_bytes = [], 0
-    with duck.map_errors("read", scan.dataset.name):
-        engine.execute(f"SELECT {', '.join(values)}, {EXACT_COLUMN} FROM {rows}", parameters)
-        try:
-            for batch in engine.to_arrow_reader(ROWS_PER_BATCH):
-                chunk.append(batch)
-                size_bytes += batch.nbytes
-                if size_bytes >= CHUNK_BYTES:
-                    yield chunk
-                    chunk, size_bytes = [], 0
-        except (OSError, pa.ArrowException) as exc:  # the stream keeps only the text of DuckDB's error
-            family = duckdb.IOException if "HTTP" in str(exc) else duckdb.Error
-            raise family(str(exc)) from exc
+    for batch in filter(
+        len, stream_result(engine, f"SELECT {', '.join(values)}, {EXACT_COLUMN} FROM {rows}", parameters)
+    ):
+        chunk.append(batch)
+        size_bytes += batch.nbytes
+        if size_bytes >= CHUNK_BYTES:
+            yield chunk
+            chunk, size_bytes = [], 0
     if chunk:
         yield chunk

@@ -27,7 +27,7 @@ from tiering.stores.postgres.connection import Postgres, execute, execute_format
 from tiering.stores.postgres.partitions import regclass
 
 RESULT_VIEW = "pg_temp.tiering_result"
-ROWS_PER_FETCH = 10_000
+ROWS_PER_FETCH, FETCH_BYTES = 10_000, 8 << 20
 
 _ONE_SELECT = "Write one SELECT in PostgreSQL's SQL. It can read tables, but no documents, and cannot write."
 _FINAL_SEMICOLON = re.compile(r""";\s*(--[^\n'"$]*(\n\s*|\Z))*\Z""")
@@ -122,15 +122,17 @@ class QuerySession:
         with self.read_only(), self.connection.cursor() as cursor, ThreadPoolExecutor(1) as thread:
             register_type(new_type(tuple(column.type_oid for column in columns), "TEXT", lambda text, _: text), cursor)
             cursor.execute(f"DECLARE result NO SCROLL CURSOR FOR TABLE {RESULT_VIEW}")
+            row_count = 4
             while True:
                 try:  # the driver defers signals while it waits
-                    thread.submit(cursor.execute, f"FETCH {ROWS_PER_FETCH} FROM result").result()
+                    thread.submit(cursor.execute, f"FETCH {row_count} FROM result").result()
                 except KeyboardInterrupt:
                     self.connection.cancel()
                     raise
                 if not cursor.rowcount:
                     break
                 batches.append(pa.record_batch(list(map(list, zip(*cursor.fetchall(), strict=True))), schema=schema))
+                row_count = min(ROWS_PER_FETCH, 8 * row_count, 1 + row_count * FETCH_BYTES // (1 + batches[-1].nbytes))
             if not reads_live_views:
                 self.require_complete()
         return pa.Table.from_batches(batches, schema)

@@ -1,0 +1,54 @@
+"""Hold a result in a temporary file, so that an export needs little memory and starts only once it has every row."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
+from typing import IO
+
+import pyarrow as pa
+
+from tiering import errors
+from tiering.query.stores.duck import SCRATCH_HINT
+
+_MEMORY_BYTES = 8 << 20
+
+
+class ResultSpool:
+    """A result with the `schema`, `num_rows` and `to_batches` of an Arrow table."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self.schema, self.num_rows = pa.schema([]), 0
+
+    def fill(self, batches: Iterable[pa.RecordBatch]) -> None:
+        """Replace the rows with those of at least one batch. Raises StoreFull."""
+        other_batches = iter(batches)
+        first_batch = next(other_batches)
+        self.schema, self.num_rows = first_batch.schema, 0
+        options = pa.ipc.IpcWriteOptions(compression="lz4", use_threads=False)
+        try:
+            self._file.seek(0)
+            with pa.ipc.new_stream(self._file, self.schema, options=options) as writer:
+                for batch in chain([first_batch], other_batches):
+                    writer.write_batch(batch)
+                    self.num_rows += batch.num_rows
+            self._file.flush()
+        except OSError as exc:
+            raise errors.StoreFull("query", "SQL", f"cannot store the result: {exc}", SCRATCH_HINT) from exc
+
+    def to_batches(self) -> Iterator[pa.RecordBatch]:
+        """Read the rows, with the names and metadata that `schema` has now."""
+        self._file.seek(0)
+        for batch in pa.ipc.open_stream(self._file):
+            yield pa.record_batch(batch.columns, schema=self.schema)
+
+
+@contextmanager
+def open_spool(scratch_dir: Path | None) -> Iterator[ResultSpool]:
+    """Open an empty spool. Its file has no name, so nothing is left after a crash."""
+    with tempfile.SpooledTemporaryFile(_MEMORY_BYTES, dir=scratch_dir) as file:
+        yield ResultSpool(file)

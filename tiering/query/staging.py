@@ -1,0 +1,119 @@
+"""Keep the rows that a query has fetched from one place, as the DuckDB relation `<dataset> <place>`.
+
+DuckDB scans a table 2,048 rows at a time, however wide they are, but a Parquet file a row group at a time. So only the
+first rows go into a table. The rest go into files beside DuckDB's spill files, and the relation becomes a view of both.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, count, groupby
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from tiering import errors
+from tiering.model import EXACT_COLUMN
+from tiering.query.engine import DatasetScan, Progress, duck_type, quote_identifier, quote_literal
+from tiering.query.stores import duck
+from tiering.stores.arrow.sizes import size_bound, split_batch
+
+TABLE_BYTES_MAX = 24 << 20
+
+_PART_NUMBERS = count()
+
+
+def fill_table(
+    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
+) -> int:
+    """Create or replace the relation of a place from batches, and count their rows."""
+    name = f"{scan.dataset.name} {place}"
+    table = quote_identifier(name)
+    columns = ", ".join(f"{quote_identifier(column)} {kind}" for column, kind in _column_types(scan).items())
+    with duck.map_errors("fill", table):
+        if _is_view(engine, name):
+            engine.execute(f"DROP VIEW {table}; RESET VARIABLE {table}")
+        engine.execute(f"CREATE OR REPLACE TEMP TABLE {table} ({columns})")
+    return _add_batches(engine, scan, place, batches, progress, TABLE_BYTES_MAX)
+
+
+def append_batches(
+    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress
+) -> int:
+    """Add batches to the relation of a place, and count their rows. Each call may nest it in another view."""
+    with duck.map_errors("fill", place):
+        free_bytes = 0 if _is_view(engine, f"{scan.dataset.name} {place}") else TABLE_BYTES_MAX
+    return _add_batches(engine, scan, place, batches, progress, free_bytes)
+
+
+def wrap_in_view(engine: Any, name: str, clauses: str) -> None:
+    """Replace a place's relation with the view `FROM relation clauses`."""
+    relation, part = quote_identifier(name), quote_identifier(f"{name} {next(_PART_NUMBERS)}")
+    engine.execute(f"ALTER {'VIEW' if _is_view(engine, name) else 'TABLE'} {relation} RENAME TO {part}")
+    engine.execute(f"CREATE TEMP VIEW {relation} AS FROM {part} {clauses}; SET VARIABLE {relation} = true")
+
+
+def _is_view(engine: Any, name: str) -> bool:
+    return bool(engine.execute(f"SELECT getvariable({quote_literal(name)})").fetchone()[0])
+
+
+def _add_batches(
+    engine: Any, scan: DatasetScan, place: str, batches: Iterable[pa.RecordBatch], progress: Progress, free_bytes: int
+) -> int:
+    """Add batches to a relation. Columns that they lack are NULL."""
+    name, row_count = f"{scan.dataset.name} {place}", 0
+
+    def count_rows() -> Iterator[pa.RecordBatch]:
+        nonlocal row_count
+        for batch in batches:
+            yield batch
+            progress(place, batch.num_rows)
+            row_count += batch.num_rows
+
+    pending_batches = count_rows()
+    for batch in pending_batches:
+        free_bytes -= sum(map(size_bound, batch.columns))
+        with duck.map_errors("fill", quote_identifier(name)):
+            if free_bytes <= 0:
+                groups = groupby(map(_decode, _split(chain([batch], pending_batches))), lambda part: part.schema)
+                selects = [_write_file(engine, scan, schema, group) for schema, group in groups]
+                wrap_in_view(engine, name, " ".join(f"UNION ALL {select}" for select in selects))
+                break
+            # As a stream, the batch is scanned without pyarrow.dataset, which takes long to import.
+            engine.register("incoming", batch.__arrow_c_stream__())
+            engine.execute(f"INSERT INTO {quote_identifier(name)} BY NAME SELECT * FROM incoming")
+            engine.unregister("incoming")
+    return row_count
+
+
+def _split(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    return chain.from_iterable(map(split_batch, batches))
+
+
+def _decode(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Remove the dictionaries, which only some batches of a column have."""
+    arrays = [array.dictionary_decode() if isinstance(array, pa.DictionaryArray) else array for array in batch.columns]
+    return pa.record_batch(arrays, names=batch.schema.names)
+
+
+def _write_file(engine: Any, scan: DatasetScan, schema: pa.Schema, batches: Iterable[pa.RecordBatch]) -> str:
+    """Write each batch as a row group, and return the SELECT that reads them."""
+    (directory,) = engine.execute("SELECT current_setting('temp_directory')").fetchone()
+    path = f"{directory}/rows-{next(_PART_NUMBERS)}.parquet"
+    options = {"use_dictionary": False, "write_statistics": False, "store_decimal_as_integer": True}
+    try:
+        with open(path, "wb") as file, pq.ParquetWriter(file, schema, compression="lz4", **options) as writer:
+            for batch in batches:
+                writer.write_batch(batch)
+    except OSError as exc:
+        raise errors.StoreFull("query", scan.dataset.name, f"{path}: {exc}", duck.SCRATCH_HINT) from exc
+    values = [
+        f"{quote_identifier(name) if name in schema.names else 'NULL'}::{kind}"
+        for name, kind in _column_types(scan).items()
+    ]
+    return f"SELECT {', '.join(values)} FROM read_parquet({quote_literal(path)}, hive_partitioning = false)"
+
+
+def _column_types(scan: DatasetScan) -> dict[str, str]:
+    return {column.name: duck_type(column) for column in scan.columns} | {EXACT_COLUMN: "VARCHAR"}
