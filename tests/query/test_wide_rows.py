@@ -8,8 +8,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.lake_service.conftest import VALUES
-from tests.lake_service.slices import SlicedTable
+from tests.lake_service.slices import VALUES, SlicedTable
 from tests.support.memory import PEAK_MB_MAX, peak_mb, run_in_bounded_memory
 from tests.support.seeds import choose_seed
 from tests.support.setups.installation import NOW

@@ -50,5 +50,5 @@ class ResultSpool:
 @contextmanager
 def open_spool(scratch_dir: Path | None) -> Iterator[ResultSpool]:
     """Open an empty spool. Its file has no name, so nothing is left after a crash."""
-    with tempfile.SpooledTemporaryFile(_MEMORY_BYTES, dir=scratch_dir) as file:
+    with tempfile.SpooledTemporaryFile(_MEMORY_BYTES, dir=str(scratch_dir) if scratch_dir else None) as file:
         yield ResultSpool(file)
