@@ -26,7 +26,7 @@ from tiering.stores.arrow.pages import CONTAINER_SIZE_MAX, PAGE_BYTES_MAX, check
 from tiering.stores.arrow.sizes import split_by_size
 from tiering.stores.arrow.types import EXACT_FIELD_ID, arrow_type, batch_schema, field_names
 from tiering.stores.parquet.row_groups import read_row_group
-from tiering.stores.parquet.sort import SortedRows, release_memory
+from tiering.stores.parquet.sort import SortedRows
 from tiering.stores.pipe import read_ahead
 
 ROW_GROUP_ROWS_MAX = 131_072
@@ -139,7 +139,7 @@ def _write_sorted_file(
         for group in read_ahead(_row_groups(rows, schema, per_group, group_bytes)):
             writer.write_table(group, row_group_size=per_group)
             if per_group < ROW_GROUP_ROWS_MAX:  # narrow groups reuse the memory, and would fault it in again
-                release_memory()
+                rows.release_memory()
         if footer:
             writer.add_key_value_metadata(footer)
     file.flush()

@@ -150,7 +150,7 @@ class SortedRows:
         while len(self._runs) >= _RUNS_PER_MERGE and self._runs[-_RUNS_PER_MERGE].level == self._runs[-1].level:
             self._runs, newest = self._runs[:-_RUNS_PER_MERGE], self._runs[-_RUNS_PER_MERGE:]
             self._spill_run(self._merge_runs(newest), newest[0].level + 1)
-        release_memory()
+        self.release_memory()
 
     def _spill_run(self, tables: Iterable[pa.Table], level: int) -> None:
         run = SortedRun(self._scratch, level)
@@ -184,9 +184,15 @@ class SortedRows:
                 parts.append(_copy_slice(table.slice(end)))
             yield table.slice(0, end)
             del table
-            release_memory()
+            self.release_memory()
         for run in runs:
             run.close()
+
+    def release_memory(self) -> None:
+        """Return Arrow's free memory to the operating system; its pool would otherwise retain about one run."""
+        pa.default_memory_pool().release_unused()
+        if max(self._longest.values(), default=0) > self._block_bytes:  # malloc retains those of libpq and NumPy
+            pa.system_memory_pool().release_unused()
 
     def decode(self, table: pa.Table) -> pa.Table:
         """Convert codes to dictionary arrays, each with a sorted dictionary of the words in this table."""
@@ -272,11 +278,6 @@ class SortedRows:
     def _find_split_row(self, table: pa.Table, edge: tuple[Any, ...]) -> int:
         """Find the first row whose key is above `edge`."""
         return bisect_right(range(table.num_rows), edge, key=lambda i: self._row_keys(table, [i])[0])
-
-
-def release_memory() -> None:
-    """Return Arrow's free memory to the operating system; its pool would otherwise retain about one run."""
-    pa.default_memory_pool().release_unused()
 
 
 def _unify_schemas(parts: list[Any]) -> list[Any]:
