@@ -34,6 +34,7 @@ from benchmarks.moves import (
     round_trip,
     space,
     stream,
+    wide,
 )
 from benchmarks.released import client, compare
 from benchmarks.rows import Group, Row
@@ -62,6 +63,7 @@ GROUPS = tuple(
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading, client),
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
+        wide,
         space,
     )
     for group in module.GROUPS

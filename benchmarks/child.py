@@ -12,6 +12,7 @@ import json
 import os
 import re
 import resource
+import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -374,6 +375,14 @@ def _rest(servers: list[int]) -> float:
     return (used[-1] - used[-1 - REST_LOOKS]) / REST_LOOKS
 
 
+def command(directory: str, words: list[str]) -> Found:
+    """Run a `tiering` command in an installation's directory."""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
+    variables["PYTHONPATH"] = str(Path(__file__).parents[1])
+    line = [sys.executable, "-P", "-m", "tiering.cli", *words, "--json"]
+    return {"document": json.loads(subprocess.check_output(line, cwd=directory, env=variables))}
+
+
 def settings_of(values: dict[str, str]) -> Any:
     """Build the settings from plain values, and from nothing else."""
     from tiering.settings import Settings
@@ -394,7 +403,7 @@ JOBS: dict[str, Callable[..., Found]] = {
     job.__name__: job
     for job in (
         *(export, duckdb, move, parts, documents, documents_copy, rivet, pandas, pump, pipe, backup, small_units),
-        *(copy_csv, load_csv, adopt, tier, rows_to_lake, archive_script, ask_and_plan, backlog),
+        *(copy_csv, load_csv, adopt, tier, rows_to_lake, archive_script, ask_and_plan, backlog, command),
     )
 }
 
