@@ -2,6 +2,21 @@
 
 A generated file ends with a checksum for each key of each deployment, which tells an edit from a value that an earlier
 policy gave. The files of earlier releases have none; theirs are in released.yaml.
+
+The deployments depend on the policy, but Prefect users expect a `prefect.yaml` and have edited copies. Only an edited
+key therefore overrides the policy.
+
+One changed parameter fixes all of that deployment's. A slug never changes, even if it names an outdated frequency,
+because Prefect knows a paused schedule by it.
+
+Rejected alternatives:
+
+- An edited file replaces everything: after one changed time, no change of the policy would be deployed again.
+- Compare the file with what the policy gives now: after a change of the policy, the old generated values would look
+  like edits.
+- Keep the original beside the copy: it would be missing after a copy, a container mount or a restore.
+- Ignore `prefect.yaml`: edits would be lost, and the policy file would need keys for pools, job variables, triggers and
+  steps.
 """
 
 from __future__ import annotations

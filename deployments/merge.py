@@ -1,7 +1,21 @@
-"""Keep what a person has changed in one of our deployments, by a three-way comparison (decision 73). Pure.
+"""Keep what a person has changed in one of our deployments, by a three-way comparison. Pure.
 
 The three states are the definition, the server, and what was last applied, which the deployment's mark records under
 `applied`. A value on the server that differs from both is an edit.
+
+Comparing only the policy and the server would re-arm a purge that somebody has switched off. Each deployment therefore
+records what was last applied, and a value that differs from both is an edit. A schedule counts as one value, with its
+parameters.
+
+Prefect's UI stores `null` for optional parameters, which would mean all classes, so a run fills them from its
+deployment. To clear one, call the flow or use a deployment named `all`.
+
+Rejected alternatives:
+
+- A record in a file or in the ledger: containers have no shared directory, and a deploy needs no database.
+- The policy wins a conflict: it would re-arm a purge on the first change of its time.
+- Refuse `null` in the parameter schema: Prefect does not check the schema for scheduled runs, and `prefect deploy`
+  writes its own.
 """
 
 from __future__ import annotations

@@ -1,7 +1,22 @@
 """Decide which objects on a Prefect server are ours. Names never decide alone: other projects may use the same ones.
 
 A deployment is ours if it has our mark, a job variable (`prefect_api.read_mark`). Those that a release or
-`prefect deploy` created have none; they are recognised by their content and then marked (decision 52).
+`prefect deploy` created have none; they are recognised by their content and then marked.
+
+A deploy deletes deployments, and our automations crash silent runs, so mistaking another project's for ours does harm.
+The job variable `tiering` records a deployment's name, installation and schedules; a copy has another name, and is not
+ours. Schedules are changed one by one, because replacing them loses pauses.
+
+`prefect deploy` removes the marks, and until our next deploy the monitor counts no late runs and starts no flows.
+Secret blocks are read over REST, so the library does not import Prefect.
+
+Rejected alternatives:
+
+- A tag as the mark: anybody may use it, the UI copies it, and it cannot list schedules.
+- Labels: Prefect's API cannot update those of a deployment.
+- A Prefect variable that lists our objects: its size is limited, and it can disagree with the objects after a kill.
+- A name suffix for each installation: deployment names are public, in runbooks and users' scripts.
+- Blocks only in job variables: `prefect deploy` stores their values, and only flow runs would get them.
 """
 
 from __future__ import annotations

@@ -153,13 +153,14 @@ def write(matrix: dict[str, Answers]) -> None:
         "",
         "*exact* means the same text and bits, or for a document the same bytes. DuckDB was tested with its PostgreSQL",
         "scanner and `COPY … TO` Parquet; it has no MongoDB source. rivet was tested with `run` in mode `full` and its",
-        "defaults.",
+        "defaults. The benchmark prints the message of each refusal.",
         "",
         f"| value | ours | {' | '.join(PEERS)} |",
         "|---|---|---|---|",
     ]
     for kind, row in matrix.items():
-        cells = (row[who].replace("|", "\\|").replace("\n", " ") for who in ("ours", *PEERS))
+        answers = ("refused" if row[who].startswith("refused:") else row[who] for who in ("ours", *PEERS))
+        cells = (answer.replace("|", "\\|").replace("\n", " ") for answer in answers)
         lines.append(f"| {kind} | {' | '.join(cells)} |")
     totals = (f"{sum(row[who] == EXACT for row in matrix.values())} of {len(matrix)}" for who in ("ours", *PEERS))
     lines.append(f"| **exact** | {' | '.join(totals)} |")

@@ -1,4 +1,4 @@
-"""A place for backups that no other run can take (decision 72).
+"""A place for backups that no other run can take.
 
 The backup deployments of our pools have a work queue of their own. The main worker polls all queues, this one first. A
 second worker polls only this queue, so a backup starts even if slow or blocked runs fill the main one.

@@ -1,7 +1,22 @@
-"""`tiering up --foreground`: restart the processes of a running stack when they die (decision 72).
+"""`tiering up --foreground`: restart the processes of a running stack when they die.
 
 A restart is `tiering up` in a child process: the same steps as after a reboot, and a failure there stops only what that
 child has started. Servers that an operator has stopped stay down.
+
+Prefect's concurrency limits stay taken after a power cut, and runs that wait for them can fill the worker. A move's
+only lock is therefore the ledger's lease, which ends with its connection, and backups have a second worker. The
+supervisor runs `tiering up`, so one death and a reboot are the same code.
+
+The two workers restart together, because only then is every unfinished run known to be dead. Most servers cannot reopen
+their logs, so rotation copies and truncates, and can lose a line.
+
+Rejected alternatives:
+
+- Prefect's lease storage on disk: we cannot configure a user's server, and the wait would still hold a place.
+- A concurrency limit on a queue for moves: it counts the whole pool, so it is wrong whenever the number of workers
+  changes.
+- One systemd unit for each process: ports, passwords and the set of servers are chosen at run time, and macOS has no
+  systemd.
 """
 
 from __future__ import annotations

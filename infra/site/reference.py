@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -45,8 +46,16 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
         files.append(File.generated(config, f"api/{name}.md", content=content))
     handler = config.plugins["mkdocstrings"].get_handler("python")
     handler.collect("tiering", handler.get_options({}))  # it has the enums that parameters name
+    publish_reexports(handler.collect("tiering.model", handler.get_options({})))
     flows = handler.collect("flows", handler.get_options({}))
     files.append(File.generated(config, "api/flows.md", content="\n".join(describe_flows(flows))))
+
+
+def publish_reexports(module: griffe.Module) -> None:
+    """Mark the names imported with `import X as X` as public. Griffe knows only `__all__`."""
+    for node in ast.walk(ast.parse(module.source)):
+        if isinstance(node, ast.alias) and node.asname == node.name:
+            module.members[node.name].public = True
 
 
 def describe_flows(package: griffe.Module) -> Iterator[str]:

@@ -1,7 +1,6 @@
 """Serialization of cached values: msgpack, with extensions that preserve the types of row values exactly.
 
 JSON decodes faster but has no Decimal, timestamp or bytes type, and a price must not come back as a float.
-docs/decisions/0015-access-drivers.md compares msgpack with orjson and Arrow IPC.
 """
 
 from __future__ import annotations

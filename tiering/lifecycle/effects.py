@@ -40,7 +40,7 @@ class CheckedTransitionEffects(TransitionEffects, Protocol):
 
 @runtime_checkable
 class SinglePassTransitionEffects(TransitionEffects, Protocol):
-    """A transition that reads its rows only once, and validates them while it copies them (decision 14)."""
+    """A transition that reads its rows only once, and validates them while it copies them."""
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:
         """Run the checkpoint, and keep the copy if it passes. `copy` is called only if no copy was recorded here."""

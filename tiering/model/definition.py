@@ -1,4 +1,4 @@
-"""A dataset's definition: the keys of its policy on which the meaning of its moved rows depends (decision 71)."""
+"""A dataset's definition: the keys of its policy on which the meaning of its moved rows depends."""
 
 from __future__ import annotations
 

@@ -4,7 +4,19 @@ A BSON date is a time in every format. A dataset's `time_format` adds numbers si
 document with any other value, or with none, is undated: it belongs to no unit and stays hot.
 
 `TimeField.filter` matches exactly the values that `TimeField.instant` puts into the range, to the microsecond. A move
-would lose or repeat a document on which the two disagree (docs/decisions/0048).
+would lose or repeat a document on which the two disagree.
+
+Python supplies a zone's offsets, because the server's zone database can be another release.
+
+Reading a day of ISO text inspects three days of the index. If a new zone database changes a past offset, text near a
+unit's edge can change its unit.
+
+Rejected alternatives:
+
+- Convert the field, or add a date field: it changes the application's documents, and races with its writes.
+- Detect the format of each value: seconds and milliseconds overlap, and text without a zone has no one reading.
+- `$toDate` or `$dateFromString`: they use no index, accept other text than Python does, and stop at milliseconds.
+- Test the text in the client only: counting, copying to the trash and deleting would each need a list of `_id`s.
 """
 
 from __future__ import annotations

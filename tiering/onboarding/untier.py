@@ -1,8 +1,22 @@
-"""Bring units back to the hot tier, and keep them there (decision 59).
+"""Bring units back to the hot tier, and keep them there.
 
 The range is marked as kept first, so that no move begins in it. Then each unit is copied to the hot store and verified,
 and one transaction removes it from the ledger and trashes its warm or cold copy. A table's rows arrive in a sealed
 table, and reach the application only after that commit, so a repeated run cannot bring back a row that it has deleted.
+
+The application may delete a row as soon as it returns, and the process may be killed. A unit is therefore loaded into a
+sealed table and verified, and then moved by statements that delete what they insert, so no row returns twice. In
+MongoDB, each batch commits with a journal entry.
+
+Rows are written twice, and a ledger transaction stays open while a unit loads. No scheduled run completes a killed
+untier.
+
+Rejected alternatives:
+
+- One `INSERT … SELECT` per unit. Its foreign key checks lock the referenced rows until it ends, a migration that waits
+  for it blocks every writer, and it cannot wait for replicas.
+- `ON CONFLICT DO NOTHING` from the lake file, repeated after a crash. It brings back deleted rows, and drops a row
+  whose key was reused without a word.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Before a write is acknowledged, the journal records the *version* of the row that it replaces: `xmin` in PostgreSQL, and
 a hash of the document in MongoDB. A replay is a compare-and-swap on it. That notices changes by any program, and needs
-no trigger and no column (docs/decisions/0018-journal-in-copy-format.md).
+no trigger and no column.
 """
 
 from __future__ import annotations

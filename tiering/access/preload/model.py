@@ -2,6 +2,19 @@
 
 Each nightly run stores a manifest, the habits after the last complete day, and the model if it is good enough. The
 newest manifest is in effect. All objects are write-once arrays or JSON; nothing is ever unpickled.
+
+A log of reads is personal data, a pickled model can execute code, and a model can be worse than none. Readers are
+therefore random numbers, so an erasure deletes one key and rewrites no log. The trees are stored as arrays and
+evaluated with NumPy, and a model must beat frequency and recency. The trees come from scikit-learn's private
+`_predictors`, so its version is pinned and a test compares the predictions.
+
+Rejected alternatives:
+
+- Signed pickle or joblib files: the signing key would allow code execution.
+- ONNX: two large dependencies to replace 30 lines.
+- Hashed user IDs: anyone who has the ID can find the person.
+- Logging directly to S3 from applications: one object per minute and process, and boto3 beside every event loop.
+- A neural sequence model: it needs more days of history than a trading desk has before it helps.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Read a range of a collection from all tiers. For each `_id`, hot wins over warm, and warm over cold.
 
 The tiers are read in that order, and the read starts again if the ledger's units changed meanwhile. MongoDB evaluates
-the filter in every tier: the lake's documents are sent to it (docs/decisions/0047-one-answer-in-the-client.md).
+the filter in every tier: the lake's documents are sent to it.
 """
 
 from __future__ import annotations

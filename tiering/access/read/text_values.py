@@ -1,7 +1,6 @@
 """Decode the lake's values to what the hot tier's driver returns.
 
-For a type that the lake stores as text, PostgreSQL parses, compares and sorts the values
-(docs/decisions/0047-one-answer-in-the-client.md).
+For a type that the lake stores as text, PostgreSQL parses, compares and sorts the values.
 """
 
 from __future__ import annotations

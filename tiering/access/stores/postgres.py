@@ -1,7 +1,7 @@
 """Asynchronous PostgreSQL access: an asyncpg pool with the standard session settings, timeouts and a circuit breaker.
 
 Callers quote identifiers with `quote_name` and pass values as $1, $2 …. For why asyncpg is used in addition to
-psycopg2, see docs/decisions/0015-access-drivers.md.
+psycopg2, see this package's docstring.
 """
 
 from __future__ import annotations

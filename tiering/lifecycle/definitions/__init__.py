@@ -1,5 +1,16 @@
-"""Keep a dataset's policy in step with the rows that have moved under it (decision 71).
+"""Keep a dataset's policy in step with the rows that have moved under it.
 
 `check.py` refuses an edit that would change answers, and `pin.py` records a definition or applies a harmless edit.
 `evidence.py` recovers the definition from a ledger that has none. plan/definitions.py compares definitions.
+
+Units are found by name, pruned by time and merged by key, so an edit of these would give short answers. Every reader
+and writer compares its policy with `tiering.dataset_definition`, and refuses a difference while a copy depends on it.
+Identities that survive a rename are compared, or names in a restored dump. A zone or parent that was edited before
+0.4.0 left no trace, and is recorded as it is.
+
+Rejected alternatives:
+
+- Reading with the recorded definition: the policy file would no longer say what happens.
+- Checking only in `install`: a client or a query may run first.
+- Renaming a dataset in place: its name is in object keys, file footers, compliance records and backups.
 """

@@ -1,8 +1,22 @@
 """The checkpoint of a documents move: validate the typed columns while the documents stream past.
 
-A unit is validated in the pass that copies it, so the validated documents are exactly the copied ones
-(docs/decisions/0014). A value that does not have its field's declared type is null in its column and counts as missing.
+A unit is validated in the pass that copies it, so the validated documents are exactly the copied ones.
+A value that does not have its field's declared type is null in its column and counts as missing.
 Such type drift is reported as a warning.
+
+Documents cannot be sealed, so one could change between a separate checkpoint and the copy. Each batch therefore goes to
+both, and the copy of a unit that fails never becomes visible. Exports of tables save a read in the same way, if Arrow
+can evaluate the suite exactly as PostgreSQL would.
+
+A merge is validated before it writes, because it overwrites authoritative data. A copy that is redone after its
+checkpoint is not validated again.
+
+Rejected alternatives:
+
+- Validating at `VERIFIED`: an invalid unit's lake object, possibly under Object Lock, would be stored before it is
+  rejected.
+- Storing the copied `_id`s in the ledger: megabytes per move.
+- Keeping them in memory or in a file: steps can run in different processes on different hosts.
 """
 
 from __future__ import annotations

@@ -1,7 +1,19 @@
 """Schema evolution: detect changes to a hot table's columns, record them in the ledger and apply them to the copies.
 
-A field id is never reused (docs/decisions/0012-field-ids.md), so a lake file of any age can be read by field id,
+A field id is never reused, so a lake file of any age can be read by field id,
 whatever its columns were called when it was written. plan/columns.py classifies the changes.
+
+`tiering.lake_column` records every column that a dataset has had, and matches it by `attnum`. In a restored or
+recreated table it matches by name, and stops if one is missing, which could be a rename or a drop.
+
+Our tables carry the ID in each column's comment, so a crash or swapped names need no special case, and `ALTER TABLE`
+never destroys tiered data.
+
+Rejected alternatives:
+
+- Using `attnum` as the field ID: restoring from a dump renumbers columns.
+- Comments on the hot table: those belong to the user.
+- Matching by name only: a rename would make the column null in every older file.
 """
 
 from __future__ import annotations

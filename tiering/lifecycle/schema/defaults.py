@@ -1,7 +1,19 @@
 """Initial defaults: the values that rows have in the columns which were added after they left the hot table.
 
 The ledger records each with its column. Warm tables get it as the column's default. Lake files are not rewritten:
-whoever reads one that lacks the column fills it in (docs/decisions/0043-initial-defaults.md).
+whoever reads one that lacks the column fills it in.
+
+The ledger records `pg_attribute.attmissingval`, the value that the existing rows received, which is right also for
+`now()` and after `SET DEFAULT`. If there is none, nothing is guessed.
+
+A nullable column whose default is dropped, and whose table is rewritten, before any run sees it, looks like one without
+a default.
+
+Rejected alternatives:
+
+- Iceberg's `initial-default`: it belongs to format version 3, and Iceberg's Java library rejects it
+  (https://github.com/apache/iceberg/pull/11434) in a new schema of a version 2 table. Not every engine reads version 3.
+- An error for unknown values: adding a serial column would stop every `SELECT *` over history.
 """
 
 from __future__ import annotations

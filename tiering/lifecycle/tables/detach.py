@@ -1,6 +1,16 @@
-"""The seal step for an owner's partitioned table, whose writers must hardly notice it (docs/decisions/0056).
+"""The seal step for an owner's partitioned table, whose writers must hardly notice it.
 
 A partition is detached and gets one of our names. Rows that have no partition leave the default one in batches.
+
+A seal first takes `SHARE UPDATE EXCLUSIVE`, which makes autovacuum yield, and then tries the exclusive locks for 40 ms
+at a time. A table that always has a longer transaction open cannot give up a partition.
+
+`warm_to_cold` alone is two ordinary moves, so undo and recovery need no new case. The Iceberg table is unpartitioned,
+because a local month spans two UTC months.
+
+Rejected alternatives:
+
+- `DETACH PARTITION CONCURRENTLY`: it excludes a default partition, so late writes would fail.
 """
 
 from __future__ import annotations

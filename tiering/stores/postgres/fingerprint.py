@@ -4,9 +4,24 @@ Each value is hashed with the hash of its row's key as the seed, and the hashes 
 order therefore does not matter, but values swapped between rows do. Every key column gets the sum of the key hashes.
 
 Errors cannot cancel in the sum only if different values get unrelated hashes. PostgreSQL's hashes are made for hash
-joins and do not promise that, so version 2 compensates for each of their shortcuts (decision 35). Version 1 is only
+joins and do not promise that, so version 2 compensates for each of their shortcuts. Version 1 is only
 computed to check a fingerprint that an earlier release stored.
 Source: the functions named here exist in PostgreSQL 14 and later.
+
+Version 1 took 1 for 2**32, and often missed two prices multiplied by 10,000. Version 2 hashes a `numeric` again with
+its sign, seeds a `bigint` with its high bits, hashes a timestamp's bytes, and keeps a `bpchar`'s trailing spaces.
+
+It costs the server 40% more. Both versions stay in the code, and each lake object also has a SHA-256. A domain over
+`bpchar` without a length still loses its trailing spaces in the lake.
+
+Rejected alternatives:
+
+- Only hashing each hash again: it does not separate values whose hashes are equal.
+- Hashing the binary form of every type: building it is the largest cost per value, and the form of an integer changes
+  when its column is widened.
+- An extension with a better hash: managed servers do not allow it.
+- Recomputing stored fingerprints during the upgrade: it would read the whole lake, including deep archive, and the
+  sources that could confirm them are gone.
 """
 
 from __future__ import annotations

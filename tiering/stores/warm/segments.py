@@ -2,6 +2,19 @@
 
 A segment is one row: the key's columns other than the time, and for each remaining column an array of up to
 `SEGMENT_ROWS` values, which TOAST compresses. Functions join the caller's transaction.
+
+Compression must work without an extension. A segment has at most about 4 MiB, in time order, and the live view unnests
+it. lz4 is used where available, for 40% less CPU time and a quarter more space.
+
+Array columns are stored as text, because nested arrays need equal dimensions. Exports read the arrays directly, except
+text and bytes, which could exceed the 1 GB of a row.
+
+Rejected alternatives:
+
+- A compressed tablespace: it needs access to the host.
+- `pg_dump` into a large object: it cannot be queried.
+- Exporting to the lake earlier: the warm tier responds within a second, and the cold tier does not guarantee that.
+- Columnar extensions: most users' servers do not have them.
 """
 
 from __future__ import annotations

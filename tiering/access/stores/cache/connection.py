@@ -2,7 +2,7 @@
 
 A redis.asyncio pool is not used, for two reasons. A value is valid only if the server process that returns it also
 stored it (`ServerConnection.stamp`), and a pool hides which process replied. And 64 readers on one pipelined connection
-cost a third of what they cost on 64 (docs/decisions/0015-access-drivers.md). Replies are parsed by hiredis.
+cost a third of what they cost on 64. Replies are parsed by hiredis.
 """
 
 from __future__ import annotations

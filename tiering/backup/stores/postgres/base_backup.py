@@ -5,6 +5,17 @@ pg_basebackup is not used because its pipe alone costs a sixth of a backup's tim
 backups into directories.
 
 Source: https://www.postgresql.org/docs/18/protocol-replication.html#PROTOCOL-REPLICATION-BASE-BACKUP
+
+A backup is hashed, compressed, encrypted and uploaded while the server sends it. Tiering sends `BASE_BACKUP` itself, so
+only a restore needs PostgreSQL's programs. Each frame gets zstd, or snappy and then zstd, whichever is smaller on a
+sample. That stores a pgbench database in 13 MB instead of 46.
+
+Rejected alternatives:
+
+- LZ4: it is fast, but stores 2.5 times as many bytes.
+- A different zstd level: the time depends on the number of matches, not on the level.
+- Server-side compression: it would use the trading database's CPU.
+- A faster hash than SHA-256: `pg_verifybackup` and auditors rely on it.
 """
 
 from __future__ import annotations

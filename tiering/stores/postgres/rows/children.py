@@ -1,7 +1,16 @@
-"""Child tables, whose rows leave with the parent row that their foreign key refers to (decision 58).
+"""Child tables, whose rows leave with the parent row that their foreign key refers to.
 
 A child row has no time of its own, so it inherits that of the topmost parent row, as an additional column. The parent's
 batches take it to the child's *late table*, `hot.<child>_late`, from where the child dataset's own moves continue.
+
+Each child is thus a typed Iceberg table for which expiry and erasure need nothing new. The parents are locked first, or
+a cascade could delete a child that was committed after the snapshot. Child rows are written once more, and can for a
+while be in another tier than their parent.
+
+Rejected alternatives:
+
+- Children as a JSON column of the parent. They would lose their types and their schema evolution.
+- One move for the whole family. Every step, undo and reconciliation would have to handle several copies at once.
 """
 
 from __future__ import annotations
