@@ -88,7 +88,7 @@ def _describe(path: str, command: Any, common: list[str]) -> Iterator[str]:
     yield f"{'#' * (len(path.split()) + 1)} {path}"
     yield _markdown(command.help.partition(EXAMPLES)[0])
     if is_runnable(command):
-        if example := _fullest_example(path, command):
+        if example := _first_example(path, command):
             yield f"```sh\n{example}\n```"
         options = _options(command)
         lines = [option for option in options.values() if option not in common]
@@ -98,13 +98,11 @@ def _describe(path: str, command: Any, common: list[str]) -> Iterator[str]:
             yield "\n".join(lines)
 
 
-def _fullest_example(path: str, command: Any) -> str:
-    """Return the longest example that gives the command a value. A bare command or flag needs none."""
-    bare_words = {*path.split(), *(name for parameter in command.params for name in parameter.opts)}
-    subcommands = tuple(name for name, _ in walk(command, path))
-    examples = re.split(r"\n(?=\S)", examples_of(command))
-    own = [example for example in examples if not example.startswith(subcommands)]
-    return max((example for example in own if set(example.split()) - bare_words), key=len, default="")
+def _first_example(path: str, command: Any) -> str:
+    """Return the first example of the help, or nothing if it is only the command with flags."""
+    example = re.split(r"\n(?=\S)", examples_of(command))[0]
+    is_obvious = all(word.startswith("--") for word in example.removeprefix(path).split())
+    return "" if is_obvious else example
 
 
 def _options(command: Any) -> dict[str, str]:

@@ -4,4 +4,20 @@ Read operations.py (what can happen), pair.py (how a step is compared) and cases
 tables.py and table_reads.py apply a history to a table, documents.py and document_reads.py to a collection.
 migrations.py changes the values of a table, and follows the remedies that the product names.
 columns.py and fields.py have the values, and how each reader represents them. The runner is that of tests/history.
+
+Tables also get migrations that change values: a replaced column, `USING`, a cast, swapped enum labels, three kinds of
+backfill, and `TRUNCATE`. The test runs the remedy that a query then names, if any, and compares all rows. It corrects
+moved rows unasked only in these cases, where *recent* rows are those after the newest moved unit:
+
+| Migration | May go unnoticed |
+|---|---|
+| `TRUNCATE` | Without recent rows |
+| `USING`, or a column that is added and filled | With fewer than 3 recent rows |
+| `UPDATE` of every row | With fewer than 8, if they are all of one day, or in a dataset without `table:` |
+
+Collections also get default collations, `_id`s of changing number types, and a driver's upserts with operators. While
+a conflict is open, a read may differ only with a warning.
+
+An existing table also loses a row that it refers to, under `CASCADE`, `SET NULL` or `NO ACTION`. Every history ends with
+`tiering untier`, after which the application's table or collection must equal its twin.
 """

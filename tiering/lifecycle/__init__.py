@@ -9,4 +9,16 @@ tables/warm_to_cold.py. The folders hold the rest by subject:
 - what moves cost and save on disk: space/
 - other work on cold units: maintenance/ (read_copies.py)
 - what moves rely on: schema/, definitions/, integrity/ and compliance/
+
+A table's unit goes from the warm tier to the lake through:
+
+1. `submit_move` in flows/lifecycle.py, which submits the five tasks of tasks/lifecycle.py;
+2. `run_step` in steps.py, which leases the moves, checks the high-water marks and runs one step;
+3. `mover_of` in movers.py, which chooses tables, documents or files, each with a class per transition;
+4. `TableWarmToCold` in tables/warm_to_cold.py, which implements the steps;
+5. `write_object` and `publish_object` in lake/lake_file.py, which upload the file and record it in the ledger;
+6. `change_files` in tiering/stores/lake/commit.py, which commits to the Iceberg table.
+
+A hot table has one of three layouts (schema/table_layout.py): partitions that tiering manages, the owner's partitions,
+or ordinary rows. Each has its own seal (tables/seal.py).
 """
