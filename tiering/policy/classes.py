@@ -1,4 +1,18 @@
-"""Parse the data classes: every top-level key of the policy file that is not a section."""
+"""Parse the data classes: every top-level key of the policy file that is not a section.
+
+Released policy files have their classes at the top level and name no SQL file, and must keep working. Any other key
+than a section is therefore a class if it has ages. A missing table without `schema:` gets the shipped script of its
+name, if that has the key's columns.
+
+Taking MongoDB out of a policy does not stop the embedded server, because its data may be the only copy.
+
+Rejected alternatives:
+
+- A section `classes:`: two notations for one thing, because the released one must stay.
+- `schema:` paths in the shipped policy: a copy in another directory would lose its tables.
+- Refuse an immovable policy in the parser: an upgrade would stop the backups of whoever has one.
+- Options of `tiering up` for the servers: the policy file would no longer be the only place.
+"""
 
 from __future__ import annotations
 

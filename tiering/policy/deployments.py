@@ -3,6 +3,17 @@
 The daily order, in UTC, is: hot to warm (01:00), compress (12:00), warm to cold (17:00), archive (19:00), expire
 (20:00), sweep (21:30), scrub (23:00). Names and slugs never change, even where a slug names a frequency: Prefect
 recognises a paused schedule by its slug.
+
+Prefect revokes a paused run's concurrency lease, and the run kills itself when it cannot renew it. Recoveries and
+failovers therefore take a lease in a bucket after their approval, and check their plan again. With a read-only kit, a
+recovery warns and continues. `tiering failover` and the guard take none, so they can resume a hung run.
+
+Scratch servers cannot be passed between tasks, so the flow holds them, and never uses Dask.
+
+Rejected alternatives:
+
+- Suspending the run: it would plan again when it resumes, so the approver would not have seen that plan.
+- A Prefect global limit: its slots outlive a power cut.
 """
 
 from __future__ import annotations
@@ -85,7 +96,7 @@ class Deployment:
         function: its flow, as `module.function` in the package `flows`.
         needs: what it cannot run without, out of `mongodb`, `redis` and `backup_key`.
         obstacle: why its runs would fail, if the policy shows that. It is then scheduled only by `schedules:`.
-        pauses: its runs wait for an approval. Prefect would kill them if it had a concurrency limit (decision 74).
+        pauses: its runs wait for an approval. Prefect would kill them if it had a concurrency limit.
     """
 
     function: str

@@ -2,7 +2,9 @@
 
 A new cluster may be the primary after pg_upgrade, a staging server, or an empty stack that was started after a loss.
 The archive cannot tell these apart, so `latest` stays on the primary's cluster until a person confirms another one.
-See decision 0070.
+
+Following the cluster that was archived last, as for timelines, could choose an empty one. `tiering take-over` cannot be
+the confirmation, because an empty stack needs it too before it can be backed up.
 """
 
 from __future__ import annotations

@@ -12,6 +12,9 @@ The guarantees for each source are:
 - A backup whose key is missing is kept with the WAL or oplog that it may need, because the key may be found.
 
 Nothing expires while no full backup is PROVEN, or while the clock is in doubt (`clock.py`).
+
+A silence of over three days may be a jump of the clock, so retention pauses for as long again. Comparing only with the
+bucket's clock would not do, because a directory has the clock of the machine.
 """
 
 from __future__ import annotations

@@ -2,7 +2,24 @@
 
 A recovery or a failover starts a new timeline, and abandons what the previous one has beyond the fork. Timeline numbers
 do not show which one is the primary's, because any copy that is promoted gets a higher number. The times of the
-archived commits and backups do: a timeline is the primary's for as long as it is archived. See decision 0038.
+archived commits and backups do: a timeline is the primary's for as long as it is archived.
+
+PostgreSQL follows the highest timeline, so after one recovery a time on the abandoned one silently gives the state of
+the fork. Tiering follows the timeline that was being archived at the target, which needs no record and holds for
+promotions by other tools. A restore reserves its timeline's number in the vault. Its settings are in `recovery.signal`,
+which PostgreSQL deletes when it is done.
+
+A copy that another tool promoted looks like a failover until the primary's next archived commit, for up to 30 seconds.
+If two servers choose one number, the archiver refuses the second.
+
+Rejected alternatives:
+
+- Refusing every target on an abandoned timeline. Only one server was the primary at that time, so there is nothing to
+  choose.
+- Comparing the objects' modification times. Merging small WAL objects, mirroring and copying the vault all change them.
+- A record that names the primary's timeline. Patroni and operators promote without writing it.
+- `recovery_end_command` to remove the settings. It needs a shell, and a crash can come between the end of recovery and
+  the command.
 """
 
 from __future__ import annotations

@@ -2,6 +2,16 @@
 
 The conversion is recorded first, which stops the dataset's moves. Then each unit is rebuilt exactly once. A column
 whose type cannot be widened gets a new field id, because Iceberg cannot change its type.
+
+The catalog does not show what `USING` or a backfill did, so the ledger keeps hashes of sampled hot rows. While a change
+is open no row moves, so one expression fits all moved rows and no reader needs conversion code. The sample misses some
+changes, so that ordinary updates do not stop the moves.
+
+Rejected alternatives:
+
+- Applying the expression on every read: DuckDB does not evaluate it as PostgreSQL does, and Iceberg readers would not
+  apply it.
+- Event triggers: they need a superuser, and do not see `UPDATE`.
 """
 
 from __future__ import annotations

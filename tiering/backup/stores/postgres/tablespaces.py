@@ -2,7 +2,15 @@
 
 Replaying such a record links the data directory to the original server's location, and all later records then write
 there. PostgreSQL has no setting that maps it. With an empty location, however, the record creates an in-place
-tablespace: a directory in pg_tblspc. See decision 0070.
+tablespace: a directory in pg_tblspc.
+
+A restore rewrites that record in its own copy of the WAL. `wal-fetch` cannot, because a standby mixes its segments with
+streamed ones, so it refuses a location that is in use.
+
+Rejected alternatives:
+
+- Refusing the restore. Backups refuse a server with tablespaces, so nothing after that statement could be recovered.
+- A link or directory prepared in `pg_tblspc`. Replay removes it.
 """
 
 from __future__ import annotations
