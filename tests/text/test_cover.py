@@ -38,11 +38,11 @@ EXCUSED = {
             "tiering/ingest/seed/api.py": ("_load_unit",),
         },
         "typed, for this system's own readers": {
-            "tiering/access/read/results.py": ("to_ipc_stream",),
+            "tiering/access/read/arrow_results.py": ("to_ipc_stream",),
+            "tiering/access/stores/journal/notes.py": ("add",),
             "tiering/cli/embedded.py": ("lock",),
             "tiering/access/preload/reads.py": ("_store_entries",),
             "tiering/stores/bson/typed.py": ("_convert_text",),
-            "tiering/stores/parquet/sort.py": ("_spill_table",),
         },
         "installs what makes lines of a log harmless": {"tasks/artifacts.py": ("",)},
     }.items()
