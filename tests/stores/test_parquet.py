@@ -307,3 +307,20 @@ def test_peak_memory_does_not_grow_with_the_table(pg_url: str, tmp_path: Path) -
         peaks.append(megabytes)
     print(f"peak RSS: {peaks} MB")
     assert max(peaks) <= 400
+
+
+def test_free_text_gets_no_dictionary_in_any_input_order(tmp_path: Path) -> None:
+    columns = plan_columns([("id", "bigint", True), ("message", "text", False), ("agent", "text", False)])
+    rows = [{"id": n, "message": f"{n:060}", "agent": f"{n % 1500:060}", "_exact": None} for n in range(6_000)]
+
+    def write(ordered_rows: list[dict[str, object]], batch_rows: int) -> str:
+        batches = pa.Table.from_pylist(ordered_rows, batch_schema(columns)).to_batches(batch_rows)
+        encoded = (batch.set_column(1, "message", batch["message"].dictionary_encode()) for batch in batches)
+        return write_parquet(encoded, columns, ["id"], tmp_path / "file").sha256
+
+    assert write(rows, 6_000) == write(rows[::-1], 500)
+    group = pq.read_metadata(tmp_path / "file").row_group(0)
+    assert [group.column(number).has_dictionary_page for number in (1, 2)] == [False, True]
+    for keeps_plain_text in (False, True):
+        batches = read_parquet_batches(tmp_path / "file", columns, keeps_plain_text=keeps_plain_text)
+        assert [row for batch in batches for row in batch.to_pylist()] == rows

@@ -215,9 +215,8 @@ def verify_object(context: MoveContext, relation: sql.Composable, columns: tuple
 
     def read_back() -> Fingerprint:
         with open_lake_file(context.stores, written_record(context)) as file:
-            return pghash.fingerprint_batches(
-                parquet.read_parquet_batches(file, hashed_columns), hashed_columns, context.dataset.key
-            )
+            batches = parquet.read_parquet_batches(file, hashed_columns, keeps_plain_text=True)
+            return pghash.fingerprint_batches(batches, hashed_columns, context.dataset.key)
 
     def hash_source() -> Fingerprint:
         with context.stores.warm.transaction("fingerprint", subject, read_only=True) as connection:

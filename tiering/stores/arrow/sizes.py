@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 from tiering.stores.arrow.buffers import numpy_values, validity_mask
 
 BATCH_BYTES = 4 << 20
+_LONG_WORDS_MAX, _SHORT_WORD_BYTES = 1_024, 48
 FIXED_BYTES = 8
 """What a value of any fixed-width type counts."""
 
@@ -67,3 +68,13 @@ def size_bound(array: pa.Array) -> int:
     if isinstance(array, pa.DictionaryArray):
         return len(array) * int(value_sizes(array.dictionary).max(initial=0))
     return int(array.nbytes)
+
+
+def is_free_text(distinct_values: pa.Array) -> bool:
+    """Return whether a column has so many long distinct values that a dictionary costs more time than it saves.
+
+    More values never make it false again, so the verdict on a whole column does not depend on the order of its rows.
+    """
+    if len(distinct_values) <= _LONG_WORDS_MAX:
+        return False
+    return bool(np.count_nonzero(value_sizes(distinct_values) > _SHORT_WORD_BYTES) > _LONG_WORDS_MAX)

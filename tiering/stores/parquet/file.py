@@ -11,6 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -23,7 +24,7 @@ from tiering.model import EXACT_COLUMN, Column, Kind
 from tiering.stores.arrow.buffers import string_array
 from tiering.stores.arrow.exact import exact_json
 from tiering.stores.arrow.pages import CONTAINER_SIZE_MAX, PAGE_BYTES_MAX, check_pages, open_parquet
-from tiering.stores.arrow.sizes import split_by_size
+from tiering.stores.arrow.sizes import is_free_text, split_by_size
 from tiering.stores.arrow.types import EXACT_FIELD_ID, arrow_type, batch_schema, field_names
 from tiering.stores.parquet.row_groups import read_row_group
 from tiering.stores.parquet.sort import SortedRows
@@ -38,6 +39,7 @@ _WIDE_GROUPS = 2_048
 _STATISTICS_BYTES_MAX = 4_096
 """Arrow leaves out a longer minimum or maximum, but only after it has made several copies."""
 _DICTIONARY_BYTES_MAX = 1 << 20
+_SAMPLE_ROWS = 2_048
 _LEVEL = 2
 """Of zstd. On a million bars it is smaller and faster than level 3; level 1 is 10% larger."""
 _BLOB_LEVEL = 9
@@ -131,12 +133,16 @@ def _write_sorted_file(
     per_group, group_bytes = _group_limits(max(rows.row_bytes, _WIDE_ROW_BYTES if is_wide else 1), rows.row_count)
     options = _adapt_to_long_values(options, rows)
     schema = pa.schema([field.with_type(rows.decoded_type(field)) for field in rows.schema])
+    groups = _row_groups(rows, schema, per_group, group_bytes)
+    if rows.row_count:
+        unique_texts, groups = _find_unique_texts(groups)
+        options["use_dictionary"] = [name for name in options["use_dictionary"] if name not in unique_texts]
     output = _HashingWriter(file)
     with (
         pa.BufferedOutputStream(pa.PythonFile(output, "w"), _SINK_BYTES) as sink,
         pq.ParquetWriter(sink, schema, **options) as writer,
     ):
-        for group in read_ahead(_row_groups(rows, schema, per_group, group_bytes)):
+        for group in read_ahead(groups):
             writer.write_table(group, row_group_size=per_group)
             if per_group < ROW_GROUP_ROWS_MAX:  # narrow groups reuse the memory, and would fault it in again
                 rows.release_memory()
@@ -210,6 +216,18 @@ def _row_groups(rows: SortedRows, schema: pa.Schema, rows_max: int, bytes_max: i
     yield from map(build_group, pending)
 
 
+def _find_unique_texts(groups: Iterator[pa.Table]) -> tuple[set[str], Iterator[pa.Table]]:
+    """Name the columns of free text that never repeats in the first rows, and return all groups again."""
+    first_group, names = next(groups), set()
+    for field in first_group.schema:
+        if field.type == pa.string():
+            sample = first_group[field.name][:_SAMPLE_ROWS].drop_null()
+            distinct_values = sample.unique()
+            if len(distinct_values) == len(sample) and is_free_text(distinct_values):
+                names.add(field.name)
+    return names, chain(iter([first_group]), groups)  # an exhausted iterator frees the group
+
+
 def _adapt_to_long_values(options: Mapping[str, Any], rows: SortedRows) -> dict[str, Any]:
     """Turn off statistics and dictionaries for the columns with long values, and keep huge pages readable."""
     adapted, longest = dict(options), rows.longest_values
@@ -252,7 +270,7 @@ def _column_encoding(column: Column) -> str:
 
 
 def read_parquet_batches(
-    source: Path | BinaryIO | pa.NativeFile, columns: Sequence[Column]
+    source: Path | BinaryIO | pa.NativeFile, columns: Sequence[Column], *, keeps_plain_text: bool = False
 ) -> Iterator[pa.RecordBatch]:
     """Read a lake file in bounded memory, in file order. Text is returned dictionary-encoded.
 
@@ -261,6 +279,7 @@ def read_parquet_batches(
     Args:
         source: a path or an open, seekable file.
         columns: the columns that the file must contain.
+        keeps_plain_text: build no dictionary for a column that has none in the file. Files then differ in schema.
 
     Raises:
         CorruptCopy: the file is not Parquet, is damaged, or is missing rows.
@@ -269,18 +288,23 @@ def read_parquet_batches(
     subject = str(source) if isinstance(source, Path) else "parquet file"
     try:
         with source.open("rb") if isinstance(source, Path) else nullcontext(source) as file:
-            yield from _read_file(file, columns, subject)
+            yield from _read_file(file, columns, subject, keeps_plain_text)
     except FileNotFoundError as exc:
         raise StoreUnavailable("read parquet", subject, str(exc)) from exc
     except (pa.ArrowException, OSError) as exc:
         raise CorruptCopy("read parquet", subject, str(exc)) from exc
 
 
-def _read_file(file: BinaryIO, columns: Sequence[Column], subject: str) -> Iterator[pa.RecordBatch]:
+def _read_file(
+    file: BinaryIO, columns: Sequence[Column], subject: str, keeps_plain_text: bool
+) -> Iterator[pa.RecordBatch]:
     with open_parquet(file) as parquet:
         metadata, stored_names = parquet.metadata, _match_columns(parquet.schema_arrow, columns, subject)
     check_pages(file, metadata, subject)
     text = [stored_names[c.name] for c in columns if c.kind in _DICTIONARY]
+    if keeps_plain_text and metadata.num_row_groups:
+        chunks = map(metadata.row_group(0).column, range(metadata.num_columns))
+        text = [chunk.path_in_schema for chunk in chunks if chunk.has_dictionary_page and chunk.path_in_schema in text]
     read_names = [*(stored_names[c.name] for c in columns), EXACT_COLUMN]
     with open_parquet(file, metadata=metadata, read_dictionary=text) as parquet:
         translate = _batch_translator(parquet.schema_arrow, columns, stored_names)

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from tiering.stores.arrow.buffers import boolean_values, numeric_array, numpy_values, with_nulls
-from tiering.stores.arrow.sizes import is_variable_length, value_sizes
+from tiering.stores.arrow.sizes import is_free_text, is_variable_length, value_sizes
 from tiering.stores.parquet.radix import radix_argsort
 
 WORDS_MAX = 1 << 15
@@ -43,12 +43,12 @@ class ColumnDictionary:
             return self._known[key][1]
         indices = pc.index_in(batch_words, value_set=self.words)
         if indices.null_count:
-            new_words = batch_words.filter(pc.is_null(indices))
-            if len(self.words) + len(new_words) > WORDS_MAX or _text_bytes(self.words, new_words) > _WORD_BYTES_MAX:
+            words = pa.concat_arrays([self.words, batch_words.filter(pc.is_null(indices))])
+            if len(words) > WORDS_MAX or value_sizes(words).sum() > _WORD_BYTES_MAX or is_free_text(words):
                 self.is_open = False
                 self._known.clear()
                 return None
-            self.words = pa.concat_arrays([self.words, new_words])
+            self.words = words
             indices = pc.index_in(batch_words, value_set=self.words)
         mapping = numpy_values(indices).astype(np.int16) if len(batch_words) else np.zeros(1, np.int16)
         if len(self._known) >= _DICTIONARIES_KEPT:
@@ -59,10 +59,6 @@ class ColumnDictionary:
     def rank(self) -> Any:
         """Return the sort rank of each code."""
         return numpy_values(pc.rank(self.words, tiebreaker="dense")).copy()
-
-
-def _text_bytes(*arrays: pa.Array) -> int:
-    return sum(int(value_sizes(array).sum()) for array in arrays)
 
 
 def order_rows(words: list[Any], count: int) -> Any:

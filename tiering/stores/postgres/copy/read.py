@@ -18,6 +18,7 @@ from tiering.errors import CorruptCopy, SchemaMismatch, TieringError
 from tiering.model import Column, Kind
 from tiering.stores.arrow.buffers import validity_bitmap
 from tiering.stores.arrow.exact import exact_array, format_exact_value
+from tiering.stores.arrow.sizes import is_free_text
 from tiering.stores.arrow.types import DECIMAL64_DIGITS_MAX, batch_schema, batch_type
 from tiering.stores.postgres.copy import decode
 from tiering.stores.postgres.copy.libpq import CopyStream, open_copy_stream
@@ -120,6 +121,8 @@ class _Dictionary:
             return None
         if self._array is None or len(self._array) != self.used[0]:
             self._array = self._build()
+            if is_free_text(self._array):
+                return None
         short_codes = codes.astype(np.int16)
         indices = pa.Array.from_buffers(pa.int16(), count, [validity_bitmap(valid), pa.py_buffer(short_codes)])
         return pa.DictionaryArray.from_arrays(indices, self._array, safe=False)
