@@ -28,6 +28,7 @@ from benchmarks.moves import (
     erase,
     export,
     fidelity,
+    footprint_speed,
     metadata,
     ordinary,
     plan,
@@ -65,6 +66,7 @@ GROUPS = tuple(
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
         wide,
         space,
+        footprint_speed,
     )
     for group in module.GROUPS
 )
