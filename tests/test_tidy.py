@@ -17,7 +17,7 @@ from tests.support.sources import ROOT, TEST_CODE, TOP_LEVEL, Source, docstring_
 
 # A package of the library imports only packages that come earlier in this list.
 ORDER = (
-    *("model", "errors", "launch", "manual", "prefect_api", "env_file", "shipped_policy"),
+    *("model", "errors", "launch", "lazy_import", "manual", "prefect_api", "env_file", "shipped_policy"),
     *("settings", "sql", "service", "policy"),
     *("schemas", "stores"),
     "suite_files",

@@ -12,6 +12,8 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING
 
+import psutil
+
 from benchmarks.rows import Row, at_most
 from deployments.runtime import bringup
 from tests.support.wait import wait_until
@@ -23,8 +25,9 @@ if TYPE_CHECKING:
     from benchmarks.ground import BenchmarkContext
     from tiering.embedded import Stack
 
-NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb")
+NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb", "flow.idle_stack_mb")
 DRY_RUN_SECONDS_MAX, IDLE_HOUR_SECONDS_MAX, RESIDENT_MB_MAX = 1.5, 60.0, 450.0
+STACK_MB_MAX = 1200.0
 
 
 def measure(
@@ -42,6 +45,9 @@ def measure(
     idle = (measure_work([resident.pid, worker.pid])[0] - before) / idle_seconds * 3600
     ours = [resident.pid, worker.pid, *(child.pid for child in find_descendants(resident.pid))]
     memory = sum(_proportional_mb(pid) for pid in ours)
+    roots = [process.pid for process in stack.state.processes().values()]
+    every_pid = {*roots, *(child.pid for pid in roots for child in find_descendants(pid))}
+    stack_memory = sum(map(_proportional_mb, every_pid))
 
     ground.say("a dry run as a fork of the fork server, and without it")
     warm = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats + 1))
@@ -56,6 +62,8 @@ def measure(
     yield at_most("flow.idle_hour_cpu_s", "s", idle + due * warm, IDLE_HOUR_SECONDS_MAX, note, None, "")
     note = "fork server, services and worker: proportional set size"
     yield at_most("flow.resident_mb", "MB", memory, RESIDENT_MB_MAX, note, None, "")
+    note = "the same, with the stores and Prefect's server"
+    yield at_most("flow.idle_stack_mb", "MB", stack_memory, STACK_MB_MAX, note, None, "")
 
 
 BUSY = {"state": {"type": {"any_": ["RUNNING", "PENDING"]}}}
@@ -80,8 +88,9 @@ def _ended_seconds(ours: list[int]) -> float:
 
 
 def _proportional_mb(pid: int) -> float:
-    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+    with suppress(psutil.NoSuchProcess):
+        return psutil.Process(pid).memory_full_info().pss / 1e6
+    return 0.0
 
 
 def _runs_of_an_hour(api: PrefectApiClient) -> int:

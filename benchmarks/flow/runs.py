@@ -188,4 +188,4 @@ def _task_seconds(api: PrefectApiClient, run_id: str) -> float | None:
 
 
 NAMES = (*UP, "flow_overhead_seconds", "flow_overhead_per_unit_seconds", "flow.expire_runs_s", *resident.NAMES)
-GROUPS = (Group(NAMES, run, full_only=("flow.idle_hour_cpu_s",), services=()),)
+GROUPS = (Group(NAMES, run, full_only=("flow.idle_hour_cpu_s", "flow.idle_stack_mb"), services=()),)

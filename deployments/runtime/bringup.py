@@ -352,7 +352,9 @@ def _start_server(stack: Stack, report: Report) -> None:
         }
         arguments = ["server", "start", "--host", HOST, "--port", str(port)]
         report(SERVER, "starting")
-        _spawn(stack, SERVER, ["prefect", *arguments], stack.directory, environment | SERVER_TUNING)
+        _spawn(
+            stack, SERVER, ["deployments.runtime.prefect_cli", *arguments], stack.directory, environment | SERVER_TUNING
+        )
     _wait_healthy(stack)
     stack.state.forget_former_secrets(*SERVER_SECRETS)
     report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")

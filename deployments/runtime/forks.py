@@ -17,7 +17,6 @@ import importlib
 import json
 import logging
 import os
-import runpy
 import select
 import signal
 import socket
@@ -29,7 +28,8 @@ from pathlib import Path
 from typing import Any
 
 from deployments.runtime.engine import ACCEPTED, SOCKET, run_flow
-from deployments.runtime.memory import release_memory, release_memory_periodically
+from deployments.runtime.memory import release_memory
+from deployments.runtime.prefect_cli import run_prefect
 from tiering.launch import PLACES, PROJECT
 
 log = logging.getLogger(__name__)
@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 PRELOADED = (
     *("prefect.engine", "prefect.flow_engine", "prefect.task_engine", "prefect.flow_runs", "prefect._internal.metrics"),
     *("prefect.runner", "prefect.deployments.steps.pull", "prefect.utilities.visualization"),
+    *("prefect.cli.worker", "prefect.workers.process"),  # the workers then share their pages
     "anyio._backends._asyncio",
     *("tiering.stores.opening", "tiering.lifecycle.install", "tiering.lifecycle.api"),
     *("tiering.stores.mongo.documents", "tiering.stores.lake.tables", "pyiceberg.io.pyarrow"),
@@ -197,10 +198,7 @@ def _run_request(keeper: int, request: Mapping[str, Any], streams: list[int]) ->
         if has_other_logging:  # takes a tenth of a short run's CPU time
             setup_logging()
     if request["arguments"]:
-        release_memory_periodically()  # the worker runs for months
-        sys.argv = ["prefect", *request["arguments"]]
-        sys.modules.pop("prefect.engine", None)
-        runpy.run_module("prefect", run_name="__main__", alter_sys=True)
+        run_prefect(request["arguments"])
     else:
         run_flow(environment["PREFECT__FLOW_RUN_ID"])
     return 0

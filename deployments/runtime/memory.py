@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 import re
 import sys
 import threading
@@ -11,6 +12,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 INTERVAL_SECONDS = 60.0
+GC_THRESHOLDS = (2_000, 10, 10)
+"""After start-up. With the high ones that speed up imports, an idle process keeps its garbage for hours."""
 MADV_DONTNEED = 4
 MAPPING = re.compile(r"(?P<begin>[0-9a-f]+)-(?P<end>[0-9a-f]+) (?P<rights>\S{4}) \S+ \S+ \d+ *(?P<file>.*)")
 
@@ -33,6 +36,7 @@ def release_memory_periodically() -> None:
     def release_forever() -> None:
         while True:
             time.sleep(INTERVAL_SECONDS)
+            gc.set_threshold(*GC_THRESHOLDS)
             release_memory()
 
     threading.Thread(target=release_forever, name="release memory", daemon=True).start()

@@ -29,6 +29,7 @@ SERVER_TUNING = {
     "PREFECT_SERVER_DATABASE_TIMEOUT": "60",
     # Prefect lists all time zones for each schedule that it reads: instantly from tzdata, in 7 ms from system files.
     "PYTHONTZPATH": "",
+    "MALLOC_ARENA_MAX": "2",
 }
 # Written to .env, so that `prefect` commands in the project use them too.
 CLIENT_TUNING = {

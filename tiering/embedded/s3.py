@@ -85,6 +85,9 @@ class EmbeddedS3:
         environment |= {
             "AWS_ACCESS_KEY_ID": access_key,
             "AWS_SECRET_ACCESS_KEY": secret_key,
+            # Go lets garbage grow to this percentage of the live heap, by default 100. Over 200 MB of that heap are
+            # preallocated LevelDB and log buffers, which take no memory until they are written.
+            "GOGC": "15",
             **self._security_variables(),
         }
         # By default the sockets are left in /tmp, where one that root owns keeps other users' servers from starting.
