@@ -18,6 +18,6 @@ moved rows unasked only in these cases, where *recent* rows are those after the 
 Collections also get default collations, `_id`s of changing number types, and a driver's upserts with operators. While
 a conflict is open, a read may differ only with a warning.
 
-An existing table also loses a row that it refers to, under `CASCADE`, `SET NULL` or `NO ACTION`. Every history ends with
-`tiering untier`, after which the application's table or collection must equal its twin.
+An existing table also loses a row that it refers to, under `CASCADE`, `SET NULL` or `NO ACTION`. Every history ends
+with `tiering untier`, after which the application's table or collection must equal its twin.
 """
