@@ -138,6 +138,9 @@ def move_range(
         transition: hot-to-warm, compress, warm-to-cold, archive or expire.
         at: the time to plan for. Default: now.
 
+    Returns:
+        The receipts. A unit that waits for a budget has none, and is logged.
+
     Raises:
         TieringError: a unit failed, or its wait for a budget needs a person. The others were still moved.
     """

@@ -54,7 +54,7 @@ def test_acknowledged_triggers_and_publications_let_rows_move(shop):
 
 
 @slow
-def test_a_role_needs_four_rights_and_every_row_but_not_ownership(shop):
+def test_a_role_needs_four_rights_and_every_row_but_not_ownership(shop, caplog):
     role, url = f"mover_{secrets.token_hex(4)}", urlsplit(shop.setting("hot_pg_url"))
     shop.sql(f"""CREATE ROLE {role} LOGIN PASSWORD 'secret'; GRANT CREATE ON DATABASE {url.path[1:]} TO {role};
                  DROP SCHEMA hot, warm, live, tiering, tiering_stage, tier_trash CASCADE;
@@ -70,8 +70,12 @@ def test_a_role_needs_four_rights_and_every_row_but_not_ownership(shop):
     assert "BYPASSRLS" in error
     shop.sql(f'GRANT INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA "Shop" TO {role}; ALTER ROLE {role} BYPASSRLS')
     mover.ok("install")
+    shop.sql("REVOKE SELECT ON pg_replication_slots FROM PUBLIC")
+    assert "`sweep.wal_budget` is not enforced" in mover.ok("plan", "--at", NOW).err + caplog.text
     mover.move("orders", "hot-to-warm")
     assert shop.count("orders") == 10
+    mover.ok("sweep", "--at", NOW)
+    assert "it belongs to" in mover.tiering("shrink", "orders", "--apply").err
 
 
 def test_rows_that_a_long_transaction_holds_stay_and_follow_with_the_next_merge(shop):

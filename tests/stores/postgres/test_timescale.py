@@ -9,6 +9,7 @@ from pathlib import Path
 
 import psycopg2
 import pytest
+from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 import tiering.sql
@@ -16,6 +17,7 @@ from tests.support.builders import BAR_COLUMNS, bars, dataset, unit
 from tests.support.servers.timescale import Timescale, find_missing_program
 from tiering.embedded import Stack
 from tiering.lifecycle.plan.columns import plan_columns
+from tiering.lifecycle.stores import table_space
 from tiering.model import Dataset, Span, Tier, Unit
 from tiering.schemas import shipped_script
 from tiering.stores.ledger.columns import WantedColumn, sync_columns
@@ -381,3 +383,18 @@ def test_the_server_leaves_nothing_behind(tmp_path: Path) -> None:
         opened.close()
     with pytest.raises(psycopg2.OperationalError):
         psycopg2.connect(server.url)
+
+
+def test_compressed_chunks_give_a_bounded_sample_and_are_not_rewritten(connection: Connection) -> None:
+    install(connection)
+    compressed, plain = put(connection), put(connection, unit("2024-01-06"), 100)
+    row_bytes = table_space.sample_table(connection, compressed.location).table_bytes
+    compress(connection, compressed)
+    hypertable = partitions.warm_parent(BARS.name)
+    for table in (hypertable, compressed.location):
+        sample = table_space.sample_table(connection, table)
+        [(count,)] = fetch(connection, sql.SQL("SELECT count(*) FROM {}").format(sample.rows))
+        assert 0 < count < DAY_ROWS
+        assert sample.table_bytes == pytest.approx(row_bytes, rel=0.3)
+        assert table_space.measure_table(connection, table)[1] == 0
+    assert table_space.list_leaf_tables(connection, hypertable) == [plain.location]

@@ -142,7 +142,8 @@ def admit_moves(costs: Mapping[Move, SpaceCost], budget: SpaceBudget, use: Budge
         elif budget.wal_bytes is not None and use.wal_reader and wal_bytes >= budget.wal_bytes:
             reason = (
                 f"{use.wal_reader} is {format_bytes(use.wal_bytes)} of WAL behind, and `sweep.wal_budget` is "
-                f"{format_bytes(budget.wal_bytes)}. Check that it is receiving WAL"
+                f"{format_bytes(budget.wal_bytes)}. Check that it is receiving WAL, or raise the budget if the disk "
+                "and `max_slot_wal_keep_size` allow"
             )
         else:
             moves.append(move)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -19,6 +20,8 @@ from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, Postgres
 from tiering.stores.postgres.rows.catalog import moves_by_rows
+
+log = logging.getLogger(__name__)
 
 DOCUMENT_COPIES = CopyProfile(hot_copies=2, export_copies=1)
 """A moved document is written to the next tier, and to the trash."""
@@ -145,9 +148,12 @@ class _TableSpace(DatasetSpace):
     def find_wal_lag(self, moves: Sequence[Move]) -> tuple[int, str]:
         lags = []
         for database in {self.stores.warm, self.stores.hot if _take_hot_rows(moves) else self.stores.warm}:
-            with self._read(database) as connection:
-                lags.append(table_space.find_wal_lag(connection))
-        return max(lags)
+            try:
+                with self._read(database) as connection:
+                    lags.append(table_space.find_wal_lag(connection))
+            except errors.PermanentError as exc:  # the views may be revoked, and Aurora can refuse WAL functions
+                log.warning("`sweep.wal_budget` is not enforced on %s: %s", database.name, exc.cause)
+        return max(lags, default=(0, ""))
 
     def count_waiting_bytes(self) -> int:
         if not self.dataset.parent:

@@ -30,7 +30,7 @@ _IRREGULAR_VARIABLES = {"dbname": "PGDATABASE", "connect_timeout": "PGCONNECT_TI
 
 
 def vacuum_table(database: Postgres, table: str, *, truncates: bool) -> None:
-    """Vacuum a table at autovacuum's pace, unless it is locked. Only with `truncates` can that block anyone."""
+    """Vacuum a table at autovacuum's pace, unless it is locked. It blocks DDL, and with `truncates` everyone."""
     with closing(database.connect("vacuum")) as connection, map_errors("vacuum", table):
         connection.autocommit = True
         execute(connection, "SET vacuum_cost_delay = 2; SET lock_timeout = %s", (LOCK_TIMEOUT_MS,))

@@ -16,10 +16,12 @@ PAGE_BYTES, SAMPLE_PAGES = 8192, 512
 ROW_HEADER_BYTES, INDEX_HEADER_BYTES = 34, 12
 """With the line pointer, and for a row the usual padding."""
 INDEX_FILL, TOAST_CHUNK_BYTES = 0.9, 2000
+COMPRESSED_SAMPLE_ROWS = 5000
 ALL_ROWS = sql.SQL("true")
 
 _WAL_READERS = """
-    SELECT 'the replication slot ' || slot_name, restart_lsn FROM pg_replication_slots WHERE NOT temporary
+    SELECT 'the replication slot ' || slot_name, restart_lsn FROM pg_replication_slots
+              WHERE NOT temporary AND wal_status <> 'lost'
     UNION ALL SELECT 'the replica ' || application_name, flush_lsn FROM pg_stat_replication
               WHERE state IN ('streaming', 'catchup')
     UNION ALL SELECT 'the server''s archive_command', max(
@@ -35,7 +37,7 @@ class TableSample:
     """Some rows of a table.
 
     Attributes:
-        rows: a relation of them, page by page in random order.
+        rows: a relation of them, page by page in random order; with compressed chunks, the first ones.
         row_count: the estimated number of such rows in the whole table.
         table_bytes, key_bytes: the mean size of one in a new table, and in an index of the key.
     """
@@ -58,16 +60,30 @@ def sample_table(
     source = sql.SQL("FROM {} TABLESAMPLE SYSTEM ({}) REPEATABLE (0) WHERE {}").format(
         identifier(table), sql.Literal(100 * fraction), where
     )
+    rows = sql.SQL("(SELECT * {} ORDER BY hashtext(split_part(ctid::text, ',', 1)), ctid) sampled").format(source)
+    if is_compressed := bool(_list_compressed_chunks(connection, table)):
+        limit = sql.Literal(COMPRESSED_SAMPLE_ROWS)
+        rows = sql.SQL("(SELECT * FROM {} WHERE {} LIMIT {}) sampled").format(identifier(table), where, limit)
+        source = sql.SQL("FROM {}").format(rows)
     sums = sql.SQL(", ").join(sql.SQL("sum(pg_column_size({}))").format(sql.Identifier(name)) for name in names)
     [(count, totals)] = fetch(connection, sql.SQL("SELECT count(*), ARRAY[{}] {}").format(sums, source))
-    rows = sql.SQL("(SELECT * {} ORDER BY hashtext(split_part(ctid::text, ',', 1)), ctid) sampled").format(source)
     if not count:
         return TableSample(table, rows, 0.0, 0.0, 0.0)
     means = {name: (total or 0) / count for name, total in zip(names, totals, strict=True)}
     row_bytes = ROW_HEADER_BYTES + sum(means.values())
     page_fill = 1 - min(row_bytes, TOAST_CHUNK_BYTES) / 2 / PAGE_BYTES
     key_bytes = (INDEX_HEADER_BYTES + sum(means.get(name, 8) for name in key)) / INDEX_FILL if key else 0.0
-    return TableSample(table, rows, count / fraction, row_bytes / page_fill, key_bytes)
+    row_count = max(count, read_row_estimate(connection, table)) if is_compressed else count / fraction
+    return TableSample(table, rows, row_count, row_bytes / page_fill, key_bytes)
+
+
+def _list_compressed_chunks(connection: Connection, table: str) -> set[str]:
+    """Return a hypertable's compressed chunks, or such a chunk itself. They ignore TABLESAMPLE, and have no ctid."""
+    if not partitions.relation_exists(connection, "timescaledb_information.chunks"):
+        return set()
+    statement = """SELECT chunk_schema || '.' || chunk_name FROM timescaledb_information.chunks WHERE is_compressed
+                   AND %s IN (chunk_schema || '.' || chunk_name, hypertable_schema || '.' || hypertable_name)"""
+    return {name for (name,) in fetch(connection, statement, (table,))}
 
 
 def measure_table(connection: Connection, table: str) -> tuple[int, int]:
@@ -75,18 +91,26 @@ def measure_table(connection: Connection, table: str) -> tuple[int, int]:
     statement = f"""{TREE} SELECT sum(pg_total_relation_size(id))::bigint,
                         sum(pg_relation_size(id) + coalesce(pg_relation_size(nullif(reltoastrelid, 0)), 0))::bigint
                     FROM tree JOIN pg_class ON oid = id"""
-    sample = sample_table(connection, table)
     [(total_bytes, data_bytes)] = fetch(connection, statement, {"table": partitions.regclass(table)})
+    if _list_compressed_chunks(connection, table):  # their rows are in other files
+        return total_bytes, 0
+    sample = sample_table(connection, table)
     free_bytes = max(0.0, data_bytes - PAGE_BYTES - sample.row_count * sample.table_bytes)
     return total_bytes, round(total_bytes * free_bytes / (data_bytes or 1))
 
 
 def list_leaf_tables(connection: Connection, table: str) -> list[str]:
-    """List a table, or its partitions or chunks, smallest first."""
+    """List a table, or its partitions or uncompressed chunks, smallest first.
+
+    An empty parent is left out: VACUUM FULL of a hypertable would rewrite all its chunks.
+    """
     statement = f"""{TREE} SELECT nspname || '.' || relname FROM pg_class c JOIN pg_namespace n ON n.oid = relnamespace
                     WHERE c.oid IN (TABLE tree) AND relkind = 'r' AND pg_total_relation_size(c.oid) > 0
+                      AND (pg_relation_size(c.oid) > 0 OR c.oid NOT IN (SELECT inhparent FROM pg_inherits))
                     ORDER BY pg_total_relation_size(c.oid), 1"""
-    return [name for (name,) in fetch(connection, statement, {"table": partitions.regclass(table)})]
+    leaves = fetch(connection, statement, {"table": partitions.regclass(table)})
+    compressed_chunks = _list_compressed_chunks(connection, table)
+    return [name for (name,) in leaves if name not in compressed_chunks]
 
 
 def read_row_estimate(connection: Connection, table: str) -> float:
