@@ -1,6 +1,9 @@
 """Train the preload model with scikit-learn, and evaluate it on held-out days.
 
 The days are replayed once, in order. A key's features are what was known at the time; its label is whether it was read.
+
+Gradient boosting is trained on all but three days, calibrated on one and evaluated on two. The model is deployed only
+if 70% of its predicted uncached keys were read, and more than of those chosen by frequency or recency.
 """
 
 from __future__ import annotations

@@ -1,6 +1,14 @@
 """Check the stored values against facts, without the rules that converted them.
 
 The comparison in sync.py converts the source again, so it cannot notice a wrong rule. Nothing here uses a converter.
+
+A finding is one of these:
+- For a share's newest daily bar, amount / (volume * close) is below 1/5, or above 5 although it was fetched within two
+  weeks.
+- Two vendors' volumes for one share and day differ more than fiftyfold.
+- A publication is up to eight hours after the time in the `_id`, or a creation is eight hours from it.
+- One title is stored twice for a share, eight hours apart to the second.
+- A Hong Kong code has become another code.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
 """Estimate the monthly cost of storage: now, if everything were hot, and in each of the next twelve months.
 
-docs/guides/monitoring.md states the assumptions.
+The assumptions are:
+- If everything were hot, each row would have the size of the dataset's uncompressed rows, and files be in STANDARD.
+- Rows keep arriving at the rate of the last 90 days. A dataset whose newest unit ended more than 14 days ago neither
+  grows nor ages.
+- Units move at the policy's ages, without placement's shifts. Held units do not expire; quarantined and untiered ones
+  stay.
+- A moved unit shrinks like those that are already there, or else by the default ratios of `tiering plan`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""What `tiering init` concludes about a table or collection: its name, its unit, and what tiering would save."""
+"""What `tiering init` concludes about a table or collection: its name, its unit, and what tiering would save.
+
+- The key is a unique index that contains the time. Otherwise, and for parents and children, it is the primary key or a
+  unique index on NOT NULL columns.
+- The unit is one month, or one day if a month has more than 2 GiB.
+- The parent is the target of a foreign key that cascades or is NOT NULL, unless it has SET NULL or SET DEFAULT, or over
+  2% of the rows were written more than a week after their parent.
+- Estimates sample 32 MiB of a table, 2,000 documents, or the whole time column of a compressed hypertable. They assume
+  that children have their parent's ages.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Choose the column that gives a row's age from a sample of the data, and say when the choice is doubtful."""
+"""Choose the column that gives a row's age from a sample of the data, and say when the choice is doubtful.
+
+It is the partition column, or the best in 2,000 random rows: one that has values, follows a serial key, is indexed and
+is named for creation, in that order. Documents are searched three levels deep, and then `_id` is used. Numbers get the
+epoch unit that puts nine in ten of them between 1979 and 2255.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A wrong unit makes them differ by a power of ten. So do some right files: futures have multipliers, London quotes in
 pence, and a split adjusts prices tenfold. A difference is an error only if none of these can explain it.
+
+That leaves an amount at least 1,000 times too small, and a volume at least 100 times too small for a numeric stock code
+or a header that says shares.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Name the columns of bars that have no header, if the values allow only one reading."""
+"""Name the columns of bars that have no header, if the values allow only one reading.
+
+High and low are the prices that enclose the other two. Open and close are told apart by the usual order, or by each bar
+opening near the previous close.
+"""
 
 from __future__ import annotations
 
