@@ -4,7 +4,10 @@ import asyncio
 import json
 import os
 import shutil
+import subprocess
+import tempfile
 from datetime import UTC, datetime
+from pathlib import Path
 from uuid import UUID, uuid4
 
 import asyncpg
@@ -22,6 +25,8 @@ from tiering.access import open_access, open_sync_access
 from tiering.access.codec import encode
 from tiering.access.stores.journal.appending import open_journals
 from tiering.access.stores.journal.segments import pack_record
+from tiering.access.write.batches import WriteBatch
+from tiering.embedded import Stack
 from tiering.settings import load_settings
 
 AT = datetime(2024, 3, 4, tzinfo=UTC)
@@ -191,6 +196,37 @@ def test_a_journals_own_flush_is_no_later_change(bank):
 
 
 @pytest.mark.slow
+def test_a_transaction_id_that_is_reused_after_a_restore_is_a_later_change(fresh_settings, redis_url, tmp_path):
+    async def work(access):
+        for balance in range(40):
+            await access.write("accounts", [account(2, balance)], mode="analytical")
+            await access.flush(60)
+        await access.write("accounts", [account(1, 1)], mode="analytical")
+
+    with tempfile.TemporaryDirectory() as name, Stack(Path(name), ("postgres",)) as stack:
+        url = SecretStr(stack.variables()["TIERING_HOT_PG_URL"])
+        data, backup = Path(name, "postgres"), Path(name, "backup")
+        changes = {"hot_pg_url": url, "warm_pg_url": url, "redis_url": redis_url, "journal_dir": tmp_path / "j"}
+        bank = Bank(fresh_settings.model_copy(update=changes), tmp_path)
+        bank.open_accounts(2)
+        stack.stop("postgres")
+        subprocess.run(["cp", "-a", data, backup], check=True, timeout=60)
+        stack.up()
+        run_and_kill(bank.settings, work)
+        [(lost_xid,)] = bank.sql("SELECT xmin::text::int FROM hot.accounts WHERE id = 2")
+        stack.stop("postgres")
+        shutil.rmtree(data)
+        backup.rename(data)
+        stack.up()
+        while bank.sql("UPDATE hot.accounts SET balance = 9 WHERE id = 1 RETURNING xmin::text::int") < [(lost_xid,)]:
+            pass
+        is_complete = bank.replay()
+        assert (bank.balances()[1], is_complete) == (9, False)
+        listed = [entry["row"]["balance"] for entry in bank.rejected() if entry["row"]["id"] == "2"]
+        assert (bank.balances()[2], listed) == (39, []), "the flushes that the restore lost are repeated"
+
+
+@pytest.mark.slow
 def test_a_running_client_replays_several_journals_in_order(bank, posts, tmp_path):
     with bank.client() as access:
         assert access.recover(60)
@@ -282,6 +318,13 @@ def test_a_flush_during_a_redis_pause_leaves_no_stale_row(bank):
 
     with one_redis() as server, Redis(port=server.port) as redis:
         run(work(server, redis))
+
+
+def test_the_lookups_of_several_tables_in_a_hung_database_fit_into_one_budget():
+    now = 0.0
+    for _ in range(8):
+        now += WriteBatch(None, (), (), budget=2.0, created_at=0.0).lookup_seconds(now)
+    assert 1.0 < now < 2.0
 
 
 def test_a_forked_child_neither_keeps_nor_frees_the_journal(tmp_path):

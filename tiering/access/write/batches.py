@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -11,6 +12,8 @@ from tiering import errors
 from tiering.access.stores.mongo import pack_documents
 from tiering.model import Dataset
 from tiering.stores.postgres.copy_text import encode_rows
+
+LOOKUP_SECONDS_MAX = 5.0
 
 
 @dataclass(slots=True)
@@ -27,6 +30,13 @@ class WriteBatch:
 
     is_complete: bool = False
     """The columns are all that the table has, so its unit's tier does not matter to a row."""
+
+    created_at: float = field(default_factory=time.monotonic)
+
+    def lookup_seconds(self, now: float) -> float:
+        """Return how long to wait for the rows' versions. The wait for the lookups of earlier batches counts."""
+        seconds = min(self.budget / 2, LOOKUP_SECONDS_MAX)
+        return max(self.created_at + seconds - now, seconds / 10)
 
     def join(self, values: Sequence[Any], caller: asyncio.Future[None]) -> asyncio.Future[None]:
         """Add a caller's rows, and return its future."""

@@ -204,7 +204,8 @@ class WriteBehind:
         """Return a batch's record, and its encoding with the versions that a replay compares."""
         origins = [WriteOrigin(time.time(), self._flushed)] * len(batch.rows)
         record = JournalRecord(batch.dataset.name, batch.columns, batch.encode_body(), origins)
-        return record, encode_record(record, await self._flushing.versions.try_read(record, batch.budget))
+        versions = await self._flushing.versions.try_read(record, batch.lookup_seconds(time.monotonic()))
+        return record, encode_record(record, versions)
 
     def _on_written(
         self, batch: WriteBatch, record: JournalRecord, number: int, problem: errors.TieringError | None

@@ -65,11 +65,24 @@ class ConflictFinder:
             is_old = bool(record.columns) and is_xid_before(version, own.horizon)
             if problem := find_conflict(origin, version, is_own=is_own or version in own.replayed, is_old=is_old):
                 problems[place] = problem
+        if problems:
+            await self._accept_successors(record, versions, problems)
         new_places = [place for place, version in enumerate(versions) if version == ABSENT and place not in problems]
         if new_places and dataset.is_tiered:
             removed = await self._find_removed(dataset, record.select(new_places))
             problems |= {new_places[place]: problem for place, problem in removed.items()}
         return problems
+
+    async def _accept_successors(
+        self, record: JournalRecord, versions: Sequence[int], problems: dict[int, str]
+    ) -> None:
+        """Accept the writes that follow an accepted one of a stored row. They may have seen a flush that is lost."""
+        accepted: set[object] = set()
+        for place, identity in enumerate(await self._versions.identify(record, LOOKUP_SECONDS)):
+            if (identity, versions[place]) in accepted:
+                problems.pop(place, None)
+            elif place not in problems and identity is not None and versions[place] != ABSENT:
+                accepted.add((identity, versions[place]))
 
     async def _find_removed(self, dataset: Dataset, record: JournalRecord) -> dict[int, str]:
         """Check rows that the hot tier lacked and lacks: they may have been in another tier, or come and gone."""

@@ -12,6 +12,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TypeVar
 
 from tiering import errors
@@ -64,10 +65,10 @@ class FlushSource:
     listed: set[tuple[float, str]] = field(default_factory=set)
     documents_position: int = 0
 
-    def note_transaction(self, xid: int) -> None:
+    def note_transaction(self, xid: int, *, is_partial: bool) -> None:
         """Remember that the rows of a transaction come from this journal."""
         for journal in self.peers or [self.journal]:
-            journal.notes.add("transaction", xid)
+            journal.notes.add("flush" if self.own is None and not is_partial else "transaction", xid)
         if self.own is not None:
             self.own.replayed.add(xid)
 
@@ -181,7 +182,8 @@ class JournalFlusher:
         merge = any(self._merging.get(lines.table, 0) > 0 for lines in tables)
         for lines in tables:
             self._merging[lines.table] = max(0, self._merging.get(lines.table, 0) - 1)
-        arguments = self._hot, tables, source.journal.name, position, source.note_transaction
+        note_transaction = partial(source.note_transaction, is_partial=position is None)
+        arguments = self._hot, tables, source.journal.name, position, note_transaction
         if not await put_lines(*arguments, merge=merge, seconds=FLUSH_SECONDS):
             self._merging.update((lines.table, MERGE_BATCHES) for lines in tables)
             await put_lines(*arguments, merge=True, seconds=FLUSH_SECONDS)

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import groupby
 
 from tiering import errors
-from tiering.access.plan.replay import ABSENT, OWN_ROW
+from tiering.access.plan.replay import ABSENT, OWN_ROW, is_xid_before
 from tiering.access.stores.journal.appending import WriteJournal
 from tiering.access.stores.journal_rows import position_of
 from tiering.access.stores.postgres import AsyncPostgres
@@ -38,7 +38,10 @@ async def replay_journals(journals: Sequence[WriteJournal], hot: AsyncPostgres, 
         await with_retries(flusher.conflicts.require_ledger)
         if not journal.notes.values("horizon"):  # else an earlier replay has advanced the position
             journal.notes.add("horizon", last_xid)
-        own = OwnVersions(set(journal.notes.values("transaction")), journal.notes.values("horizon")[0], replayed)
+        horizon = journal.notes.values("horizon")[0]
+        # A restore or failover loses the later flushes, and PostgreSQL gives their IDs to other transactions.
+        flushes = [xid for xid in journal.notes.values("flush") if is_xid_before(xid, horizon)]
+        own = OwnVersions({*flushes, *journal.notes.values("transaction")}, horizon, replayed)
         for record in (record for record in (*flushed, *pending) if not record.columns):
             own.documents |= dict.fromkeys(map(document_version, record.rows()), record.number)
         await _expect_own_rows(flusher.versions, flushed, pending)

@@ -26,8 +26,8 @@ else:
 
 log = logging.getLogger(__name__)
 
-LOOKUP_SECONDS_MAX = PAUSE_SECONDS = 5.0
-"""How long a new write waits for its versions, and for how long after a timeout the next ones do not ask."""
+PAUSE_SECONDS = 5.0
+"""For how long after a timeout a dataset's new writes do not look up their versions."""
 
 
 def document_version(document: Row | None) -> int:
@@ -49,12 +49,12 @@ class RowVersions:
         self._directory, self._hot, self._documents = directory, hot, documents
         self._paused_until: dict[str, float] = {}
 
-    async def try_read(self, record: JournalRecord, budget: float) -> list[int] | None:
+    async def try_read(self, record: JournalRecord, seconds: float) -> list[int] | None:
         """Like `read`, but return None on any error: a write is accepted also while its database is down."""
         if time.monotonic() < self._paused_until.get(record.dataset, 0.0):
             return None
         try:
-            return await self.read(record, min(budget / 2, LOOKUP_SECONDS_MAX))
+            return await self.read(record, seconds)
         except errors.TieringError as exc:
             if isinstance(exc, errors.TimedOut):
                 self._paused_until[record.dataset] = time.monotonic() + PAUSE_SECONDS

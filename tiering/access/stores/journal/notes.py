@@ -14,9 +14,11 @@ from typing import Literal
 
 NOTES_MAX = 4096
 
-NoteKind = Literal["transaction", "documents", "horizon"]
-"""The ID of a flush's transaction, noted before its commit; the last record whose documents are stored; and the ID of
-the last transaction of the process that wrote the journal, noted before a replay."""
+NoteKind = Literal["flush", "transaction", "documents", "horizon"]
+"""flush: the ID of a transaction in which the journal's writer advances the position, noted before its commit.
+transaction: the same for a replay, or for a part of a record.
+documents: the last record whose documents are stored.
+horizon: the ID of the last `flush` that the database has, noted before a replay."""
 
 
 class FlushNotes:
