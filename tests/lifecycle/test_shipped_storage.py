@@ -4,7 +4,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from tests.support.setups.installation import Installation
+from tests.support.servers.http_proxy import Answer, http_proxy
+from tests.support.setups.installation import NOW, Installation, days_ago
 
 
 @pytest.mark.slow
@@ -26,3 +27,31 @@ def test_old_rows_are_queried_in_glacier_and_locked_objects_are_stored_once(fres
         assert site.sql("SELECT storage_class FROM tiering.unit WHERE dataset = %s", (dataset,)) == [(stored,)]
         assert len(site.ok("query", f"SELECT * FROM {dataset}", "--json").json["rows"]) == 6
     site.ok("fsck", "--deep")
+
+
+@pytest.mark.slow
+def test_a_store_without_storage_classes_holds_up_no_other_move(fresh_settings, tmp_path):
+    def answer_like_minio(request):
+        if "x-amz-storage-class" in request.headers:
+            return Answer(400, b"<Error><Code>InvalidStorageClass</Code></Error>")
+        return None
+
+    with http_proxy(fresh_settings.s3_url, answer_like_minio) as url:
+        site = Installation.configured(fresh_settings.model_copy(update={"s3_url": url}), tmp_path)
+        site.ok("install", "--enable-object-lock")
+        for at in (days_ago(1200), NOW):
+            site.add_bars(at, 3)
+        site.move("market_bars", "hot-to-warm", "warm-to-cold")
+        refused = site.tiering("run", "archive", "--dataset", "market_bars", "--at", NOW)
+        assert refused.code
+        assert "remove `storage`" in " ".join((refused.out + refused.err).split())
+
+        site.add_bars(days_ago(1200), 1, first=3)
+        site.move("market_bars", "merge")
+        assert site.sql("SELECT row_count, storage_class FROM tiering.unit") == [(4, "STANDARD")]
+        assert site.tiering("run", "archive", "--dataset", "market_bars", "--at", NOW).code
+        site.set_policy(("    storage: {GLACIER_IR: 3y}\n", ""))
+        site.move("market_bars", "archive")
+        assert site.sweep_at_once().code == 0
+        site.ok("fsck", "--deep")
+        assert site.count("market_bars", "close > 0") == 7

@@ -1,9 +1,9 @@
-"""Cancel an open move without a commit, for a delete. Its unit keeps its copy, and is planned again."""
+"""Cancel an open move without a commit. Its unit keeps its copy, and is planned again."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 from psycopg2.extensions import connection as Connection
 
@@ -31,6 +31,21 @@ def cancel_move(context: MoveContext, connection: Connection, reason: str) -> No
     context.audit(connection, "cancel", transition=move.transition, reason=reason)
     if record and record.tier is Tier.WARM:
         effects.recount(context, connection, record.unit)
+
+
+@contextmanager
+def cancel_if_class_is_refused(context: MoveContext) -> Iterator[None]:
+    """End an ARCHIVE to a class that the store lacks. Left open, it would block the unit's merges and its expiry."""
+    try:
+        yield
+    except errors.Unsupported as exc:
+        move = context.record
+        if move.transition is Transition.ARCHIVE and "InvalidStorageClass" in exc.cause:
+            with context.stores.warm.transaction("cancel", str(move)) as connection:
+                context.advance(connection, move.state)  # fails if the lease was lost
+                takeover.mark_undone(connection, [move.move_id], move.unit.generation)
+                context.audit(connection, "cancel", transition=move.transition, reason=exc.cause)
+        raise
 
 
 def find_emptied_moves(stores: Stores, dataset: Dataset, moves: Sequence[MoveRecord]) -> list[MoveRecord]:

@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 
 from tiering import errors
+from tiering.lifecycle.cancel import cancel_if_class_is_refused
 from tiering.lifecycle.checkpoints import CheckpointReport
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.effects import CheckedTransitionEffects, SinglePassTransitionEffects, TransitionEffects
@@ -222,7 +223,8 @@ def _checkpoint_of(context: MoveContext) -> Callable[[MoveContext], CheckpointRe
 def _copy_unless_copied(context: MoveContext) -> MoveRecord:
     if context.record.details.is_copied_at_check:
         return context.advance_and_commit(State.COPIED, details=MoveDetails(is_copied_at_check=None))
-    return _effects_of(context).copy(context)
+    with cancel_if_class_is_refused(context):
+        return _effects_of(context).copy(context)
 
 
 def _run_checkpoint(context: MoveContext) -> StepResult:
