@@ -12,6 +12,7 @@ import pytest
 from tests.ingest.files.parsing import prepared, read
 from tests.support.seeds import choose_seed
 from tiering.errors import SchemaMismatch
+from tiering.ingest.files.plan.columns import ColumnOptions, match_columns
 from tiering.ingest.files.plan.units import HeaderUnit, parse_unit, trailing_unit
 from tiering.ingest.files.plan.values import Notation
 
@@ -33,6 +34,13 @@ def test_a_unit_that_is_stated_twice_must_agree():
         assert parse_unit(text) == HeaderUnit(10**6), text
     assert parse_unit("万; 手") == parse_unit("万手; 10k lots") == HeaderUnit(10**4, is_lots=True)
     assert not any(map(parse_unit, ("万元; RMB mn", "万手; 10k shares", "手; M shares")))
+
+
+@pytest.mark.parametrize(("other", "unit"), [("close", "CR"), ("balance", "")])
+def test_cr_means_crores_only_in_bars(other, unit):
+    table = [(name, "numeric", False) for name in ("amount", other)]
+    mapping = match_columns(["AMOUNT_CR", other], table, ColumnOptions({}, {"AMOUNT_CR": "amount"}), "file", "table")
+    assert mapping.input_for("amount").unit == unit
 
 
 def test_units_that_end_a_name():

@@ -281,7 +281,8 @@ def _inputs_from_options(
             raise BadArgument("read --map", f"{name}={target}", cause, hint)
         position, factor = _column_position(header, name, "--map"), Decimal(times) if times else None
         is_scaled = is_number(types[column]) and not trailing_unit(column, is_traded=True)
-        unit = trailing_unit(header[position], is_traded=column in TRADED) if is_scaled else ""
+        is_traded = column in TRADED and "close" in types  # in accounts, `amount_cr` is a credit
+        unit = trailing_unit(header[position], is_traded=is_traded) if is_scaled else ""
         inputs[column] = ColumnInput(column, types[column], (position,), f"{name} (--map)", factor=factor, unit=unit)
     left_out = [_column_position(header, name, "--ignore") for name in options.ignored if name != NO_NAME]
     if options.header or NO_NAME in options.ignored:
