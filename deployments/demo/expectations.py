@@ -31,6 +31,7 @@ WAVES = (
     [("compress", MARKET), *(("warm-to-cold", name) for name in OTHERS)],
     [("warm-to-cold", MARKET)],
     [("expire", name) for name in (MARKET, *OTHERS)],
+    [("archive", "all")],
 )
 RELEASED = (
     [("hot-to-warm", MARKET), ("hot-to-warm", "news-data")],

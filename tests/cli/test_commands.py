@@ -85,7 +85,7 @@ def test_full_lifecycle_through_commands(run: Run, tmp_path: Path) -> None:
     held = next(m["unit"]["begin"][:10] for m in planned["plans"][0]["moves"])
     assert run("hold", "place", f"market_bars/{held}", "--reason", "case 1").returncode == 0
     assert document(run("hold", "list", "--json"))["holds"][0]["reason"] == "case 1"
-    for transition in ("hot-to-warm", "compress", "warm-to-cold", "expire"):
+    for transition in ("hot-to-warm", "compress", "warm-to-cold", "archive", "expire"):
         done = run("run", transition, "--dataset", "market_bars", "--at", AT, "--json")
         assert done.returncode == 0, done.stderr
         assert not document(done)["failed"]

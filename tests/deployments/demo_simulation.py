@@ -142,6 +142,8 @@ def check_story(now: datetime) -> None:
     tiers = Counter(home.tier for home in story.homes[BARS])
     assert tiers[Tier.EXPIRED], "nothing expires beside the held unit"
     assert story.find(expected.held).tier is not Tier.EXPIRED
+    due_units = [move.unit for dataset in story.datasets for move in story.plan(dataset)]
+    assert expected.held not in due_units, "the plan reports a hold only for a unit that stays"
     late = [story.find(unit) for unit in expected.late]
     assert [home.tier for home in late] == [Tier.WARM, Tier.COLD, Tier.COLD]
     assert late[0].is_compressed
