@@ -144,7 +144,7 @@ backup_strategy:
     full: every 1h  # the lake is in recovery tier 3, which has an RPO of 1 hour
     retention: 30d
 
-# What stays in the MongoDB of TradingAgents-CN behind `tiering gateway` (docs/guides/gateway.md). Nothing is trimmed
+# What stays in the MongoDB of TradingAgents-CN behind `tiering gateway` (docs/tradingagents/gateway.md). Nothing is trimmed
 # before the first `tiering gateway trim`. Reports, tasks and logs are not listed: their pages count all documents.
 hot_windows:
   tradingagents.stock_daily_quotes:
@@ -154,7 +154,7 @@ hot_windows:
   tradingagents.social_media_messages:
     {time: publish_time, window: 3mo, series: [symbol], lookups: [message_id], subject: [user_id, author.user_id]}
 
-# To add a dataset, see docs/guides/add-a-dataset.md. Required keys: class, time_column, key, unit.
+# To add a dataset, see docs/guides/own-policy.md. Required keys: class, time_column, key, unit.
 # Optional keys: hot and warm (postgresql, mongodb or s3), fingerprint, suite, sort, overrides, state (`moves`, `state`
 # or `declared`), fields (typed columns of documents), subject (the person that a row is about), lock, importance,
 # storage (ages for colder S3 storage classes), prefix, wait_for_backup, late.
@@ -196,7 +196,7 @@ datasets:
     # This equals the class's retention, so statements expire from the warm tier and never become cold.
     overrides: {warm_to_cold: 10y}
 
-  # The documents of TradingAgents-CN byte for byte, which `tiering adopt` keeps (docs/guides/adopting.md).
+  # The documents of TradingAgents-CN byte for byte, which `tiering adopt` keeps (docs/tradingagents/adopting.md).
   originals:
     class: market_data
     time_column: ts

@@ -3,6 +3,7 @@
 import os
 import shutil
 import sys
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -38,6 +39,13 @@ def write_stack_env(env):
 def test_the_shipped_files_are_the_recorded_ones():
     assert policy_digest(RELEASED) == "e257a6b9a9b2dc9f"
     assert policy_digest(CURRENT) == CURRENT_DIGEST, "update it; if the file was released, also ship that version"
+
+
+def test_the_client_package_has_every_shipped_policy():
+    build = tomllib.loads(Path(PROJECT, "infra/client/pyproject.toml").read_text())["tool"]["hatch"]["build"]
+    included = build["targets"]["wheel"]["force-include"]
+    for file in CURRENT.parent.glob("policies*.yaml"):
+        assert included[f"../../deployments/{file.name}"] == f"tiering/project/deployments/{file.name}"
 
 
 def test_an_earlier_installation_keeps_its_policy_until_it_opts_in(env, monkeypatch):
