@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 from contextlib import closing
 from functools import lru_cache
 from pathlib import Path
@@ -26,6 +27,10 @@ from tiering.shipped_policy import UNRECORDED_RELEASE, policy_of_release, record
 
 ENV_FILE = Path(".env")
 
+_CONFIG = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, defer_build=True)
+_building = threading.Lock()
+"""Most processes need only `Settings`. The other validators are built on first use, which is not thread-safe."""
+
 OfPostgres = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_POSTGRES).text)]
 OfRedis = Annotated[str, AfterValidator(lambda text: text and parse_operator(text, OF_REDIS).text)]
 OptionalUrl = Annotated[SecretStr | None, BeforeValidator(lambda url: url or None)]
@@ -40,7 +45,7 @@ DatabaseKinds = Annotated[str, Field(pattern=r"^((postgresql|mongodb)(, ?(postgr
 class BackupLocation(BaseSettings):
     """Where backups are stored: in a directory, at another S3 endpoint, or by default at the lake's endpoint."""
 
-    model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True)
+    model_config = _CONFIG
 
     backup_dir: Path | None = Field(default=None, description="a mounted directory for backups, instead of a bucket")
     backup_s3_url: S3Url | None = Field(default=None, description="the backup bucket's endpoint; default: the lake's")
@@ -71,7 +76,7 @@ class BackupLocation(BaseSettings):
 class WatchdogSettings(BaseSettings):
     """The settings of every flow run, also of a drill on a machine that has only the recovery kit."""
 
-    model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True)
+    model_config = _CONFIG
 
     no_progress_seconds: int = Field(
         default=1800, ge=0, description="a flow run that makes no progress for this long is stopped; 0: never"
@@ -84,7 +89,7 @@ class Settings(BackupLocation, WatchdogSettings):
     URLs may contain a password, so they are secrets and `str()` does not show them.
     """
 
-    model_config = SettingsConfigDict(env_prefix="TIERING_", env_file=".env", extra="ignore", frozen=True)
+    model_config = SettingsConfigDict(env_file=".env", defer_build=False)
 
     hot_pg_url: SecretStr = Field(description="postgresql://user:password@host:port/database of the hot tables")
     warm_pg_url: SecretStr = Field(description="same, of the warm tables, the ledger and the Iceberg catalog")
@@ -186,7 +191,7 @@ class Settings(BackupLocation, WatchdogSettings):
 class RecoverySettings(BackupLocation):
     """The settings of a drill or a recovery: the backup location and key, and no access to the primary."""
 
-    model_config = SettingsConfigDict(env_prefix="TIERING_", env_file=".env", extra="ignore", frozen=True)
+    model_config = SettingsConfigDict(env_file=".env")
 
     s3_url: S3Url = Field(default="", description="the lake's endpoint, if it also holds the backups")
     s3_access_key: SecretStr = Field(default=SecretStr(""), description="default: AWS's variables, profile or role")
@@ -208,8 +213,6 @@ class RecoverySettings(BackupLocation):
 
 class RegionSettings(BackupLocation):
     """The addresses of one region's stores. Each is optional: a region may have only a bucket."""
-
-    model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True)
 
     hot_pg_url: SecretStr | None = None
     warm_pg_url: SecretStr | None = None
@@ -246,7 +249,7 @@ class RegionSettings(BackupLocation):
 class ServerSettings(BaseSettings):
     """Where the embedded servers' programs come from, where they are installed, and the memory of Redis."""
 
-    model_config = SettingsConfigDict(env_prefix="TIERING_", extra="ignore", frozen=True, env_ignore_empty=True)
+    model_config = _CONFIG | SettingsConfigDict(env_ignore_empty=True)
 
     servers_dir: Path | None = Field(default=None, description="the cache; default: ~/.cache/tiering/servers")
     servers_mirror: SecretStr | None = Field(default=None, description="the URL of a mirror of conda-forge")
@@ -293,7 +296,8 @@ def load_region_settings(own: Settings, name: str, is_own: bool) -> RegionSettin
     """
     if is_own:
         values = {key: getattr(own, key) for key in RegionSettings.model_fields}
-        return RegionSettings(_env_file=None, **values)  # type: ignore[call-arg]
+        with _building:
+            return RegionSettings(_env_file=None, **values)  # type: ignore[call-arg]
     file = own.regions_dir / f"{ENV_FILE}.{name}"
     return _load_model(RegionSettings, file, f"Correct {file} (docs/guides/regions.md).") if file.exists() else None
 
@@ -328,8 +332,8 @@ def load_backup_location(file: Path, own: RecoverySettings) -> RegionSettings:
     return settings.model_copy(update={name: getattr(own, name) for name in unset_fields})
 
 
-def load_settings(env_file: Path | None = None) -> Settings:
-    """Read the environment, then `.env` (or `env_file`).
+def load_settings(env_file: Path | None = None, **defaults: str) -> Settings:
+    """Read the environment, then `.env` (or `env_file`), then `defaults`.
 
     The shipped policy file is the default only in a directory that has a `.env` and no policy file. Elsewhere there is
     no default: a user with a custom policy who runs from another directory must not lose data to the shipped ages.
@@ -337,7 +341,8 @@ def load_settings(env_file: Path | None = None) -> Settings:
     Raises:
         SettingsError: a variable is missing or malformed; the message names it.
     """
-    settings = _load_model(Settings, env_file, "Run `tiering up`, or set the variables (docs/reference/settings.md).")
+    hint = "Run `tiering up`, or set the variables (docs/reference/settings.md)."
+    settings = _load_model(Settings, env_file, hint, **defaults)
     if "policies" in settings.model_fields_set:
         return settings
     file = find_policies() if (env_file or ENV_FILE).exists() else settings.policies
@@ -388,7 +393,7 @@ def read_text(file: Path) -> str:
         raise SettingsError("read", str(file), cause, "Save it as UTF-8, then run again.") from exc
 
 
-def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str) -> AnySettings:
+def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str, **defaults: str) -> AnySettings:
     file = (env_file or ENV_FILE).expanduser()
     lines = shared_env_file(file, os.environ)
     variables = lines.read_all() | ({} if kind is RegionSettings else _exported_variables())
@@ -397,8 +402,9 @@ def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str) -> An
         for key in kind.model_fields
         if prefect_api.is_reference(variables.get(name := f"TIERING_{key.upper()}", ""))
     }
+    unset = {key: value for key, value in defaults.items() if f"TIERING_{key.upper()}" not in variables}
     try:
-        return with_live_secrets(cast(AnySettings, _validate(kind, lines, **blocks)), lines, os.environ)
+        return with_live_secrets(cast(AnySettings, _validate(kind, lines, **blocks, **unset)), lines, os.environ)
     except ValidationError as exc:
         raise _invalid_settings_error(exc, hint) from None
     except UnicodeDecodeError:
@@ -407,9 +413,11 @@ def _load_model(kind: type[AnySettings], env_file: Path | None, hint: str) -> An
 
 
 @lru_cache(maxsize=16)
-def _validate(kind: type[BaseSettings], lines: EnvFile, **blocks: Any) -> BaseSettings:
+def _validate(kind: type[BaseSettings], lines: EnvFile, **values: Any) -> BaseSettings:
     """Cached, because every task loads the settings, and pydantic-settings takes longer than a small task."""
-    return kind(_env_file=lines.file, **blocks)
+    with _building:
+        kind.model_rebuild()
+    return kind(_env_file=lines.file, **values)
 
 
 def _exported_variables() -> dict[str, str]:

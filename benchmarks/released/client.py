@@ -19,7 +19,7 @@ from tests.support.setups.table_dataset import open_world
 from tests.upgrade.releases import check_out
 
 RELEASE = "554dd816"
-IMPORT, HIT = "released.client_import_cpu_s", "released.client_hit_us"
+IMPORT, HIT = "released.client_import_cpu_s", "released.client_hit_cpu_us"
 
 
 def _variables(project: Path) -> dict[str, str]:
@@ -50,8 +50,13 @@ def cache_hit(ground: BenchmarkContext) -> Iterator[Row]:
             sides.append(partial(_time_slice, reader))
         pairs = alternate(*sides, ground.size(60, 300))
     yield lower(
-        HIT, "us", pairs, RELEASE, 1.0, "the median `get` of a cached bar, by one caller, in alternating slices"
+        HIT,
+        "us",
+        pairs,
+        RELEASE,
+        1.0,
+        "the client's CPU time for a `get` of a cached bar, by one caller, in alternating slices",
     )
 
 
-GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit, full_only=(HIT,)))
+GROUPS = (Group((IMPORT,), import_time, services=()), Group((HIT,), cache_hit))

@@ -1,11 +1,10 @@
-"""For each line of input, time a slice of cache hits and print its median in microseconds. Runs on any release."""
+"""For each line of input, make a slice of cache hits and print their mean CPU microseconds. Runs on any release."""
 
 import asyncio
 import sys
 import time
 from datetime import UTC, datetime
 from decimal import Decimal
-from statistics import median
 
 from tiering.access import INFERENCE, open_access
 from tiering.access.plan.calendars import EXCHANGES, sessions_for
@@ -31,12 +30,10 @@ async def main(name: str) -> None:
             while (await access.look(key, load_bar, budget=60)).source != "cache":
                 await asyncio.sleep(0.1)
         while await asyncio.to_thread(sys.stdin.readline):
-            seconds = []
+            began = time.process_time()
             for _ in range(SLICE):
-                began = time.perf_counter()
                 await access.get(key, refuse_miss, budget=60)
-                seconds.append(time.perf_counter() - began)
-            print(1e6 * median(seconds), flush=True)
+            print(1e6 * (time.process_time() - began) / SLICE, flush=True)
 
 
 if __name__ == "__main__":

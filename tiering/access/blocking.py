@@ -43,6 +43,17 @@ class StoreThreads:
         self._stack = contextlib.ExitStack()
         self._stores: Stores | None = None
 
+    @property
+    def can_open_stores(self) -> bool:
+        """Whether the lake's packages are installed and its address is set."""
+        return extras.COLD.is_installed and bool(self._settings.s3_url)
+
+    def require_stores(self) -> None:
+        """Raise SettingsError if the client was opened without an object store."""
+        if not self._settings.s3_url:
+            hint = "Set it and its keys as for the workers, and restart."
+            raise errors.SettingsError("read settings", "TIERING_S3_URL", "not set, and this call needs the lake", hint)
+
     async def read(self, action: Callable[[Stores, Wait], Result]) -> Result:
         """Run `action` in a thread. It keeps running if the caller is cancelled."""
         return await self.convert(lambda wait: action(self._ensure_stores(), wait), self._reads)
@@ -65,6 +76,7 @@ class StoreThreads:
         return await asyncio.get_running_loop().run_in_executor(self._writes, lambda: action(self._ensure_stores()))
 
     def _ensure_stores(self) -> Stores:
+        self.require_stores()
         with self._opening, delay_forks():
             if self._stores is None:
                 # An application must not migrate the ledger: that would lock out workers that are not upgraded yet.

@@ -146,7 +146,6 @@ def _unpack_timedelta(data: bytes) -> timedelta:
 
 
 _UNPACK: dict[int, Callable[[bytes], Any]] = {
-    _DECIMAL: lambda data: Decimal(data.decode()),
     _DATE: lambda data: date.fromisoformat(data.decode()),
     _UUID: lambda data: UUID(bytes=data),
     _NAIVE: lambda data: datetime.fromisoformat(data.decode()),
@@ -166,6 +165,8 @@ _FROM_MEMBERS: dict[int, Callable[[Any], Any]] = {
 
 
 def _unpack_extension(code: int, data: bytes, depth: int = 0) -> Any:
+    if code == _DECIMAL:  # by far the most frequent, so it saves a call
+        return Decimal(data.decode())
     if code in _UNPACK:
         return _UNPACK[code](data)
     if depth >= DEPTH_MAX:

@@ -6,6 +6,8 @@ needs an extra's packages is in modules of its own, which the rest of the client
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property
 from importlib import import_module
@@ -15,6 +17,10 @@ from typing import Any
 
 from tiering import errors
 from tiering.access.forks import delay_forks
+
+log = logging.getLogger(__name__)
+
+_deferred_modules: list[_DeferredModule] = []
 
 
 @dataclass(frozen=True)
@@ -39,7 +45,9 @@ class Extra:
 
     def module(self, name: str) -> Any:
         """Return a module that is imported at the first use of an attribute, which may raise MissingExtra."""
-        return _DeferredModule(self, name)
+        module = _DeferredModule(self, name)
+        _deferred_modules.append(module)
+        return module
 
 
 class _DeferredModule:
@@ -61,6 +69,16 @@ def load(module: Any) -> ModuleType:
         return import_module(module._name)
 
 
+def preload(extras: Collection[Extra]) -> None:
+    """Import the modules of those extras that are installed. A broken package fails only the calls that need it."""
+    for module in _deferred_modules:  # an import may append to the list
+        if module._extra in extras and module._extra.is_installed:
+            try:
+                load(module)
+            except (ImportError, AttributeError, ValueError) as exc:  # the last two with incompatible versions
+                log.warning("the extra `%s` cannot be imported: %s", module._extra.name, exc)
+
+
 _LAKE_PACKAGES = ("botocore", "duckdb", "duckdb_extension_httpfs", "numba", "pyiceberg", "redis", "tenacity")
 
 DOCUMENTS = Extra("documents", "MongoDB's documents", ("pymongo",))
@@ -71,3 +89,5 @@ LIFECYCLE = Extra(
 )
 CALENDARS = Extra("calendars", "TTLs that follow trading hours", ("exchange_calendars",))
 TRACES = Extra("traces", "OpenTelemetry spans", ("opentelemetry", "opentelemetry.trace"))
+
+ARROW.module("pandas")  # for `preload`: pyarrow imports it at its first conversion

@@ -11,6 +11,7 @@ import contextlib
 import ctypes
 import os
 import socket
+import sys
 import threading
 from collections.abc import Iterator
 
@@ -72,6 +73,14 @@ def _disconnect_inherited() -> None:
     _sockets.clear()
 
 
+def _keep_duckdb_open() -> None:
+    """Importing DuckDB opens a connection with threads. A child would hang or abort when it joins them at exit."""
+    default_connection = getattr(sys.modules.get("duckdb"), "default_connection", None)
+    if callable(default_connection):
+        never_finalize(default_connection())
+
+
+os.register_at_fork(after_in_child=_keep_duckdb_open)
 os.register_at_fork(after_in_child=_disconnect_inherited)
 os.register_at_fork(
     before=_wait_for_imports, after_in_parent=_imports_changed.release, after_in_child=_imports_changed.release

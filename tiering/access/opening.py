@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import sys
+import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial, update_wrapper
@@ -68,13 +70,25 @@ async def _create_client(
     budgets: Budgets | None = None,
     registry: CollectorRegistry | None = None,
 ) -> Access:
-    active_settings = settings or load_settings()
+    active_settings = settings or load_settings(s3_url="")
     active_policies = policies or load_policies(active_settings.policies)
+    await _preload_extras(active_settings)
     client_class: type[Access] = Access
     if active_settings.traces:
         extras.TRACES.require("read settings", "TIERING_TRACES")
         client_class = tracing.TracedAccess
     return client_class(active_settings, active_policies, budgets or Budgets(), ClientMetrics(registry))
+
+
+async def _preload_extras(settings: Settings) -> None:
+    """Import the usable extras now. In a call, that would take seconds of its budget, or stall the event loop."""
+    usable = [extras.ARROW]
+    if settings.hot_mongo_url:
+        usable.append(extras.DOCUMENTS)
+    if settings.s3_url:
+        usable += [extras.COLD, extras.LIFECYCLE]
+    if threading.main_thread().is_alive():  # in an exit handler, thread pools take no work
+        await asyncio.to_thread(extras.preload, usable)
 
 
 def _make_blocking(

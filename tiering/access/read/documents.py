@@ -154,7 +154,7 @@ class DocumentReader:
         if not read.corrected:
             return 0
         count = 0 if is_cold else await self._count_warm_conflicts(read)
-        if is_cold or (count and extras.COLD.is_installed):  # otherwise the warning may count a resolved conflict
+        if is_cold or (count and self._threads.can_open_stores):  # or the warning may count a resolved conflict
             return await self._threads.read(lambda stores, _: _count_open_conflicts(stores, read))
         return count
 

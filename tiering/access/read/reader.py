@@ -71,6 +71,7 @@ class RangeReader:
             InDeepArchive: the answer needs a unit in deep archive.
         """
         dataset, seconds = self._directory.readable_dataset(request.dataset), budget or self._budgets.warm
+        source = self._source_of(dataset)
         await self._reconciled.require_definition(dataset, seconds)
         locations = []
         if dataset.is_tiered:
@@ -86,7 +87,7 @@ class RangeReader:
             parts.append(await self._read_step(dataset, RangePart(part, step.units), as_arrow, budget, lake))
             if 0 < request.limit <= sum(map(len, parts)):
                 break
-        return self._source_of(dataset).join(dataset, request, parts, as_arrow)
+        return source.join(dataset, request, parts, as_arrow)
 
     def _source_of(self, dataset: Dataset) -> RangeSource:
         return {Form.TABLE: self._table_source, Form.DOCUMENTS: self._document_source}[dataset.form](dataset)

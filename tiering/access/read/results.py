@@ -43,7 +43,6 @@ def needs_arrow(form: str) -> bool:
         raise errors.PermanentError("read", str(form), "no such form", "Use 'rows', 'arrow' or 'pandas'.")
     if form != "rows":
         extras.ARROW.require("read", f"form={form!r}", alternative="Or use form='rows'.")
-        extras.load(arrow_results)  # before the read's budget starts
     return form != "rows"
 
 

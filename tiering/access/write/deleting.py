@@ -54,7 +54,7 @@ class Deleter:
     ) -> Deleted:
         """Delete the rows that `read` returns for these arguments. The errors are those of `Access.delete`."""
         extras.LIFECYCLE.require("delete from", name)
-        await asyncio.to_thread(extras.load, api)  # the import takes seconds
+        self._blocking.require_stores()
         dataset, loop = self._directory.dataset(name), asyncio.get_running_loop()
         api.require_deletable(dataset)
         if not where and bounds == (None, None):

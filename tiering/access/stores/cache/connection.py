@@ -1,4 +1,4 @@
-"""A pipelined connection to one Redis server. Commands from one event loop iteration are sent together.
+"""A pipelined connection to one Redis server. While it is busy, the commands of a loop iteration are sent together.
 
 A redis.asyncio pool is not used, for two reasons. A value is valid only if the server process that returns it also
 stored it (`ServerConnection.stamp`), and a pool hides which process replied. And 64 readers on one pipelined connection
@@ -103,7 +103,6 @@ class ServerConnection(asyncio.Protocol):
         self._watch: asyncio.TimerHandle | None = None
         self._watch_at = 0.0
         self._alive_at = 0.0
-        self._was_idle = True
         self.is_closed = False
         self.has_replica = False
         self.opened_at = 0.0
@@ -191,10 +190,12 @@ class ServerConnection(asyncio.Protocol):
         future = self._loop.create_future()
         if self._transport is None:
             raise self.unavailable("the connection broke")
-        if not self._out:
-            self._was_idle = not self._pending
-            self._loop.call_soon(self._flush)
         self._out.append(packed)
+        if not self._pending:  # a lone caller saves a loop iteration
+            self._alive_at = now  # the server's silence counts from here
+            self._flush()
+        elif len(self._out) == 1:
+            self._loop.call_soon(self._flush)
         self._pending.append(_PendingRequest(future, count, now, now + seconds))
         if self._watch is None:
             self._arm_timer(now, seconds)
@@ -204,8 +205,6 @@ class ServerConnection(asyncio.Protocol):
         return future
 
     def _flush(self) -> None:
-        if self._was_idle:
-            self._alive_at = time.monotonic()  # measure the server's silence from the send, not from the queueing
         if self._transport is not None and self._out and not self._transport.is_closing():  # uvloop would raise
             self._transport.write(b"".join(self._out) if len(self._out) > 1 else self._out[0])
         self._out.clear()
