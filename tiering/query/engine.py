@@ -323,21 +323,23 @@ def define_view(engine: Any, scan: DatasetScan, files: Sequence[str], defaults: 
 
 
 def _not_shadowed_clause(scan: DatasetScan, newer_tables: Sequence[str], *other_tests: str) -> str:
+    """Return the WHERE clause that hides the rows `r` with a newer version.
+
+    DuckDB streams `r` through an IN. For NOT EXISTS or ANTI JOIN it keeps the side with the lower estimate in memory,
+    and it estimates no rows for files that are read by field id.
+    """
     if scan.dataset.append_only:
         return ""
-    same_key = " AND ".join(_equality_condition(scan, name) for name in scan.identity)
-    tests = [f"NOT EXISTS (SELECT 1 FROM {table} AS o WHERE {same_key})" for table in newer_tables]
+    key = [_key_expression(scan, name) for name in scan.identity]
+    values, is_complete = ", ".join(key), " AND ".join(f"{value} IS NOT NULL" for value in key)
+    tests = [f"(({values}) IN (SELECT {values} FROM {t} AS r WHERE {is_complete})) IS NOT TRUE" for t in newer_tables]
     tests += other_tests
     return f" WHERE {' AND '.join(tests)}" if tests else ""
 
 
-def _equality_condition(scan: DatasetScan, name: str) -> str:
-    column = quote_identifier(name)
-    if name not in scan.exact_identity:
-        return f"o.{column} = r.{column}"
-    path = quote_literal(f'$."{name}"')
-    left, right = (f"json_extract_string({row}.{EXACT_COLUMN}, {path})" for row in "or")
-    return f"(o.{column} = r.{column} OR (o.{column} IS NULL AND r.{column} IS NULL AND {left} = {right}))"
+def _key_expression(scan: DatasetScan, name: str) -> str:
+    column = f"r.{quote_identifier(name)}"
+    return f"coalesce({column}::VARCHAR, {exact_member(name)})" if name in scan.exact_identity else column
 
 
 def read_parquet_call(scan: DatasetScan, files: Sequence[str], defaults: ColumnDefaults) -> str:

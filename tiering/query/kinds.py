@@ -117,10 +117,14 @@ class DocumentScan(DatasetScan):
     @override
     def superseded_tests(self, engine: Any) -> list[str]:
         table, time = quote_identifier(f"{self.dataset.name} superseded"), quote_identifier(self.dataset.time_column)
-        if not engine.execute(f"SELECT 1 FROM {table} LIMIT 1").fetchone():
-            return []  # for speed
-        same_document = f"s._id = r._id AND r.{time} >= s.begins AND r.{time} < s.ends"
-        return [f"NOT EXISTS (SELECT 1 FROM {table} AS s WHERE {same_document})"]
+        edges = f"(SELECT begins FROM {table} UNION SELECT ends FROM {table}) AS edges (edge)"
+        texts = [text for (text,) in engine.execute(f"SELECT edge::VARCHAR FROM {edges} ORDER BY edge DESC").fetchall()]
+        if not texts:
+            return []
+        # Rounding a time down to the edge of a range turns the test into an IN, through which DuckDB streams the rows.
+        cases = " ".join(f"WHEN r.{time} >= TIMESTAMPTZ '{text}' THEN TIMESTAMPTZ '{text}'" for text in texts)
+        hidden = f"SELECT _id, edge FROM {table} JOIN {edges} ON edge >= begins AND edge < ends"
+        return [f"((r._id, CASE {cases} ELSE TIMESTAMPTZ 'infinity' END) IN ({hidden})) IS NOT TRUE"]
 
     @property
     @override
