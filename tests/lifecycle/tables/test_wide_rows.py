@@ -36,7 +36,8 @@ def install_mails(settings, directory, table=TABLE, policy=None):
 
 
 def quarantine_problem(site):
-    assert site.tiering("run", "hot-to-warm", "--dataset", "mails", "--at", NOW).code == 3
+    ran = site.tiering("run", "hot-to-warm", "--dataset", "mails", "--at", NOW)
+    assert (ran.code, ran.err.count("HINT")) == (3, 1)
     assert site.sql("SELECT count(*) FROM hot.mails_sealed") == [(0,)]
     return site.sql("SELECT problem FROM tiering.move WHERE state = 'QUARANTINED'")[0][0]
 
@@ -103,6 +104,20 @@ def test_long_values_survive_every_rewrite(fresh_settings, tmp_path):
     assert site.sql(CONTENTS.format("live.mails")) == site.sql(CONTENTS.format("twin"))
     site.ok("untier", "mails")
     assert site.sql(CONTENTS.format("mails")) == site.sql(CONTENTS.format("twin"))
+
+
+@pytest.mark.slow
+def test_a_transaction_moves_few_long_rows(fresh_settings, tmp_path):
+    site = install_mails(fresh_settings, tmp_path)
+    site.sql("""INSERT INTO mails SELECT n, timestamptz '2024-01-03Z' + least(n, 306) * interval '1 s', '',
+                repeat(md5(n::text), CASE WHEN n > 300 THEN 190000 ELSE 1 END) FROM generate_series(2, 309) n""")
+    expected = site.sql(CONTENTS.format("mails"))
+    largest = "SELECT count(*) FROM {} WHERE id > 300 GROUP BY xmin::text ORDER BY 1 DESC LIMIT 1"
+    site.move("mails", "hot-to-warm")
+    assert site.sql(largest.format("warm.mails")) == [(2,)]
+    site.ok("untier", "mails")
+    assert site.sql(largest.format("mails")) == [(2,)]
+    assert site.sql(CONTENTS.format("mails")) == expected
 
 
 def test_rows_for_pandas_come_in_batches_of_bytes(fresh_settings):

@@ -92,7 +92,7 @@ def run(
     for warning in warnings:
         output.note(f"WARNING: {warning}")
     for receipt in receipts:
-        if CONFLICTS_COMMAND in receipt.problem:  # a release does not help
+        if CONFLICTS_COMMAND in receipt.problem or f"`tiering release {receipt.unit.name}`" in receipt.problem:
             output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}")
         elif receipt.problem:
             hint = f"HINT: `tiering release {receipt.unit.name}`."

@@ -13,15 +13,18 @@ from psycopg2.extensions import connection as Connection
 
 from tiering import errors
 from tiering.lifecycle.install import follow_columns
+from tiering.lifecycle.plan.columns import plan_columns
 from tiering.lifecycle.schema.columns import record_layout, wanted_columns
 from tiering.lifecycle.schema.value_changes import require_converted
 from tiering.model import Dataset
+from tiering.stores.arrow.sizes import split_by_size
 from tiering.stores.ledger.columns import are_columns_synced
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, execute, execute_format, fetch, identifier, map_errors
 from tiering.stores.postgres.rows import catalog, links
 from tiering.stores.postgres.rows.transfer import TransferTable, datasets_in_batch, read_members
+from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, has_toast_data, row_size
 
 log = logging.getLogger(__name__)
 
@@ -29,6 +32,9 @@ BATCH_SECONDS = 0.025
 """The time for which a batch should hold its row locks. The number of rows adapts to it."""
 
 ROWS_MIN, ROWS_FIRST, ROWS_MAX = 20, 200, 20_000
+
+BYTES_MAX = 16 << 20
+"""Long rows can follow the short ones to which the number has adapted. Child rows and linked groups do not count."""
 
 ROW_LOCK_MS, TABLE_LOCK_MS = 10, 250
 """The longest waits for a lock. Both are below `deadlock_timeout`, so a deadlock fails the batch, not the writer."""
@@ -97,14 +103,32 @@ class BatchConnection:
     def iter_positions(self, table: str, where: sql.Composable) -> Iterator[list[str]]:
         """Yield the `ctid`s of the matching rows, a batch at a time. The server keeps the list, without a snapshot."""
         with self.transaction() as connection:
-            declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid FROM {} {} WHERE {}"
-            execute_format(connection, declare, table, sql.Identifier(self.dataset.name), where)
+            size = _row_size(connection, table) if has_toast_data(connection, table) else sql.SQL("0")
+            declare = "CLOSE ALL; DECLARE listed NO SCROLL CURSOR WITH HOLD FOR SELECT ctid, {} FROM {} {} WHERE {}"
+            execute_format(connection, declare, size, table, sql.Identifier(self.dataset.name), where)
         while True:
             with self.transaction() as connection:
                 rows = fetch(connection, "FETCH %s FROM listed", (self.size,))
             if not rows:
                 return
-            yield [ctid for (ctid,) in rows]
+            for part in split_by_size([row_bytes for _, row_bytes in rows], BYTES_MAX):
+                yield [ctid for ctid, _ in rows[part]]
+
+    def count_fitting_rows(self, table: str, where: sql.Composable) -> int:
+        """Return how many of the earliest matching rows the next batch can take."""
+        # The sum has no ORDER BY of its own, so the scan stops at the first row that does not fit.
+        statement = sql.SQL(
+            """SELECT number - 1 FROM (
+                   SELECT row_number() OVER earlier AS number, sum(size) OVER earlier AS total
+                   FROM (SELECT {0} AS size FROM {1} r WHERE {2} ORDER BY r.{3} LIMIT {4}) sizes
+                   WINDOW earlier AS (ROWS UNBOUNDED PRECEDING)) totals
+               WHERE total > {5} AND number > 1 LIMIT 1"""
+        )
+        order, limits = sql.Identifier(self.dataset.time_column), map(sql.Literal, (self.size, BYTES_MAX))
+        with self.transaction() as connection:
+            size = _row_size(connection, table)
+            rows = fetch(connection, statement.format(size, identifier(table), where, order, *limits))
+        return int(rows[0][0]) if rows else self.size
 
     def pack_groups(self, groups: Iterable[list[str]]) -> Iterator[list[list[str]]]:
         """Yield groups of linked rows, a batch at a time. A group is never split, however large it is."""
@@ -134,6 +158,12 @@ class BatchConnection:
             if is_first:
                 log.warning("waiting for replicas table=%s lag=%s", self.dataset.table, lagging_replicas)
             time.sleep(LAG_POLL_SECONDS)
+
+
+def _row_size(connection: Connection, table: str) -> sql.Composable:
+    """Return the SQL for a row's size. The lock keeps its columns until the transaction ends."""
+    execute_format(connection, "LOCK TABLE ONLY {} IN ACCESS SHARE MODE", table)
+    return row_size(plan_columns(partitions.described_columns(connection, table)), FORMATTED_BYTES_MIN)
 
 
 def _schema_signature(connection: Connection, dataset: Dataset) -> str:

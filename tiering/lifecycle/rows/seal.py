@@ -26,6 +26,7 @@ from tiering.stores.ledger.takeover import mark_undone
 from tiering.stores.postgres import partitions, times
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, fetch, fetch_value, identifier
 from tiering.stores.postgres.rows import catalog, links, sealed, transfer
+from tiering.stores.postgres.value_sizes import has_toast_data
 
 log = logging.getLogger(__name__)
 
@@ -141,13 +142,15 @@ def _time_conditions(context: MoveContext, batches: BatchConnection, is_heap: bo
     begin, end = (times.bound_literal(context.dataset, at) for at in (context.unit.begin, context.unit.end))
     rest, previous = sql.SQL("{} >= {}").format(time, begin), None
     nth_time_query = sql.SQL(
-        "SELECT at::text FROM (SELECT {0} FROM {1} WHERE {2} AND {0} < {3} ORDER BY 1 OFFSET {4} LIMIT 1) n (at)"
+        "SELECT at::text FROM (SELECT {0} FROM {1} WHERE {2} ORDER BY 1 OFFSET {3} LIMIT 1) n (at)"
     )
+    with batches.transaction() as connection:
+        is_wide = is_heap and has_toast_data(connection, table)
     while True:
+        in_unit = sql.SQL("{} AND {} < {}").format(rest, time, end)
+        count = batches.count_fitting_rows(table, in_unit) if is_wide else batches.size
         with batches.transaction() as connection:
-            at = fetch_value(
-                connection, nth_time_query.format(time, identifier(table), rest, end, sql.Literal(batches.size))
-            )
+            at = fetch_value(connection, nth_time_query.format(time, identifier(table), in_unit, sql.Literal(count)))
         if at is None:
             yield rest
             return

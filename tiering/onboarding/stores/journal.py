@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from bson.raw_bson import RawBSONDocument
@@ -71,27 +71,30 @@ class InsertJournal:
                 self._insert_missing(session, documents)
 
     def _insert_missing(self, session: ClientSession, documents: dict[bytes, bytes]) -> None:
-        stored_documents = self._find_by_ids(session, list(documents))
-        if missing := {key: body for key, body in documents.items() if id_key(key) not in stored_documents}:
+        bodies, stored_keys = {id_key(key): body for key, body in documents.items()}, set[bytes]()
+        for key, hot_version in self._find_by_ids(session, list(documents)):
+            stored_keys.add(key)
+            if key in bodies and self._is_conflict(key, hot_version, bodies[key]):
+                self.conflicting_keys.add(key)
+        if missing := {key: body for key, body in documents.items() if id_key(key) not in stored_keys}:
             self._target.insert_many(
                 map(RawBSONDocument, missing.values()),
                 session=session,
                 bypass_document_validation=self._bypasses_validator,
             )
             expected = {id_key(key): body for key, body in missing.items()}
-            if session.in_transaction and self._find_by_ids(session, list(missing)) != expected:
+            if session.in_transaction and dict(self._find_by_ids(session, list(missing))) != expected:
                 cause = "the server did not store the documents unchanged"
                 raise errors.FingerprintMismatch("untier", self._of["unit"], cause, "The unit keeps its copy.")
-        for key, body in zip(map(id_key, documents), documents.values(), strict=True):
-            if key in stored_documents and self._is_conflict(key, stored_documents[key], body):
-                self.conflicting_keys.add(key)
         digests = [_id_digest(key) for key in documents if id_key(key) not in self.conflicting_keys]
         self._entries.insert_one({**self._of, "ids": digests}, session=session)
 
-    def _find_by_ids(self, session: ClientSession, keys: list[bytes]) -> dict[bytes, bytes]:
-        cursors = (self._target.find_raw_batches(ids_filter(group), session=session) for group in id_groups(keys))
-        batch = RawBatch.from_bytes(b"".join(data for cursor in cursors for data in iter_raw_batches(cursor)))
-        return documents_by_key(batch)
+    def _find_by_ids(self, session: ClientSession, keys: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
+        """Yield keys and hot documents, which may be far larger than the moved ones, reading 16 MiB at a time."""
+        for group in id_groups(keys):
+            with self._target.find_raw_batches(ids_filter(group), session=session) as cursor:
+                for data in iter_raw_batches(cursor):
+                    yield from documents_by_key(RawBatch.from_bytes(data)).items()
 
 
 def forget_journal(server: MongoDatabase, unit: Unit | None = None) -> None:

@@ -368,10 +368,10 @@ class _UnitRepair:
             sources = [self._read_lake_file(record)]
         count = 0
         for batch in collections.deduplicate_batches(batch for source in sources for batch in source):
-            older = collections.differing_documents(
-                self.warm.documents.find(self.warm.collection, document_keys(batch)), batch
-            )
-            later = collections.without_ids(batch, {*document_keys(batch)} - {*document_keys(older)})
+            older_keys: set[bytes] = set()
+            for stored_batch in self.warm.documents.find_batches(self.warm.collection, document_keys(batch)):
+                older_keys.update(document_keys(collections.differing_documents(stored_batch, batch)))
+            later = collections.without_ids(batch, {*document_keys(batch)} - older_keys)
             if len(later) and not self.run.dry_run:
                 self.hot.documents.insert_missing(self.hot.collection, later)
             count += len(later)

@@ -12,6 +12,8 @@ from tiering.stores.postgres.connection import fetch_value, identifier
 from tiering.stores.postgres.partitions import regclass
 
 VARIABLE_KINDS = (Kind.TEXT, Kind.BYTES, Kind.EXACT_TEXT)
+FORMATTED_BYTES_MIN = 16 << 10
+"""A `stored_bytes_min` for estimates: TOAST shrinks no value above 4 MiB to less."""
 
 
 def value_size(column: Column, stored_bytes_min: int = 0) -> sql.Composable:
@@ -29,9 +31,9 @@ def value_size(column: Column, stored_bytes_min: int = 0) -> sql.Composable:
     ).format(name, sql.Literal(stored_bytes_min))
 
 
-def row_size(columns: Sequence[Column]) -> sql.Composable:
+def row_size(columns: Sequence[Column], stored_bytes_min: int = 0) -> sql.Composable:
     """Return the SQL for the total size of a row's variable-length values."""
-    sizes = [value_size(column) for column in columns if column.kind in VARIABLE_KINDS]
+    sizes = [value_size(column, stored_bytes_min) for column in columns if column.kind in VARIABLE_KINDS]
     return sql.SQL("({})").format(sql.SQL(" + ").join([sql.SQL("0::bigint"), *sizes]))
 
 

@@ -13,10 +13,13 @@ from psycopg2 import sql
 from psycopg2.extensions import connection as Connection
 
 from tiering.model import Column
-from tiering.stores.postgres.connection import map_errors
+from tiering.stores.postgres.connection import fetch_value, map_errors
 from tiering.stores.postgres.copy.read import ROWS_PER_BATCH, quote_relation, read_batches
+from tiering.stores.postgres.value_sizes import FORMATTED_BYTES_MIN, row_size
 
 _READER_BYTES_MIN = 1 << 19
+_LONG_ROW_BYTES = 2 << 20
+"""A table with a longer row gets one reader, because each holds several copies of a row."""
 
 
 def read_parallel(
@@ -49,6 +52,8 @@ def read_parallel(
         leader = connect()
         try:
             blocks, size_bytes, snapshot = _export_snapshot(leader, table)
+            if through is None and _has_long_row(leader, table, columns):
+                readers = 1
         except BaseException:
             leader.close()
             raise
@@ -124,6 +129,15 @@ def _export_snapshot(connection: Connection, table: str | tuple[str, ...]) -> tu
         )
         blocks, size_bytes, snapshot = cursor.fetchone() or (0, 0, "")
     return int(blocks), int(size_bytes), str(snapshot)
+
+
+def _has_long_row(connection: Connection, table: str | tuple[str, ...], columns: Sequence[Column]) -> bool:
+    relation, size = quote_relation(table), row_size(columns, FORMATTED_BYTES_MIN)
+    toast_bytes = "SELECT pg_relation_size(reltoastrelid) FROM pg_class WHERE oid = %s::regclass"
+    if not fetch_value(connection, toast_bytes, (relation.as_string(connection),)):
+        return False
+    statement = sql.SQL("SELECT EXISTS (SELECT FROM {} WHERE {} > {})")
+    return bool(fetch_value(connection, statement.format(relation, size, sql.Literal(_LONG_ROW_BYTES))))
 
 
 def _import_snapshot(connection: Connection, snapshot: str) -> None:
