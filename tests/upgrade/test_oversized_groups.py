@@ -31,6 +31,11 @@ def test_a_released_file_with_an_oversized_group_is_rewritten_and_returns(fresh_
     assert largest_group(fresh_settings) < 3 << 20
     assert site.ok("compact", "--json").json["joined"] == []
     assert site.count("visits", "length(page) > 5") == 50
+    for table in ("visits", "twin"):  # a query of the new column reads the unit's own file again
+        site.sql(f"ALTER TABLE {table} RENAME page TO path; ALTER TABLE {table} ADD weight int DEFAULT 7")
+    site.ok("install")
+    for total in ("SELECT sum(length(path))::bigint FROM ", "SELECT sum(weight * length(path))::bigint FROM "):
+        assert site.ok("query", total + "visits", "--json").json["rows"] == [list(site.sql(total + "twin")[0])]
     site.ok("untier", "visits")
-    contents = "SELECT id, md5(page) FROM {} ORDER BY id"
+    contents = "SELECT id, md5(path), weight FROM {} ORDER BY id"
     assert site.sql(contents.format("visits")) == site.sql(contents.format("twin"))
