@@ -283,9 +283,17 @@ def test_alert_notification_is_escaped(monkeypatch: pytest.MonkeyPatch, tmp_path
 # -- files ---------------------------------------------------------------------------------------------------------
 
 
-@covers("tiering/query/export/files.py:write_stream")
-@pytest.mark.parametrize("name", ["rows.csv", "rows.parquet"])
-def test_an_export_is_loaded_again_as_it_was(name: str, tmp_path: Path) -> None:
+@covers("tiering/query/export/files.py:_write_delimited")
+def test_a_csv_export_is_loaded_again_as_it_was(tmp_path: Path) -> None:
+    export_and_load("rows.csv", tmp_path)
+
+
+@covers("tiering/query/export/files.py:_write_parquet")
+def test_a_parquet_export_is_loaded_again_as_it_was(tmp_path: Path) -> None:
+    export_and_load("rows.parquet", tmp_path)
+
+
+def export_and_load(name: str, tmp_path: Path) -> None:
     """Formulas too, with --raw."""
     texts = [*TEXTS.values(), NUL, "", None, *TEXTS.values()]
     answer = pa.table({"symbol": texts, "source": texts[::-1]})
