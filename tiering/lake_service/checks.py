@@ -80,5 +80,6 @@ def find_units(stores: Stores, scan: SliceScan) -> list[UnitRecord]:
                 records.append(UnitRecord(unit, Tier.COLD, item.location, False, 0, item.size_bytes))
             else:
                 cause = f"the ledger does not have the file that this snapshot lists for {unit.name}"
-                raise Refusal(SqlState.OUTDATED_SNAPSHOT, cause, "Retry the transaction.")
+                hint = "Retry the transaction. A copy of the database needs its own service: docs/guides/copies.md."
+                raise Refusal(SqlState.OUTDATED_SNAPSHOT, cause, hint)
     return records

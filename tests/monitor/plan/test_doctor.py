@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tiering.model.backup import StoreName
 from tiering.model.servers import BucketFacts, MongoFacts, PostgresFacts, RedisFacts
 from tiering.monitor.plan.doctor import DoctorVerdict, check_bucket, check_mongo, check_postgres, check_redis
+from tiering.policy.backups import parse_strategy
 
 HEALTHY = (
     check_postgres("pg", PostgresFacts(180001, programs=18)),
@@ -101,3 +103,12 @@ def test_every_finding_has_a_remedy(case: str) -> None:
     (remark,) = [remark for remark in findings if remark.verdict is not DoctorVerdict.OK]
     assert remark.verdict is verdict
     assert remedy in remark.remedy
+
+
+def test_a_missing_privilege_is_no_reason_to_give_up_pitr() -> None:
+    policy = "backup_strategy: {postgresql: {full: every 4h, log: continuous, retention: 7d}}"
+    rules = parse_strategy(policy, "policies.yaml").of(StoreName.POSTGRESQL)
+    remarks = check_postgres("pg", PostgresFacts(180001, may_replicate=False, programs=18), rules)
+    first, second = (remark.remedy for remark in remarks if remark.remedy)
+    assert first.startswith("For PITR, see the next remedy.")
+    assert "REPLICATION" in second

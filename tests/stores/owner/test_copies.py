@@ -221,7 +221,7 @@ def test_the_erasures_in_a_shared_vault_do_not_reach_another_installation(produc
 def test_a_take_over_fences_the_original_and_can_be_reversed(production):
     successor = production.other_database("successor", is_copy=True)
     stores = successor.ok("take-over", "--json").json["stores"]
-    assert [store["name"] for store in stores if not store["is_shared"]] == ["files bucket"]  # no dataset uses it
+    assert [store["name"] for store in stores if not store["is_shared"]] == []  # also the unused files bucket
 
     successor.take_over()
 

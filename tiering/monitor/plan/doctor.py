@@ -79,7 +79,8 @@ def check_postgres(server: str, facts: PostgresFacts, rules: StoreStrategy | Non
         if rules.log_window is None and len(rules.schedules) == 1:
             yield DoctorRemark(server, "backups", DoctorVerdict.OK, text)
             return
-        yield DoctorRemark(server, "backup method", DoctorVerdict.LIMIT, text, LOGICAL_REMEDY)
+        remedy = f"For PITR, see the next remedy. To do without: {LOGICAL_REMEDY}"
+        yield DoctorRemark(server, "backup method", DoctorVerdict.LIMIT, text, remedy)
     yield from summarize_faults(
         server, "backups", DoctorVerdict.LIMIT, _backup_limits(facts, major), "full, incremental and PITR"
     )

@@ -155,6 +155,9 @@ def _read_installation_id(ownership: Ownership) -> str:
 
 
 def _describe_store(store: StoreFacts, own_claim: plan.OwnerClaim | None) -> TakenStore:
+    if store.claim is None and own_claim and not own_claim.is_ended and str(store) in own_claim.locations:
+        # A files bucket gets its claim only with the first write.
+        return TakenStore(store.name, store.location, str(own_claim.database), True)
     if store.claim is None or store.claim.is_ended:
         return TakenStore(store.name, store.location, "", False)
     claim = own_claim if own_claim and own_claim.token == store.claim.token else store.claim
