@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 import itertools
+import os
 import secrets
 import shutil
 import signal
@@ -26,6 +27,7 @@ from tests.support.seeds import load_hypothesis_profile
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering.access.stores.cache.entries import FENCE_SECONDS
+from tiering.cli.output import PIPE_COLUMNS
 from tiering.embedded import Stack
 from tiering.settings import Settings
 
@@ -49,7 +51,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileSche
 
 
 def pytest_configure() -> None:
-    """Treat SIGTERM like Ctrl-C, so that fixtures stop their servers."""
+    """Treat SIGTERM like Ctrl-C, so that fixtures stop their servers, and give all output the width of a pipe."""
+    # Otherwise parallel workers inherit the COLUMNS that importing readline exports, and wrap unlike a single process.
+    os.environ["COLUMNS"] = str(PIPE_COLUMNS)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     share_no_lock_with_forks()
 
