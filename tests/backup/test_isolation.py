@@ -124,6 +124,8 @@ def test_a_recovered_primary_has_the_tablespace_and_can_be_restored_again(
         world.backup()
         world.execute(f"CREATE TABLESPACE probe LOCATION '{new_directory(ground / 'probe')}'")
         world.execute("DROP TABLESPACE probe")
+        # Otherwise a checkpoint can remove the first segment before pg_waldump reads it.
+        world.execute("SELECT pg_create_physical_replication_slot('waldump', true)")
         advance_to_end_of_segment(world, 500)
         fill_tablespace(world, location)
         world.await_stored(receiver)

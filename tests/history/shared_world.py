@@ -11,7 +11,6 @@ import subprocess
 from contextvars import Context
 
 from psycopg2 import sql
-from pymongo import IndexModel
 
 from tests.history.operations import LAKE
 from tests.history.world import EAST, WEST, Bucket, HistoryEnvironment, InterruptibleInstallation, make_cheap
@@ -184,6 +183,6 @@ def _load(database, dump):
     database.client.drop_database(database.name)
     for name, (documents, indexes) in dump.items():
         collection = database.create_collection(name)
-        collection.create_indexes([IndexModel(index["key"].items(), name=index["name"]) for index in indexes])
+        database.command("createIndexes", name, indexes=indexes)
         if documents:
             collection.insert_many(documents)
