@@ -339,8 +339,11 @@ def _unit_row(row: dict[str, Any]) -> tuple[Any, ...]:
     place = row["storage_class"] if row["tier"] == "cold" else ""
     tier = " ".join(word for word in (row["tier"], "compressed" if row["compressed"] else "", place) if word)
     reasons = "; ".join(f"{reason.code}: {reason.text}" for reason in row["reasons"])
+    due_move = f"{row['next']} now"
+    if row["rehydrated_until"]:
+        due_move += f"; rehydrated until {format_value(row['rehydrated_until'])}"
     size = format_bytes(row["size_bytes"])
-    return row["unit"], tier, row["state"], row["rows"], row["late_rows"], size, reasons or f"{row['next']} now"
+    return row["unit"], tier, row["state"], row["rows"], row["late_rows"], size, reasons or due_move
 
 
 def _rule_tables(row: dict[str, Any]) -> list[output.Table]:
