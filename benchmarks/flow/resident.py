@@ -25,7 +25,8 @@ if TYPE_CHECKING:
     from benchmarks.ground import BenchmarkContext
     from tiering.embedded import Stack
 
-NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb", "flow.idle_stack_mb")
+NAMES = ("flow.dry_run_cpu_s", "flow.idle_hour_cpu_s", "flow.resident_mb")
+IDLE_STACK = "flow.idle_stack_mb"
 DRY_RUN_SECONDS_MAX, IDLE_HOUR_SECONDS_MAX, RESIDENT_MB_MAX = 1.5, 60.0, 450.0
 STACK_MB_MAX = 1200.0
 
@@ -45,9 +46,6 @@ def measure(
     idle = (measure_work([resident.pid, worker.pid])[0] - before) / idle_seconds * 3600
     ours = [resident.pid, worker.pid, *(child.pid for child in find_descendants(resident.pid))]
     memory = sum(_proportional_mb(pid) for pid in ours)
-    roots = [process.pid for process in stack.state.processes().values()]
-    every_pid = {*roots, *(child.pid for pid in roots for child in find_descendants(pid))}
-    stack_memory = sum(map(_proportional_mb, every_pid))
 
     ground.say("a dry run as a fork of the fork server, and without it")
     warm = median(_seconds_of(ours, dry_run) for _ in range(ground.repeats + 1))
@@ -56,14 +54,20 @@ def measure(
     note = "hot-to-warm/market-data with dry_run: the run's processes, without Prefect's server"
     yield at_most("flow.dry_run_cpu_s", "s", warm, DRY_RUN_SECONDS_MAX, note, cold, "python -m prefect.engine")
     due = _runs_of_an_hour(api)
-    note = (
-        f"services and worker, {idle:.0f} s (from {idle_seconds} s idle); {due} scheduled runs of an hour, as dry runs"
-    )
+    note = f"fork server and worker, {idle:.0f} s (from {idle_seconds} s idle); {due} runs of an hour, as dry runs"
     yield at_most("flow.idle_hour_cpu_s", "s", idle + due * warm, IDLE_HOUR_SECONDS_MAX, note, None, "")
-    note = "fork server, services and worker: proportional set size"
+    note = "fork server and worker: proportional set size"
     yield at_most("flow.resident_mb", "MB", memory, RESIDENT_MB_MAX, note, None, "")
-    note = "the same, with the stores and Prefect's server"
-    yield at_most("flow.idle_stack_mb", "MB", stack_memory, STACK_MB_MAX, note, None, "")
+
+
+def measure_idle_stack(ground: BenchmarkContext, stack: Stack, api: PrefectApiClient) -> Row:
+    """Add up the memory of all of a stack's processes while no flow runs."""
+    time.sleep(ground.size(5, 90))
+    wait_until(lambda: not api.post("/flow_runs/filter", flow_runs=BUSY), "runs to end")
+    roots = [process.pid for process in stack.state.processes().values()]
+    pids = {*roots, *(child.pid for pid in roots for child in find_descendants(pid))}
+    note = "stores, Prefect's server, fork server, background services and workers: proportional set size"
+    return at_most(IDLE_STACK, "MB", sum(map(_proportional_mb, pids)), STACK_MB_MAX, note, None, "")
 
 
 BUSY = {"state": {"type": {"any_": ["RUNNING", "PENDING"]}}}

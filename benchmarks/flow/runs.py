@@ -8,9 +8,11 @@ import time
 import urllib.request
 from base64 import b64encode
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import astuple, dataclass
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -78,8 +80,9 @@ def install_history(stores: Stores, *, is_small: bool) -> None:
         demo_data.seed(stores, now)
 
 
-def run(ground: BenchmarkContext) -> Iterator[Row]:
-    """Bring everything up as `make up` does, in a project of its own, and run the real deployment."""
+@contextmanager
+def _new_project(ground: BenchmarkContext) -> Iterator[Path]:
+    """Yield a project with the shipped policy, and stop its stack afterwards."""
     project = ground.directory / "project"
     (project / "deployments").mkdir(parents=True)
     shutil.copy(bringup.PROJECT / "prefect.yaml", project)
@@ -89,13 +92,27 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
     try:
         # A port of its own: the well-known one may be another stack's at any moment.
         Stack(project / ".stack").state.port(bringup.SERVER)
+        yield project
+    finally:
+        bringup.down(project / ".stack")
+
+
+def run(ground: BenchmarkContext) -> Iterator[Row]:
+    """Start everything but the background services, and run the real deployment."""
+    with _new_project(ground) as project:
         for name in UP:
             bringup.down(project / ".stack")
             timings = bringup.up(project / ".stack", project, guarded=False)
             yield at_most(name, "s", sum(astuple(timings)), None, str(timings), None, "")
         yield from _measure(ground, Stack(project / ".stack"))
-    finally:
-        bringup.down(project / ".stack")
+
+
+def run_idle_stack(ground: BenchmarkContext) -> Iterator[Row]:
+    """Start everything, as `make up` does, and leave it idle."""
+    with _new_project(ground) as project:
+        bringup.up(project / ".stack", project)
+        stack = Stack(project / ".stack")
+        yield resident.measure_idle_stack(ground, stack, PrefectApiClient.of(stack))
 
 
 def _measure(ground: BenchmarkContext, stack: Stack) -> Iterator[Row]:
@@ -188,4 +205,7 @@ def _task_seconds(api: PrefectApiClient, run_id: str) -> float | None:
 
 
 NAMES = (*UP, "flow_overhead_seconds", "flow_overhead_per_unit_seconds", "flow.expire_runs_s", *resident.NAMES)
-GROUPS = (Group(NAMES, run, full_only=("flow.idle_hour_cpu_s", "flow.idle_stack_mb"), services=()),)
+GROUPS = (
+    Group(NAMES, run, full_only=("flow.idle_hour_cpu_s",), services=()),
+    Group((resident.IDLE_STACK,), run_idle_stack, full_only=(resident.IDLE_STACK,), services=()),
+)

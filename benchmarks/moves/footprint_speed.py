@@ -6,7 +6,6 @@ import json
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 
 from benchmarks.ground import BenchmarkContext, libpq_environment
 from benchmarks.moves.footprint_tables import DUE_BEFORE, FULL_ROWS, create_table, policy_text
@@ -83,4 +82,17 @@ def _measure(table: str, context: BenchmarkContext) -> Iterator[Row]:
     yield higher(beside_duckdb, "rows/s", pairs, "DuckDB to a local file, deleting nothing", None, note)
 
 
-GROUPS = tuple(Group(_names(table), partial(_measure, table), full_only=_names(table)) for table in FULL_ROWS)
+def run_events(context: BenchmarkContext) -> Iterator[Row]:
+    """Measure the table of JSON."""
+    return _measure("events", context)
+
+
+def run_reports(context: BenchmarkContext) -> Iterator[Row]:
+    """Measure the table of long text."""
+    return _measure("reports", context)
+
+
+GROUPS = (
+    Group(_names("events"), run_events, full_only=_names("events")),
+    Group(_names("reports"), run_reports, full_only=_names("reports")),
+)

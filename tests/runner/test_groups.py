@@ -131,3 +131,10 @@ def test_a_run_starts_again(tmp_path, reason):
         next(tmp_path.glob("*.resume")).write_text("{")
     run(tmp_path, INTERRUPTED, is_fresh=reason == "asked to")
     assert count_runs(tmp_path) == 2
+
+
+def test_each_benchmark_is_in_the_module_where_its_process_looks_for_it():
+    from benchmarks.__main__ import GROUPS
+
+    for group in GROUPS:
+        assert group in sys.modules[group.run.__module__].GROUPS, group.names
