@@ -71,7 +71,6 @@ class RangeReader:
             InDeepArchive: the answer needs a unit in deep archive.
         """
         dataset, seconds = self._directory.readable_dataset(request.dataset), budget or self._budgets.warm
-        source = self._source_of(dataset)
         await self._reconciled.require_definition(dataset, seconds)
         locations = []
         if dataset.is_tiered:
@@ -87,7 +86,7 @@ class RangeReader:
             parts.append(await self._read_step(dataset, RangePart(part, step.units), as_arrow, budget, lake))
             if 0 < request.limit <= sum(map(len, parts)):
                 break
-        return source.join(dataset, request, parts, as_arrow)
+        return self._source_of(dataset).join(dataset, request, parts, as_arrow)
 
     def _source_of(self, dataset: Dataset) -> RangeSource:
         return {Form.TABLE: self._table_source, Form.DOCUMENTS: self._document_source}[dataset.form](dataset)
@@ -107,10 +106,11 @@ class RangeReader:
         """Return the documents of a step, or its rows in their form."""
         request, seconds = step.request, budget or self._budgets.warm
         if not step.is_cold:
+            source = self._source_of(dataset)
             try:
                 with self._calls.time_call("warm"):
                     await self._reconciled.require_reconciled(dataset, request.begin, request.end, seconds)
-                    return await self._source_of(dataset).read_warm(dataset, request, as_arrow, seconds)
+                    return await source.read_warm(dataset, request, as_arrow, seconds)
             except errors.NotFound:  # a unit has become cold since the locations were cached
                 if lake == "never" or not dataset.is_tiered:
                     raise
