@@ -143,7 +143,7 @@ def test_at_most_fan_out_groups_are_sealed_and_a_blocked_group_stops_no_other(wo
     """Three groups, as the units have 400,000 rows by their statistics. The first cannot finish before the third."""
     days = [days_ago(days) for days in (32, 31, 30)]
     for day in (*days, days_ago(0)):
-        world.insert_day(day)
+        world.insert_day(day, minutes=10)  # above 50 rows, autovacuum would correct the statistics
     install.prepare_units(world.stores, world.dataset, NOW)
     with world.stores.hot.transaction("arrange", "statistics") as connection:
         execute(

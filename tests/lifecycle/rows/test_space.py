@@ -15,10 +15,10 @@ from tiering.lifecycle.api import begin_moves, plan_dataset
 from tiering.lifecycle.space.budget import begin_wave
 
 BACKLOG = """
-    DELETE FROM events WHERE id > 0; ALTER TABLE events ADD body text;
+    ALTER TABLE events SET (autovacuum_enabled = off), ADD body text; DELETE FROM events WHERE id > 0;
     INSERT INTO events SELECT n, n, timestamptz '2025-01-01Z' + n * interval '1 h', repeat(md5(n::text), 30)
     FROM generate_series(1, 2150) n; ANALYZE events"""
-"""Three months of about 0.8 MB."""
+"""Three months of about 0.8 MB. Autovacuum could truncate the table, or hold the lock that the sweep's VACUUM needs."""
 FILE = "SELECT pg_relation_filenode('events'), pg_total_relation_size('events')"
 
 
