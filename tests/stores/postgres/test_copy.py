@@ -6,7 +6,7 @@ import os
 import resource
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import psycopg2
@@ -100,6 +100,59 @@ def test_rows_wider_than_the_buffers_are_copied(pg_url: str, second_url: str) ->
     assert lengths == [3_000_000] * 3
     target = connect(second_url)
     assert stream_table(connect(pg_url), "wide", target, "wide", columns)[0] == 3
+
+
+def make_long_rows(url: str):
+    """Create 48 rows of 1 MiB, and an empty table for a copy."""
+    run(url, "CREATE TABLE long (id int, body text COMPRESSION lz4); CREATE TABLE back (LIKE long INCLUDING ALL)")
+    run(url, "INSERT INTO long SELECT n, repeat(md5(n::text), 32768) FROM generate_series(1, 48) n")
+    return describe(url, "long")
+
+
+def copy_long_rows(url: str, columns, target, is_streamed: bool) -> int:
+    with closing(connect(url)) as source:
+        if is_streamed:
+            return stream_table(source, "long", target, "back", columns)[0]
+        with closing(read_batches(source, "long", columns)) as batches:
+            return write_rows(target, "back", columns, batches)
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_the_server_never_buffers_all_long_rows(pg_url: str, is_streamed: bool) -> None:
+    columns = make_long_rows(pg_url)
+    run(
+        pg_url,
+        """CREATE FUNCTION backend_bytes() RETURNS numeric LANGUAGE sql
+           AS 'SELECT sum(total_bytes) FROM pg_backend_memory_contexts';
+           ALTER TABLE back ADD CONSTRAINT bounded_memory CHECK (backend_bytes() < 36e6)""",
+    )
+    target = connect(pg_url)
+    assert copy_long_rows(pg_url, columns, target, is_streamed) == 48
+    assert run(pg_url, "SELECT count(*) FROM back") == [(0,)]
+    target.commit()
+    assert differences(pg_url, "long", "back") == 0
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_a_late_rejected_row_takes_the_earlier_statements_with_it(pg_url: str, is_streamed: bool) -> None:
+    columns, target = make_long_rows(pg_url), connect(pg_url)
+    run(pg_url, "ALTER TABLE back ADD CONSTRAINT not_thirty CHECK (id <> 30)")
+    with pytest.raises(PermanentError, match="not_thirty"):
+        copy_long_rows(pg_url, columns, target, is_streamed)
+    assert target.closed
+    assert run(pg_url, "SELECT count(*) FROM back") == [(0,)]
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_a_row_longer_than_a_statement_is_copied_but_only_in_a_transaction(pg_url: str, is_streamed: bool) -> None:
+    columns, target = make_long_rows(pg_url), connect(pg_url)
+    run(pg_url, "DELETE FROM long WHERE id > 1; UPDATE long SET body = repeat(body, 17)")
+    assert copy_long_rows(pg_url, columns, target, is_streamed) == 1
+    target.commit()
+    target.autocommit = True
+    with pytest.raises(ValueError, match="autocommit"):
+        copy_long_rows(pg_url, columns, target, is_streamed)
+    assert differences(pg_url, "long", "back") == 0
 
 
 @pytest.mark.slow

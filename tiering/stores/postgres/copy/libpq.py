@@ -72,6 +72,7 @@ class CopyStream:
         self.socket = connection.fileno()
         self.operation = operation
         self.subject = subject
+        self.statement = ""
         self.is_done = False
 
     def source(self) -> Any:
@@ -88,6 +89,7 @@ class CopyStream:
         Raises:
             TieringError: the server rejected the statement, or the connection broke.
         """
+        self.statement, self.is_done = statement, False
         if not _send_query(self.address, statement.encode()):
             raise self.error(None)
         while True:

@@ -30,6 +30,7 @@ _TRAILER = b"\xff\xff"
 _ENCODE_ROWS = 16_384
 _CHUNK_BYTES = 1 << 20
 _CHUNKS = 4
+_STATEMENT_BYTES = 16 << 20
 
 _ENCODINGS: dict[Kind, int] = {
     Kind.BOOL: encode.PUT_1,
@@ -125,29 +126,61 @@ def _insert_statement(stage: sql.Identifier, table: Relation, columns: Sequence[
     )
 
 
+def _copy_in_statement(connection: Connection, table: Relation, columns: Sequence[Column]) -> sql.Composable:
+    if connection.autocommit:
+        raise ValueError("a connection in autocommit mode could commit a part of the rows")
+    names = column_list([column.name for column in columns])
+    return sql.SQL("COPY {} ({}) FROM STDIN (FORMAT binary)").format(quote_relation(table), names)
+
+
 def _copy_in(
     connection: Connection, table: Relation, columns: Sequence[Column], batches: Iterable[pa.RecordBatch]
 ) -> int:
-    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT binary)").format(
-        quote_relation(table), column_list([c.name for c in columns])
-    )
+    statement = _copy_in_statement(connection, table, columns)
     count = 0
     with open_copy_stream(connection, statement, False, "write", quote_relation(table).as_string(connection)) as stream:
-        encoder = _Encoder(columns)
+        encoder, writer = _Encoder(columns), _RowWriter(stream)
         _put_bytes(stream, _HEADER)
         for batch in chain.from_iterable(map(split_batch, batches)):
             for begin in range(0, batch.num_rows, _ENCODE_ROWS):
                 part = batch.slice(begin, _ENCODE_ROWS)
                 size = encoder.encode(part)
-                stream.put(encoder.out.ctypes.data, size)
+                writer.put_rows(encoder.out.ctypes.data, size)
                 count += part.num_rows
         _put_bytes(stream, _TRAILER)
-        stream.end_input()
-        server_rows = stream.finish()
+        server_rows = writer.finish()
         if server_rows != count:
             stream.is_done = False  # closes the connection, so that nothing can be committed
             raise CorruptCopy("write", stream.subject, f"the server received {server_rows} of {count} rows")
     return count
+
+
+class _RowWriter:
+    """Splits one binary COPY stream, with its header and trailer, into several statements of one transaction.
+
+    PostgreSQL buffers 1,000 rows before it inserts them. Its limit in bytes counts only lines of text (`CopyFrom` in
+    copyfrom.c), so only the end of a statement bounds the memory that wide binary rows take on the server.
+    Foreign keys and statement triggers would see each part alone; staging tables have neither.
+    """
+
+    def __init__(self, stream: CopyStream) -> None:
+        self._stream = stream
+        self._statement_bytes = self._row_count = 0
+
+    def put_rows(self, address: int, size: int) -> None:
+        """Send data that ends with a whole row, or with the trailer."""
+        if self._statement_bytes >= _STATEMENT_BYTES:
+            _put_bytes(self._stream, _TRAILER)
+            self._row_count, self._statement_bytes = self.finish(), 0
+            self._stream.start(self._stream.statement, is_out=False)
+            _put_bytes(self._stream, _HEADER)
+        self._stream.put(address, size)
+        self._statement_bytes += size
+
+    def finish(self) -> int:
+        """End the statement, and return how many rows the server has confirmed in all."""
+        self._stream.end_input()
+        return self._row_count + self._stream.finish()
 
 
 def _put_bytes(stream: CopyStream, data: bytes) -> None:
@@ -200,25 +233,24 @@ def stream_table(
     read = sql.SQL("COPY (SELECT {} FROM {}) TO STDOUT (FORMAT binary)").format(
         columns_sql, quote_relation(source_table)
     )
-    write = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT binary)").format(quote_relation(target_table), columns_sql)
+    write = _copy_in_statement(target, target_table, columns)
     source_subject = quote_relation(source_table).as_string(source)
     target_subject = quote_relation(target_table).as_string(target)
     with (
         open_copy_stream(target, write, False, "stream into", target_subject) as sink,
         open_copy_stream(source, read, True, "stream from", source_subject) as reader,
     ):
-        chunks = _Chunks(reader)
+        writer, chunks = _RowWriter(sink), _Chunks(reader)
         total = 0
         try:
             for chunk, size in chunks:
-                sink.put(chunk.ctypes.data, size)
+                writer.put_rows(chunk.ctypes.data, size)  # the server sends each row as one message
                 total += size
                 chunks.recycle_chunk(chunk)
         finally:
             chunks.close()
         rows_sent = reader.finish()
-        sink.end_input()
-        rows_received = sink.finish()
+        rows_received = writer.finish()
         if rows_sent != rows_received:
             sink.is_done = False
             raise CorruptCopy("stream into", target_subject, f"the server received {rows_received} of {rows_sent} rows")
