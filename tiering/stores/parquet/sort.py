@@ -174,9 +174,8 @@ class SortedRows:
     def _merge_runs(self, runs: Sequence[SortedRun]) -> Iterator[pa.Table]:
         """Read the blocks in the order of their first keys. The rows up to the next block's first key are final."""
         blocks = sorted((block for run in runs for block in run.blocks), key=lambda block: block.first_key)
-        step_bytes = max(self._run_bytes // 2, len(runs) * self._block_bytes)
         parts: list[pa.Table] = []
-        for step in split_by_size([block.size_bytes for block in blocks], step_bytes):
+        for step in split_by_size([block.size_bytes for block in blocks], self._run_bytes // 2):
             parts += [block.read() for block in blocks[step]]
             table = self._sort_parts(parts)
             end = self._find_split_row(table, blocks[step.stop].first_key) if step.stop < len(blocks) else len(table)
