@@ -39,6 +39,16 @@ def test_range_is_rehydrated_by_the_command_and_by_the_flow(served_site):
     assert site.count("market_bars") == 31
 
 
+def test_a_due_move_names_a_read_copy_only_until_it_expires(site):
+    site.add_bars(NOW, 1)
+    add_cold_day(site, 2022, 1, 3)
+    day = ("--from", "2022-01-03T00:00Z", "--to", "2022-01-04T00:00Z")
+    site.ok("rehydrate", "market_bars", *day, "--for", "7d", "--at", NOW)
+    before, after = (site.ok("explain", "market_bars", "--at", NOW + timedelta(days)).out for days in (6, 8))
+    assert "now; rehydrated until" in before
+    assert "rehydrated" not in after
+
+
 @follows("deep-archive", "Diagnosis", "Resolution")
 def test_archived_files_are_restored_in_each_way(served_site):
     """A file is as old as its upload, so the page's month is replaced by a range around the present."""

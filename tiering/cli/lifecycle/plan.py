@@ -329,18 +329,17 @@ def _explain_tables(survey: SurveyedDataset, rows: Sequence[dict[str, Any]], in_
     cutoff_note = f"; newest {len(entries)} of {len(rows):,}, see --all" if len(entries) < len(rows) else ""
     headers = ["unit", "tier", "state", "rows", "late rows", "size", "next move, or why not"]
     optional = ["size", "late rows", "state", "rows"]
-    table = output.Table(
-        f"units of {survey.dataset.name}{ages}{cutoff_note}", headers, map(_unit_row, entries), optional
-    )
+    unit_rows = [_unit_row(row, survey.plan.now) for row in entries]
+    table = output.Table(f"units of {survey.dataset.name}{ages}{cutoff_note}", headers, unit_rows, optional)
     return [table, *(rules for row in entries for rules in _rule_tables(row))] if in_full else [table]
 
 
-def _unit_row(row: dict[str, Any]) -> tuple[Any, ...]:
+def _unit_row(row: dict[str, Any], now: datetime) -> tuple[Any, ...]:
     place = row["storage_class"] if row["tier"] == "cold" else ""
     tier = " ".join(word for word in (row["tier"], "compressed" if row["compressed"] else "", place) if word)
     reasons = "; ".join(f"{reason.code}: {reason.text}" for reason in row["reasons"])
     due_move = f"{row['next']} now"
-    if row["rehydrated_until"]:
+    if row["rehydrated_until"] and row["rehydrated_until"] > now:
         due_move += f"; rehydrated until {format_value(row['rehydrated_until'])}"
     size = format_bytes(row["size_bytes"])
     return row["unit"], tier, row["state"], row["rows"], row["late_rows"], size, reasons or due_move
