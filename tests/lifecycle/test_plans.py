@@ -20,6 +20,7 @@ from psycopg2 import sql
 from pydantic import SecretStr
 
 from tests.support.setups.table_dataset import NOW, InstalledTable, days_ago, open_world
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.embedded import Stack
 from tiering.lifecycle import api as lifecycle
@@ -75,9 +76,15 @@ def log_position(world: InstalledTable) -> str:
     return str(row[0]) if row else ""
 
 
+def is_autovacuum_running(world: InstalledTable) -> bool:
+    with world.stores.warm.transaction("look", "autovacuum", read_only=True) as connection:
+        return bool(fetch_one(connection, "SELECT 1 FROM pg_stat_activity WHERE backend_type = 'autovacuum worker'"))
+
+
 def assert_no_wal(world: InstalledTable, act: Callable[[], object]) -> None:
     """Assert that `act` writes no WAL. The server's background work also writes, so one quiet attempt suffices."""
     for _ in range(8):
+        wait_until(lambda: not is_autovacuum_running(world))
         before = log_position(world)
         act()
         if log_position(world) == before:

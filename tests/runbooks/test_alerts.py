@@ -19,7 +19,7 @@ def test_idle_transaction_that_blocks_a_query_is_found_and_terminated(site, shel
     with ThreadPoolExecutor(1) as client, closing(psycopg2.connect(url, application_name="careless")) as idle:
         idle.cursor().execute("LOCK TABLE hot.positions")
         query = client.submit(site.sql, "SELECT count(*) FROM hot.positions")
-        wait_until(lambda: site.sql("SELECT 1 FROM pg_locks WHERE NOT granted"))
+        wait_until(lambda: site.sql("SELECT 1 FROM pg_locks WHERE NOT granted AND mode = 'AccessShareLock'"))
 
         [waits] = shell.follow("alerts", "QueriesSlow")
         assert re.search(rf"\{{{idle.info.backend_pid}\}} +\| active +\| SELECT count", waits.out)
