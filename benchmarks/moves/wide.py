@@ -20,8 +20,10 @@ UNIT_BYTES = 64 << 20
 """Eight sorted runs, and enough of the largest rows for the three readers, their queue and the sort."""
 ROW_BYTES = {"1kb": 1 << 10, "20kb": 20 << 10, "256kb": 256 << 10, "8mb": 8 << 20}
 MIXED_BYTES = dict.fromkeys(ROW_BYTES.values(), UNIT_BYTES // 16) | {ROW_BYTES["8mb"]: UNIT_BYTES}
-UNIFORM = tuple(f"wide_{name}_peak_rss_mb" for name in ROW_BYTES)
-MIXED, TENFOLD = "wide_mixed_peak_rss_mb", "wide_10x_peak_rss_mb"
+UNITS = {
+    (f"wide_{name}_peak_rss_mb", f"wide_{name}_10x_peak_rss_mb"): {size: UNIT_BYTES} for name, size in ROW_BYTES.items()
+} | {("wide_mixed_peak_rss_mb", "wide_10x_peak_rss_mb"): MIXED_BYTES}
+"""The names of a unit's two results, and its bytes in rows of each size."""
 
 TABLE = f"""CREATE TABLE public.wide (id uuid PRIMARY KEY, at timestamptz NOT NULL, body text);
 CREATE INDEX ON public.wide (at);
@@ -68,17 +70,14 @@ def _round_trip(context: BenchmarkContext, totals: Mapping[int, int]) -> tuple[f
     return max(peaks.values()), note
 
 
-def uniform(context: BenchmarkContext) -> Iterator[Row]:
-    for name, size in zip(UNIFORM, ROW_BYTES.values(), strict=True):
-        peak, note = _round_trip(context, {size: UNIT_BYTES})
-        yield at_most(name, "MB", peak, PEAK_MB_MAX, note, None, "")
+def _memory_group(names: tuple[str, str], totals: Mapping[int, int]) -> Group:
+    def measure(context: BenchmarkContext) -> Iterator[Row]:
+        peak, note = _round_trip(context, totals)
+        yield at_most(names[0], "MB", peak, PEAK_MB_MAX, note, None, "")
+        tenfold_peak, note = _round_trip(context, {size: 10 * total for size, total in totals.items()})
+        yield lower(names[1], "MB", [(tenfold_peak, peak)], "ours at 1x rows", GROWTH_MAX, note)
+
+    return Group(names, measure)
 
 
-def mixed(context: BenchmarkContext) -> Iterator[Row]:
-    peak, note = _round_trip(context, MIXED_BYTES)
-    yield at_most(MIXED, "MB", peak, PEAK_MB_MAX, note, None, "")
-    tenfold_peak, note = _round_trip(context, {size: 10 * total for size, total in MIXED_BYTES.items()})
-    yield lower(TENFOLD, "MB", [(tenfold_peak, peak)], "ours at 1x rows", GROWTH_MAX, note)
-
-
-GROUPS = (Group(UNIFORM, uniform), Group((MIXED, TENFOLD), mixed))
+GROUPS = tuple(_memory_group(names, totals) for names, totals in UNITS.items())
