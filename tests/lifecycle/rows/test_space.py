@@ -164,14 +164,8 @@ def test_a_collection_is_estimated_budgeted_and_compacted(site, no_snapshot_hist
         for budget, count in (("45MB", 1), ("none", 0)):
             site.set_policy(("grace: 1d", f"grace: 1d, disk_budget: {budget}"))
             assert waiting(site.ok("run", "hot-to-warm", "--dataset", "news", "--at", NOW, "--json")) == (0, count)
-
-    def is_compacted():
-        """MongoDB releases deleted documents only after later writes and checkpoints."""
-        with site.mongo() as database:
-            database.ticks.insert_one({})
-            database.client.admin.command("fsync")
-        hot, warm = site.ok("shrink", "news", "--apply", "--json").json["steps"]
-        assert (hot["location"], warm["location"]) == ("news", "warm_news")
-        return hot["bytes_after"] < 0.4 * source["size_bytes"]
-
-    wait_until(is_compacted, "compact to return the space of the moved documents")
+        database.client.admin.command("fsync")
+    hot, warm = site.ok("shrink", "news", "--apply", "--json").json["steps"]
+    assert (hot["location"], warm["location"]) == ("news", "warm_news")
+    assert hot["bytes_after"] < 0.4 * source["size_bytes"], hot
+    assert site.count("news") == 609
