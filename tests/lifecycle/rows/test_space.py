@@ -150,9 +150,14 @@ def no_snapshot_history(site):
         database.client.admin.command("setParameter", minSnapshotHistoryWindowInSeconds=before)
 
 
+def write_checkpoint(database):
+    """Write a checkpoint without the deleted documents: a later majority write takes the oldest snapshot past them."""
+    database.client.admin.command("appendOplogNote", data={}, writeConcern={"w": "majority"})
+    database.client.admin.command("fsync")
+
+
 @pytest.mark.slow
 def test_a_collection_is_estimated_budgeted_and_compacted(site, no_snapshot_history):
-    """MongoDB leaves a file alone that has less than 20 MB to free."""
     rng = random.Random(0)
     with site.mongo() as database:
         for days in (100, 60, 0):
@@ -164,8 +169,29 @@ def test_a_collection_is_estimated_budgeted_and_compacted(site, no_snapshot_hist
         for budget, count in (("45MB", 1), ("none", 0)):
             site.set_policy(("grace: 1d", f"grace: 1d, disk_budget: {budget}"))
             assert waiting(site.ok("run", "hot-to-warm", "--dataset", "news", "--at", NOW, "--json")) == (0, count)
-        database.client.admin.command("fsync")
+        write_checkpoint(database)
     hot, warm = site.ok("shrink", "news", "--apply", "--json").json["steps"]
     assert (hot["location"], warm["location"]) == ("news", "warm_news")
     assert hot["bytes_after"] < 0.4 * source["size_bytes"], hot
     assert site.count("news") == 609
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kept", [range(9), range(300, 309), range(0)], ids=["first", "middle", "none"])
+def test_a_collection_shrinks_wherever_its_remaining_documents_are(site, no_snapshot_history, kept):
+    """A single `compact` frees nothing here, because only the blocks of a checkpoint are at the end of the file."""
+    rng = random.Random(0)
+    documents = [{"_id": number, "image": rng.randbytes(60_000)} for number in range(600)]
+    with site.mongo() as database:
+        database.command("collMod", "news", validator={"image": {"$exists": True}})
+        news = database.news
+        news.insert_many(documents)
+        database.client.admin.command("fsync")
+        news.delete_many({"_id": {"$nin": list(kept)}})
+        write_checkpoint(database)
+        logged = {"$or": [{"ns": news.full_name}, {"o.applyOps.ns": news.full_name}]}
+        changes = database.client.local.oplog.rs.count_documents(logged)
+        step = site.ok("shrink", "news", "--apply", "--json").json["steps"][0]
+        assert step["bytes_after"] < 0.1 * step["size_bytes"], step
+        assert list(news.find().sort("_id")) == [documents[number] for number in kept]
+        assert database.client.local.oplog.rs.count_documents(logged) == changes > 0

@@ -243,7 +243,10 @@ class _CollectionSpace(DatasetSpace):
 
     def plan_shrink(self) -> list[ShrinkStep]:
         steps = []
-        lock = "blocks only drops and index builds. It frees nothing on secondaries, nor what moved in the last minutes"
+        lock = (
+            "blocks only drops and index builds. "
+            "It frees nothing on secondaries, and may not free what moved in the last 15 minutes"
+        )
         for store in ("hot", "warm"):
             place = self._collection(store)
             if place.documents.is_router:

@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from typing import Any
+
 import pymongo
+from pymongo.errors import OperationFailure
+from pymongo.read_concern import ReadConcern
+from pymongo.read_preferences import ReadPreference
 
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 
 COMPACT_SECONDS_MAX = 24 * 3600
+EXTRA_COMPACTIONS_MAX = 3
+FREE_SHARE_MAX = 0.2
+"""A collection with more free space than this after `compact` is compacted again."""
 
 
 def measure_collection(server: MongoDatabase, collection: str) -> tuple[int, int]:
@@ -22,6 +31,28 @@ def measure_collection(server: MongoDatabase, collection: str) -> tuple[int, int
 
 
 def compact_collection(server: MongoDatabase, collection: str) -> None:
-    """Run `compact` on the primary. It is not replicated."""
+    """Run `compact` on the primary. It is not replicated.
+
+    `compact` moves documents away from the end of a file, but not the blocks of the last checkpoint. If only those are
+    there, it frees nothing. It takes two more checkpoints to release them, and a checkpoint skips an unchanged file.
+    """
     with map_errors("shrink", collection), pymongo.timeout(COMPACT_SECONDS_MAX):
-        server.database.command("compact", collection, force=True)
+        command: dict[str, Any] = {"compact": collection, "force": True}
+        if server.database.client.server_info()["versionArray"] >= [8]:
+            command["freeSpaceTargetMB"] = 1  # by default it skips a file with less than 20 MB to free
+        server.database.command(command)
+        for _ in range(EXTRA_COMPACTIONS_MAX if server.has_transactions else 0):
+            size_bytes, free_bytes = measure_collection(server, collection)
+            if free_bytes <= FREE_SHARE_MAX * size_bytes:
+                break
+            _mark_files_changed(server, collection)
+            server.database.command(command)
+
+
+def _mark_files_changed(server: MongoDatabase, collection: str) -> None:
+    """Roll back an insert, which no reader and no oplog sees. If the server refuses it, the space stays reusable."""
+    handle, bypass = server.writable_collection(collection), server.bypasses_validator(collection)
+    with handle.database.client.start_session() as session, suppress(OperationFailure):
+        session.start_transaction(read_concern=ReadConcern("local"), read_preference=ReadPreference.PRIMARY)
+        handle.insert_one({}, bypass_document_validation=bypass, session=session)
+        session.abort_transaction()
