@@ -6,6 +6,7 @@ import pytest
 from bson import Int64
 from bson.codec_options import CodecOptions
 from bson.raw_bson import RawBSONDocument
+from dotenv import set_key
 
 from tests.support import undone
 from tests.support.setups.installation import NOW, Installation, days_ago
@@ -78,3 +79,15 @@ def test_a_restore_of_one_store_to_before_the_untier_loses_nothing(site, restore
     assert site.count("views") == 2100
     site.ok("untier", "views")
     assert raw(site, "pageViews") == raw(site, "twin")
+
+
+@pytest.mark.slow
+def test_documents_move_and_return_with_the_url_of_an_application_that_reads_secondaries(site):
+    """A transaction takes the client's read preference and read concern, and accepts neither of these."""
+    url = site.setting("hot_mongo_url") + "&readPreference=secondaryPreferred&readConcernLevel=available"
+    set_key(site.directory / ".env", "TIERING_HOT_MONGO_URL", url)
+    site.ok("untier", "views")
+    assert raw(site, "pageViews") == raw(site, "twin")
+    site.ok("untier", "views", "--resume-tiering")
+    site.move("views", "hot-to-warm")
+    assert len(raw(site, "pageViews")) == 700

@@ -8,6 +8,7 @@ from typing import Any
 
 from bson.raw_bson import RawBSONDocument
 from pymongo.client_session import ClientSession
+from pymongo.read_concern import ReadConcern
 
 from tiering import errors
 from tiering.model import Unit
@@ -65,7 +66,9 @@ class InsertJournal:
         with map_errors("untier into", self._target.name), self._target.database.client.start_session() as session:
             if self._server.has_transactions:
                 session.with_transaction(
-                    lambda _: self._insert_missing(session, documents), write_concern=self._target.write_concern
+                    lambda _: self._insert_missing(session, documents),
+                    read_concern=ReadConcern("local"),
+                    write_concern=self._target.write_concern,
                 )
             else:
                 self._insert_missing(session, documents)

@@ -68,6 +68,7 @@ class MongoDatabase:
             url,
             name,
             appname="tiering",
+            readPreference="primary",  # overrides the URL, because transactions inherit it
             serverSelectionTimeoutMS=5000,
             connectTimeoutMS=5000,
             socketTimeoutMS=600_000,  # do not wait forever for a hung server
