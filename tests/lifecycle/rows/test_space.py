@@ -1,6 +1,7 @@
 """Disk space on real servers: estimates, the budgets, the vacuum after the sweep, and `tiering shrink`."""
 
 import random
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -13,6 +14,8 @@ from tests.support.wait import wait_until
 from tiering.context import open_current_stores
 from tiering.lifecycle.api import begin_moves, plan_dataset
 from tiering.lifecycle.space.budget import begin_wave
+from tiering.lifecycle.stores.collection_space import compact_collection, measure_collection
+from tiering.stores.mongo.documents import MongoDatabase
 
 BACKLOG = """
     ALTER TABLE events SET (autovacuum_enabled = off), ADD body text; DELETE FROM events WHERE id > 0;
@@ -195,3 +198,22 @@ def test_a_collection_shrinks_wherever_its_remaining_documents_are(site, no_snap
         assert step["bytes_after"] < 0.1 * step["size_bytes"], step
         assert list(news.find().sort("_id")) == [documents[number] for number in kept]
         assert database.client.local.oplog.rs.count_documents(logged) == changes > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [{}, {"capped": True, "size": 10**8}], ids=["ordinary", "capped"])
+def test_a_collection_shrinks_with_any_url_options_or_says_why_not(site, no_snapshot_history, caplog, options):
+    """A transaction accepts neither these URL options nor a capped collection."""
+    rng = random.Random(0)
+    with site.mongo() as database:
+        images = database.create_collection("images", **options)
+        images.insert_many({"image": rng.randbytes(60_000)} for _ in range(100))
+        database.client.admin.command("fsync")
+        images.delete_many({})
+        write_checkpoint(database)
+    url = site.setting("hot_mongo_url") + "&w=0&readPreference=secondary"
+    with closing(MongoDatabase(SecretStr(url), "hot")) as server:
+        compact_collection(server, "images")
+        has_shrunk = measure_collection(server, "images")[0] < 3e6
+    assert has_shrunk or options
+    assert ("images keeps its free space" in caplog.text) != has_shrunk

@@ -245,7 +245,7 @@ class _CollectionSpace(DatasetSpace):
         steps = []
         lock = (
             "blocks only drops and index builds. "
-            "It frees nothing on secondaries, and may not free what moved in the last 15 minutes"
+            "It frees nothing on secondaries, and might not free what moved in the last 15 minutes"
         )
         for store in ("hot", "warm"):
             place = self._collection(store)

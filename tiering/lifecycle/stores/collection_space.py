@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import suppress
 from typing import Any
 
 import pymongo
-from pymongo.errors import OperationFailure
+from pymongo.errors import DuplicateKeyError, OperationFailure
 from pymongo.read_concern import ReadConcern
-from pymongo.read_preferences import ReadPreference
+from pymongo.write_concern import WriteConcern
 
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.mongo.errors import map_errors
 
+log = logging.getLogger(__name__)
+
 COMPACT_SECONDS_MAX = 24 * 3600
 EXTRA_COMPACTIONS_MAX = 3
-FREE_SHARE_MAX = 0.2
-"""A collection with more free space than this after `compact` is compacted again."""
+FREE_SHARE_MAX, FREE_BYTES_MAX = 0.2, 1 << 20
+"""A collection whose free space exceeds both after `compact` is compacted again."""
 
 
 def measure_collection(server: MongoDatabase, collection: str) -> tuple[int, int]:
@@ -43,16 +46,25 @@ def compact_collection(server: MongoDatabase, collection: str) -> None:
         server.database.command(command)
         for _ in range(EXTRA_COMPACTIONS_MAX if server.has_transactions else 0):
             size_bytes, free_bytes = measure_collection(server, collection)
-            if free_bytes <= FREE_SHARE_MAX * size_bytes:
+            if free_bytes <= max(FREE_SHARE_MAX * size_bytes, FREE_BYTES_MAX):
                 break
-            _mark_files_changed(server, collection)
+            try:
+                _mark_files_changed(server, collection)
+            except OperationFailure as exc:
+                log.warning(
+                    "%s keeps its free space: MongoDB refused a temporary insert (error %s). Use the roles readWrite "
+                    "and dbAdmin, or shrink it again a few minutes after the next write to it.",
+                    collection,
+                    exc.code,
+                )
+                break
             server.database.command(command)
 
 
 def _mark_files_changed(server: MongoDatabase, collection: str) -> None:
-    """Roll back an insert, which no reader and no oplog sees. If the server refuses it, the space stays reusable."""
+    """Roll back an insert, which no query and no oplog sees. One that a unique index rejects has the same effect."""
     handle, bypass = server.writable_collection(collection), server.bypasses_validator(collection)
-    with handle.database.client.start_session() as session, suppress(OperationFailure):
-        session.start_transaction(read_concern=ReadConcern("local"), read_preference=ReadPreference.PRIMARY)
+    with handle.database.client.start_session() as session, suppress(DuplicateKeyError):
+        session.start_transaction(ReadConcern("local"), WriteConcern(1))  # not the URL's
         handle.insert_one({}, bypass_document_validation=bypass, session=session)
         session.abort_transaction()

@@ -31,7 +31,8 @@ _RETRY_HINT = "The server was busy, stopping or in an election; it will be retri
 _BY_CODE: dict[int, tuple[_Family, str]] = {
     13: (
         errors.AccessDenied,
-        "Moves need readWrite on the database, and backups need the `backup` role. See docs/reference/servers.md.",
+        "Moves need readWrite on the database, shrink also dbAdmin, and backups the `backup` role. "
+        "See docs/reference/servers.md.",
     ),
     AUTHENTICATION_FAILED: (errors.AccessDenied, "Check the user and password in the TIERING_*_MONGO_URL."),
     26: (errors.NotFound, "The collection does not exist. Run `tiering fsck`."),
