@@ -209,6 +209,7 @@ def test_no_value_is_cached_while_writers_bypass_the_cache(settings: Settings, r
             await until_values_are_taken(one)
             await one.trust.distrust(7.0)
             assert (await other.write("user_configurations", [configuration("p", v=1)])).row_count == 1
+            await one.trust.distrust(10.0)  # renewed, however long that write took
             assert (await one.write("user_configurations", [configuration("p", v=2)])).is_cached is False
             with Redis(port=redis.port) as bare:
                 left = [value for key in bare.scan_iter("*user_configurations*") if (value := bare.get(key))]

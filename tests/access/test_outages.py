@@ -9,6 +9,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Awaitable, Iterator
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -36,6 +37,12 @@ from tiering.embedded import Stack
 from tiering.settings import Settings
 
 HASTY = Budgets(hot=4.0, warm=4.0, cold=30.0, write=6.0)
+HOLD_COMMITS = """
+    CREATE FUNCTION hot.hold_commit() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0
+    AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
+    CREATE CONSTRAINT TRIGGER hold_commit AFTER UPDATE ON hot.user_configurations INITIALLY DEFERRED
+    FOR EACH ROW EXECUTE FUNCTION hot.hold_commit();
+    SELECT pg_advisory_lock(1)"""
 
 
 @pytest.fixture(scope="module")
@@ -117,6 +124,51 @@ def test_redis_down(settings: Settings, redis: OneRedis) -> None:
             await eventually(lambda: access.trust.allows(time.monotonic()))
             assert await access.get(PREFS.key("a")) == {"v": 3}
             access.observe()
+
+    run(work())
+
+
+@pytest.mark.slow
+def test_cache_resumes_under_steady_writes(settings: Settings, redis: OneRedis) -> None:
+    """Each renewal of the bypass starts an epoch. A writer must try Redis again before it renews one."""
+
+    async def work() -> None:
+        async with client(settings) as access:
+            redis.kill()
+            assert not (await access.write("user_configurations", [configuration("s", v=0)])).is_cached
+            redis.start()
+            version, first_epoch = 0, access.trust.epoch
+            while (answer := await access.look(PREFS.key("s"))).source != "cache":
+                assert access.trust.epoch < first_epoch + 10, "the bypass is still renewed"
+                version += 1
+                await access.write("user_configurations", [configuration("s", v=version)])
+                assert await access.get(PREFS.key("s")) == {"v": version}
+                await asyncio.sleep(0.1)
+            assert answer.value == {"v": version}
+
+    run(work())
+
+
+@pytest.mark.slow
+def test_write_that_outlasts_the_bypass_leaves_no_stale_value(settings: Settings, redis: OneRedis, own: Stack) -> None:
+    """The write has no fence, and its commit waits until another client has cached the old value."""
+    key = PREFS.key("late")
+
+    async def work() -> None:
+        async with client(settings, replace(EASY, write=300.0)) as writer, client(settings) as reader:
+            await writer.write("user_configurations", [configuration("late", v=1)])
+            with own.postgres.connect("trading") as connection, connection.cursor() as cursor:
+                cursor.execute(HOLD_COMMITS)
+                redis.kill()
+                epoch = reader.trust.epoch
+                write = asyncio.create_task(writer.write("user_configurations", [configuration("late", v=2)]))
+                await eventually(lambda: reader.trust.epoch > epoch)
+                redis.start()
+                await finish(cached(reader, key))
+                assert await reader.get(key) == {"v": 1}
+                cursor.execute("SELECT pg_advisory_unlock(1); DROP FUNCTION hot.hold_commit CASCADE")
+            await finish(write)
+            assert await reader.get(key) == {"v": 2}
 
     run(work())
 

@@ -138,12 +138,17 @@ class WriteThrough:
             replacements = [self._replacement(cache_key, row, epoch) for cache_key, row in values.items()]
             if time.monotonic() - began > SAFE_SECONDS or not self._cache.unfence_soon(token, replacements, began):
                 is_fenced = await self._unfence(replacements, token)
+        else:
+            await self._trust.distrust(0.0)  # if the write outlasted the bypass, the old values may be cached again
         self._metrics.writes.labels(dataset.name, "real_time").inc(len(rows))
         return Written(len(rows), is_cached=is_fenced)
 
     async def _fence(self, texts: Iterable[str], token: bytes, seconds: float) -> bool:
-        """Set the fences. If that fails, make all clients bypass the cache and return False."""
-        if not self._trust.is_bypassed(time.monotonic(), DISTRUST_SECONDS / 2):
+        """Set the fences. If that fails, make all clients bypass the cache and return False.
+
+        Redis is tried again before each renewal of the bypass, which steady writes would otherwise never let end.
+        """
+        if not self._trust.is_bypassed(time.monotonic(), DISTRUST_SECONDS):
             try:
                 await self._cache.fence(texts, token, int(1000 * seconds))
                 return True

@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 POLL_SECONDS = 0.3
 RETRY_SECONDS = 0.25
 DISTRUST_SECONDS = 10.0
-"""How long a writer that cannot reach Redis disables the cache for all clients. Renewed while it keeps writing."""
+"""How long a writer that cannot reach Redis disables the cache for all clients. Renewed while that lasts."""
 
 # A restored or promoted server may have lost writes that are still cached, so the epoch includes the timeline. This
 # covers only the ledger's server; for others see docs/runbooks/restore.md. Aurora does not expose its timeline, so
