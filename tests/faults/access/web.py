@@ -34,7 +34,8 @@ from tiering.embedded import Stack
 
 APP = "tests.faults.access.web_app"
 SERVERS = {
-    "uvicorn": f"{APP}:app --loop uvloop --no-access-log --timeout-worker-healthcheck 300 --uds={{socket}}",
+    # If a worker is killed during a health check, uvicorn replaces none and does not stop until that times out.
+    "uvicorn": f"{APP}:app --loop uvloop --no-access-log --timeout-worker-healthcheck 30 --uds={{socket}}",
     "gunicorn": f"{APP}:preloaded() --preload -k uvicorn.workers.UvicornWorker --timeout 300 --bind=unix:{{socket}}",
 }
 NODES = [f"redis-{number}" for number in range(1, 7)]
