@@ -143,6 +143,34 @@ def test_forget_keeps_a_writers_fence(redis: OneRedis) -> None:
     run(work())
 
 
+def test_steady_writes_neither_prolong_nor_shorten_another_writers_fence(redis: OneRedis) -> None:
+    """A dead writer's fence would keep the key uncached, and a slow writer relies on its own."""
+
+    async def work() -> None:
+        cache, slow_token = CacheClient(redis.url, epoch=1), new_token()
+
+        async def write(key: str, milliseconds: int) -> bytes:
+            token = new_token()
+            await cache.fence([key], token, milliseconds)
+            await cache.unfence(token, [(key, None, 1)])
+            return (await cache.get(key, 30)).state
+
+        await cache.masters(30)
+        await cache.fence(["dead", "slow"], new_token(), 500)
+        await cache.fence(["slow"], slow_token, 600_000)
+        states = []
+        for _ in range(6):  # for at least five times the dead writer's TTL
+            states.append(await write("dead", 600_000))
+            assert await write("slow", 100) == FENCE
+            await asyncio.sleep(0.5)
+        assert states[-1] == b""
+        assert await cache.unfence(slow_token, [("slow", lambda stamp: pack_header(VALUE, stamp, inf), 60_000)]) == [2]
+        assert (await cache.get("slow", 30)).state == b""
+        await cache.close()
+
+    run(work())
+
+
 @pytest.mark.slow
 def test_redis_that_lost_a_fence_accepts_no_value_until_the_write_has_ended(
     settings: Settings, redis: OneRedis

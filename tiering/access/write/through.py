@@ -93,7 +93,8 @@ class WriteThrough:
 
         Raises:
             TimedOut: no reply within `seconds`. The outcome is unknown, and retrying is safe.
-            StoreUnavailable: the database is down, or both Redis and the ledger database are. Nothing was written.
+            StoreUnavailable: the database is down, or both Redis and the ledger database are. Nothing was written,
+                unless the outage began during the call.
         """
         shape = await self._directory.shape_for_write(dataset, chain.from_iterable(rows), seconds)
         key = shape.key if shape is not None else ("_id",)

@@ -49,12 +49,27 @@ def _make_script(text: str) -> LuaScript:
 FENCE_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: token, milliseconds.
 local held = redis.call('GET', KEYS[1])
-local fence = 'F-' .. ARGV[1]
-if held and string.sub(held, 1, 1) == 'F' then fence = 'F+' .. string.sub(held, 3) .. ARGV[1] end
-redis.call('SET', KEYS[1], fence, 'PX', ARGV[2])
+if not held or string.sub(held, 1, 1) ~= 'F' then
+  redis.call('SET', KEYS[1], 'F-' .. ARGV[1], 'PX', ARGV[2])
+  return 1
+end
+local expires_at, ttl = redis.call('PEXPIRETIME', KEYS[1]), redis.call('PTTL', KEYS[1])
+local now, first = (expires_at - ttl) / 1000, 3
+for at = 3, #held - 7, 8 do
+  if string.sub(held, at, at + 3) == 'END@' and struct.unpack('>I4', held, at + 4) < now then first = at + 8 end
+end
+local rest = string.sub(held, first)
+if rest ~= '' and string.sub(rest, -8, -5) ~= 'END@' then
+  rest = rest .. 'END@' .. struct.pack('>I4', math.ceil(expires_at / 1000))
+end
+redis.call('SET', KEYS[1], 'F+' .. rest .. ARGV[1], 'PX', math.max(ttl, tonumber(ARGV[2])))
 return 1
 """)
-"""Set a fence. If another writer's fence exists, the shared fence is marked as contended (`+`)."""
+"""Set a fence. If another writer's fence exists, the shared fence is marked as contended (`+`).
+
+That extends the TTL, so the old one is kept as a deadline for the tokens before it: `END@` and a Unix time. Otherwise
+steady writes would keep a dead writer's token forever. Clients before 0.4.0 take a deadline for one more token.
+"""
 
 UNFENCE_SCRIPT = _make_script("""
 -- KEYS: one key. ARGV: token, value or '', milliseconds.
@@ -70,10 +85,12 @@ if string.sub(held, 1, 1) ~= 'F' then
   redis.call('DEL', KEYS[1])
   return 0
 end
-local rest, found = '', 0
+local rest, found, follows_token = '', 0, false
 for at = 3, #held, 8 do
-  local token = string.sub(held, at, at + 7)
-  if token == ARGV[1] then found = 2 else rest = rest .. token end
+  local part = string.sub(held, at, at + 7)
+  local is_token = string.sub(part, 1, 4) ~= 'END@'
+  if part == ARGV[1] then found = 2
+  elseif is_token or follows_token then rest, follows_token = rest .. part, is_token end
 end
 if rest == '' then redis.call('DEL', KEYS[1]) else redis.call('SET', KEYS[1], 'F+' .. rest, 'KEEPTTL') end
 return found
