@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 PROJECT, HERE = Path(__file__).parents[2], Path(__file__).parent
-RELEASES = ("7ade208", "647879d", "554dd816")
+RELEASES = ("7ade208", "647879d", "554dd816", "da4db873")
 CODE = ("tiering", "tasks", "flows", "deployments", "infra", "Makefile", "prefect.yaml", "pyproject.toml")
 
 
