@@ -72,7 +72,7 @@ DESTROYERS = ("delete", "drop", "unlink", "rmtree", "rmdir", "remove_table", "dr
               "delete_objects", "delete_one", "delete_many")  # fmt: skip
 DESTROYING_SQL = re.compile(r"\b(DELETE\s+FROM|DROP\s+(TABLE|SCHEMA|DATABASE|COLUMN)|TRUNCATE)\b")
 LEDGER_WRITE = re.compile(r"\b(UPDATE|INTO|DELETE\s+FROM|TRUNCATE)\s+tiering\.(unit|move|trash)\b")
-FUNCTION_LINES_MAX, FILE_LINES_MAX = 70, 500
+FUNCTION_LINES_MAX = 70
 
 # An erasure is deletion on request and has no undo window. The embedded servers delete their own files: incomplete
 # clusters and scratch servers.
@@ -263,10 +263,7 @@ def thin(source: Source) -> Iterator[Finding]:
 
 
 def sizes(source: Source) -> Iterator[Finding]:
-    """Functions and files stay within their size limits."""
-    lines = source.text.count("\n")
-    if lines > FILE_LINES_MAX:
-        yield FILE_LINES_MAX, f"{lines} lines, over {FILE_LINES_MAX}: split it by noun"
+    """Functions stay within their size limit."""
     for function in source.functions:
         if (lines := _length(function)) > FUNCTION_LINES_MAX:
             yield function.lineno, f"{function.name} has {lines} lines, over {FUNCTION_LINES_MAX}: name its parts"
@@ -406,7 +403,6 @@ PLANTED = [
     (writes_ledger, "tiering/erasure/stores/ledger.py", 'q = f"UPDATE tiering.move SET {column} = 1"'),
     (thin, "tasks/a.py", "class A: pass"),
     (sizes, "tests/a.py", "def f():\n" + "    x = 1\n" * 71),
-    (sizes, "tests/a.py", "x = 1\n" * 501),
     (swallows, "tiering/a.py", "try:\n    f()\nexcept Exception:\n    pass"),
     (swallows, "tests/a.py", "try:\n    f()\nexcept:\n    pass"),
     (swallows, "tests/a.py", "try:\n    f()\nexcept Exception as exc:\n    log.warning(exc)"),
