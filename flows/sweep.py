@@ -7,7 +7,7 @@ from pydantic import AwareDatetime
 
 from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
 from tasks import report
-from tasks.lifecycle import sweep_copies
+from tasks.sweep import sweep_copies
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 

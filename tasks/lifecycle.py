@@ -1,4 +1,4 @@
-"""Prefect tasks for moves and the sweep. Each opens the stores, calls the library and returns a small value."""
+"""Prefect tasks for moves. Each opens the stores, calls the library and returns a small value."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.lifecycle.steps import GroupOutcome
-    from tiering.lifecycle.sweep import SweepResult
 
 NAMED_MAX = 5
 
@@ -63,7 +62,7 @@ def transition_rounds(dataset: str, transitions: Sequence[Transition]) -> list[t
     """List the transitions that a run plans for a dataset, one round after the other."""
     from tiering.lifecycle.plan.moves import plan_rounds
 
-    [definition] = select_datasets(load_policies(load_settings().policies), dataset)
+    [definition] = (d for d in select_datasets(load_policies(load_settings().policies), dataset) if d.name == dataset)
     return plan_rounds(definition, transitions)
 
 
@@ -227,12 +226,3 @@ def take_receipts(move_ids: Sequence[int]) -> tuple[list[Receipt], SpaceUsage | 
         receipts = lifecycle.read_receipts(stores, move_ids)
         dataset = stores.policies.dataset(receipts[0].unit.dataset) if receipts else None
         return receipts, read_usage(stores, dataset) if dataset else None
-
-
-@task(name="sweep copies", **EFFECT)
-def sweep_copies(now: datetime, owner: str, dry_run: bool) -> list[SweepResult]:
-    """Delete, or only list, superseded copies past their undo window and the leftovers of crashed runs."""
-    from tiering.lifecycle.sweep import sweep
-
-    with open_task_stores() as stores:
-        return sweep(stores, now, owner, dry_run=dry_run)

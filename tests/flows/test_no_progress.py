@@ -11,7 +11,7 @@ from prefect import flow
 from prefect.client.schemas.objects import StateType
 
 from flows.lifecycle import hot_to_warm
-from tasks.lifecycle import sweep_copies
+from tasks.sweep import sweep_copies
 from tests.flows.workers import ENDS, applied, client, forks_of, processes, resting
 from tests.support.servers.faulty_proxy import FaultyProxy
 from tests.support.setups.flow_runs import run, states, task_runs

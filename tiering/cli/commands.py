@@ -57,7 +57,7 @@ SECTIONS = {
         "results": "lifecycle.results:results_app",
         "release": "lifecycle.moves:release",
         "placement": "lifecycle.plan:placement",
-        "rehydrate": "lifecycle.moves:rehydrate",
+        "rehydrate": "lifecycle.rehydrate:rehydrate",
         "gateway": "gateway:app",
         "convert": "lifecycle.convert:convert",
         "conflicts": "lifecycle.conflicts:conflicts",

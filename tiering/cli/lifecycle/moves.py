@@ -1,4 +1,4 @@
-"""Commands that move data or control moves: `run`, `release`, `hold` and `rehydrate`."""
+"""Commands that move data or control moves: `run`, `release` and `hold`."""
 
 from __future__ import annotations
 
@@ -17,10 +17,8 @@ from tiering.context import open_current_stores, select_datasets
 from tiering.model import State, Transition
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.text import format_bytes
-from tiering.policy.spans import add_span, parse_span
 
 if TYPE_CHECKING:
-    from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
     from tiering.model import Dataset, Receipt
     from tiering.model.space import BudgetWait, SpaceUsage
     from tiering.stores.opening import Stores
@@ -261,49 +259,3 @@ def _show_hold(state: str, subject: str, reason: str, problems: list[str], as_js
         output.note(
             f"The hold is {'in force' if state == 'held' else state}. The next sweep writes the missing records."
         )
-
-
-def rehydrate(
-    dataset: Annotated[str, typer.Argument(help="The dataset, such as market_bars.")],
-    begin: Annotated[str, typer.Option("--from", metavar="<time>", help="Start of the range, with a time zone.")],
-    end: Annotated[str, typer.Option("--to", metavar="<time>", help="End of the range (exclusive).")],
-    keep_for: Annotated[str, typer.Option("--for", metavar="<duration>", help="How long to keep the copies.")] = "7d",
-    at: At = None,
-    as_json: Json = False,
-) -> None:
-    r"""Copy a range of cold data to the warm tier temporarily.
-
-    Whole units are copied, for reading only, and the copies expire automatically. The cold objects remain
-    authoritative. Running the command again extends existing copies and creates missing ones.
-
-    Examples:
-        tiering rehydrate market_bars --for 14d \
-            --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z
-    """
-    from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import install
-    from tiering.lifecycle.maintenance import rehydrate
-
-    now, first, last, span = (
-        parse_time_option(at),
-        parse_time_option(begin, "--from"),
-        parse_time_option(end, "--to"),
-        parse_span(keep_for),
-    )
-    copies: list[RehydrationResult] = []
-    problems: list[errors.TieringError] = []
-    with open_current_stores() as stores, output.progress("rehydrating") as advance:
-        target = lifecycle.require_dataset(stores, dataset)
-        units = rehydrate.preview_rehydration(stores, target, first, last)
-        install.install_dataset(stores, target)
-        for unit in units:
-            try:
-                copies.append(rehydrate.rehydrate_unit(stores, target, unit, now, add_span(now, span), actor()))
-            except errors.TieringError as exc:
-                problems.append(exc)
-            advance(1, str(unit.unit), len(units))
-    headers = ["unit", "state", "rows", "until", "detail"]
-    rows = [(str(b.unit), b.state, b.row_count, b.until, b.text) for b in copies]
-    document = {"now": now, "units": copies, "failed": [str(problem) for problem in problems]}
-    output.emit(document, as_json, output.Table(f"{dataset}: temporary copies in the warm tier", headers, rows))
-    output.exit_on_problems(problems)
