@@ -26,8 +26,8 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: A replica is more than a minute behind.
-      description: 'Check that the replica is up and has disk space. Never drop the slot `tiering`: backups depend on it.'
+      summary: A replica or the WAL archiver, `tiering`, is more than a minute behind.
+      description: 'Check that it is running and has disk space. Never drop the slot `tiering`: backups depend on it.'
       runbook: docs/runbooks/alerts.md#replicationlags
   - alert: RegionFarBehind
     expr: tiering_region_lag > 30
@@ -53,9 +53,27 @@ groups:
     labels:
       severity: critical
     annotations:
-      summary: A server has not responded for five minutes.
+      summary: A server does not respond.
       description: '`tiering status` shows what is running; `tiering doctor` shows why a server refuses connections.'
       runbook: docs/runbooks/alerts.md#storesilent
+  - alert: ServerRestarted
+    expr: tiering_server_restarted > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: A database server has restarted.
+      description: Unless you restarted it, find the cause in its log, or in `dmesg` if memory ran out.
+      runbook: docs/runbooks/alerts.md#serverrestarted
+  - alert: UncleanShutdown
+    expr: tiering_unclean_shutdown > 0
+    for: 0s
+    labels:
+      severity: warning
+    annotations:
+      summary: Tiering is running again after a power cut, or after its processes were killed.
+      description: The next runs resume the interrupted work. `tiering doctor` shows whether every server is back.
+      runbook: docs/runbooks/alerts.md#uncleanshutdown
   - alert: StoresDiverged
     expr: tiering_divergences > 0
     for: 0s
@@ -117,7 +135,8 @@ groups:
       severity: critical
     annotations:
       summary: A flow run has failed.
-      description: 'Its log in Prefect has the cause. Correct that, then repeat it: `prefect deployment run DEPLOYMENT`.'
+      description: 'Its log in Prefect has the cause. Correct that, then repeat it: `prefect deployment run {{ $labels.deployment
+        }}`.'
       runbook: docs/runbooks/alerts.md#runfailed
   - alert: BackupOverdue
     expr: tiering_backup_overdue > 0
@@ -126,8 +145,8 @@ groups:
       severity: critical
     annotations:
       summary: A backup is overdue.
-      description: Check the runs of the flow `backup` in Prefect, and that its schedule is on. `tiering backup STORE` takes
-        one now.
+      description: Check the runs of the flow `backup` in Prefect, and that its schedule is on. `tiering backup {{ reReplaceAll
+        "/.*" "" $labels.store }}` takes one now.
       runbook: docs/runbooks/alerts.md#backupoverdue
   - alert: ArchiveGap
     expr: tiering_archive_gaps > 0
@@ -146,8 +165,8 @@ groups:
       severity: warning
     annotations:
       summary: The process of a flow run has died.
-      description: The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. Unless Tiering or the
-        machine was restarted, check the memory.
+      description: '`prefect deployment run {{ $labels.deployment }}` repeats it now. Unless its worker was stopped, check
+        in `dmesg` whether memory ran out.'
       runbook: docs/runbooks/alerts.md#runcrashed
   - alert: RunsLate
     expr: tiering_run_delay > 300
@@ -165,7 +184,8 @@ groups:
       severity: warning
     annotations:
       summary: A unit is quarantined, and does not move.
-      description: '`tiering explain DATASET` has the cause. Correct the rows or the suite, then run `tiering release UNIT`.'
+      description: '`tiering explain {{ $labels.dataset }}` has the cause, and the command that releases the unit once that
+        is corrected.'
       runbook: docs/runbooks/alerts.md#unitquarantined
   - alert: LakeObjectRepaired
     expr: tiering_repaired_objects > 0

@@ -152,7 +152,7 @@ class WatchedMonitor:
         [line] = self.wait()
         assert line.startswith(f"{alert} ({subject}):" if subject else f"{alert}:")
         assert detail in line
-        assert line.endswith(BY_NAME[alert].remedy)
+        assert line.endswith(BY_NAME[alert].remedy_for(subject))
         assert alert in MonitorSite(self.poller).get("/")[1].decode()
 
 

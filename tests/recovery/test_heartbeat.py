@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -14,7 +15,8 @@ from tiering import errors
 from tiering.backup.plan.heartbeat import common_beat, first_beat, next_beat, validate_chain
 from tiering.embedded import Stack
 from tiering.model.recovery import Beat, ChainVerdict
-from tiering.recovery.heartbeat import HeartbeatLock, HeartbeatWriter
+from tiering.recovery.heartbeat import ALARM_SECONDS, HeartbeatLock, HeartbeatWriter, RefusalAlarm
+from tiering.recovery.notify import Notice
 from tiering.settings import Settings
 from tiering.stores.mongo.documents import MongoDatabase
 from tiering.stores.objects.s3 import S3Objects
@@ -172,6 +174,30 @@ def test_unreachable_store_delays_no_other_and_catches_up(stack: Stack) -> None:
     chains, common, problem = verify([table, other])
     assert [verdict.problem for verdict in chains] == ["", ""]
     assert (problem, common) == ("", writer.last)
+
+
+@pytest.mark.parametrize(
+    ("option", "titles"),
+    [
+        ("options=-cdefault_transaction_read_only%3Don", ["HeartbeatsRefused", "resolved: HeartbeatsRefused"]),
+        ("port=1", []),
+    ],
+)
+def test_refused_writes_are_notified_and_resolved_but_an_outage_is_left_to_the_monitor(
+    settings: Settings, option: str, titles: list[str]
+) -> None:
+    url = settings.hot_pg_url.get_secret_value().partition("?")[0]
+    notices: list[Notice] = []
+    with closing(Postgres(SecretStr(f"{url}?{option}"), "hot PostgreSQL")) as database:
+        ledger = PostgresBeats("postgresql/main", database)
+        alarm = RefusalAlarm(ledger, notices.append)
+        for minute in range(6):
+            with pytest.raises(errors.StoreUnavailable) as failure:
+                ledger.append([first_beat("abcd", _at())])
+            alarm.record_failure(failure.value, minute * ALARM_SECONDS)
+    alarm.record_success()
+    alarm.record_success()
+    assert [notice.title for notice in notices] == titles
 
 
 def _never() -> Beat:

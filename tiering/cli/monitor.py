@@ -115,8 +115,9 @@ def health(as_json: Json = False) -> None:
         output.note(f"No data for: {', '.join(unknown)}.")
     for right in state.missing_rights:
         output.note(f"{right}. {right.remedy}")
-    for name in sorted(set(breaches.values())):
-        output.note(f"{name}: {BY_NAME[name].text} {BY_NAME[name].remedy}")
+    remedies = {(name, BY_NAME[name].remedy_for(label)) for (_, label), name in breaches.items()}
+    for name, remedy in sorted(remedies):
+        output.note(f"{name}: {BY_NAME[name].text} {remedy}")
     if breaches or problems:
         raise typer.Exit(output.DIFFERENCES)
 
@@ -129,6 +130,7 @@ def list_alerts(as_json: Json = False) -> None:
         tiering alerts list
     """
     from tiering.monitor.plan.alerts import ALERTS
+    from tiering.monitor.plan.causes import OUTAGE_SECONDS
     from tiering.monitor.plan.metrics import BY_NAME, format_metric, format_seconds
     from tiering.monitor.stores.silences import list_silences
     from tiering.settings import load_settings
@@ -141,6 +143,8 @@ def list_alerts(as_json: Json = False) -> None:
         condition = (
             f"{alert.metric} {'<' if alert.is_below else '>'} {format_metric(BY_NAME[alert.metric], alert.limit)}"
         )
+        if alert.name == "StoreSilent":
+            condition += f" (a server: {format_seconds(OUTAGE_SECONDS)})"
         duration = f" for {format_seconds(alert.for_seconds)}" if alert.for_seconds else ""
         rows.append((alert.name, str(alert.severity), condition + duration, until, reason))
     names = ["alert", "severity", "rings_when", "silent_until", "reason"]

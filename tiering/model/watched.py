@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -32,6 +33,20 @@ class MissingRight:
 
 
 @dataclass(frozen=True, slots=True)
+class ServerStart:
+    """When a server started, by its own clock.
+
+    Attributes:
+        read_at: when it said so.
+        statistics_reset_at: PostgreSQL keeps its statistics across a clean restart, and resets them after a crash.
+    """
+
+    started_at: datetime
+    read_at: datetime
+    statistics_reset_at: datetime | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Sample:
     """The metrics collected from one store in one poll.
 
@@ -40,6 +55,7 @@ class Sample:
         counts: counters since the server started; the monitor shows their rate per second.
         details: what an alert on a series says instead of its value.
         notified: the series whose current problem has been sent to the channels already, by a flow.
+        starts: when the server started, under its name.
     """
 
     values: Mapping[Series, float] = field(default_factory=dict)
@@ -47,3 +63,4 @@ class Sample:
     missing_rights: tuple[MissingRight, ...] = ()
     details: Mapping[Series, str] = field(default_factory=dict)
     notified: frozenset[Series] = frozenset()
+    starts: Mapping[str, ServerStart] = field(default_factory=dict)

@@ -1,7 +1,8 @@
 """Monitoring: metrics, alerts, the web pages and `tiering doctor`.
 
 Read `api.py` first, then `polling.py`. The metrics are defined in `plan/metrics.py` and the alert rules in
-`plan/alerts.py`; `stores/collectors.py` reads the servers. The pages are in `pages/`.
+`plan/alerts.py`; `plan/causes.py` says which alerts an outage replaces. `stores/collectors.py` reads the servers. The
+pages are in `pages/`.
 
 A failure must reach a person once, also when Prefect is down. The monitor therefore reads runs and backups as metrics,
 and a failure counts until a later run completes. One that is repaired within two minutes sends nothing, and delivery is

@@ -44,6 +44,7 @@ from tiering.monitor.plan import alerts, notices
 from tiering.monitor.plan.replicas import ReplicaTracker
 from tiering.monitor.plan.state import MonitorState
 from tiering.monitor.polling import ANSWER_SECONDS, PolledStore, Poller
+from tiering.monitor.record import RunningMarker
 from tiering.monitor.runs import RunCollector
 from tiering.monitor.stores.collectors import (
     BucketCollector,
@@ -186,6 +187,7 @@ class Monitor(Service):
         file = self._settings.monitor_file
         urls = self._settings.notify_urls if has_alerts else None
         self._outbox = Outbox(urls, file and file.with_name(f"{file.name}.outbox"), report)
+        self._marker = RunningMarker(file)
 
     @override
     def run(self, stop: threading.Event) -> None:
@@ -203,14 +205,19 @@ class Monitor(Service):
             site = MonitorSite(
                 poller, PageSources(settings, stores), _prefect_url(), delivery_problems=self._outbox.problems
             )
-            with MonitorServer(self._listen, poller, settings.monitor_login, docs, site) as server:
+            with (
+                MonitorServer(self._listen, poller, settings.monitor_login, docs, site) as server,
+                closing(self._marker),  # the first to close: a stop does not wait long for the others
+            ):
                 host, port = server.server_address[:2]
                 threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
+                self._marker.touch()
                 self._report(f"watching the stores; http://{str(host)}:{port}")
                 ends_at = time.monotonic() + self._seconds
                 delivery: Future[None] | None = None
                 while not stop.is_set() and time.monotonic() < ends_at:
                     began_at = time.monotonic()
+                    self._marker.touch()
                     poller.poll()
                     if delivery is None or delivery.done():
                         delivery = sender.submit(self.deliver, time.time())
@@ -233,6 +240,7 @@ class Monitor(Service):
                 settings.notify_urls is not None or not self._has_alerts,  # without alerts, Prometheus notifies
                 answer_seconds,
                 settings.monitor_file,
+                self._marker.touched_at(),
             )
             yield self._poller
             self._poller.save()

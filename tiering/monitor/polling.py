@@ -6,15 +6,17 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from dataclasses import replace
+from datetime import datetime
 from pathlib import Path
 
 from tiering import errors
 from tiering.model.watched import Sample, Series
 from tiering.monitor import record
-from tiering.monitor.plan import alerts, notices
+from tiering.monitor.plan import alerts, causes, notices
 from tiering.monitor.plan.history import PollHistory, quantile_of
 from tiering.monitor.plan.metrics import counter_rates
+from tiering.monitor.plan.restarts import RestartTracker
 from tiering.monitor.plan.state import MonitorState
 
 log = logging.getLogger(__name__)
@@ -101,6 +103,7 @@ class Poller:
         has_channels: whether notifications go anywhere besides the log.
         answer_seconds: how long a poll waits for the stores; a later response counts in the next poll.
         file: where the state is saved across restarts.
+        killed_at: when the previous monitor was last running, if it was not stopped cleanly.
     """
 
     def __init__(
@@ -111,8 +114,17 @@ class Poller:
         has_channels: bool = True,
         answer_seconds: float = ANSWER_SECONDS,
         file: Path | None = None,
+        killed_at: datetime | None = None,
     ) -> None:
-        self._targets, self._on_notification, self._silences = targets, on_notification, silences
+        self._targets = targets
+        self._on_notification = on_notification
+        self._silences = silences
+        self._silenced: Mapping[str, float] = {}
+        # Polled like a store, or a database that hangs would also block the notification about it.
+        self._silence_reader = PolledStore("silences", self._read_silences, 0.0)
+        self._restarts = RestartTracker(killed_at)
+        self._causes: dict[alerts.Key, float] = {}
+        """When each notified outage or restart last applied."""
         self._answer_seconds = answer_seconds
         self._counts: Mapping[Series, float] = {}
         self._probes = PollHistory(PROBES_MAX)
@@ -126,42 +138,43 @@ class Poller:
     def poll(self, now: float | None = None) -> None:
         """Poll every target that is due, evaluate the alerts at `now` (in Unix time), and notify."""
         deadline = time.monotonic() + self._answer_seconds
-        for target in self._targets:
+        for target in (*self._targets, self._silence_reader):
             target.start_if_due(now or time.time())
-        for target in self._targets:
+        for target in (*self._targets, self._silence_reader):
             target.wait(deadline - time.monotonic())
-        now, silenced = now or time.time(), self.state.silenced
+        now = now or time.time()
+        silenced = self._silenced
         is_complete = all(
             target.has_responded and not target.problem and target.latest_sample() for target in self._targets
         )
         samples = [sample for target in self._targets if (sample := target.latest_sample()) is not None]
+        samples.append(self._track_restarts(samples, now))
         values = {series: value for sample in samples for series, value in sample.values.items()}
         counts = {series: count for sample in samples for series, count in sample.counts.items()}
         details = {series: text for sample in samples for series, text in sample.details.items()}
         failing = [target for target in self._targets if target.problem or not target.latest_sample()]
-        causes = [target for target in failing if target.is_server] or failing
-        silent = {target.name: target.unanswered_seconds(now) for target in causes}
-        details |= {Series("silence", target.name): f"Cause: {target.problem or 'a timeout'}" for target in causes}
+        silent_servers = {target.name: target.unanswered_seconds(now) for target in failing if target.is_server}
+        silent = silent_servers or {target.name: target.unanswered_seconds(now) for target in failing}
+        details |= {Series("silence", target.name): f"Cause: {target.problem or 'a timeout'}" for target in failing}
         values |= counter_rates(self._counts, counts, now - self.state.now)
         values |= {Series("silence", name): seconds for name, seconds in silent.items()}
         recovered = {target.name for target in self._targets if target.has_responded and target not in failing}
         old_states = {key: state for key, state in self.state.alerts.items() if not _is_silence_of(key, recovered)}
         self._counts = counts
         rights = [right for sample in samples for right in sample.missing_rights]
-        with suppress(errors.TieringError):  # keep the known silences; the database's own target reports the outage
-            silenced = self._silences()
         with self.lock:
             self._probes.add(now, {series: value for series, value in values.items() if series.name == PROBE})
             values |= self._latencies(now)
             self.history.add(now, values)
             states = alerts.evaluate_rules(old_states, values, now, is_complete)
+            states = {**states, **causes.outage_alerts(silent_servers, now)}
             self.state = MonitorState(now, values, states, silenced, silent, self.state.has_channels, rights, details)
         notified = {series for sample in samples for series in sample.notified}
-        held_keys = {key for key in states if alerts.series_of(key) in notified} | self._unevaluable_alerts(
-            values, is_complete
-        )
+        held_keys = {key for key in states if alerts.series_of(key) in notified}
+        held_keys |= self._unevaluable_alerts(values, is_complete) | self._explained_alerts()
         notification, self._sent = notices.choose_notification(states, self._sent, silenced, now, held_keys)
         if notification is not None:
+            self._causes |= {key: now for key in notification.firing if key[0] in causes.CAUSES}
             self._on_notification(notification, self.state)
         if notification is not None or time.monotonic() - self._saved_at > SAVE_SECONDS:
             self.save()
@@ -171,6 +184,27 @@ class Poller:
         self._saved_at = time.monotonic()
         if self._file:
             record.save_state(self._file, self.history, self.state.alerts, self._sent)
+
+    def _read_silences(self) -> Sample:
+        self._silenced = self._silences()
+        return Sample()
+
+    def _track_restarts(self, samples: Sequence[Sample], now: float) -> Sample:
+        starts = {server: start for sample in samples for server, start in sample.starts.items()}
+        new_keys = self._restarts.observe(starts, now)
+        # A second crash is news, also while the alert of the first is still firing.
+        self._sent = replace(self._sent, at={key: at for key, at in self._sent.at.items() if key not in new_keys})
+        return self._restarts.sample(now)
+
+    def _explained_alerts(self) -> set[alerts.Key]:
+        """List the new alerts whose cause is notified in their place. A silenced cause explains nothing."""
+        state = self.state
+        keys = [key for key in state.alerts if key[0] in causes.CAUSES]
+        keys += [("StoreSilent", name) for name in state.silent]
+        current = {key: state.now for key in keys if state.silenced.get(key[0], 0.0) <= state.now}
+        # An outage that was too short for a notification explains nothing once it is over.
+        self._causes |= dict.fromkeys(current.keys() & self._sent.at.keys(), state.now)
+        return causes.find_consequences(state.alerts, self._causes | current, state.now) - self._sent.at.keys()
 
     def _unevaluable_alerts(self, values: Mapping[Series, float], is_complete: bool) -> set[alerts.Key]:
         """List the notified alerts that cannot be evaluated now, and so must not be reported as resolved."""

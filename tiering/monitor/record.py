@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from zipfile import BadZipFile
@@ -49,6 +50,35 @@ def load_state(file: Path, history: PollHistory, now: float) -> tuple[AlertState
     except (OSError, EOFError, BadZipFile, ValueError, KeyError, TypeError):
         pass
     return {}, SentNotifications()
+
+
+class RunningMarker:
+    """A file beside the saved state that exists while a monitor runs, so that only a kill or a power cut leaves it.
+
+    Errors are ignored, as for the state.
+    """
+
+    def __init__(self, state_file: Path | None) -> None:
+        self._file = state_file and state_file.with_name(f"{state_file.name}.running")
+
+    def touched_at(self) -> datetime | None:
+        """Return when a monitor was last running; None if it has stopped cleanly."""
+        if self._file:
+            with suppress(OSError):
+                return datetime.fromtimestamp(self._file.stat().st_mtime, UTC)
+        return None
+
+    def touch(self) -> None:
+        """Record that the monitor is running now."""
+        if self._file:
+            with suppress(OSError):
+                self._file.touch(0o600)
+
+    def close(self) -> None:
+        """Record a clean stop."""
+        if self._file:
+            with suppress(OSError):
+                self._file.unlink()
 
 
 def _recent_states(saved: Mapping[str, list[list[object]]], now: float) -> AlertStates:

@@ -11,6 +11,7 @@ import logging
 import math
 import secrets
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
@@ -43,7 +44,7 @@ KEEP_FOR = timedelta(days=2)
 PENDING_MAX = 86_400
 FORGET_EVERY = 3600
 ALARM_SECONDS = 60.0
-"""An operator is notified when a store has accepted no heartbeat for this long."""
+"""An operator is notified when a store that responds has refused heartbeats for this long."""
 
 BATCH = 500
 LOCK_SECONDS, LOCKS_PER_BASELINE = 20.0, 15
@@ -68,12 +69,57 @@ class HeartbeatLane:
     wakes: threading.Event = field(default_factory=threading.Event)
 
 
+class RefusalAlarm:
+    """Notifies when a store responds but refuses writes, and when that ends. Outages are the monitor's to report."""
+
+    def __init__(self, ledger: BeatLedger, notify: Callable[[Notice], object]) -> None:
+        self._ledger = ledger
+        self._notify = notify
+        self._store = "the files bucket" if isinstance(ledger, ObjectBeats) else ledger.name
+        self._failing_since: float | None = None
+        self._has_responded = False
+        self._is_firing = False
+
+    def record_failure(self, error: errors.TieringError, now: float) -> None:
+        """Record a write that failed at a monotonic time."""
+        if self._failing_since is None:
+            self._failing_since = now
+        if self._is_firing or now - self._failing_since <= ALARM_SECONDS:
+            return
+        if not self._has_responded:
+            # Only the next failure counts: the store may have come back between the write and this read.
+            self._has_responded = self._responds()
+            return
+        self._is_firing = True
+        body = (
+            f"HeartbeatsRefused ({self._store}): A store responds, but refuses writes. Cause: {error.cause}. "
+            "Check its disk space and our rights; see docs/runbooks/alerts.md."
+        )
+        self._notify(Notice("HeartbeatsRefused", body, is_good=False))
+
+    def record_success(self) -> None:
+        """Record a write that succeeded."""
+        if self._is_firing:
+            body = f"HeartbeatsRefused ({self._store}) is resolved."
+            self._notify(Notice("resolved: HeartbeatsRefused", body, is_good=True))
+        self._failing_since = None
+        self._has_responded = False
+        self._is_firing = False
+
+    def _responds(self) -> bool:
+        try:
+            self._ledger.read(1)
+        except errors.TieringError as exc:
+            return not isinstance(exc, errors.TransientError)
+        return True
+
+
 class HeartbeatWriter:
     """Writes heartbeats for the duration of its `with` block. `lanes` has the status of each store.
 
     Args:
         ledgers: one for each store.
-        alarm: called once with the store and the problem when writes to it have failed for `ALARM_SECONDS`.
+        notify_urls: the channels of each `RefusalAlarm`, besides the log.
         new_chain: start a new chain, after a restore has left the stores with different histories.
 
     Raises:
@@ -81,11 +127,11 @@ class HeartbeatWriter:
     """
 
     def __init__(
-        self, ledgers: Sequence[BeatLedger], alarm: Callable[[str, str], None] | None = None, *, new_chain: bool = False
+        self, ledgers: Sequence[BeatLedger], notify_urls: SecretStr | None = None, *, new_chain: bool = False
     ) -> None:
         self.lanes = [HeartbeatLane(ledger) for ledger in ledgers]
         self.last: Beat | None = None
-        self._alarm = alarm or partial(log.error, "%s does not accept heartbeats: %s")
+        self._notify = partial(send_notification, notify_urls)
         self._new_chain = new_chain
         self._ending = threading.Event()
         self._threads: list[threading.Thread] = []
@@ -141,24 +187,25 @@ class HeartbeatWriter:
                     lane.wakes.set()
 
     def _write_lane(self, lane: HeartbeatLane) -> None:
-        silent_since, has_alarmed, beat_count = _now(), False, 0
+        alarm = RefusalAlarm(lane.ledger, self._notify)
+        beat_count = 0
         while not self._ending.is_set() or (lane.pending and not lane.problem):
             batch = [lane.pending[index] for index in range(min(BATCH, len(lane.pending)))]
             try:
                 if batch:
                     lane.ledger.append(batch)
                     lane.acknowledged, lane.problem = batch[-1], ""
-                    silent_since, has_alarmed = _now(), False
+                    alarm.record_success()
                     for _ in batch:
                         lane.pending.popleft()
                     beat_count += len(batch)
                     if beat_count % FORGET_EVERY < len(batch):
                         lane.ledger.delete_before(batch[-1].at - KEEP_FOR)
             except errors.TieringError as exc:
+                if not lane.problem:
+                    log.warning("heartbeats are queued: %s", exc)
                 lane.problem = exc.cause
-                if (_now() - silent_since).total_seconds() > ALARM_SECONDS and not has_alarmed:
-                    self._alarm(lane.ledger.name, exc.cause)
-                    has_alarmed = True
+                alarm.record_failure(exc, time.monotonic())
             if len(lane.pending) == 0 or lane.problem:
                 lane.wakes.wait(1.0)
                 lane.wakes.clear()
@@ -236,7 +283,7 @@ class HeartbeatService(Service):
         with (
             open_stores(self._settings, load_policies(self._settings.policies)) as stores,
             HeartbeatLock(stores.hot) as lock,
-            HeartbeatWriter(open_beat_ledgers(stores), self._alarm, new_chain=self._new_chain) as writer,
+            HeartbeatWriter(open_beat_ledgers(stores), self._settings.notify_urls, new_chain=self._new_chain) as writer,
         ):
             self._lanes = writer.lanes
             self._report(f"writing heartbeats to {', '.join(lane.ledger.name for lane in writer.lanes)}")
@@ -262,11 +309,6 @@ class HeartbeatService(Service):
         return [
             (lane.ledger.name, lane.acknowledged.seq if lane.acknowledged else 0, lane.problem) for lane in self._lanes
         ]
-
-    def _alarm(self, store: str, problem: str) -> None:
-        send_notification(
-            self._settings.notify_urls, Notice(f"{store} does not accept heartbeats", problem, is_good=False)
-        )
 
     def _update_baseline(self) -> None:
         try:

@@ -1,9 +1,17 @@
 """Alert evaluation and notifications: durations, gaps, grouping, repeats and silences."""
 
+import re
+
 from tiering.model.watched import Series
 from tiering.monitor.plan.alerts import ALERTS, GAP_SECONDS, evaluate_rules
 from tiering.monitor.plan.metrics import BY_NAME, counter_rates
-from tiering.monitor.plan.notices import GATHER_SECONDS, SentNotifications, choose_notification, format_notification
+from tiering.monitor.plan.notices import (
+    GATHER_SECONDS,
+    Notification,
+    SentNotifications,
+    choose_notification,
+    format_notification,
+)
 
 POOL = Series("connection_pool_utilization", "postgresql/main")
 KEY = ("ConnectionPoolFills", "postgresql/main")
@@ -52,6 +60,24 @@ def test_every_alert_has_a_metric_and_a_remedy():
         assert alert.metric in BY_NAME
         assert alert.remedy.endswith(".")
         assert alert.text.endswith(".")
+
+
+def test_remedies_name_their_subject_and_repeat_nothing():
+    crashed = Series("run_crashed", "sweep/all")
+    others = (
+        Series("run_failed", "expire/orders"),
+        Series("backup_overdue", "mongodb/main"),
+        Series("dataset_quarantines", "orders"),
+    )
+    states = evaluate_rules({}, dict.fromkeys((crashed, *others), 1.0), 0.0)
+    _, body = format_notification(Notification(tuple(states)), states, {crashed: "The next run resumes its work."})
+    assert set(re.findall("`((?:prefect|tiering) .*?)`", body)) == {
+        "prefect deployment run sweep/all",
+        "prefect deployment run expire/orders",
+        "tiering backup mongodb",
+        "tiering explain orders",
+    }
+    assert body.count("resumes") == 1
 
 
 def test_notifications_are_grouped_repeated_and_resolved():

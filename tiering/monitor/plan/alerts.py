@@ -35,7 +35,7 @@ class AlertRule:
         limit: the threshold, which itself is still acceptable.
         for_seconds: how long the condition must hold before the alert fires.
         text: the summary.
-        remedy: the first thing to do.
+        remedy: the first thing to do, as a template for `remedy_for`.
         is_below: it fires below the threshold instead of above.
         traffic: an unlabelled metric and its minimum value, because a ratio is meaningless with little traffic.
         repeat_seconds: the interval between notifications while it keeps firing.
@@ -52,6 +52,10 @@ class AlertRule:
     traffic: tuple[str, float] | None = None
     repeat_seconds: float = 4 * HOUR
 
+    def remedy_for(self, subject: str) -> str:
+        """Fill in the label of a series, such as `postgresql/main`. `{store}` is its part before the slash."""
+        return self.remedy.format(subject=subject, store=subject.partition("/")[0])
+
 
 ALERTS = (
     AlertRule("CacheHitRatioLow", "cache_hit_ratio", 0.8, 300, AlertSeverity.CRITICAL,
@@ -62,8 +66,8 @@ ALERTS = (
           "The p95 query latency is above one second.",
           "Check for blocked queries: `SELECT pid, pg_blocking_pids(pid), query FROM pg_stat_activity`."),
     AlertRule("ReplicationLags", "replication_lag", 60.0, 60, AlertSeverity.CRITICAL,
-          "A replica is more than a minute behind.",
-          "Check that the replica is up and has disk space. Never drop the slot `tiering`: backups depend on it."),
+          "A replica or the WAL archiver, `tiering`, is more than a minute behind.",
+          "Check that it is running and has disk space. Never drop the slot `tiering`: backups depend on it."),
     AlertRule("RegionFarBehind", "region_lag", 30.0, 0, AlertSeverity.CRITICAL,
           "The replication lag to another region exceeds the RPO.",
           "`tiering regions` shows the store and whether it can take over; see docs/runbooks/alerts.md."),
@@ -72,8 +76,14 @@ ALERTS = (
           "`tiering health` shows which store is unreachable; then see docs/runbooks/server-down.md.",
           traffic=("throughput_requests_per_second", 0.2)),
     AlertRule("StoreSilent", "silence", 300.0, 0, AlertSeverity.CRITICAL,
-          "A server has not responded for five minutes.",
+          "A server does not respond.",
           "`tiering status` shows what is running; `tiering doctor` shows why a server refuses connections."),
+    AlertRule("ServerRestarted", "server_restarted", 0.0, 0, AlertSeverity.WARNING,
+          "A database server has restarted.",
+          "Unless you restarted it, find the cause in its log, or in `dmesg` if memory ran out."),
+    AlertRule("UncleanShutdown", "unclean_shutdown", 0.0, 0, AlertSeverity.WARNING,
+          "Tiering is running again after a power cut, or after its processes were killed.",
+          "The next runs resume the interrupted work. `tiering doctor` shows whether every server is back."),
     AlertRule("StoresDiverged", "divergences", 0.0, 0, AlertSeverity.CRITICAL,
           "The stores are at different points in time. Moves and the sweep have stopped, and some queries fail.",
           "Finish the restore or failover, then run `tiering reconcile`; see docs/runbooks/reconcile.md."),
@@ -96,27 +106,27 @@ ALERTS = (
           "The gateway's log names the commands that recalled them.", repeat_seconds=24 * HOUR),
     AlertRule("RunFailed", "run_failed", 0.0, 60, AlertSeverity.CRITICAL,
           "A flow run has failed.",
-          "Its log in Prefect has the cause. Correct that, then repeat it: `prefect deployment run DEPLOYMENT`.",
+          "Its log in Prefect has the cause. Correct that, then repeat it: `prefect deployment run {subject}`.",
           repeat_seconds=WEEK),
     AlertRule("BackupOverdue", "backup_overdue", 0.0, 1800, AlertSeverity.CRITICAL,
           "A backup is overdue.",
-          "Check the runs of the flow `backup` in Prefect, and that its schedule is on. `tiering backup STORE` takes "
-          "one now.", repeat_seconds=WEEK),
+          "Check the runs of the flow `backup` in Prefect, and that its schedule is on. `tiering backup {store}` "
+          "takes one now.", repeat_seconds=WEEK),
     AlertRule("ArchiveGap", "archive_gaps", 0.0, 300, AlertSeverity.CRITICAL,
           "The WAL or oplog archive has a gap or lags, so some times cannot be recovered.",
           "Check that the archiver runs (`tiering status`), and that `tiering backups` lists a full backup after the "
           "gap.", repeat_seconds=WEEK),
     AlertRule("RunCrashed", "run_crashed", 0.0, 60, AlertSeverity.WARNING,
           "The process of a flow run has died.",
-          "The next run resumes its work; `prefect deployment run DEPLOYMENT` starts one now. Unless Tiering or the "
-          "machine was restarted, check the memory.", repeat_seconds=WEEK),
+          "`prefect deployment run {subject}` repeats it now. Unless its worker was stopped, check in `dmesg` whether "
+          "memory ran out.", repeat_seconds=WEEK),
     AlertRule("RunsLate", "run_delay", 300.0, 600, AlertSeverity.WARNING,
           "Flow runs do not start on time.",
           "`tiering doctor` shows whether a worker is online. If so, look in Prefect for the runs that occupy it.",
           repeat_seconds=WEEK),
     AlertRule("UnitQuarantined", "dataset_quarantines", 0.0, 0, AlertSeverity.WARNING,
           "A unit is quarantined, and does not move.",
-          "`tiering explain DATASET` has the cause. Correct the rows or the suite, then run `tiering release UNIT`.",
+          "`tiering explain {subject}` has the cause, and the command that releases the unit once that is corrected.",
           repeat_seconds=WEEK),
     AlertRule("LakeObjectRepaired", "repaired_objects", 0.0, 0, AlertSeverity.WARNING,
           "A missing or damaged lake object was restored from another copy.",

@@ -48,14 +48,15 @@ def merge_issues(findings: Sequence[AttentionItem], alerts: Sequence[AttentionIt
 
 def metric_issues(state: MonitorState) -> Iterator[AttentionItem]:
     """Report firing alerts, unreachable stores, and what keeps the monitor from doing its job."""
-    for name, grouped in groupby(firing_keys(state.alerts), key=lambda key: key[0]):
+    by_remedy = groupby(firing_keys(state.alerts), key=lambda key: (key[0], BY_NAME[key[0]].remedy_for(key[1])))
+    for (name, remedy), grouped in by_remedy:
         alert, keys = BY_NAME[name], list(grouped)
         duration = format_seconds(max(1.0, *(state.now - state.alerts[key].since for key in keys)))
         silenced = ", silenced" if state.silenced.get(name, 0.0) > state.now else ""
         detail = f"{'; '.join(label for _, label in keys)} ({name} for {duration}{silenced})"
         if cause := state.details.get(series_of(keys[0])):
             detail += f". {shorten_detail(cause)}"
-        yield AttentionItem(alert.severity, alert.text.removesuffix("."), detail, alert.remedy, alert=name)
+        yield AttentionItem(alert.severity, alert.text.removesuffix("."), detail, remedy, alert=name)
     silent = {store: seconds for store, seconds in state.silent.items() if ("StoreSilent", store) not in state.alerts}
     if silent:
         detail = ", ".join(f"{store} for {format_seconds(seconds)}" for store, seconds in sorted(silent.items()))

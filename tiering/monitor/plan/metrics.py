@@ -106,6 +106,8 @@ METRICS = (
     MetricDefinition("gateway_recalled_share", "share", "collection", "Share of the trimmed documents that are back."),
     MetricDefinition("gateway_unreachable_documents", "count", "", "Trimmed documents while no gateway is running."),
     MetricDefinition("silence", "seconds", "store", "For how long a server has not responded."),
+    MetricDefinition("server_restarted", "count", "store", "1 for two minutes after a database server has restarted."),
+    MetricDefinition("unclean_shutdown", "count", "", "1 for two minutes after a start that follows no clean stop."),
 )
 BY_NAME = {metric.name: metric for metric in METRICS}
 

@@ -86,6 +86,10 @@ def format_notification(
             details.get(series_of((name, label)))
             or f"Current value: {format_metric(METRICS_BY_NAME[alert.metric], state.value)}."
         )
-        lines.append(f"{name}{f' ({label})' if label else ''}: {alert.text} {shorten_detail(detail)} {alert.remedy}")
-    lines += [f"{name}{f' ({label})' if label else ''} is resolved." for name, label in notification.resolved]
+        lines.append(f"{_format_key(name, label)}: {alert.text} {shorten_detail(detail)} {alert.remedy_for(label)}")
+    lines += [f"{_format_key(name, label)} is resolved." for name, label in notification.resolved]
     return title, "\n".join(lines)
+
+
+def _format_key(name: str, label: str) -> str:
+    return f"{name} ({label})" if label else name

@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from datetime import UTC, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ from pymongo import ReadPreference
 from pymongo.errors import OperationFailure
 
 from tiering.access.plan.reports import FIELD, SHARE_SECONDS, STREAM, ClientReport, aggregate_reports, parse_report
-from tiering.model.watched import MissingRight, Sample, Series
+from tiering.model.watched import MissingRight, Sample, Series, ServerStart
 from tiering.monitor.plan.replicas import Lags, ReplicaTracker
 from tiering.stores.mongo.errors import map_errors
 from tiering.stores.mongo.server.connection import MongoServer
@@ -43,6 +44,11 @@ SELECT may_read, to_regproc('aurora_replica_status') IS NOT NULL,
        - coalesce(current_setting('reserved_connections', true), '0')::integer)
 FROM pg_has_role('pg_read_all_stats', 'USAGE') AS may_read"""
 
+# After the crash of one backend, the postmaster stays and restarts all other processes, such as the checkpointer.
+_START = """
+SELECT greatest(pg_postmaster_start_time(), max(backend_start)), now(), (SELECT stats_reset FROM pg_stat_bgwriter)
+FROM pg_stat_activity WHERE backend_type = 'checkpointer'"""
+
 # A connected replica reports its lag; a WAL archiver replays nothing, so its write lag is used. For a disconnected one,
 # the replication slot shows since when (PostgreSQL 17 and later). The time since the last replayed transaction is not
 # used: it grows on an idle server, and stops when the link is cut.
@@ -63,13 +69,14 @@ def collect_postgres(database: Postgres, name: str, replicas: ReplicaTracker) ->
     """Collect connection usage and replication lag. Membership in `pg_monitor` is sufficient."""
     with database.transaction("inspect", name, read_only=True) as connection:
         [(may_read, is_aurora, share)] = fetch(connection, _SERVER)
+        start = ServerStart(*fetch(connection, _START)[0])
         rows = fetch(connection, _REPLICAS) + (fetch(connection, _AURORA_READERS) if is_aurora else [])
     lags: dict[str, float | None] = {}
     for replica, lag in rows:  # replicas may share a name
         lags[replica] = None if lag is None else max(lags.get(replica) or 0.0, float(lag))
     values = {Series("connection_pool_utilization", name): share} | replicas.observe(lags, time.monotonic())
     right = MissingRight(name, "replication_lag", "Grant `pg_monitor` to its role.")
-    return Sample(values, missing_rights=() if may_read else (right,))
+    return Sample(values, missing_rights=() if may_read else (right,), starts={name: start})
 
 
 def collect_mongo(server: MongoServer, name: str, replicas: ReplicaTracker) -> Sample:
@@ -87,14 +94,19 @@ def collect_mongo(server: MongoServer, name: str, replicas: ReplicaTracker) -> S
         return {}
 
     values = {}
-    connections = run("serverStatus", "connection_pool_utilization").get("connections", {})
+    starts = {}
+    server_status = run("serverStatus", "connection_pool_utilization")
+    if "uptimeMillis" in server_status:
+        read_at = server_status["localTime"].replace(tzinfo=UTC)
+        starts[name] = ServerStart(read_at - timedelta(milliseconds=server_status["uptimeMillis"]), read_at)
+    connections = server_status.get("connections", {})
     if "available" in connections:
         share = connections["current"] / (connections["current"] + connections["available"])
         values[Series("connection_pool_utilization", name)] = share
     hello = run("hello", "replication_lag")
     if "setName" in hello and (status := run("replSetGetStatus", "replication_lag")):
         values |= replicas.observe(_member_lags(status, hello.get("arbiters", ())), time.monotonic())
-    return Sample(values, missing_rights=tuple(missing))
+    return Sample(values, missing_rights=tuple(missing), starts=starts)
 
 
 def _member_lags(status: Mapping[str, Any], arbiters: Collection[str]) -> Lags:

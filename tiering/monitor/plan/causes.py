@@ -1,0 +1,84 @@
+"""Notify an outage or a restart in place of the alerts that follow from it.
+
+Whether an alert follows from an outage is a guess, by its kind and its time. So it is only delayed, never dropped: if
+it is still firing when the system has had time to recover, it is sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from tiering.monitor.plan.alerts import AlertState, AlertStates, Key
+
+CAUSES = ("StoreSilent", "ServerRestarted", "UncleanShutdown")
+
+OUTAGE_SECONDS = 60.0
+"""For a server, the monitor fires StoreSilent after this time, so that it comes no later than what it replaces."""
+
+RECOVERY_SECONDS = 600.0
+"""The time that archivers and workers get to catch up. An alert that begins later has another cause."""
+
+NEXT_RUN_SECONDS = 3900.0
+"""Only a later run resolves a failed one. This leaves time for that of an hourly schedule."""
+
+_DATABASES = ("postgresql", "mongodb")
+_BACKUP_LOCATIONS = ("s3", "backups")
+_STORES = (*_DATABASES, *_BACKUP_LOCATIONS, "redis")
+_ARCHIVER_NAMES = ("tiering", "slot tiering")
+
+_DEPENDENCIES = {
+    "RunFailed": (*_STORES, "prefect"),
+    "RunCrashed": (*_STORES, "prefect"),
+    "RunsLate": (*_STORES, "prefect"),
+    "ArchiveGap": (*_DATABASES, *_BACKUP_LOCATIONS),
+    "BackupOverdue": _BACKUP_LOCATIONS,
+    "ErrorRateHigh": (*_DATABASES, "s3", "redis"),
+    "GatewayRecallsFail": (*_DATABASES, "s3"),
+    "FollowLags": _DATABASES,
+    "CacheHitRatioLow": ("redis",),
+}
+"""Alert → the kinds of server whose outage makes it fire."""
+
+
+def outage_alerts(silent_servers: Mapping[str, float], now: float) -> AlertStates:
+    """Fire StoreSilent for the servers that are down, given the seconds for which each has not responded."""
+    return {
+        ("StoreSilent", server): AlertState(now - seconds, now, seconds, is_firing=True)
+        for server, seconds in silent_servers.items()
+        if seconds > OUTAGE_SECONDS
+    }
+
+
+def find_consequences(states: AlertStates, causes: Mapping[Key, float], now: float) -> set[Key]:
+    """List the alerts that a cause explains for now. `causes` has the last time at which each of them applied."""
+    consequences = set()
+    for key, state in states.items():
+        delay = NEXT_RUN_SECONDS if key[0] in ("RunFailed", "RunCrashed") else RECOVERY_SECONDS
+        for cause, ended_at in causes.items():
+            if state.since <= ended_at + RECOVERY_SECONDS and now < ended_at + delay and _can_cause(cause, key):
+                consequences.add(key)
+    return consequences
+
+
+def _can_cause(cause: Key, key: Key) -> bool:
+    name, server = cause
+    dependencies = _dependencies_of(key)
+    if name == "UncleanShutdown":
+        return bool(dependencies)
+    return server in dependencies or _kind_of(server) in dependencies
+
+
+def _dependencies_of(key: Key) -> tuple[str, ...]:
+    name, subject = key
+    if name == "ReplicationLags":
+        primary, _, replica = subject.partition(", ")
+        return (primary, *_BACKUP_LOCATIONS) if replica in _ARCHIVER_NAMES else (primary,)
+    if key == ("StoreSilent", "prefect"):
+        return ("postgresql",)  # the embedded Prefect server has its database there
+    if name == "StoreSilent" and _kind_of(subject) not in (*_STORES, "disks"):
+        return _STORES  # a check that reads them
+    return _DEPENDENCIES.get(name, ())
+
+
+def _kind_of(server: str) -> str:
+    return server.partition("/")[0]

@@ -1,0 +1,54 @@
+"""Turn restarts into metrics. A server that is back within seconds would otherwise show only by the runs it broke."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import UTC, datetime
+
+from tiering.model.watched import Sample, Series, ServerStart
+from tiering.monitor.plan.alerts import Key, series_of
+
+REPORT_SECONDS = 120.0
+"""How long the metric of a restart is 1: enough for a notification, and for Prometheus to scrape it."""
+
+UNCLEAN_SHUTDOWN = ("UncleanShutdown", "")
+
+
+class RestartTracker:
+    """The recent restarts. `killed_at` is the last poll of the previous monitor, if that was not stopped cleanly."""
+
+    def __init__(self, killed_at: datetime | None = None) -> None:
+        self._killed_at = killed_at
+        self._read_at: dict[str, datetime] = {}
+        self._restarts: dict[Key, tuple[float, str]] = {}
+
+    def observe(self, starts: Mapping[str, ServerStart], now: float) -> set[Key]:
+        """Record when each server has started, and return the alerts of the restarts that are new."""
+        details: dict[Key, str] = {}
+        if self._killed_at:
+            details[UNCLEAN_SHUTDOWN] = f"It was last running at {_format_time(self._killed_at)}."
+            self._killed_at = None
+        for server, start in starts.items():
+            # Not a comparison of start times: after a failover, the URL leads to a server that started long ago.
+            read_at = self._read_at.get(server)
+            if read_at and start.started_at > read_at:
+                has_crashed = start.statistics_reset_at and start.statistics_reset_at > read_at
+                subject = "It had crashed, and" if has_crashed else "It"
+                details["ServerRestarted", server] = f"{subject} started again at {_format_time(start.started_at)}."
+            self._read_at[server] = start.read_at
+        self._restarts |= {key: (now, detail) for key, detail in details.items()}
+        return set(details)
+
+    def sample(self, now: float) -> Sample:
+        """Return the metrics."""
+        values = {Series("server_restarted", server): 0.0 for server in self._read_at}
+        values[series_of(UNCLEAN_SHUTDOWN)] = 0.0
+        details = {}
+        for key, (noticed_at, detail) in self._restarts.items():
+            values[series_of(key)] = float(now - noticed_at <= REPORT_SECONDS)
+            details[series_of(key)] = detail
+        return Sample(values, details=details)
+
+
+def _format_time(at: datetime) -> str:
+    return f"{at.astimezone(UTC):%F %T} UTC"
