@@ -13,6 +13,7 @@ import yaml
 from tiering.errors import PolicyError
 from tiering.model.backup import BackupKind, StoreName
 from tiering.policy import backups
+from tiering.policy.deployments import derive_deployments
 from tiering.policy.parser import parse_policies
 
 TEXT = (Path(__file__).resolve().parents[2] / "deployments" / "policies.yaml").read_text(encoding="utf-8")
@@ -63,7 +64,8 @@ BREAKS: list[tuple[str, str, Callable[[dict[str, Any]], Any]]] = [
     ("postgresql.full", "daily 18:00 UTC. for .* Beijing", broken("postgresql", full="daily 02:00 CST")),
     ("postgresql.full", "not a schedule", broken("postgresql", full="daily 24:00 UTC")),
     ("postgresql.full", "not a schedule", broken("postgresql", full=120)),
-    ("postgresql.incremental", "does not divide a day", broken("postgresql", incremental="every 5h")),
+    ("postgresql.incremental", "do not divide a day", broken("postgresql", incremental="every 5h")),
+    ("postgresql.incremental", "do not divide an hour", broken("postgresql", incremental="every 7min")),
     ("postgresql.incremental", "both start at 04:00 UTC", broken("postgresql", full="daily 04:00 UTC")),
     ("postgresql.log", "unknown value", broken("postgresql", log="hourly")),
     ("configuration.full", "needs a time of day", broken("configuration", full="on change")),
@@ -130,3 +132,21 @@ def test_superseded_objects_stay_until_lake_backups_cover_every_database_backup(
     if lake_retention:
         text += f"  lake: {{full: every 4h, retention: {lake_retention}}}\n"
     assert parse_policies(text, "policy").backup_window == window
+
+
+@pytest.mark.parametrize(
+    ("schedule", "minutes", "crons"),
+    [
+        ("every 15min", 15, ["*/15 * * * *"]),
+        ("every 1 minute", 1, ["* * * * *"]),
+        ("every 60min", 60, ["0 * * * *"]),
+        ("[every 30min, daily 02:10 UTC]", 30, ["0 * * * *", "30 * * * *", "10 2 * * *"]),
+    ],
+)
+def test_backups_can_be_minutes_apart(schedule: str, minutes: int, crons: list[str]) -> None:
+    text = f"logs: {{hot_to_warm: 7d, retention: 5y}}\nbackup_strategy: {{lake: {{full: {schedule}, retention: 1h}}}}"
+    [lake] = backups.parse_strategy(text, "policy").stores
+    assert backups.longest_backup_gap(lake) == timedelta(minutes=minutes)
+    deployments = derive_deployments(text, "policy", parse_policies(text, "policy"))
+    [deployment] = (deployment for deployment in deployments if deployment.name == "lake-full")
+    assert [schedule.cron for schedule in deployment.schedules] == crons

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, time, timedelta
 
 from tiering.model.backup import BackupKind, BackupMethod, BackupSchedule, BackupStrategy, StoreName, StoreStrategy
 from tiering.policy.reader import PolicyKey, read_sections
+from tiering.policy.schedules import read_interval_minutes
 
 SECTION = "backup_strategy"
 LOG = "log"
@@ -28,8 +29,7 @@ KINDS = {
 
 LOG_STORES = (StoreName.POSTGRESQL, StoreName.MONGODB)
 _DAILY = re.compile(r"daily (?:at )?([01]\d|2[0-3]):([0-5]\d)(?: ([A-Za-z]+))?")
-_EVERY = re.compile(r"every (\d{1,2}) ?(?:h|hours?)")
-_SCHEDULE_HINT = "Write `daily 02:00 UTC`, `every 4h` (from midnight UTC) or a list of these."
+_SCHEDULE_HINT = "Write `daily 02:00 UTC`, `every 4h` or `every 15min` (from midnight UTC), or a list of these."
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,12 +132,14 @@ def _read_times(text: object, at: PolicyKey) -> set[time]:
             hint = f"Write `daily {match[1]}:{match[2]} UTC`, or `daily {beijing} UTC` for that hour in Beijing."
             raise at.error(f"{text!r} is not in UTC", hint)
         return {time(int(match[1]), int(match[2]))}
-    if match := _EVERY.fullmatch(words):
-        hours = int(match[1])
-        if hours == 0 or 24 % hours:
-            raise at.error(f"{text!r} does not divide a day", "Use 1, 2, 3, 4, 6, 8, 12 or 24 hours.")
-        return {time(hour) for hour in range(0, 24, hours)}
+    if minutes := read_interval_minutes(words, at):
+        return set(times_every(minutes))
     raise at.error(f"{text!r} is not a schedule", _SCHEDULE_HINT)
+
+
+def times_every(minutes: int) -> tuple[time, ...]:
+    """List the times of day that are so many minutes apart, from midnight."""
+    return tuple(time(*divmod(minute, 60)) for minute in range(0, 24 * 60, minutes))
 
 
 def _check_clashes(schedules: Iterable[BackupSchedule], at: PolicyKey) -> None:

@@ -40,7 +40,7 @@ from tiering.policy.kinds import rules_of
 from tiering.policy.reader import PolicyKey, read_sections, suggest_name
 from tiering.policy.released_schedules import CLASS_SCHEDULES
 from tiering.policy.scaling import parse_scaling
-from tiering.policy.schedules import Schedule, cron_every_hours
+from tiering.policy.schedules import Schedule, cron_every_hours, cron_every_minutes
 from tiering.policy.usage import MONGODB, REDIS, used_stores
 
 BACKUP_KEY = "backup_key"
@@ -326,7 +326,11 @@ def _backup_deployments(strategy: StoreStrategy) -> Iterator[Deployment]:
 
 
 def _cron_expressions(schedule: BackupSchedule) -> Iterator[str]:
-    """Write times of day as cron expressions, one for each minute of the hour that they use."""
+    """Write times of day as cron expressions: one for `every 15min`, or else one for each minute that they use."""
+    interval_minutes = 24 * 60 // len(schedule.times)
+    if 60 % interval_minutes == 0 and schedule.times == backups.times_every(interval_minutes):
+        yield cron_every_minutes(interval_minutes)
+        return
     for minute in dict.fromkeys(start.minute for start in schedule.times):
         hours = [str(start.hour) for start in schedule.times if start.minute == minute]
         yield f"{minute} {'*' if len(hours) == 24 else ','.join(hours)} * * *"

@@ -76,6 +76,11 @@ def cron_every_hours(hours: int, minute: int = 0) -> str:
     return f"{minute} {_step_field(hours, 24)} * * *"
 
 
+def cron_every_minutes(minutes: int) -> str:
+    """Write the cron expression for an interval from `read_interval_minutes`."""
+    return f"{_step_field(minutes, 60)} * * * *" if minutes < 60 else cron_every_hours(minutes // 60)
+
+
 def _read_schedule_list(value: object, at: PolicyKey) -> tuple[Schedule, ...]:
     if value is False or value == "off":  # YAML reads an unquoted `off` as false
         return ()
@@ -103,8 +108,8 @@ def _read_schedule(value: object, at: PolicyKey) -> Schedule:
         if not match[3]:
             raise at.error(f"{value!r} has no time zone", f"Write `{match[0]} UTC`, or name a zone: Asia/Shanghai.")
         return Schedule(f"{int(match[2])} {int(match[1])} * * *", _read_zone(match[3], at))
-    if match := _EVERY.fullmatch(" ".join(words)):
-        return Schedule(_interval_cron(int(match[1]), match[2], at))
+    if minutes := read_interval_minutes(" ".join(words), at):
+        return Schedule(cron_every_minutes(minutes))
     if len(words) not in (len(_FIELDS), len(_FIELDS) + 1) or words[0].isalpha():
         raise at.error(f"{value!r} is not a schedule", _FORMS_HINT)
     if len(words) > len(_FIELDS) and words[-1][0].isalpha():
@@ -112,14 +117,18 @@ def _read_schedule(value: object, at: PolicyKey) -> Schedule:
     return Schedule(_read_cron(words, at))
 
 
-def _interval_cron(count: int, unit: str, at: PolicyKey) -> str:
-    if unit.startswith("h"):
+def read_interval_minutes(text: str, at: PolicyKey) -> int | None:
+    """Read `every 4h` or `every 15min`; return None for text of another form."""
+    if (match := _EVERY.fullmatch(text)) is None:
+        return None
+    count = int(match[1])
+    if match[2].startswith("h"):
         if count == 0 or 24 % count:
             raise at.error(f"{count} hours do not divide a day", "Use 1, 2, 3, 4, 6, 8, 12 or 24 hours.")
-        return cron_every_hours(count)
+        return count * 60
     if count == 0 or 60 % count:
         raise at.error(f"{count} minutes do not divide an hour", "Use 1, 2, 3, 4, 5, 6, 10, 12, 15, 20 or 30 minutes.")
-    return f"{_step_field(count, 60)} * * * *"
+    return count
 
 
 def _read_cron(words: list[str], at: PolicyKey) -> str:
