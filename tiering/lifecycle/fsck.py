@@ -82,10 +82,18 @@ class FsckResult:
         return all(finding.code is not FindingCode.UNREADABLE for finding in self.findings)
 
 
-def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progress = lambda *_: None) -> FsckResult:
+def fsck(
+    stores: Stores,
+    now: datetime,
+    *,
+    deep: bool = False,
+    skips_mongo: bool = False,
+    progress: Progress = lambda *_: None,
+) -> FsckResult:
     """Check all datasets. With `deep`, also count every warm unit's rows and read every lake object in full.
 
-    Warm copies are only counted, because the ledger has no fingerprint of them.
+    Warm copies are only counted, because the ledger has no fingerprint of them. With `skips_mongo`, collections are
+    checked only in the ledger and the lake.
 
     Raises:
         TieringError: the ledger cannot be read, so there is nothing to compare with.
@@ -94,7 +102,7 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
     divergences = () if stores.is_reconciling else marks.find_divergences(stores)
     all_findings = [FsckFinding(FindingCode.DIVERGED, divergence.store, divergence.text) for divergence in divergences]
     units = objects = rows = 0
-    reader = _FsckReader()
+    reader = _FsckReader([_DOCUMENTS] if skips_mongo else [])
     all_findings += [
         FsckFinding(FindingCode.UNKNOWN_DATASET, name, text) for name, text in find_orphaned_datasets(stores)
     ]
@@ -115,9 +123,8 @@ def fsck(stores: Stores, now: datetime, *, deep: bool = False, progress: Progres
             contents, rows_read = _check_contents(stores, dataset, damaged, reader, progress)
             all_findings, rows = all_findings + contents, rows + rows_read
     all_findings += reader.check(_TABLES, "stage tables", lambda: _find_stage_leftovers(stores))
-    all_findings += reader.check(
-        _LAKE, "audit trail", lambda: check_chain(stores, went_back=ledger_may_be_restored(divergences))
-    )
+    went_back = ledger_may_be_restored(divergences)
+    all_findings += reader.check(_LAKE, "audit trail", lambda: check_chain(stores, went_back=went_back))
     return FsckResult((*all_findings, *reader.unreachable.values()), units, objects, rows)
 
 
@@ -129,14 +136,19 @@ def _find_policy_edit(stores: Stores, dataset: Dataset) -> Iterator[FsckFinding]
 class _FsckReader:
     """Runs the parts of a check, and turns their errors into findings."""
 
-    def __init__(self) -> None:
+    def __init__(self, skipped_stores: list[str]) -> None:
         self.unreachable: dict[str, FsckFinding] = {}
+        self._skipped_stores = skipped_stores
+
+    def reads(self, store: str) -> bool:
+        """Return whether the parts that read `store` are run."""
+        return store not in self.unreachable and store not in self._skipped_stores
 
     def check(self, store: str, subject: str, part: Callable[[], Iterable[FsckFinding]]) -> list[FsckFinding]:
         """Run a part that reads `store`. An unreachable store is reported once, and not waited for again."""
         findings: list[FsckFinding] = []
         try:
-            findings.extend(() if store in self.unreachable else part())
+            findings.extend(part() if self.reads(store) else ())
         except (errors.StoreUnavailable, errors.SettingsError) as exc:
             self.unreachable[store] = FsckFinding(
                 FindingCode.UNREADABLE, store, f"{exc.operation} {exc.subject}: {exc.cause}"
@@ -370,7 +382,7 @@ def _check_contents(
             findings = reader.check(store, str(record.unit), partial(check, stores, dataset, record))
             if findings and stores.ledger.unit(dataset.name, record.unit.begin) == record:
                 all_findings += findings
-            rows += 0 if store in reader.unreachable else record.row_count
+            rows += record.row_count if reader.reads(store) else 0
         progress(dataset.name, number, len(records))
     return all_findings, rows
 

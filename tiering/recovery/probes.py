@@ -49,6 +49,11 @@ UNREACHABLE_URL = SecretStr("postgresql://nobody@127.0.0.1:1/nowhere")
 ROWS_MAX = 10_000
 """A probe reads no more rows than this, unless its `min_rows` is higher."""
 
+PENDING_WORK_CODES = frozenset(
+    {FindingCode.SCHEMA_DRIFT, FindingCode.STALE_MOVE, FindingCode.OVERDUE_TRASH, FindingCode.MISSING_TRASH}
+)
+"""Findings about work that a move or the sweep had yet to finish on the primary. An exact restore has them too."""
+
 
 @dataclass(frozen=True, slots=True)
 class RestoredPlatform:
@@ -176,17 +181,22 @@ def _probe_due_moves(platform: RestoredPlatform) -> str:
 
 
 def _probe_lake(platform: RestoredPlatform) -> str:
-    report = fsck(platform.stores, platform.copies[StoreName.POSTGRESQL].at, deep=True)
-    expected = [FindingCode.DIVERGED, FindingCode.UNKNOWN_DOCUMENTS]  # of stores that were restored to different points
-    if platform.copies[StoreName.POSTGRESQL].databases:
-        # A dump is older than the lake's backup, and the sweep keeps more for dumps than the policy shows.
-        expected += [FindingCode.UNKNOWN_OBJECT, FindingCode.OVERDUE_TRASH]
-    if findings := [finding for finding in report.findings if not finding.is_note and finding.code not in expected]:
-        raise errors.FingerprintMismatch(
-            "check", findings[0].subject, f"{findings[0].text} ({plural(len(findings), 'finding')})"
-        )
-    units, objects = plural(report.units, "unit"), plural(report.objects, "object")
-    return f"{units} and {objects} verified, {plural(report.rows, 'row')} read"
+    """Compare the lake with the ledger. MongoDB is not read: if it is restored at all, it may be at another time."""
+    postgres = platform.copies[StoreName.POSTGRESQL]
+    report = fsck(platform.stores, postgres.at, deep=True, skips_mongo=True)
+    expected_codes = {FindingCode.DIVERGED}  # of stores that were restored to different points
+    if postgres.databases:
+        expected_codes.add(FindingCode.OVERDUE_TRASH)  # the sweep keeps more for dumps than the policy shows
+    findings = [finding for finding in report.findings if not finding.is_note and finding.code not in expected_codes]
+    if damage := [finding for finding in findings if finding.code not in PENDING_WORK_CODES]:
+        cause = f"{damage[0].text} ({plural(len(damage), 'finding')})"
+        hint = "Run `tiering fsck --deep` on the primary. When it is clean, back up PostgreSQL and then the lake."
+        raise errors.FingerprintMismatch("check", damage[0].subject, cause, hint)
+    summary = f"{plural(report.units, 'unit')} and {plural(report.objects, 'object')} verified"
+    summary += f", {plural(report.rows, 'row')} read"
+    if pending_codes := sorted({finding.code for finding in findings}):
+        summary += f"; the primary had {', '.join(pending_codes)}, see `tiering fsck`"
+    return summary
 
 
 def _probe_files(platform: RestoredPlatform) -> str:
