@@ -9,7 +9,7 @@ from datetime import datetime
 from tiering import errors
 from tiering.lifecycle import resolve
 from tiering.lifecycle.checkpoints.trial import require_runnable_suite
-from tiering.lifecycle.documents import collections
+from tiering.lifecycle.documents import retire as document_retirement
 from tiering.lifecycle.documents.hot_to_warm import DocumentHotToWarm
 from tiering.lifecycle.documents.merge import DocumentMerge
 from tiering.lifecycle.documents.warm_to_cold import DocumentWarmToCold
@@ -156,7 +156,7 @@ class _DocumentMover(DatasetMover):
                     )
 
     def retire_source(self, context: MoveContext) -> None:
-        _retire_unless_locked(collections.retire_source, context)
+        _retire_unless_locked(document_retirement.retire_source, context)
 
     def retire_leftover_sources(
         self, stores: Stores, dataset: Dataset, now: datetime, owner: str, repeat_commit: Callable[[int], object]

@@ -82,6 +82,8 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
     fill_table(engine, scan, "sealed", _typed_batches(scan, warm_batches), progress)
     fill_table(engine, scan, "hot", (), progress)
     fill_table(engine, scan, "warm", (), progress)
+    cold = [record for record in moved_records if record.tier is Tier.COLD]
+    _fill_superseded(engine, stores, scan, cold)  # before the check, because a merge clears these records
     with stores.warm.transaction("query", dataset.name) as connection:
         require_nothing_given_back(connection, dataset.name, position)
         if read_units(connection, dataset.name, fingerprints=False) != records:
@@ -89,10 +91,8 @@ def fetch(engine: Any, stores: Stores, scan: DatasetScan, progress: Progress) ->
     if advice := times.suggest_format(stores, dataset, begin, end):
         time = dataset.time_column
         scan.warn(f"{dataset.name} has undated documents, which every condition on {time} leaves out. {advice}")
-    cold = [record for record in moved_records if record.tier is Tier.COLD]
     if scan.now:
         readable.require_all_readable(stores, cold, scan.now)
-    _fill_superseded(engine, stores, scan, cold)
     files = _open_complete_files(engine, stores, scan, cold, progress)
     define_view(engine, scan, files)
     if moved_units and is_bounded:

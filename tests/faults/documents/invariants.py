@@ -138,7 +138,12 @@ class Inspector:
         for side in (0, 1):
             with ExitStack() as stack:
                 names = ground.database(stack, side).list_collection_names()
-            left = {name for name in names if not name.startswith("system.")} - {"news", "warm_news", "tiering_marks"}
+            left = {name for name in names if not name.startswith("system.")} - {
+                "news",
+                "warm_news",
+                "tiering_marks",
+                "tiering_moves",
+            }
             verdict.broken += [f"left over: {name}" for name in sorted(left)]
         for raw in self._found("news", 0).values():
             verdict.broken += [f"still late: {bson.decode(raw)['key']}" for unit in units if _is_in(raw, unit)]

@@ -1,9 +1,8 @@
-"""What the moves of MongoDB datasets share: copying, verifying and retiring documents.
+"""What the moves of MongoDB datasets share: copying and verifying documents.
 
 MongoDB and the ledger have no common transaction, and writes cannot be blocked. The copy is therefore made while the
-source stays writable, and the ledger's commit makes it authoritative. Afterwards, only the source documents that are
-still byte-identical to the copy are removed, once they are in the trash. A document that changed meanwhile stays,
-supersedes the copy for every reader, and is applied by the next merge.
+source stays writable, and the ledger's commit makes it authoritative. Afterwards, retire.py removes each document
+either from the source or, if the application has changed or deleted it meanwhile, from the copy.
 
 Readers see each `_id` once, preferring hot to warm to cold. Warm documents are visible in the ranges of warm units, and
 in those of cold units, where they are documents that changed during the export.
@@ -14,33 +13,26 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import UTC
-from functools import partial
-from itertools import chain, islice
 
 import numpy as np
 import pyarrow as pa
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
-from tiering.lifecycle.documents.conflicts import ConflictFinder, VersionPair
 from tiering.lifecycle.documents.lake_documents import as_raw_batch as as_raw_batch
 from tiering.lifecycle.documents.lake_documents import read_file_batches as read_file_batches
 from tiering.lifecycle.documents.locations import DatasetCollection
 from tiering.lifecycle.documents.locations import hot_collection as hot
 from tiering.lifecycle.documents.locations import warm_collection as warm
-from tiering.lifecycle.documents.older_versions import hide_in_other_files
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.lake import lake_file
 from tiering.lifecycle.move_context import MoveContext, copy_step_details, verify_copy
 from tiering.model import FINGERPRINT_VERSION, Column, Dataset, Fingerprint, Form, State, Transition
-from tiering.model.text import plural
 from tiering.stores.bson.batches import (
     RawBatch,
     document_digests,
     document_keys,
-    documents_by_key,
     hash_batches,
     sum_id_hashes,
 )
@@ -48,18 +40,9 @@ from tiering.stores.bson.columns import RAW_COLUMN, document_columns
 from tiering.stores.bson.typed import to_lake_batch
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, fingerprint_from_json, fingerprint_to_json
-from tiering.stores.ledger.superseded import put_superseded
+from tiering.stores.mongo.move_journal import MoveJournal
 from tiering.stores.parquet import file as parquet
-from tiering.stores.pipe import map_in_background
 from tiering.stores.postgres import fingerprint as pghash
-
-LANES = 3
-"""Batches that are retired at a time. MongoDB uses one core for each, and then waits for its journal."""
-LANE_BYTES_MAX = 6 << 20
-"""Larger batches are retired one at a time, because a lane holds several copies of its batch."""
-
-RECOPIES_MAX = 3
-"""How often a copy is repeated because source documents were deleted meanwhile, before the move fails."""
 
 
 def trash_collection(context: MoveContext) -> DatasetCollection:
@@ -80,11 +63,19 @@ def warm_collection(context: MoveContext) -> DatasetCollection:
     return warm(context.stores, context.dataset)
 
 
-# -- copying ----------------------------------------------------------------------------------------------------
+def move_journal(context: MoveContext, source: DatasetCollection) -> MoveJournal:
+    """Return the move's journal in the database of one of its sources."""
+    return MoveJournal(source.documents, context.unit, context.record.move_id)
+
+
+def record_copied(context: MoveContext, source: DatasetCollection, keys: Iterable[bytes]) -> None:
+    """List documents in the move's journal. This must precede the write or commit that shows their copies."""
+    with hold_lease(context):
+        move_journal(context, source).record_copied(list(keys))
 
 
 @contextmanager
-def hold_lease(context: MoveContext) -> Iterator[None]:
+def hold_lease(context: MoveContext) -> Iterator[Connection]:
     """Prevent a takeover of the move's lease during a write to MongoDB, which our transactions do not cover.
 
     Raises:
@@ -92,7 +83,7 @@ def hold_lease(context: MoveContext) -> Iterator[None]:
     """
     with context.stores.warm.transaction("fence", str(context.record)) as connection:
         context.stores.ledger.require_lease(connection, context.record)
-        yield
+        yield connection
 
 
 class DocumentTally:
@@ -280,27 +271,28 @@ def _doubles_as_bits(batch: pa.RecordBatch) -> pa.RecordBatch:
     return pa.RecordBatch.from_arrays(arrays, batch.schema.names)
 
 
-def recopy_if_outdated(
+def prepare_commit(
     context: MoveContext,
     source: DatasetCollection,
     read_copied_ids: Callable[[MoveContext], set[bytes]],
     steps: Sequence[Callable[[MoveContext], MoveRecord]],
 ) -> MoveContext:
-    """Repeat `steps` (copy and verify) while the copy has documents that are no longer in the source.
+    """List the copied documents in the journal. First repeat `steps` (copy and verify) if some have left the source.
 
-    Raises:
-        CopyOutdated: documents were deleted during every attempt.
+    Readers would otherwise see those again until the source is retired. There is only one repetition, so that steady
+    deletes cannot stall the move.
     """
-    for attempt in range(RECOPIES_MAX + 1):
-        try:
-            require_nothing_deleted(context, source, read_copied_ids)
-            break
-        except CopyOutdated:
-            if attempt == RECOPIES_MAX:
-                raise
-            context = context.with_record(context.advance_and_commit(State.SEALED))
-            for step in steps:
-                context = context.with_record(step(context))
+    present_ids = source.read_ids(context.unit)
+    if context.record.details.ids_digest == _ids_digest(len(present_ids), sum_id_hashes(present_ids)):
+        record_copied(context, source, present_ids)
+        return context
+    copied_ids = read_copied_ids(context)
+    if present_ids and not copied_ids <= present_ids:  # an empty copy would fail its verification
+        context = context.with_record(context.advance_and_commit(State.SEALED))
+        for step in steps:
+            context = context.with_record(step(context))
+        copied_ids = read_copied_ids(context)
+    record_copied(context, source, copied_ids)
     return context
 
 
@@ -323,140 +315,3 @@ def trash_superseded(context: MoveContext, connection: Connection) -> bool:
     if has_any := trash.documents.exists(trash.collection):
         context.record_trash(connection, "documents", trash_location(trash, "warm"))
     return has_any
-
-
-def require_nothing_deleted(
-    context: MoveContext, place: DatasetCollection, read_copied_ids: Callable[[MoveContext], set[bytes]]
-) -> None:
-    """Raise CopyOutdated if copied documents were deleted from the source or have left the unit.
-
-    Usually the sum of hashes shows that the source has exactly the copied `_id`s; otherwise the sets are compared.
-    """
-    present_ids = place.read_ids(context.unit)
-    if context.record.details.ids_digest == _ids_digest(len(present_ids), sum_id_hashes(present_ids)):
-        return
-    vanished_count = len(read_copied_ids(context) - present_ids)
-    if vanished_count:
-        raise CopyOutdated(
-            "commit",
-            str(context.unit),
-            f"{plural(vanished_count, 'document')} left the unit during the copy (deleted, or given another time)",
-            "The unit will be copied again.",
-        )
-
-
-class CopyOutdated(errors.TransientError):
-    """The copy has documents that were deleted from the source; committing it would resurrect them."""
-
-
-# -- after the commit -------------------------------------------------------------------------------------------
-
-
-def retire_source(context: MoveContext) -> None:
-    """Copy the source to the trash, then remove the documents that the committed copy holds unchanged. Idempotent.
-
-    The unit's next move is not sealed until this has finished.
-    """
-    if not context.record.details.has_unretired_source:
-        return
-    for side, trash in (context.record.details.trash_collections or {}).items():
-        place = hot_collection(context) if side == "hot" else warm_collection(context)
-        with hold_lease(context):
-            place.documents.copy_range(place.collection, trash, place.time_field, context.unit.begin, context.unit.end)
-    if context.record.transition in (Transition.HOT_TO_WARM, Transition.MERGE):
-        hide_in_other_files(context)
-    for place in _collections_to_empty(context):
-        _remove_unchanged(context, place)
-    if context.record.details.object_key:
-        _record_superseded(context)
-    context.advance_and_commit(context.record.state, details=MoveDetails(has_unretired_source=None))
-
-
-def _remove_unchanged(context: MoveContext, place: DatasetCollection) -> None:
-    """Remove in rounds with one fence each. Overlapping fences would keep a takeover waiting until the end."""
-    remove = partial(place.documents.remove_unchanged, place.collection, time_field=place.time_field)
-
-    def remove_large_batches(batches: Iterable[RawBatch]) -> Iterator[RawBatch]:
-        for batch in batches:
-            if batch.size_bytes > LANE_BYTES_MAX:
-                remove(batch)
-            else:
-                yield batch
-
-    batches = _read_removable_documents(context, place)
-    for first in batches:
-        with hold_lease(context):
-            small_batches = remove_large_batches(chain([first], islice(batches, 3 * LANES - 1)))
-            list(map_in_background(remove, small_batches, LANES))
-
-
-def _record_superseded(context: MoveContext) -> None:
-    """Record the file's documents whose time has changed to outside the unit, which no merge of the unit would find.
-
-    Doing this once is enough: a document that is in no collection now can only return as a new document.
-    """
-    for keys in map_in_background(partial(find_moved_ids, context), _read_copy_batches(context), LANES):
-        if keys:
-            with context.stores.warm.transaction("supersede", str(context.unit)) as connection:
-                context.stores.ledger.require_lease(connection, context.record)
-                put_superseded(connection, context.unit, keys)
-
-
-def find_moved_ids(context: MoveContext, batch: RawBatch) -> list[bytes]:
-    """Return the `_id`s of a file's documents that the hot or warm collection has with a time outside the unit.
-
-    A document that is in conflict with the hot one is not superseded by it.
-    """
-    hot_batches, warm_batches = (
-        place.documents.find_batches(place.collection, document_keys(batch))
-        for place in (hot_collection(context), warm_collection(context))
-    )
-    finder, moved_keys = ConflictFinder(context.stores, context.dataset), []
-    for hot_batch in hot_batches:
-        if keys := _keys_outside_unit(context, hot_batch):
-            newer, older = documents_by_key(hot_batch), documents_by_key(batch)
-            pairs = (VersionPair(key, newer[key], older[key]) for key in keys if key in older)
-            moved_keys += [pair.key for pair in pairs if not finder.is_open(pair)]
-    return moved_keys + [key for warm_batch in warm_batches for key in _keys_outside_unit(context, warm_batch)]
-
-
-def _keys_outside_unit(context: MoveContext, documents: RawBatch) -> list[bytes]:
-    """Return the `_id`s of the documents that now belong to another unit, or to none."""
-    if not len(documents):
-        return []
-    unit, times = (
-        context.unit,
-        to_lake_batch(documents, context.dataset)[0].column(context.dataset.time_column).to_pylist(),
-    )
-    id_times = zip(document_keys(documents), times, strict=True)
-    return [key for key, at in id_times if at is None or not unit.begin <= at.replace(tzinfo=UTC) < unit.end]
-
-
-def _read_removable_documents(context: MoveContext, place: DatasetCollection) -> Iterator[RawBatch]:
-    """Read the documents of the copy that may still be in a source."""
-    if context.record.transition in (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD):
-        yield from _read_copy_batches(context)  # all of them, unless an earlier attempt removed some
-        return
-    present_ids = place.read_ids(context.unit)
-    for batch in _read_copy_batches(context) if present_ids else ():
-        indexes = [index for index, identity in enumerate(document_keys(batch)) if identity in present_ids]
-        if indexes:
-            yield batch.take(indexes)
-
-
-def _collections_to_empty(context: MoveContext) -> list[DatasetCollection]:
-    """Return the collections to remove from. This depends on the move, because its unit may have moved on since."""
-    if context.record.transition is Transition.WARM_TO_COLD:
-        return [warm_collection(context)]
-    is_cold_merge = context.record.transition is Transition.MERGE and context.record.details.object_key
-    return [hot_collection(context), warm_collection(context)] if is_cold_merge else [hot_collection(context)]
-
-
-def _read_copy_batches(context: MoveContext) -> Iterator[RawBatch]:
-    """Read the copy that the move made: a lake file, the trash collection or the warm range."""
-    record = context.record
-    if record.details.object_key:
-        return read_file_batches(context.stores, context.dataset, lake_file.written_record(context))
-    if record.transition is Transition.EXPIRE:
-        return trash_collection(context).read(context.unit)
-    return warm_collection(context).read(context.unit)

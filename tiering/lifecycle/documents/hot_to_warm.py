@@ -21,6 +21,9 @@ from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.trash import is_in_trash
 from tiering.stores.pipe import map_in_background, read_ahead
 
+RECOPIES_MAX = 3
+"""How often a copy is repeated because documents have left it for another unit, before the move fails."""
+
 
 class DocumentHotToWarm(SinglePassTransitionEffects):
     """Moves a range of documents to the warm collection."""
@@ -51,13 +54,13 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
             FingerprintMismatch: the copy differs from the source; both are kept.
         """
         warm = collections.warm_collection(context)
-        for attempt in range(collections.RECOPIES_MAX + 1):
+        for attempt in range(RECOPIES_MAX + 1):
             try:
                 collections.verify_copied_documents(context, warm.read_parallel(context.unit))
                 break
             except errors.FingerprintMismatch:
                 lacks_documents = warm.count(context.unit) < collections.copied_fingerprint(context).row_count
-                if not lacks_documents or attempt == collections.RECOPIES_MAX:
+                if not lacks_documents or attempt == RECOPIES_MAX:
                     raise
                 context = context.with_record(context.advance_and_commit(State.SEALED))
                 context = context.with_record(self.copy(context))
@@ -69,7 +72,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
         They are kept in the trash only if the warm tier is another database, which can be lost or restored on its own.
         """
         warm = collections.warm_collection(context)
-        context = collections.recopy_if_outdated(
+        context = collections.prepare_commit(
             context,
             collections.hot_collection(context),
             lambda context: warm.read_ids(context.unit),

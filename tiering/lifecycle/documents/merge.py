@@ -57,6 +57,7 @@ class DocumentMerge(CheckedTransitionEffects):
         source, target = collections.hot_collection(context), collections.warm_collection(context)
         context = context.with_record(context.advance_and_commit(State.SEALED, target=target.collection))
         for batch in guard.check_batches(source.read(context.unit)):
+            collections.record_copied(context, source, document_keys(batch))
             _verify_batch(context, target, collections.write_documents(context, target, batch))
         return context.advance_and_commit(State.COPIED)
 
@@ -113,12 +114,14 @@ def _read_merged_documents(context: MoveContext, old_copy: UnitRecord, guard: Re
     seen_ids: set[bytes] = set()
     hot, warm = collections.hot_collection(context), collections.warm_collection(context)
     for batch in guard.check_batches(hot.read(context.unit)):
+        collections.record_copied(context, hot, document_keys(batch))
         yield collections.without_ids(batch, seen_ids)
         seen_ids.update(document_keys(batch))
         with collections.hold_lease(context):  # in any unit, because its time may have changed
             for old_versions in warm.documents.find_batches(warm.collection, document_keys(batch)):
                 collections.move_to_trash(context, warm, old_versions)
     for batch in warm.read(context.unit):
+        collections.record_copied(context, warm, document_keys(batch))
         yield collections.without_ids(batch, seen_ids)
         seen_ids.update(document_keys(batch))
     with context.stores.warm.transaction("list superseded of", str(context.unit), read_only=True) as connection:

@@ -22,7 +22,7 @@ from tiering.stores.opening import Stores
 if TYPE_CHECKING:
     from tiering.stores.mongo.documents import MongoDatabase
 
-BOOKKEEPING_COLLECTIONS = ("tiering_heartbeat", "tiering_untier", "tiering_marks")
+BOOKKEEPING_COLLECTIONS = ("tiering_heartbeat", "tiering_untier", "tiering_marks", "tiering_moves")
 
 
 @dataclass

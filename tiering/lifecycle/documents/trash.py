@@ -71,7 +71,7 @@ def record_source(context: MoveContext, connection: Connection, side: str, size_
     """Record, in the commit's transaction, where the unit's documents of the hot or warm collection will be kept.
 
     Returns:
-        `side` → the collection, for the move's details. `collections.retire_source` fills it.
+        `side` → the collection, for the move's details. `retire_source` fills it.
     """
     name, move_id = context.dataset.name, context.record.move_id
     collection = f"trash_{name}_{move_id}_{side}"

@@ -15,6 +15,7 @@ from tiering import errors
 from tiering.lifecycle.documents import collections, locations, trash
 from tiering.lifecycle.documents.conflicts import ConflictFinder
 from tiering.lifecycle.documents.locations import DatasetCollection
+from tiering.lifecycle.documents.retire import find_moved_ids, withdraw_cancelled_copies
 from tiering.lifecycle.lake.readable import is_deep_archived
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.plan.undo import UndoPlan, has_deleted_rows
@@ -42,7 +43,8 @@ class DocumentUndo:
         return is_export and locations.warm_collection(stores, dataset).count(move.unit) >= move.row_count
 
     def cancel(self, context: MoveContext, connection: Connection) -> None:
-        """Record the trash collection of an open move. The documents that it has copied are still in their source."""
+        """Withdraw the copies of an open move, whose source still has the documents, and record its trash."""
+        withdraw_cancelled_copies(context)
         place = collections.trash_collection(context)
         if place.documents.exists(place.collection):
             side = "hot" if context.record.transition is Transition.EXPIRE else "warm"
@@ -212,7 +214,7 @@ def record_moved_documents(context: MoveContext, connection: Connection, plan: U
             kept_ids = {key for batch in batches for key in document_keys(batch)}
     for batch in collections.read_file_batches(context.stores, context.dataset, record):
         omitted_ids = set() if kept_ids is None else {*document_keys(batch)} - kept_ids
-        put_superseded(connection, record.unit, omitted_ids.union(collections.find_moved_ids(context, batch)))
+        put_superseded(connection, record.unit, omitted_ids.union(find_moved_ids(context, batch)))
 
 
 def record_deleted_documents(

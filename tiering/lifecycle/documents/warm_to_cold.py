@@ -50,7 +50,7 @@ class DocumentWarmToCold(SinglePassTransitionEffects):
 
     def commit(self, context: MoveContext) -> MoveRecord:
         """Publish the object. The warm documents are moved to the trash afterwards, by `retire_source`."""
-        context = collections.recopy_if_outdated(
+        context = collections.prepare_commit(
             context, collections.warm_collection(context), collections.read_file_ids, (self.copy, self.verify)
         )
         with context.commit() as connection:

@@ -38,6 +38,7 @@ from tiering.stores.bson.columns import document_columns
 from tiering.stores.ledger.records import MoveRecord, UnitRecord
 from tiering.stores.ledger.time_formats import put_format
 from tiering.stores.ledger.trash import forget_trash
+from tiering.stores.mongo.move_journal import forget_entries
 from tiering.stores.opening import Stores
 from tiering.stores.warm.rehydrate import list_copies
 
@@ -84,6 +85,7 @@ class DocumentReconcileRun(ReconcileRun):
         require_free_names(self.stores, self.dataset)  # from here on, a collection with one of our names is ours
         if self.found and not self.dry_run:
             forget_journal(self.stores.hot_documents)  # moves that the ledger has lost may have voided it
+            forget_entries([self.stores.hot_documents, self.stores.warm_documents])  # likewise
         untiered.repair_untiered_units(self, objects, partial(recover_from_trash, self, objects))
         if self.found and not self.dry_run:
             install_dataset(self.stores, self.dataset)

@@ -195,10 +195,15 @@ def delete_unit(connection: Connection, unit: Unit) -> None:
 
 
 def recount_unit(connection: Connection, unit: Unit, row_count: int) -> None:
-    """Set a warm unit's document count and clear its outdated fingerprint."""
+    """Set a warm unit's document count. A unit without documents leaves the ledger."""
     if row_count == 0:
         delete_unit(connection, unit)
-        return
+    else:
+        set_document_count(connection, unit, row_count)
+
+
+def set_document_count(connection: Connection, unit: Unit, row_count: int) -> None:
+    """Set a warm unit's document count and clear its outdated fingerprint."""
     execute(
         connection,
         """UPDATE tiering.unit SET row_count = %s, fingerprint = NULL, changed_at = clock_timestamp(),

@@ -36,6 +36,7 @@ from tiering.stores.ports import BeforeWrite
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
+    from tiering.stores.mongo.move_journal import MoveJournal
 
 _Document = Mapping[str, Any]
 
@@ -410,7 +411,9 @@ class MongoDatabase:
             except DuplicateKeyError:
                 source.aggregate([match, {"$merge": {"into": into, "whenMatched": "replace"}}])
 
-    def remove_unchanged(self, collection: str, batch: RawBatch, time_field: TimeField | None = None) -> int:
+    def remove_unchanged(
+        self, collection: str, batch: RawBatch, time_field: TimeField | None = None, journal: MoveJournal | None = None
+    ) -> int:
         """Delete the documents whose stored bytes still equal those in the batch; return how many.
 
         A document that is modified concurrently stays, because the transactions conflict with every other writer. With
@@ -426,6 +429,7 @@ class MongoDatabase:
                 self._client.get(),
                 self.writable_collection(collection, is_deletion=True),
                 time_field.name if time_field else None,
+                journal,
             )
             return removal.delete_in_transactions(batch) if self.has_transactions else removal.delete_by_filter(batch)
 

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from bson.datetime_ms import DatetimeMS
 from bson.raw_bson import RawBSONDocument
-from pymongo import DeleteMany, DeleteOne, MongoClient
+from pymongo import DeleteMany, DeleteOne, MongoClient, WriteConcern
 from pymongo.client_session import ClientSession
 from pymongo.collection import Collection
 from pymongo.errors import ConnectionFailure, PyMongoError
@@ -19,11 +19,14 @@ from tiering.errors import CommitConflict
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, document_ids, locate_values
 from tiering.stores.bson.keys import has_text
+from tiering.stores.mongo.move_journal import MoveJournal
 
 _DOCUMENTS_MAX, _BYTES_MAX = 500, 8 << 20
 _IDS_MAX, _IDS_BYTES_MAX = 1000, 4 << 20
 """Limits per query. A command is one BSON document of at most 16 MiB, and a single `_id` may be almost that long."""
 _TRIES = 5
+_IN_DOUBT_MAX = 50
+"""Without transactions, a crash leaves it unknown for this many documents whether we have removed them."""
 
 
 class Replacement(RawBSONDocument):
@@ -34,14 +37,19 @@ class Replacement(RawBSONDocument):
 
 
 class ConditionalRemoval:
-    """One conditional deletion from one collection."""
+    """One conditional deletion from one collection. A `journal` records exactly the documents that it removes."""
 
     def __init__(
-        self, client: MongoClient[dict[str, Any]], collection: Collection[dict[str, Any]], time_field: str | None
+        self,
+        client: MongoClient[dict[str, Any]],
+        collection: Collection[dict[str, Any]],
+        time_field: str | None,
+        journal: MoveJournal | None = None,
     ) -> None:
         self._client = client
         self._collection = collection
         self._time_field = time_field
+        self._journal = journal
 
     def delete_in_transactions(self, batch: RawBatch) -> int:
         """Delete in transactions of a few hundred documents. On conflict, bisect to isolate the changed document."""
@@ -96,14 +104,18 @@ class ConditionalRemoval:
                 read_concern=ReadConcern("snapshot"), write_concern=self._collection.write_concern
             ),
         ):
-            removed = self._delete_by_range(session, expected, times) if times else None
-            if removed is None:
-                removed = self._delete_by_ids(session, expected)
-            if removed == 0:
+            removed_ids = self._delete_by_range(session, expected, times) if times else None
+            if removed_ids is None:
+                removed_ids = self._delete_by_ids(session, expected)
+            if not removed_ids:
                 session.abort_transaction()
-            return removed
+            elif self._journal:
+                self._journal.record_removed(session, removed_ids)
+            return len(removed_ids)
 
-    def _delete_by_range(self, session: ClientSession, expected: dict[bytes, bytes], times: list[int]) -> int | None:
+    def _delete_by_range(
+        self, session: ClientSession, expected: dict[bytes, bytes], times: list[int]
+    ) -> list[bytes] | None:
         """Delete by time range, excluding other documents in it; None if those outnumber the ones to delete.
 
         One scan of the time index takes little more than half the CPU time of a lookup per `_id`.
@@ -122,36 +134,41 @@ class ConditionalRemoval:
                 if len(other_ids) > len(expected) or sum(map(len, other_ids)) > _IDS_BYTES_MAX:
                     return None
         if not unchanged:
-            return 0
+            return []
         exclusion = ids_filter(other_ids, "$nin")
         filters = {"$and": [time_filter, exclusion]} if other_ids else time_filter
-        return self._check_deleted_count(
-            self._collection.delete_many(filters, session=session).deleted_count, unchanged
-        )
+        self._check_deleted_count(self._collection.delete_many(filters, session=session).deleted_count, unchanged)
+        return unchanged
 
-    def _delete_by_ids(self, session: ClientSession, expected: dict[bytes, bytes]) -> int:
-        keys, unchanged = list(expected), []
-        for group in id_groups(keys):
+    def _find_unchanged(self, session: ClientSession | None, expected: dict[bytes, bytes]) -> list[bytes]:
+        unchanged = []
+        for group in id_groups(list(expected)):
             with closing(self._collection.find_raw_batches(ids_filter(group), session=session)) as cursor:
                 for batch in map(RawBatch.from_bytes, iter_raw_batches(cursor)):
                     pairs = zip(document_ids(batch), batch.documents(), strict=True)
                     unchanged += [key for key, document in pairs if expected.get(key) == document]
+        return unchanged
+
+    def _delete_by_ids(self, session: ClientSession, expected: dict[bytes, bytes]) -> list[bytes]:
+        unchanged = self._find_unchanged(session, expected)
         if not unchanged:
-            return 0
+            return []
         deletes = [DeleteMany(ids_filter(group)) for group in id_groups(unchanged)]
         result = self._collection.bulk_write(deletes, ordered=False, session=session)
-        return self._check_deleted_count(result.deleted_count, unchanged)
+        self._check_deleted_count(result.deleted_count, unchanged)
+        return unchanged
 
-    def _check_deleted_count(self, deleted: int, unchanged: list[bytes]) -> int:
+    def _check_deleted_count(self, deleted: int, unchanged: list[bytes]) -> None:
         """Raise, which rolls back, if the server deleted a different number of documents than were compared."""
         if deleted != len(unchanged):
             raise CommitConflict(
                 "remove", self._collection.name, f"{deleted} documents would be deleted instead of {len(unchanged)}"
             )
-        return deleted
 
     def delete_by_filter(self, batch: RawBatch) -> int:
         """Delete one by one with filters that compare the whole document, for servers without transactions."""
+        if self._journal:
+            return sum(self._delete_singly(part, self._journal) for part in batch.parts(_IN_DOUBT_MAX, _BYTES_MAX))
         removed = 0
         for part in batch.parts(_DOCUMENTS_MAX, _BYTES_MAX):
             deletes = [
@@ -160,6 +177,17 @@ class ConditionalRemoval:
             ]
             removed += self._collection.bulk_write(deletes, ordered=False).deleted_count
         return removed
+
+    def _delete_singly(self, part: RawBatch, journal: MoveJournal) -> int:
+        """Send one command per document: the total of a bulk write does not say which the application deleted first."""
+        expected = dict(zip(document_ids(part), part.documents(), strict=True))
+        collection = self._collection.with_options(write_concern=WriteConcern(1))
+
+        def delete(key: bytes) -> bool:
+            query = same_document_filter(key, expected[key])
+            return collection.delete_one(query, collation=binary_collation(key)).deleted_count == 1
+
+        return journal.remove_each(self._find_unchanged(None, expected), delete)
 
 
 def iter_raw_batches(cursor: Any) -> Iterator[bytes]:

@@ -1,0 +1,92 @@
+"""The journal of a move: which documents it has copied from a database, and which of them it has removed there.
+
+It is in the source's database, so that a removal and its entry are one transaction, and are restored together.
+Entries have hashes, because an `_id` may be personal data.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Literal
+
+from pymongo import WriteConcern
+from pymongo.client_session import ClientSession
+
+from tiering.model import Unit
+from tiering.stores.bson.keys import id_key
+from tiering.stores.mongo.errors import map_errors
+
+if TYPE_CHECKING:
+    from tiering.stores.mongo.documents import MongoDatabase
+
+COLLECTION = "tiering_moves"
+_HASH_BYTES = 16
+_ENTRY_IDS_MAX = 100_000
+
+EntryKind = Literal["copied", "removed"]
+
+
+class MoveJournal:
+    """One move's entries in one database."""
+
+    def __init__(self, server: MongoDatabase, unit: Unit, move_id: int) -> None:
+        self._server = server
+        self._entries = server.database[COLLECTION]
+        self._move: dict[str, Any] = {"unit": unit.name, "move": move_id}
+
+    def create(self) -> None:
+        """Create the collection, which a snapshot transaction cannot do."""
+        with map_errors("prepare", COLLECTION):
+            self._server.writable_collection(COLLECTION).create_index("move")
+
+    def record_copied(self, ids: Sequence[bytes]) -> None:
+        """Record documents before readers can see their copies."""
+        with map_errors("write", COLLECTION):
+            for first in range(0, len(ids), _ENTRY_IDS_MAX):
+                entry = self._build_entry("copied", ids[first : first + _ENTRY_IDS_MAX])
+                self._server.writable_collection(COLLECTION).insert_one(entry)
+
+    def record_removed(self, session: ClientSession, ids: Sequence[bytes]) -> None:
+        """Record documents in the transaction that removes them."""
+        self._entries.insert_one(self._build_entry("removed", ids), session=session)
+
+    def remove_each(self, ids: Sequence[bytes], remove: Callable[[bytes], bool]) -> int:
+        """Remove and record documents without a transaction; return for how many `remove` succeeded.
+
+        The entry comes first and is corrected afterwards. A crash then keeps a copy too many, never one too few.
+        """
+        # The server persists writes in order, so none of these needs to wait for the disk.
+        entries = self._entries.with_options(write_concern=WriteConcern(1))
+        entry_id = entries.insert_one(self._build_entry("removed", ids)).inserted_id
+        removed_ids = [identity for identity in ids if remove(identity)]
+        if len(removed_ids) < len(ids):
+            entries.replace_one({"_id": entry_id}, self._build_entry("removed", removed_ids))
+        return len(removed_ids)
+
+    def read_hashes(self, kind: EntryKind) -> set[bytes]:
+        """Read the `id_hash` of each document that was copied, or removed."""
+        hashes: set[bytes] = set()
+        with map_errors("read", COLLECTION):
+            for entry in self._entries.find({**self._move, "kind": kind}):
+                joined = entry["ids"]
+                hashes.update(joined[at : at + _HASH_BYTES] for at in range(0, len(joined), _HASH_BYTES))
+        return hashes
+
+    def _build_entry(self, kind: EntryKind, ids: Iterable[bytes]) -> dict[str, Any]:
+        return {**self._move, "kind": kind, "ids": b"".join(map(id_hash, ids))}
+
+
+def forget_entries(servers: Sequence[MongoDatabase], move_id: int | None = None) -> None:
+    """Delete the entries of a move, or of all."""
+    of_move = {} if move_id is None else {"move": move_id}
+    # In the other order, a crash would make the documents that were moved look deleted.
+    for kind in ("copied", "removed"):
+        for server in servers:
+            with map_errors("clear", COLLECTION):
+                server.writable_collection(COLLECTION).delete_many({**of_move, "kind": kind})
+
+
+def id_hash(identity: bytes) -> bytes:
+    """Hash an `_id`. Those that MongoDB takes for equal have the same hash."""
+    return hashlib.blake2b(id_key(identity), digest_size=_HASH_BYTES).digest()
