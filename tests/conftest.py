@@ -34,6 +34,10 @@ from tiering.settings import Settings
 pytest_plugins = ["tests.support.budget"]
 _numbers = itertools.count(1)
 
+PREFECT_TESTS = ("tests/flows/", "tests/history/test_histories.py", "tests/twin/")
+"""They share one Prefect server, so they run in one worker, one after the other."""
+_PREFECT = pytest.StashKey[Any]()
+
 load_hypothesis_profile()
 
 
@@ -42,7 +46,7 @@ class _FilesAndFlows(LoadFileScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         file = str(super()._split_scope(nodeid))
-        return "tests/flows" if file.startswith("tests/flows/") else file
+        return "tests/flows" if file.startswith(PREFECT_TESTS) else file
 
 
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadFileScheduling:
@@ -58,7 +62,7 @@ def pytest_configure() -> None:
     share_no_lock_with_forks()
 
 
-LONGEST = ("tests/flows/", "tests/faults/", "tests/regions/", "tests/cli/", "tests/embedded/", "tests/recovery/")
+LONGEST = (*PREFECT_TESTS, "tests/faults/", "tests/regions/", "tests/cli/", "tests/embedded/", "tests/recovery/")
 SHORTEST = ("tests/policy/", "tests/test_", "tests/deployments/test_prefect_yaml")
 
 
@@ -99,6 +103,22 @@ def stack(stack_directory: Path) -> Iterator[Stack]:
             cursor.execute("SELECT pg_reload_conf()")
         make_logins_cheap(running)
         yield running
+
+
+@pytest.fixture(scope="session")
+def session_prefect(stack: Stack, pytestconfig: pytest.Config) -> Iterator[Any]:
+    """The `OnDemandPrefectServer` of PREFECT_TESTS."""
+    from tests.support.servers.prefect_server import OnDemandPrefectServer  # other tests need not import Prefect
+
+    with contextlib.closing(OnDemandPrefectServer(stack)) as server:
+        pytestconfig.stash[_PREFECT] = server
+        yield server
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Stop the Prefect server after its tests, because it polls while idle."""
+    if _PREFECT in item.config.stash and not item.nodeid.startswith(PREFECT_TESTS):
+        item.config.stash[_PREFECT].close()
 
 
 @pytest.fixture(scope="session")

@@ -10,7 +10,7 @@ import sys
 
 from tests.faults.rows import merge
 from tests.history.draw import draw_history
-from tests.history.runner import add_up, make_parser, run_seed, run_seeds, say, shared_stack
+from tests.history.runner import add_up, make_parser, run_seed, run_seeds, say, shared_prefect, shared_stack
 from tests.history.simulator import run_history
 from tests.support.interrupts import run_interruptible
 
@@ -27,6 +27,8 @@ def summarise(entries, first_seed):
     row |= {"policy_edits": counts["editpolicy"], "damaged": counts["damage"], "new_clusters": counts["newcluster"]}
     row |= {"killed_writers": counts["killwriter"], "rows_held_back": counts["rows held back"]}
     row |= {"view_comparisons": counts["views checked"]}
+    row |= {"flow_runs": sum(count for name, count in counts.items() if name.startswith("flows: "))}
+    row |= {"drills": counts["drill"]}
     return row | {"failed": failed, "ok": not failed}
 
 
@@ -35,10 +37,10 @@ def main():
     parser.add_argument("--operations", type=int, default=3000, help="in all histories together")
     arguments = parser.parse_args()
     length = arguments.operations // arguments.seeds
-    with shared_stack() as stack:
+    with shared_stack() as stack, shared_prefect(stack) as prefect:
 
         def run(history, report):
-            return run_history(history, stack, report)
+            return run_history(history, stack, prefect, report)
 
         entries = run_seeds(
             arguments, {"length": length}, lambda seed: run_seed(seed, draw_history(seed, length), run, arguments)

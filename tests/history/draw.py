@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 from copy import deepcopy
+from itertools import takewhile
 
 from tests.history import operations as op
+from tests.history.flow_calls import draw_flows
 from tests.history.model import DUE_AFTER_DAYS
 from tests.history.operations import DATASETS, PERSONS, STORES, TABLE, History
 from tests.history.staging import COMMANDS
@@ -50,9 +52,13 @@ def draw_history(seed, length):
     operations = draw.opening()
     while len(operations) < length - len(ENDING):
         operations += draw.next()
+    if draw.world == "regions":
+        before_incident = list(takewhile(lambda operation: not isinstance(operation, op.INCIDENTS), operations))
+        operations.insert(len(before_incident), op.Drill(seed))
+    operations = [*operations[: max(0, length - len(ENDING))], *ENDING]
     table = "" if draw.world == "regions" else ("", "/ordinary", "/partitioned")[seed % 3]
     views = "+views" if draw.world != "two-databases" and seed % 4 != 3 else ""
-    return History(draw.world + table + views, (*operations[: max(0, length - len(ENDING))], *ENDING))
+    return History(draw.world + table + views, draw_flows(operations, seed))
 
 
 class _Draw:

@@ -2,7 +2,7 @@
 
 Every operation is valid in every state, so any part of a history is a history too. One that has nothing to work on,
 such as a restore of a backup that was never taken, is skipped. A `day` counts from the start of the simulated clock,
-and names one unit.
+and names one unit. With `by_flow`, the Prefect flow runs instead of the command.
 """
 
 from __future__ import annotations
@@ -62,10 +62,11 @@ class Wait(Operation):
 
 @dataclass(frozen=True)
 class Move(Operation):
-    """Run the moves of one transition that are due."""
+    """Run the moves of one transition that are due. One flow does both `hot-to-warm` and `merge`."""
 
     dataset: str
     transition: str
+    by_flow: bool = False
 
 
 @dataclass(frozen=True)
@@ -81,7 +82,7 @@ class Rehydrate(Operation):
 
 @dataclass(frozen=True)
 class Sweep(Operation):
-    pass
+    by_flow: bool = False
 
 
 @dataclass(frozen=True)
@@ -140,9 +141,18 @@ class Erase(Operation):
 
 @dataclass(frozen=True)
 class Backup(Operation):
-    """Make the present state of all stores a restore point."""
+    """Make the present state of all stores a restore point. Only the world `regions` uses the product for it."""
 
     point: int
+    by_flow: bool = False
+
+
+@dataclass(frozen=True)
+class Drill(Operation):
+    """Drill the recovery of all stores, which must pass. It needs the world `regions`, before any of INCIDENTS."""
+
+    seed: int
+    by_flow: bool = False
 
 
 @dataclass(frozen=True)
@@ -228,10 +238,14 @@ class Scrub(Operation):
 
 @dataclass(frozen=True)
 class Kill(Operation):
-    """Run an operation in a process that is killed just before its n-th change to a store, if it makes that many."""
+    """Run a command in a process that is killed just before its n-th change to a store, if it makes that many."""
 
     operation: Move | Compact | Sweep | Undo | Delete | Undelete | Untier | Erase | Reconcile
     change: int
+
+
+INCIDENTS = (Restore, Failover, Switchover, Damage)
+"""After one of these, a drill may choose a recovery point at which the stores really did disagree."""
 
 
 @dataclass(frozen=True)

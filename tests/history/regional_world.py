@@ -15,6 +15,7 @@ from datetime import UTC, datetime
 from dotenv import dotenv_values
 from pymongo import WriteConcern
 
+from flows.backup import backup
 from tests.history.model import require
 from tests.history.operations import HOT_MONGO, HOT_PG, LAKE
 from tests.history.world import EAST, POLICY, WEST, HistoryEnvironment, make_cheap
@@ -33,9 +34,16 @@ from tiering.stores.mongo.server.entries import OplogPosition
 
 SERVICES = ("postgres", "mongo", "s3")
 COMMIT = "SELECT pg_logical_emit_message(true, 'history', '')"
+OBJECTIVES = """
+disaster_recovery:
+  tiers:
+    1: {components: [postgresql_primary, mongodb, archival_data], rto: 1d, rpo: 1d}
+"""
 
 
 class RegionalEnvironment(HistoryEnvironment):
+    policy = POLICY + OBJECTIVES
+
     def __init__(self, directory):
         super().__init__(directory)
         directory.chmod(0o711)  # root runs PostgreSQL as another user
@@ -49,20 +57,32 @@ class RegionalEnvironment(HistoryEnvironment):
         self._start_regions()
         self.stacks[WEST] = Stack(self.stacks[EAST].directory / REGIONS / WEST, SERVICES)
         self.install()
+        self._write_heartbeat()  # a failover needs one
+
+    def _write_heartbeat(self):
         with self.site.entered(), open_current_stores() as stores, HeartbeatWriter(open_beat_ledgers(stores)) as writer:
-            wait_until(lambda: all(lane.acknowledged for lane in writer.lanes), "a failover needs a heartbeat")
+            wait_until(lambda: all(lane.acknowledged for lane in writer.lanes), "every store has a heartbeat")
 
     def close(self):
         super().close()
         self.stacks[EAST].down()
 
-    def back_up(self, point):
+    def back_up(self, point, by_flow):
         with self._archiving():
             for store in (*sorted(self._needs_full_backup), "lake"):
-                self.site.ok("backup", store, "--no-prove")
+                if by_flow:
+                    ran = self.flow(backup, store=store, proof=False)
+                else:
+                    ran = self.site.tiering("backup", store, "--no-prove")
+                require(ran.code == 0, "backup fails", ran.err)
             self._needs_full_backup.clear()
             [(wal_file,)] = self.site.sql("SELECT pg_walfile_name(pg_current_wal_lsn())")
             self.points[point] = datetime.now(UTC), int(wal_file[:8], 16)
+
+    def archive_present(self):
+        """Make the present the latest recovery point of the databases, without a backup."""
+        with self._archiving():
+            self._write_heartbeat()
 
     def restore(self, point, stores):
         self.disconnect()

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import secrets
 import tempfile
 import traceback
 from collections import Counter
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 from tests.faults.rows import OUT
@@ -16,6 +17,7 @@ from tests.history.operations import History
 from tests.history.shrink import shrink
 from tests.history.world import make_cheap
 from tests.support.children import share_no_lock_with_forks
+from tests.support.servers.prefect_server import OnDemandPrefectServer
 from tiering.embedded import Stack
 from tiering.lifecycle import checkpoints
 
@@ -34,6 +36,11 @@ def shared_stack():
     ):
         make_cheap(stack)
         yield stack
+
+
+def shared_prefect(stack):
+    logging.disable(logging.INFO)  # Prefect prints a line for each task
+    return closing(OnDemandPrefectServer(stack))
 
 
 def make_parser(module, description, seeds):

@@ -78,7 +78,7 @@ class SharedServerEnvironment(HistoryEnvironment):
                 s3.delete_bucket(Bucket=bucket["Name"])  # SeaweedFS drops its contents too
         super().close()
 
-    def back_up(self, point):
+    def back_up(self, point, by_flow):
         for side, database in self.databases.items():
             self._copy_database(database, f"{database}-{point}")
             self._collections[point, side] = _dump(self.mongo(side))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from tests.history.flow_calls import with_flow
 from tests.history.operations import DATASETS, Kill
 
 
@@ -34,6 +35,7 @@ def _remove_runs(operations, size, failing_part):
 def _simplifications(operations):
     """Yield changes that affect many operations at once. A run takes seconds, so these are tried first."""
     yield lambda all_: tuple(one.operation if isinstance(one, Kill) else one for one in all_)
+    yield lambda all_: tuple(with_flow(one, by_flow=False) for one in all_)
     for dataset in DATASETS:
         yield _without(lambda one, dataset=dataset: getattr(one, "dataset", None) == dataset)
     for kind in dict.fromkeys(map(type, operations[:-1])):

@@ -11,8 +11,11 @@ from pathlib import Path
 
 import psycopg2
 
+from flows.drill import dr_drill
+from flows.sweep import sweep
 from tests.history import operations as op
 from tests.history.client import BEFORE_A_REPLAY, ClientOperations
+from tests.history.flow_calls import MOVE_FLOWS
 from tests.history.kill import run_killed
 from tests.history.model import MIRROR, Key, Model, Violation, require
 from tests.history.operations import DATASETS, HOT_MONGO, HOT_PG, LAKE, WARM_MONGO, WARM_PG
@@ -35,9 +38,9 @@ class Outcome:
     violation: Violation | None = None
 
 
-def run_history(history, stack, report=lambda line: None):
-    """Run a history in a new world, up to its first violation. `stack` has the shared servers."""
-    with open_world(history.world, stack) as world:
+def run_history(history, stack, prefect, report=lambda line: None):
+    """Run a history in a new world, up to its first violation. `stack` and `prefect` are the shared servers."""
+    with open_world(history.world, stack, prefect) as world:
         simulator = Simulator(world, report)
         for number, operation in enumerate(history.operations, start=1):
             report(f"{number:4} {operation}")
@@ -49,7 +52,7 @@ def run_history(history, stack, report=lambda line: None):
 
 
 @contextmanager
-def open_world(kind, stack):
+def open_world(kind, stack, prefect):
     with tempfile.TemporaryDirectory(prefix="tiering-history-") as name:
         kind, _, views = kind.partition("+")
         directory, (kind, _, table) = Path(name), kind.partition("/")
@@ -59,6 +62,7 @@ def open_world(kind, stack):
             else SharedServerEnvironment(directory, stack, kind == "one-database")
         )
         world.owners_table, world.has_views = table, bool(views)
+        world.prefect = prefect
         with closing(world):
             world.open()
             yield world
@@ -71,6 +75,7 @@ class Simulator(ClientOperations):
         self.world, self.model, self.counts, self._report = world, Model(), Counter(), report
         self._kill_at = None
         self._was_killed = False
+        self._had_incident = False
         for dataset in DATASETS:
             key = Key(dataset, NEWEST_DAY, "nobody")
             world.write(dataset, {key: self.model.write(key)})
@@ -79,6 +84,7 @@ class Simulator(ClientOperations):
         if self.model.journaled and not isinstance(operation, (op.Replay, *BEFORE_A_REPLAY)):
             self.step(op.Replay())
         self.model.may_hold_back |= isinstance(operation, op.Move | op.Sweep) or self._was_killed
+        self._had_incident |= isinstance(operation, op.INCIDENTS)
         kind = type(operation).__name__.lower()
         try:
             self.counts["skipped" if getattr(self, kind)(**vars(operation)) is False else kind] += 1
@@ -100,10 +106,13 @@ class Simulator(ClientOperations):
     def wait(self, days):
         self.model.today += days
 
-    def move(self, dataset, transition):
+    def move(self, dataset, transition, by_flow):
         if transition == "expire":
             self.model.may_expire(dataset)
-        answer = self._command("run", transition, "--dataset", dataset, *self._at())
+        if by_flow:
+            answer = self._flow(MOVE_FLOWS[transition], dataset=dataset, at=clock_on(self.model.today))
+        else:
+            answer = self._command("run", transition, "--dataset", dataset, *self._at())
         for receipt in answer.get("receipts", ()):
             self.counts[f"units: {transition}"] += 1
             if transition == "expire" and receipt["state"] == "COMMITTED":
@@ -117,9 +126,12 @@ class Simulator(ClientOperations):
         span = "--from", time_of(day), "--to", time_of(day + 1)
         self._command("rehydrate", dataset, *span, "--for", "2d", *self._at())
 
-    def sweep(self):
+    def sweep(self, by_flow):
         held = self._held_values()
-        self._command("sweep", *self._at())
+        if by_flow:
+            self._flow(sweep, at=clock_on(self.model.today))
+        else:
+            self._command("sweep", *self._at())
         destroyed = held - self._held_values()
         require(not destroyed, "the sweep destroyed held rows", destroyed)
 
@@ -214,9 +226,19 @@ class Simulator(ClientOperations):
 
     # -- restores and regions -----------------------------------------------------------------------------------
 
-    def backup(self, point):
-        self.world.back_up(point)
+    def backup(self, point, by_flow):
+        self.world.back_up(point, by_flow)
         self.model.points[point] = self.model.present(find_copies(self.world))
+
+    def drill(self, seed, by_flow):
+        if not isinstance(self.world, RegionalEnvironment) or not self.world.points or self._had_incident:
+            return False
+        self.world.archive_present()
+        if by_flow:
+            self._flow(dr_drill, seed=seed)
+        else:
+            self._command("drill", "--seed", seed)
+        return True
 
     def restore(self, point, stores):
         if point not in self.world.points:
@@ -415,11 +437,20 @@ class Simulator(ClientOperations):
             self.counts[f"killed: {words[0]}"] += 1
             self._report("       killed")
             return {}
+        return self._result_of(words[0], ran, codes, errors, must_work)
+
+    def _flow(self, flow, **parameters):
+        """Like `_command`. A failure has the name of the command's, so that shrinking can replace the flow."""
+        self.counts[f"flows: {flow.name}"] += 1
+        command = "run" if flow in MOVE_FLOWS.values() else flow.name.removeprefix("dr-")
+        return self._result_of(command, self.world.flow(flow, **parameters))
+
+    def _result_of(self, command, ran, codes=(0,), errors=(), must_work=False):
         if ran.code:
             self._report(f"       exit code {ran.code}: {ran.err.strip()}")
         is_excused = ran.code in (1, 3) and not (self.model.is_healthy or must_work)
         is_expected = ran.code in codes and ran.json.get("error", {}).get("type") in (None, *errors)
-        require(is_expected or is_excused, f"{words[0]} fails", f"exit code {ran.code}\n{ran.err}{ran.out}")
+        require(is_expected or is_excused, f"{command} fails", f"exit code {ran.code}\n{ran.err}{ran.out}")
         return ran.json
 
 

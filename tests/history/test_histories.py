@@ -11,11 +11,15 @@ from tests.history.simulator import run_history
 from tests.support.seeds import choose_seed
 
 
-def check(history, stack):
-    outcome = run_history(history, stack, print)
-    if outcome.violation:
-        raise outcome.violation
-    return outcome.counts
+@pytest.fixture
+def check(stack, session_prefect):
+    def run(history):
+        outcome = run_history(history, stack, session_prefect, print)
+        if outcome.violation:
+            raise outcome.violation
+        return outcome.counts
+
+    return run
 
 
 def restores_after_a_cold_move(history):
@@ -23,10 +27,10 @@ def restores_after_a_cold_move(history):
     return any(isinstance(one, op.Restore) and len(one.stores) == 1 for one in later)
 
 
-def test_a_short_random_history_with_a_restore(stack):
+def test_a_short_random_history_with_a_restore(check):
     histories = (draw_history(seed, 24) for seed in itertools.count(choose_seed()))
     history = next(one for one in histories if "regions" not in one.world and restores_after_a_cold_move(one))
-    counts = check(history, stack)
+    counts = check(history)
     assert counts["restore"]
     assert counts["reconcile"]
     assert counts["queries checked"]
@@ -34,8 +38,19 @@ def test_a_short_random_history_with_a_restore(stack):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", KEPT)
-def test_a_kept_history(name, stack):
-    assert not check(KEPT[name], stack)["skipped"]
+def test_a_kept_history(name, check):
+    assert not check(KEPT[name])["skipped"]
+
+
+@pytest.mark.slow
+def test_flows_back_up_move_expire_sweep_and_drill(check):
+    steps = [op.Write(dataset, day, (0, 1)) for dataset in op.DATASETS for day in (-7, -30)]
+    steps.append(op.Backup(1, by_flow=True))
+    for transition in ("hot-to-warm", "warm-to-cold", "expire"):
+        steps += [op.Move(dataset, transition, by_flow=True) for dataset in op.DATASETS]
+    steps += [op.Wait(2), op.Sweep(by_flow=True), op.Drill(1, by_flow=True)]
+    counts = check(op.History("regions", tuple(steps)))
+    assert (counts["units: warm-to-cold"], counts["units: expire"], counts["flows: dr-drill"]) == (2, 2, 1)
 
 
 OTHER_ACTORS = (op.Stage(is_copy=True), op.Staged(("install", "untier"), op.TABLE, -7), op.NewCluster())
@@ -45,11 +60,11 @@ OTHER_ACTORS = (op.Stage(is_copy=True), op.Staged(("install", "untier"), op.TABL
 @pytest.mark.parametrize(
     ("world", "ending"), [("one-database/ordinary", OTHER_ACTORS), ("regions", ())], ids=["copies", "regions"]
 )
-def test_the_view_after_an_erasure_a_restore_and_a_failover(world, ending, stack):
+def test_the_view_after_an_erasure_a_restore_and_a_failover(world, ending, check):
     steps = [op.EditPolicy(op.TABLE, "name"), op.Write(op.TABLE, -7, (0, 1, 2)), op.Move(op.TABLE, "hot-to-warm")]
     steps += [op.Move(op.TABLE, "warm-to-cold"), op.Backup(1), op.Erase(1), op.Restore(1, (op.HOT_PG,)), op.Reconcile()]
     steps += [op.Mirror(), op.Failover(), op.Reconcile(), *ending]
-    counts = check(op.History(f"{world}+views", tuple(steps)), stack)
+    counts = check(op.History(f"{world}+views", tuple(steps)))
     assert counts["units: warm-to-cold"]
     assert counts["views checked"] >= 7
 
@@ -59,11 +74,11 @@ def test_the_view_after_an_erasure_a_restore_and_a_failover(world, ending, stack
     ("world", "dataset"),
     [("two-databases", op.TABLE), ("one-database/ordinary", op.TABLE), ("one-database", op.DOCUMENTS)],
 )
-def test_a_killed_writer_of_a_unit_that_has_moved(world, dataset, stack):
+def test_a_killed_writer_of_a_unit_that_has_moved(world, dataset, check):
     unit, last_mode = (dataset, -7), "archival" if world == "two-databases" else "real_time"
     steps = [op.Write(*unit, (0, 1, 2, 3)), op.Move(dataset, "hot-to-warm"), op.KillWriter(*unit, (0, 1, 2, 3, 4))]
     steps += [op.Write(*unit, (0,)), op.Delete(*unit, (1,)), op.Erase(2), op.Replay()]
     steps += [op.KillWriter(*unit, (1,)), op.ClientWrite(*unit, (1, 3), ("analytical", last_mode))]
     steps += [op.Move(dataset, "hot-to-warm"), op.Move(dataset, "merge"), op.Replay()]
-    counts = check(op.History(world, tuple(steps)), stack)
+    counts = check(op.History(world, tuple(steps)))
     assert (counts["rows replayed"], counts["rows held back"], counts[f"writes: {last_mode}"]) == (2, 4, 1)

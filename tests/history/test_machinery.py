@@ -77,6 +77,18 @@ def test_every_operation_is_drawn():
     assert drawn == set(op.Operation.__subclasses__())
 
 
+def test_both_the_flow_and_the_command_are_drawn():
+    drawn = [operation for seed in range(0, 100, 10) for operation in draw_history(seed, 100).operations]
+    for kind in (op.Move, op.Sweep, op.Backup, op.Drill):
+        assert {operation.by_flow for operation in drawn if isinstance(operation, kind)} == {False, True}
+
+
+def test_shrinking_keeps_a_flow_only_if_the_command_does_not_fail():
+    history = (op.Wait(1), op.Sweep(by_flow=True))
+    assert shrink(history, lambda operations: operations) == (op.Sweep(),)
+    assert shrink(history, lambda operations: operations if operations[-1].by_flow else None) == history[1:]
+
+
 def test_shrinking_leaves_only_the_operations_that_the_failure_needs():
     needed = (op.Hold(TABLE, 1000), op.Wait(1000), op.Lift(TABLE, 1000))
     noise = draw_history(1, 90).operations

@@ -14,9 +14,11 @@ import boto3
 import yaml
 from pymongo import MongoClient, ReplaceOne
 
+from tests.history.flow_calls import call_flow
 from tests.history.model import DUE_AFTER_DAYS, RESTORE_WINDOW_DAYS, Key
 from tests.history.operations import DOCUMENTS, TABLE
 from tests.support.logins import make_logins_cheap
+from tests.support.servers.prefect_server import OnDemandPrefectServer
 from tests.support.servers.site_lake_service import SiteLakeService
 from tests.support.setups.installation import Installation
 from tiering.context import open_current_stores
@@ -141,6 +143,8 @@ class HistoryEnvironment(ABC):
     site: InterruptibleInstallation
     other: InterruptibleInstallation
     staging: InterruptibleInstallation | None = None
+    prefect: OnDemandPrefectServer
+    policy = POLICY
     is_one_database = True
     owners_table = ""
     has_views = False
@@ -152,10 +156,10 @@ class HistoryEnvironment(ABC):
         self._mongo_clients = {}
         self._stores = None
         self.lake_service = SiteLakeService()
-        (directory / "policies.yaml").write_text(POLICY)
+        (directory / "policies.yaml").write_text(self.policy)
 
     @abstractmethod
-    def back_up(self, point):
+    def back_up(self, point, by_flow):
         """Make a restore point."""
 
     @abstractmethod
@@ -177,6 +181,9 @@ class HistoryEnvironment(ABC):
             with self.site.entered():
                 self._stores.enter_context(open_current_stores())
         return self.site.tiering(*words)
+
+    def flow(self, flow, **parameters):
+        return call_flow(self.prefect, self.site, flow, **parameters)
 
     def disconnect(self):
         """Close the connections of the commands, before a server is copied or replaced."""
@@ -205,7 +212,8 @@ class HistoryEnvironment(ABC):
         self.create_table = f"CREATE SCHEMA app; {create}"
         self.table = f"{'app' if self.owners_table else 'hot'}.{TABLE}"
         keys = f"table: {self.table}, " * bool(self.owners_table) + "cold_rows: read, " * self.has_views
-        (self.directory / "policies.yaml").write_text(POLICY.replace("key: [person, ts]", f"{keys}key: [{self.key}]"))
+        policy = self.policy.replace("key: [person, ts]", f"{keys}key: [{self.key}]")
+        (self.directory / "policies.yaml").write_text(policy)
         self.site.sql(self.create_table)
         self.site.ok("install", "--at", clock_on(0))
 

@@ -12,7 +12,7 @@ from collections import Counter
 from functools import partial
 
 from tests.faults.rows import merge
-from tests.history.runner import add_up, make_parser, run_seed, run_seeds, say, shared_stack
+from tests.history.runner import add_up, make_parser, run_seed, run_seeds, say, shared_prefect, shared_stack
 from tests.support.interrupts import run_interruptible
 from tests.support.setups.access_client import one_redis
 from tests.twin.draw import FORMS, draw_history
@@ -56,8 +56,9 @@ def main():
     parser.add_argument("--form", choices=FORMS, help="default: all")
     parser.add_argument("--reads", type=int, help="in each history; default: enough for 400 comparisons")
     arguments = parser.parse_args()
-    with shared_stack() as stack, one_redis() as redis:
-        rows = [run_form(form, Servers(stack, redis), arguments) for form in FORMS if arguments.form in (None, form)]
+    with shared_stack() as stack, one_redis() as redis, shared_prefect(stack) as prefect:
+        servers = Servers(stack, redis, prefect)
+        rows = [run_form(form, servers, arguments) for form in FORMS if arguments.form in (None, form)]
     merge(arguments.out, rows)
     for row in rows:
         say(row)

@@ -88,14 +88,14 @@ class UpsertedDocuments(Documents):
         self._resolve()
         super().delete(way, day, last, seed)
 
-    def move(self, transition, day):
+    def move(self, transition, day, by_flow=False):
         try:
-            super().move(transition, day)
+            super().move(transition, day, by_flow)
         except Failed as exc:
             require(self.conflict_count and REMEDY in str(exc), "a move fails", exc)
             self.counts["conflicts: a move stops"] += 1
             self._resolve()
-            super().move(transition, day)
+            super().move(transition, day, by_flow)
 
     def run_untier(self, *span):
         if self.conflict_count:

@@ -7,6 +7,6 @@ from tests.twin.world import Servers
 
 
 @pytest.fixture(scope="package")
-def servers(stack):
+def servers(stack, session_prefect):
     with one_redis() as redis:
-        yield Servers(stack, redis)
+        yield Servers(stack, redis, session_prefect)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import cycle, islice
 from random import Random
 
+from tests.history.flow_calls import draw_flows
 from tests.twin import document_reads, documents, existing, table_reads, tables, view_reads
 from tests.twin import operations as op
 from tests.twin.columns import KEY_TYPES, TYPES
@@ -57,7 +58,7 @@ def draw_history(form, seed, reads):
         operations.append(
             op.Write("operators", random.choice((0, 1, 2)), _draw_slots(random, 4, 8), _draw_seed(random))
         )
-    return op.History(setup, (*operations, op.UntierAll()))
+    return op.History(setup, (*draw_flows(operations, f"{form} {seed}"), op.UntierAll()))
 
 
 def _draw_first_rows(random):

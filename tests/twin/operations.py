@@ -1,7 +1,7 @@
 """The operations of a history, as plain values whose `repr` is Python source.
 
 Every operation is valid in every state. A `day` names a unit, a `slot` names a key within it, and a `seed` chooses the
-values of a write or the arguments of a read.
+values of a write or the arguments of a read. With `by_flow`, the Prefect flow runs instead of the command.
 """
 
 from __future__ import annotations
@@ -122,16 +122,18 @@ class Move:
 
     transition: str
     day: int
+    by_flow: bool = False
 
 
 @dataclass(frozen=True)
 class Compact:
-    pass
+    by_flow: bool = False
 
 
 @dataclass(frozen=True)
 class Rehydrate:
     day: int
+    by_flow: bool = False
 
 
 @dataclass(frozen=True)
@@ -148,7 +150,7 @@ class UntierAll:
 
 @dataclass(frozen=True)
 class Sweep:
-    pass
+    by_flow: bool = False
 
 
 @dataclass(frozen=True)

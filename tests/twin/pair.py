@@ -10,6 +10,10 @@ from datetime import timedelta
 from random import Random
 from typing import NamedTuple
 
+from flows.compact import compact
+from flows.rehydrate import rehydrate
+from flows.sweep import sweep
+from tests.history.flow_calls import MOVE_FLOWS
 from tests.history.model import Violation, require
 from tests.history.world import DAY_0, time_of
 from tests.twin import operations as op
@@ -36,7 +40,7 @@ class Reader(NamedTuple):
 
 
 class Failed(Exception):  # noqa: N818
-    """A command has exited with an error, which is named as the client's errors are."""
+    """A command or a flow has ended with an error, which is named as the client's errors are."""
 
 
 class Pair(ABC):
@@ -150,18 +154,29 @@ class Pair(ABC):
         self.restore_to_twin(rows)
         return True
 
-    def move(self, transition, day):
+    def move(self, transition, day, by_flow=False):
         at = self.instant(time_of(day + 1 + DUE_AFTER_DAYS[transition]))
-        receipts = self.command("run", transition, "--dataset", self.name, "--at", at)["receipts"]
-        self.counts[f"units: {transition}"] += len(receipts)
+        if by_flow and transition == "merge":
+            at = self.instant(time_of(0))  # its flow would also move the hot units that are due
+        if by_flow:
+            result = self.flow(MOVE_FLOWS[transition], dataset=self.name, at=at)
+        else:
+            result = self.command("run", transition, "--dataset", self.name, "--at", at)
+        self.counts[f"units: {transition}"] += len(result["receipts"])
 
-    def compact(self):
-        self.command("compact", "--dataset", self.name)
+    def compact(self, by_flow):
+        if by_flow:
+            self.flow(compact, dataset=self.name)
+        else:
+            self.command("compact", "--dataset", self.name)
 
-    def rehydrate(self, day):
+    def rehydrate(self, day, by_flow):
         if self.tier(day) != "cold":
             return False
-        self.command("rehydrate", self.name, "--from", time_of(day), "--to", time_of(day + 1), "--for", "1y")
+        if by_flow:
+            self.flow(rehydrate, dataset=self.name, begin=time_of(day), end=time_of(day + 1), keep_for="1y")
+        else:
+            self.command("rehydrate", self.name, "--from", time_of(day), "--to", time_of(day + 1), "--for", "1y")
         self.rehydrated[day] = self.units[day]
         return True
 
@@ -192,9 +207,12 @@ class Pair(ABC):
         self._read_ledger()
         self.write("upsert", day, op.SLOTS, seed, is_partial=False)
 
-    def sweep(self):
+    def sweep(self, by_flow):
         """Sweep in the next century, when every undo window and every rehydration has ended."""
-        self.command("sweep", "--at", time_of(op.YOUNG_DAY))
+        if by_flow:
+            self.flow(sweep, at=time_of(op.YOUNG_DAY))
+        else:
+            self.command("sweep", "--at", time_of(op.YOUNG_DAY))
         self.rehydrated.clear()
 
     # -- the model ----------------------------------------------------------------------------------------------
@@ -241,7 +259,14 @@ class Pair(ABC):
 
     def command(self, *words):
         """Run a command and return its JSON document. Raises Failed."""
-        ran = self.world.tiering(*words, "--json")
+        return self._result_of(self.world.tiering(*words, "--json"))
+
+    def flow(self, flow, **parameters):
+        """Run a flow and return its result as a JSON document. Raises Failed."""
+        self.counts[f"flows: {flow.name}"] += 1
+        return self._result_of(self.world.flow(flow, **parameters))
+
+    def _result_of(self, ran):
         self.stderr = ran.err
         if ran.code:
             raise Failed(f"{ran.json.get('error', {}).get('type', 'exit code')}: {ran.err.strip() or ran.out}")

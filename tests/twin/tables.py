@@ -253,9 +253,9 @@ class Tables(Pair):
             self.command("convert", self.name, *(f"--keep={column}" for column in self.others))
             self.is_confirmed = True
 
-    def move(self, transition, day):
+    def move(self, transition, day, by_flow=False):
         self.confirm_values()
-        super().move(transition, day)
+        super().move(transition, day, by_flow)
 
     def delete(self, way, day, last, seed):
         self.confirm_values()

@@ -28,10 +28,11 @@ def test_a_short_random_history(form, servers):
 def test_a_table_returns_after_a_migration_a_repeated_import_and_a_cascade(servers):
     setup = op.Table(1, "text", ("integer",), layout="rows", on_delete="CASCADE")
     steps = [op.Write("upsert", day, tuple(op.SLOTS), seed=1) for day in (0, 1, 3, op.YOUNG_DAY)]
-    steps += [op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0), op.Migrate("using", 1)]
+    steps += [op.Move("hot-to-warm", 1), op.Move("warm-to-cold", 0, by_flow=True), op.Migrate("using", 1)]
     steps += [op.Reimport(1, 2), op.DeleteReferenced("HK")]
     counts = check(op.History(setup, tuple(steps)), servers)
     assert counts["noticed: using"] == counts["units: warm-to-cold"] == counts["compared: untiered rows, hot"] == 1
+    assert counts["flows: warm-to-cold"] == 1
 
 
 @pytest.mark.slow

@@ -70,5 +70,12 @@ def test_every_migration_is_drawn_and_every_history_ends_with_an_untier():
     assert {operations[-1] for operations in histories} == {op.UntierAll()}
 
 
+@pytest.mark.parametrize("form", FORMS)
+def test_both_the_flow_and_the_command_are_drawn(form):
+    drawn = [operation for seed in range(10) for operation in draw_history(form, seed, 10).operations]
+    for kind in (op.Move, op.Compact, op.Rehydrate, op.Sweep):
+        assert {operation.by_flow for operation in drawn if isinstance(operation, kind)} == {False, True}
+
+
 def test_every_column_type_is_drawn():
     assert {name for seed in range(12) for name in draw_history("tables", seed, 10).world.types} == TYPES.keys()

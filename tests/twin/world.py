@@ -16,6 +16,7 @@ from redis import Redis
 
 from tests.history.shared_world import SharedServerEnvironment
 from tests.history.world import EAST
+from tests.support.servers.prefect_server import OnDemandPrefectServer
 from tests.support.setups.access_client import OneRedis, until_values_are_taken
 from tiering.access import Budgets, open_access
 from tiering.embedded import Stack
@@ -33,6 +34,7 @@ PATIENT = Budgets(hot=120.0, warm=120.0, cold=120.0, write=120.0)
 class Servers:
     stack: Stack
     redis: OneRedis
+    prefect: OnDemandPrefectServer
 
 
 class TwinEnvironment(SharedServerEnvironment):
@@ -43,6 +45,7 @@ class TwinEnvironment(SharedServerEnvironment):
 
     def __init__(self, directory, servers, databases):
         super().__init__(directory, servers.stack, is_one_database=databases == 1)
+        self.prefect = servers.prefect
         self._redis_url = servers.redis.url.get_secret_value()
         self._open = ExitStack()
         self._redis = self._open.enter_context(Redis.from_url(self._redis_url))

@@ -9,9 +9,18 @@ import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 from prefect.events.worker import EventsWorker
 from prefect.logging.handlers import APILogWorker
+from prefect.settings import (
+    PREFECT_API_SSL_CERT_FILE,
+    PREFECT_API_URL,
+    PREFECT_FLOWS_HEARTBEAT_FREQUENCY,
+    PREFECT_HOME,
+    PREFECT_LOGGING_TO_API_WHEN_MISSING_FLOW,
+    temporary_settings,
+)
 
 from deployments.runtime.prefect_settings import QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering.embedded import Stack
@@ -47,6 +56,41 @@ def serve(stack: Stack, database: str = "prefect", **settings: str) -> Iterator[
         APILogWorker.drain_all(timeout=10)
         EventsWorker.drain_all(timeout=10)
         stop_process(process, signal.SIGTERM, 15.0)
+
+
+class OnDemandPrefectServer:
+    """A server that starts when a client needs it, also after `close`."""
+
+    def __init__(self, stack: Stack) -> None:
+        self._stack = stack
+        self._exit_stack = contextlib.ExitStack()
+        self._server: RunningPrefectServer | None = None
+
+    def client(self) -> dict[str, str]:
+        """Return the variables of its clients."""
+        if self._server is None:
+            self._server = self._exit_stack.enter_context(serve(self._stack))
+        return self._server.client
+
+    def close(self) -> None:
+        self._server = None
+        self._exit_stack.close()
+
+
+@contextlib.contextmanager
+def as_client(variables: dict[str, str]) -> Iterator[None]:
+    """Make this process a client of the server with these variables."""
+    with temporary_settings(
+        {
+            PREFECT_API_URL: variables["PREFECT_API_URL"],
+            PREFECT_HOME: Path(variables["PREFECT_HOME"]),
+            PREFECT_API_SSL_CERT_FILE: variables["PREFECT_API_SSL_CERT_FILE"],
+            # It makes a run's end wait for its next second, and only matters where processes die.
+            PREFECT_FLOWS_HEARTBEAT_FREQUENCY: None,
+            PREFECT_LOGGING_TO_API_WHEN_MISSING_FLOW: "ignore",
+        }
+    ):
+        yield
 
 
 def _is_healthy(port: int) -> bool:
