@@ -39,12 +39,19 @@ try:  # 0.2.0
     from tiering.ops.preload.reads import Index
     from tiering.plan.preload.habits import Habits
     from tiering.plan.preload.model import Model, Scores
-except ImportError:  # 0.3.0
-    from tiering.access.preload.model import Trained, deploy
-    from tiering.access.preload.plan.habits import Habits
-    from tiering.access.preload.plan.model import Model, Scores
-    from tiering.access.preload.reads import Index
-    from tiering.context import opened
+except ImportError:
+    try:  # 0.3.0
+        from tiering.access.preload.model import Trained, deploy
+        from tiering.access.preload.plan.habits import Habits
+        from tiering.access.preload.plan.model import Model, Scores
+        from tiering.access.preload.reads import Index
+        from tiering.context import opened
+    except ImportError:  # 0.4.0
+        from tiering.access.preload.model import TrainingResult as Trained, deploy
+        from tiering.access.preload.plan.habits import ReadHabits as Habits
+        from tiering.access.preload.plan.model import ModelScores as Scores, PreloadModel as Model
+        from tiering.access.preload.reads import HabitIndex as Index
+        from tiering.context import open_current_stores as opened
 
 now = datetime.now(UTC)
 trained = Trained(now, "CN", 9, "", Scores(200, 0.9, 0.5, 0.4), until=now.date())
