@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from statistics import mode
 
 from tiering.model import Column, Dataset
 from tiering.model.document_time import MICROS_PER
@@ -48,6 +49,18 @@ class ColumnComparison:
             for group in groups.values()
         )
 
+    def find_cleared(self, *, has_default: bool) -> list[int]:
+        """Return the positions of the values that became NULL or the default; none if the whole column was cleared."""
+        replaced = [position for position in self.changed if self.cells[position][0] is not None]
+        empty_hashes: set[int | None] = {None}
+        if has_default and replaced:
+            empty_hashes.add(mode(self.cells[position][1] for position in replaced))
+        cleared = [position for position in replaced if self.cells[position][1] in empty_hashes]
+        lost_hashes = {self.cells[position][0] for position in cleared}
+        if len(cleared) == self.value_count and len(lost_hashes) > 1:
+            return []
+        return cleared
+
     @property
     def is_bulk_update(self) -> bool:
         """Whether a few transactions changed rows systematically, and regardless of their age."""
@@ -67,6 +80,7 @@ class TableComparison:
         pairs: the sampled rows that still exist, each with its present version.
         default_hashes: of each new column's initial default.
         watches_updates: whether a bulk UPDATE is a sign of a migration, and not of a corrected load.
+        referring_columns: the names of the columns of foreign keys, each with whether it is `ON DELETE SET DEFAULT`.
     """
 
     state: MigrationState
@@ -78,6 +92,7 @@ class TableComparison:
     pairs: Sequence[tuple[SampledRow, SampledRow]]
     default_hashes: Mapping[int, int | None]
     watches_updates: bool
+    referring_columns: Mapping[str, bool]
 
     def find_changes(self) -> Iterator[ValueChange]:
         """Yield the changes of values, types and rows that are new or still open."""
@@ -172,7 +187,25 @@ class TableComparison:
         is_watched = self.watches_updates and field_id not in self.state.ignored
         # A value whose text changed although its row was not written has only been relabelled.
         is_written = all(self.pairs[position][0].xmin != self.pairs[position][1].xmin for position in values.changed)
-        return "was updated throughout the table" if is_watched and is_written and values.is_bulk_update else ""
+        if not (is_watched and is_written and values.is_bulk_update):
+            return ""
+        # Whole rows are left out, because triggers and generated columns follow the reference.
+        detached_rows = self._find_detached_rows()
+        other_cells = [cell for position, cell in enumerate(values.cells) if position not in detached_rows]
+        return "was updated throughout the table" if ColumnComparison(other_cells).is_bulk_update else ""
+
+    def _find_detached_rows(self) -> set[int]:
+        """Return the positions of the rows that have lost a reference, as they do when the referenced row is deleted.
+
+        That is no migration: `untier` applies the foreign key to the moved rows. Any key counts, because frameworks
+        such as Django set the NULLs themselves.
+        """
+        positions: set[int] = set()
+        for column in self.stored:
+            if column.name in self.referring_columns and column.field_id in self.facts.columns:
+                references = self._compare(column.field_id)
+                positions.update(references.find_cleared(has_default=self.referring_columns[column.name]))
+        return positions
 
 
 def spans_days(dataset: Dataset, sample: Sequence[SampledRow]) -> bool:

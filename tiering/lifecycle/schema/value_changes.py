@@ -101,6 +101,7 @@ def inspect_table(
             pairs=replace(sampler, uses_time=uses_time and not was_retyped).find(sample),
             default_hashes={c.field_id: table_facts.hash_initial_default(connection, c) for c in new_columns},
             watches_updates=bool(dataset.table) and spans_days(dataset.root, sample),
+            referring_columns=table_facts.read_referring_columns(connection, dataset),
         )
     state = _next_state(stores, dataset, comparison, has_lake_files=Tier.COLD in tiers)
     return TableEvidence(version, replace(state, horizon=horizon), new_sample)

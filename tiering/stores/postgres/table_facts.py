@@ -54,6 +54,14 @@ def read_facts(connection: Connection, dataset: Dataset, identity: str, stored: 
     return TableFacts(signature, identity, fetch_value(connection, f"SELECT {_FILE_NUMBER}", table), columns, types)
 
 
+def read_referring_columns(connection: Connection, dataset: Dataset) -> dict[str, bool]:
+    """Map each column of the hot table's foreign keys to whether its key is `ON DELETE SET DEFAULT`."""
+    statement = """SELECT attname, bool_or(confdeltype = 'd')
+                   FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
+                   WHERE conrelid = to_regclass(%s) AND contype = 'f' GROUP BY 1"""
+    return dict(fetch(connection, statement, (partitions.regclass(dataset.hot_table),)))
+
+
 def _comparable_text(value: sql.Composable, column: Column) -> sql.Composed:
     """Return a text of a value that the usual casts between types of its family preserve."""
     if column.kind in (Kind.TIMESTAMP, Kind.TIMESTAMPTZ, Kind.DATE):
