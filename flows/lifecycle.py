@@ -2,6 +2,7 @@
 
 All five run the same DAG for different transitions. For each dataset: prepare → plan → begin, and then for each group
 of due units seal → check → copy → verify → commit (`submit_move`). Small units share a group; a large unit has its own.
+tiering/lifecycle/runs/run.py decides that order, also for `tiering run`.
 
 A run ends as **Failed** if a unit or dataset failed; the message names them, and the others were still moved. It ends
 as **Quarantined**, a completed state, while a unit of its datasets is in quarantine and needs an operator. Otherwise
@@ -13,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any
 
@@ -22,14 +23,11 @@ from prefect.futures import PrefectFuture, as_completed, wait
 from pydantic import AwareDatetime
 
 from flows.runs import conclude_run, inherits_parameters, name_run, owner, run_now
-from tasks import artifacts, lifecycle, report
-from tasks.lifecycle import MoveGroup, Problems, check, commit, copy, group_of, reuse_stores, seal, verify
-from tasks.logs import is_self_explanatory
+from tasks.lifecycle import MoveGroup, check, choose_datasets, commit, copy, group_of, seal, verify
+from tasks.run_steps import TaskSteps, run_moves
 from tasks.runner import ThreadsOrDask, groups_at_once
-from tiering.model import Move, Plan, Receipt, Transition
+from tiering.model import Transition
 from tiering.model.results import MoveResult
-from tiering.model.space import BudgetWait
-from tiering.model.text import plural
 
 
 def submit_move(group: MoveGroup) -> PrefectFuture[Any]:
@@ -44,14 +42,17 @@ def submit_move(group: MoveGroup) -> PrefectFuture[Any]:
     return commit.submit(allow_failure(verified))
 
 
-def fan_out(groups: Sequence[MoveGroup], lanes: int, on_end: Callable[[MoveGroup], None]) -> None:
-    """Move `lanes` groups at a time. The next is submitted when one has ended, so that none is sealed while queued."""
-    queue, running = deque(groups), list[PrefectFuture[Any]]()
+def fan_out(groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
+    """Move several groups at a time. The next is submitted when one has ended, so that none is sealed while queued."""
+    lanes = groups_at_once()
+    queue = deque(groups)
+    running: list[PrefectFuture[Any]] = []
     try:
         while queue or running:
             while queue and len(running) < lanes:
                 running.append(submit_move(queue.popleft()))
-            running.remove(future := next(as_completed(running)))
+            future = next(as_completed(running))
+            running.remove(future)
             on_end(group_of(future.result(raise_on_failure=False)))
     except Exception:
         wait(running)  # leave no group sealed; a cancellation or Ctrl-C is not an Exception, and does not wait
@@ -74,7 +75,7 @@ def hot_to_warm(
         at: the time to plan for, with a time zone. Default: the run's scheduled start.
         dry_run: publish the plan, and change nothing.
     """
-    return _run_transitions((Transition.HOT_TO_WARM, Transition.MERGE), data_class, dataset, run_now(at), dry_run)
+    return _run_transition(Transition.HOT_TO_WARM, data_class, dataset, at, dry_run)
 
 
 @inherits_parameters
@@ -93,7 +94,7 @@ def compress(
         at: the time to plan for, with a time zone. Default: the run's scheduled start.
         dry_run: publish the plan, and change nothing.
     """
-    return _run_transitions((Transition.COMPRESS,), data_class, dataset, run_now(at), dry_run)
+    return _run_transition(Transition.COMPRESS, data_class, dataset, at, dry_run)
 
 
 @inherits_parameters
@@ -112,7 +113,7 @@ def warm_to_cold(
         at: the time to plan for, with a time zone. Default: the run's scheduled start.
         dry_run: publish the plan, and change nothing.
     """
-    return _run_transitions((Transition.WARM_TO_COLD,), data_class, dataset, run_now(at), dry_run)
+    return _run_transition(Transition.WARM_TO_COLD, data_class, dataset, at, dry_run)
 
 
 @inherits_parameters
@@ -131,7 +132,7 @@ def archive(
         at: the time to plan for, with a time zone. Default: the run's scheduled start.
         dry_run: publish the plan, and change nothing.
     """
-    return _run_transitions((Transition.ARCHIVE,), data_class, dataset, run_now(at), dry_run)
+    return _run_transition(Transition.ARCHIVE, data_class, dataset, at, dry_run)
 
 
 @inherits_parameters
@@ -150,112 +151,30 @@ def expire(
         at: the time to plan for, with a time zone. Default: the run's scheduled start.
         dry_run: publish the plan, and change nothing.
     """
-    return _run_transitions((Transition.EXPIRE,), data_class, dataset, run_now(at), dry_run)
+    return _run_transition(Transition.EXPIRE, data_class, dataset, at, dry_run)
 
 
-def _run_transitions(
-    transitions: Sequence[Transition], data_class: str | None, dataset: str | None, now: datetime, dry_run: bool
+def _run_transition(
+    transition: Transition, data_class: str | None, dataset: str | None, at: datetime | None, dry_run: bool
 ) -> MoveResult:
-    """Run the transitions for each dataset in turn. A dataset that fails does not stop the others."""
+    """Run the library's definition of a run, with `fan_out` for its groups."""
+    now = run_now(at)
     wait_seconds = time.time() - runtime.flow_run.scheduled_start_time.timestamp()
     get_run_logger().info("at %s, started %.1f s after it was scheduled", now.isoformat(), wait_seconds)
-    problems: Problems = {}
-    due: list[Move] = []
-    receipts: list[Receipt] = []
-    quarantined: list[str] = []
-    waits: list[BudgetWait] = []
-    datasets = lifecycle.choose_datasets(data_class, dataset)
+    datasets = choose_datasets(data_class, dataset)
     if not datasets:
         reason = f"nothing to do: no dataset of the class {data_class} moves between tiers"
         return conclude_run(MoveResult(reason), "Skipped")
-    for index, name in enumerate(datasets):
-        if name in problems:  # its store is down, and each attempt would be retried for minutes
-            continue
-        try:
-            with reuse_stores():
-                for plan in _plan_rounds(name, transitions, now, dry_run):
-                    due += plan.moves
-                    quarantined += report.quarantined_units(plan)
-                    get_run_logger().info("%s: %d due, %d stay", name, len(plan.moves), len(plan.stays))
-                    if plan.moves and not dry_run:
-                        receipts += _run_moves(plan, now, problems, waits, wait_seconds)
-        except Exception as exc:  # datasets are independent: report the failure at the end and continue
-            problems |= dict.fromkeys(
-                [name, *lifecycle.datasets_blocked_by(exc, name, datasets[index + 1 :])], str(exc)
-            )
-            if not is_self_explanatory(exc):
-                get_run_logger().exception("%s failed", name)
-    quarantined += [str(receipt.unit) for receipt in receipts if receipt.state.value == "QUARANTINED"]
-    done_count = sum(
-        state.value in ("COMMITTED", "RECLAIMED") for state in {r.unit: r.state for r in receipts}.values()
+    steps = TaskSteps(
+        name=runtime.flow_run.flow_name,
+        now=now,
+        owner=owner(),
+        # A run that is days late must not give its superseded copies an undo window that is already over.
+        moved_at=lambda: now if at else datetime.now(UTC),
+        move_groups=fan_out,
+        lanes=groups_at_once,
+        dry_run=dry_run,
+        wait_seconds=wait_seconds,
     )
-    summary = "dry run, nothing was changed" if dry_run else f"{plural(done_count, 'unit')} done"
-    quarantined = list(dict.fromkeys(quarantined))
-    if quarantined:
-        summary += f"; {len(quarantined)} in quarantine until `tiering release`: {lifecycle.abbreviate(quarantined)}"
-    summary += "".join(f"; {wait.dataset}: {wait.text}" for wait in waits if not wait.is_stalled)
-    problems = {wait.dataset: wait.text for wait in waits if wait.is_stalled} | problems
-    result = MoveResult(summary, done_count, problems, tuple(due), tuple(receipts), tuple(quarantined), tuple(waits))
-    return conclude_run(result, "Quarantined" if quarantined else "Completed")
-
-
-def _plan_rounds(dataset: str, transitions: Sequence[Transition], now: datetime, dry_run: bool) -> Iterator[Plan]:
-    """Plan each round once the one before has moved. A dry run shows all rounds in one plan."""
-    rounds = lifecycle.transition_rounds(dataset, transitions)
-    # A copy: Prefect tracks results by identity, and would draw an edge to each dataset across the others' labels.
-    name = dataset.encode().decode()
-    prepared = []
-    if not dry_run:
-        prepared.append(lifecycle.prepare_dataset(name, now, owner(), return_state=True))
-        prepared[0].result()  # raises its error
-    show: Callable[[str, Plan], None] = report.show_plan if dry_run else report.show_stays
-    for steps in [sum(rounds, ())] if dry_run else rounds:
-        plan = lifecycle.plan_moves(name, now, steps, warns=dry_run, wait_for=prepared)
-        show(runtime.flow_run.flow_name, plan)
-        yield plan
-
-
-def _run_moves(
-    plan: Plan, now: datetime, problems: Problems, waits: list[BudgetWait], wait_seconds: float
-) -> list[Receipt]:
-    """Run the plan's moves, several groups in parallel, and add the failures to `problems`."""
-    began = time.monotonic()
-    # The undo window starts now. A run that is days late must not give its superseded copies an expired window.
-    since = now if runtime.flow_run.parameters.get("at") else datetime.now(UTC)
-    lanes = groups_at_once()
-    failures: Problems = {}
-    move_ids: list[int] = []
-    on_group_end, moving_seconds = _track_progress(plan, failures), 0.0
-    for groups in lifecycle.begin_waves(plan, since, owner(), lanes, waits):
-        submitted_at = time.monotonic()
-        fan_out(groups, lanes, on_group_end)
-        moving_seconds += time.monotonic() - submitted_at
-        move_ids += [move_id for group in groups for move_id in group.units]
-        problems.update(failures)
-    recording_seconds = time.monotonic() - began - moving_seconds
-    receipts, space = lifecycle.take_receipts(move_ids)
-    seconds = {
-        "waiting for a worker": wait_seconds,
-        "recording the plan": recording_seconds,
-        "moving": moving_seconds,
-        "database and S3 time, summed over all units": sum(receipt.seconds for receipt in receipts),
-    }
-    report.show_receipts(runtime.flow_run.flow_name, plan.dataset, receipts, failures, seconds, space)
-    return receipts
-
-
-def _track_progress(plan: Plan, problems: Problems) -> Callable[[MoveGroup], None]:
-    """Publish a progress bar. Return a function that advances it by an ended group and collects its failed units."""
-    done_count, total = 0, len(plan.moves)
-    key = artifacts.artifact_key(runtime.flow_run.flow_name, plan.dataset, "progress")
-    advance = artifacts.start_progress(key, f"{plan.dataset}: {plural(total, 'unit')}")
-
-    def on_group_end(group: MoveGroup) -> None:
-        nonlocal done_count
-        problems.update(group.failed)
-        for unit, reason in group.leased.items():
-            get_run_logger().info("%s is leased by another run: %s", unit, reason)
-        done_count += group.size
-        advance(done_count, total)
-
-    return on_group_end
+    result = run_moves(steps, transition, datasets)
+    return conclude_run(result, "Quarantined" if result.quarantined else "Completed")

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeAlias
 
@@ -13,26 +12,19 @@ from prefect.states import Completed, Failed
 from tasks import report
 from tasks.options import EFFECT, PLAN
 from tasks.stores import open_task_stores
-from tiering.context import load_policies, select_datasets
-from tiering.context import reuse_stores as reuse_stores
-from tiering.errors import StoreUnavailable
+from tiering import context
+from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveGroup as MoveGroup
-from tiering.lifecycle.plan.steps import MoveStep, StepFailed, group_moves
+from tiering.lifecycle.plan.steps import MoveStep, StepFailed
 from tiering.lifecycle.plan.steps import group_of as group_of
 from tiering.model import Plan, Receipt, Transition
 from tiering.model.space import BudgetWait, SpaceUsage
+from tiering.model.text import abbreviate as abbreviate
 from tiering.model.text import plural
-from tiering.policy.kinds import rules_of
-from tiering.policy.usage import MONGODB
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.lifecycle.steps import GroupOutcome
-
-NAMED_MAX = 5
-
-Problems = dict[str, str]
-"""Error messages by unit or dataset name."""
 
 Upstream: TypeAlias = Any
 """A step's input: a `MoveGroup`, or the step before in `allow_failure`, which resolves to its group or error."""
@@ -40,60 +32,30 @@ Upstream: TypeAlias = Any
 
 @task(name="choose datasets", task_run_name="choose datasets", **PLAN)
 def choose_datasets(data_class: str | None, dataset: str | None) -> tuple[str, ...]:
-    """Return the names of the datasets that a run covers; none for a class whose datasets never move.
-
-    Without MongoDB, a run that also covers tables or files leaves out the datasets of documents.
-    """
+    """Return the names of the datasets that a run covers; none for a class whose datasets never move."""
     settings = load_settings()
-    policies = load_policies(settings.policies)
-    if dataset is None and any(
-        item.name == data_class and not policies.of_class(item.name) for item in policies.classes
-    ):
-        return ()
-    datasets = select_datasets(policies, dataset, data_class)
-    documents = [] if settings.hot_mongo_url else [d.name for d in datasets if MONGODB in rules_of(d).needs]
-    if not 0 < len(documents) < len(datasets):
-        return tuple(d.name for d in datasets)
-    get_run_logger().warning("left out, because TIERING_HOT_MONGO_URL is not set: %s", ", ".join(documents))
-    return tuple(d.name for d in datasets if d.name not in documents)
-
-
-def transition_rounds(dataset: str, transitions: Sequence[Transition]) -> list[tuple[Transition, ...]]:
-    """List the transitions that a run plans for a dataset, one round after the other."""
-    from tiering.lifecycle.plan.moves import plan_rounds
-
-    [definition] = (d for d in select_datasets(load_policies(load_settings().policies), dataset) if d.name == dataset)
-    return plan_rounds(definition, transitions)
-
-
-def datasets_blocked_by(error: Exception, dataset: str, other_names: Sequence[str]) -> list[str]:
-    """List the other datasets that would meet the same error: a server is down that the same kind of dataset needs."""
-    if not (isinstance(error, StoreUnavailable) and error.store):
-        return []
-    forms = {spec.name: spec.form for spec in load_policies(load_settings().policies).datasets}
-    return [name for name in other_names if forms.get(name) is forms.get(dataset)]
+    policies = context.load_policies(settings.policies)
+    datasets = context.choose_datasets(policies, data_class, dataset, has_mongo=bool(settings.hot_mongo_url))
+    # Copies: Prefect tracks results by identity, and would draw an edge to each task that takes one of the names.
+    return tuple(chosen.name.encode().decode() for chosen in datasets)
 
 
 @task(name="prepare dataset", task_run_name="prepare {dataset}", **EFFECT)
 def prepare_dataset(dataset: str, now: datetime, owner: str) -> None:
     """Create the dataset's supporting tables and finish what a crashed run left incomplete."""
-    from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import install
-    from tiering.lifecycle.retention import unusual_expiry
+    from tiering.lifecycle.install import install_schemas
+    from tiering.lifecycle.runs import in_place
 
     with open_task_stores() as stores:
-        install.install_schemas(stores)
-        definition = lifecycle.require_dataset(stores, dataset)
-        install.install_dataset(stores, definition)
-        install.prepare_units(stores, definition, now)
-        unusual_expiry.record_retention(stores, definition)
-        lifecycle.finish_interrupted_moves(stores, definition, now, owner)
-        if warning := lifecycle.check_conflicts(stores, definition, now, owner):
-            get_run_logger().warning(warning)
+        install_schemas(stores)  # a command asks for `tiering install`, but nobody is there to answer a schedule
+        if warning := in_place.prepare_dataset(stores, dataset, now, owner):
+            get_run_logger().warning("%s", warning)
 
 
 @task(name="plan moves", task_run_name="plan {dataset}", **PLAN)
-def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], warns: bool = False) -> Plan:
+def plan_moves(
+    dataset: str, now: datetime, transitions: Sequence[Transition], late_rows: LateRows, warns: bool = False
+) -> Plan:
     """Plan the moves that are due. Read-only. With `warns`, log a warning if the stores have diverged."""
     from tiering.lifecycle import api as lifecycle
     from tiering.lifecycle.integrity import marks
@@ -101,20 +63,19 @@ def plan_moves(dataset: str, now: datetime, transitions: Sequence[Transition], w
     with open_task_stores() as stores:
         if warns:
             marks.warn_if_diverged(stores)
-        return lifecycle.plan_dataset(stores, lifecycle.require_dataset(stores, dataset), now, transitions)
+        return lifecycle.plan_dataset(stores, lifecycle.require_dataset(stores, dataset), now, transitions, late_rows)
 
 
 @task(name="begin moves", task_run_name="begin moves of {plan.dataset}", **EFFECT)
 def begin_moves(plan: Plan, now: datetime, owner: str, lanes: int) -> list[MoveGroup]:
     """Record the plan's moves that fit into the budgets, and return them in groups for that many parallel `lanes`."""
-    from tiering.lifecycle.retention import unusual_expiry
-    from tiering.lifecycle.space.budget import begin_wave
+    from tiering.lifecycle.runs import in_place
 
     with open_task_stores() as stores:
-        wave = begin_wave(stores, plan)
-        if warning := unusual_expiry.format_warning(stores, [*wave.values()]):
-            get_run_logger().warning("%s", warning)
-    return [MoveGroup({wave[move]: move.unit for move in moves}, now, owner) for moves in group_moves([*wave], lanes)]
+        groups, warning = in_place.begin_groups(stores, plan, now, owner, lanes)
+    if warning:
+        get_run_logger().warning("%s", warning)
+    return groups
 
 
 @task(name="defer moves", task_run_name="defer moves of {plan.dataset}", **EFFECT)
@@ -126,19 +87,6 @@ def defer_moves(plan: Plan) -> BudgetWait:
         wait = record_wait(stores, plan)
     get_run_logger().warning("%s: %s", wait.dataset, wait.text)
     return wait
-
-
-def begin_waves(
-    plan: Plan, now: datetime, owner: str, lanes: int, waits: list[BudgetWait]
-) -> Iterator[list[MoveGroup]]:
-    """Begin each wave when the caller has run the one before. If moves remain, append the reason to `waits`."""
-    plan = replace(plan, stays=())
-    while plan.moves and (groups := begin_moves(plan, now, owner, lanes)):
-        yield groups
-        begun_units = {unit for group in groups for unit in group.units.values()}
-        plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit not in begun_units))
-    if plan.moves:
-        waits.append(defer_moves(plan))
 
 
 def _task_run_namer(step: MoveStep) -> Callable[..., str]:
@@ -211,18 +159,13 @@ def _group_after(group: MoveGroup, outcome: GroupOutcome) -> MoveGroup:
     return group.after_step(outcome.remaining, outcome.failed, outcome.leased)
 
 
-def abbreviate(names: Sequence[str]) -> str:
-    """List the first few names, for a state's message."""
-    return ", ".join(names[:NAMED_MAX]) + (", …" if len(names) > NAMED_MAX else "")
-
-
 @task(name="take receipts", **PLAN)
 def take_receipts(move_ids: Sequence[int]) -> tuple[list[Receipt], SpaceUsage | None]:
     """Read the result or the progress of one dataset's moves, in the given order, and its disk space after them."""
-    from tiering.lifecycle import api as lifecycle
+    from tiering.lifecycle.runs import in_place
     from tiering.lifecycle.space.reclaim import read_usage
 
     with open_task_stores() as stores:
-        receipts = lifecycle.read_receipts(stores, move_ids)
+        receipts = in_place.take_receipts(stores, move_ids)
         dataset = stores.policies.dataset(receipts[0].unit.dataset) if receipts else None
         return receipts, read_usage(stores, dataset) if dataset else None

@@ -6,38 +6,33 @@ The names, parameters and results in this module are stable. The other modules o
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from prefect import State, Task, allow_failure, get_run_logger, runtime, task
 
-from tasks import lifecycle, report
-from tasks.lifecycle import NAMED_MAX, check, commit, copy, group_of, seal, verify
+from tasks import lifecycle
+from tasks.lifecycle import check, commit, copy, group_of, seal, verify
 from tasks.options import EFFECT, ONCE
+from tasks.run_steps import TaskSteps
 from tasks.stores import open_task_stores
 from tiering import errors
-from tiering.context import reuse_stores, select_datasets
+from tiering.context import load_policies, reuse_stores, select_datasets, select_families
+from tiering.lifecycle.plan.moves import FLOW_TRANSITIONS, LEAVING_HOT, plan_rounds
+from tiering.lifecycle.plan.run_report import RunReport
 from tiering.lifecycle.plan.steps import MoveGroup
 from tiering.lifecycle.plan.verdicts import TimeRange, Verdict, require_zone
-from tiering.model import Receipt, Transition
-from tiering.model.space import BudgetWait
-from tiering.model.text import plural
+from tiering.lifecycle.runs.run import MoveRun
+from tiering.model import Dataset, Receipt, Transition
+from tiering.model.text import abbreviate, plural
+from tiering.settings import load_settings
 
 if TYPE_CHECKING:
     from tiering.ingest.files.api import LoadedFile
 
 __all__ = ["Verdict", "flow_result", "load_file", "move_range", "run_checkpoint"]
-
-TRANSITIONS = {
-    "hot-to-warm": (Transition.HOT_TO_WARM, Transition.MERGE),
-    "compress": (Transition.COMPRESS,),
-    "warm-to-cold": (Transition.WARM_TO_COLD,),
-    "archive": (Transition.ARCHIVE,),
-    "expire": (Transition.EXPIRE,),
-}
-"""What the move flow of each name does."""
 
 PAUSE_SECONDS_MAX = 30
 WAIT_SECONDS_MAX = 6 * 3600
@@ -115,7 +110,8 @@ def run_checkpoint(
 
     span, now = TimeRange(begin, end), _now(at)
     with reuse_stores():
-        _move_due_units((seal, check), dataset, TRANSITIONS["hot-to-warm"], span, now, [])
+        members = [member for member in _family_of(dataset) if member.name == dataset]
+        _move_due_units(_task_steps("range-checkpoint", now, (seal, check)), members, [LEAVING_HOT], span)
         with open_task_stores() as stores:
             return api.read_verdict(stores, api.require_dataset(stores, dataset), span, now)
 
@@ -132,6 +128,7 @@ def move_range(
     """Move the units of `[begin, end)` that are due for a transition, and return a receipt for each.
 
     It runs the checkpoint if that has not happened, and leaves out units that are already in quarantine.
+    A table moves with its parents and children.
 
     Args:
         begin: with a time zone, like `end`. Omit both for the whole dataset.
@@ -144,24 +141,19 @@ def move_range(
     Raises:
         TieringError: a unit failed, or its wait for a budget needs a person. The others were still moved.
     """
-    if transition not in TRANSITIONS:
-        hint = f"Use one of {', '.join(TRANSITIONS)}."
+    if transition not in FLOW_TRANSITIONS:
+        hint = f"Use one of {', '.join(FLOW_TRANSITIONS)}."
         raise errors.BadArgument("move", dataset, f"the transition is {transition!r}", hint)
-    span, now, began = TimeRange(begin, end), _now(at), time.monotonic()
+    span = TimeRange(begin, end)
+    steps = _task_steps(f"range-{transition}", _now(at), (seal, check, copy, verify, commit))
+    family = _family_of(dataset)
     with reuse_stores():
-        steps, rounds = (
-            (seal, check, copy, verify, commit),
-            lifecycle.transition_rounds(dataset, TRANSITIONS[transition]),
-        )
-        waits: list[BudgetWait] = []
-        move_ids = [move_id for batch in rounds for move_id in _move_due_units(steps, dataset, batch, span, now, waits)]
-        receipts, space = lifecycle.take_receipts(move_ids) if move_ids else ([], None)
-    if receipts:
-        report.show_receipts(f"range-{transition}", dataset, receipts, {}, {"in all": time.monotonic() - began}, space)
-    for wait in waits:
+        report = _move_due_units(steps, family, plan_rounds(family[0], FLOW_TRANSITIONS[transition]), span)
+    for wait in report.waits:
         if wait.is_stalled:
             raise errors.TieringError("move", dataset, wait.text)
-    return receipts
+    # Read again, because another run may have finished a move that this one began.
+    return lifecycle.take_receipts(sorted(report.move_ids))[0] if report.move_ids else []
 
 
 def _now(at: datetime | None) -> datetime:
@@ -169,39 +161,42 @@ def _now(at: datetime | None) -> datetime:
     return datetime.fromtimestamp(at.timestamp(), UTC) if at else datetime.now(UTC)
 
 
-def _move_due_units(
-    steps: Sequence[Task[..., Any]],
-    dataset: str,
-    transitions: Sequence[Transition],
-    span: TimeRange,
-    now: datetime,
-    waits: list[BudgetWait],
-) -> list[int]:
-    """Take the range's due units through the steps, waiting for those that another run has leased. Return move ids."""
+def _family_of(dataset: str) -> list[Dataset]:
+    return select_families(load_policies(load_settings().policies), lifecycle.choose_datasets(None, dataset))
+
+
+def _task_steps(name: str, now: datetime, move_steps: Sequence[Task[..., Any]]) -> TaskSteps:
+    def move_groups(groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
+        for group in groups:
+            on_end(_run_steps(move_steps, group))
+
     owner = f"{runtime.flow_run.name or runtime.task_run.name} ({runtime.flow_run.id or runtime.task_run.id})"
-    lifecycle.choose_datasets(None, dataset)
-    lifecycle.prepare_dataset(dataset, now, owner)
-    move_ids: set[int] = set()
-    pause, waited = 1, 0
+    return TaskSteps(name, now, owner, moved_at=lambda: now, move_groups=move_groups)
+
+
+def _move_due_units(
+    steps: TaskSteps, members: Sequence[Dataset], rounds: Sequence[tuple[Transition, ...]], span: TimeRange
+) -> RunReport:
+    """Run the rounds for the range's units, and repeat them while another run has leased one."""
+    run = MoveRun(steps, includes=span.touches)
+    pause_seconds = 1
+    waited_seconds = 0
     while True:
-        plan = span.limit_plan(lifecycle.plan_moves(dataset, now, transitions))
-        outcomes: list[MoveGroup] = []
-        for groups in lifecycle.begin_waves(plan, now, owner, 1, waits):
-            move_ids.update(move_id for group in groups for move_id in group.units)
-            outcomes += [_run_steps(steps, group) for group in groups]
-        if failures := [error for group in outcomes for error in group.failed.values()]:
-            cause = f"{plural(len(failures), 'unit')} failed: {'; '.join(text[:400] for text in failures[:NAMED_MAX])}"
-            raise errors.TieringError("move", dataset, cause)
-        leased = [unit for group in outcomes for unit in group.leased]
-        leased += [str(stay.unit) for stay in plan.stays if stay.reasons[0].code == "leased"]
-        if not leased:
-            return sorted(move_ids)
-        if waited >= WAIT_SECONDS_MAX:
-            cause = f"{lifecycle.abbreviate(leased)} still leased by another run after {waited // 3600} hours"
-            raise errors.LeaseHeld("move", dataset, cause, "`tiering explain` names that run.")
-        get_run_logger().info("waiting for another run that has leased %s", lifecycle.abbreviate(leased))
-        time.sleep(pause)
-        pause, waited = min(2 * pause, PAUSE_SECONDS_MAX), waited + pause
+        run.run_family(members, rounds)
+        if failures := [text[:400] for text in run.report.problems.values()]:
+            cause = f"{plural(len(failures), 'unit')} failed: {abbreviate(failures)}"
+            raise errors.TieringError("move", members[0].name, cause)
+        if not run.report.leased:
+            return run.report
+        leased = abbreviate(list(run.report.leased))
+        if waited_seconds >= WAIT_SECONDS_MAX:
+            cause = f"{leased} still leased by another run after {waited_seconds // 3600} hours"
+            raise errors.LeaseHeld("move", members[0].name, cause, "`tiering explain` names that run.")
+        get_run_logger().info("waiting for another run that has leased %s", leased)
+        run.report.leased.clear()
+        time.sleep(pause_seconds)
+        waited_seconds += pause_seconds
+        pause_seconds = min(2 * pause_seconds, PAUSE_SECONDS_MAX)
 
 
 def _run_steps(steps: Sequence[Task[..., Any]], group: MoveGroup) -> MoveGroup:

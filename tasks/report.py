@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from tiering.lifecycle.sweep import SweepResult
 
 STAYS_MAX = 50
-NEED_ATTENTION = ("quarantined", "overlap", "leased", "held")
+NEED_ATTENTION = ("quarantined", "overlap", "leased", "held", "family")
 """Reasons that waiting alone may not resolve."""
 
 
@@ -58,11 +58,6 @@ def show_stays(flow_name: str, plan: Plan) -> None:
     note = "" if len(plan.stays) <= STAYS_MAX else f"; {STAYS_MAX} shown"
     text = f"{plural(len(plan.stays), 'unit stays', 'units stay')}{note}: {summary}."
     publish_table(rows, artifact_key(flow_name, plan.dataset, "stays"), text)
-
-
-def quarantined_units(plan: Plan) -> tuple[str, ...]:
-    """List the units that an earlier run quarantined."""
-    return tuple(str(stay.unit) for stay in plan.stays if any(r.code == "quarantined" for r in stay.reasons))
 
 
 def show_receipts(

@@ -7,9 +7,10 @@ and drivers to load.
 from __future__ import annotations
 
 import functools
+import logging
 import math
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from datetime import timedelta
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
     from tiering.policy.lint import Check, LintFinding
     from tiering.settings import Settings
     from tiering.stores.opening import Stores
+
+log = logging.getLogger(__name__)
 
 _current_stores: ContextVar[Stores | None] = ContextVar("stores", default=None)
 _idle_stores: ContextVar[_IdleStores | None] = ContextVar("kept_stores", default=None)
@@ -167,3 +170,33 @@ def select_datasets(policies: Policies, dataset: str | None = None, data_class: 
         hint = f"Tiered datasets: {names}." if tiered else "The policy file has none; see `tiering policies lint`."
         raise errors.BadArgument("choose datasets", subject, "no such tiered dataset", hint)
     return selection
+
+
+def choose_datasets(
+    policies: Policies, data_class: str | None, dataset: str | None, *, has_mongo: bool
+) -> list[Dataset]:
+    """List the datasets that a run covers; none for a class whose datasets never move.
+
+    Without MongoDB, a run that also covers tables or files leaves out the collections, with a warning.
+
+    Raises:
+        BadArgument: there is no such class or dataset, or the dataset belongs to another class.
+    """
+    from tiering.policy.kinds import rules_of
+    from tiering.policy.usage import MONGODB
+
+    idle_classes = [policy.name for policy in policies.classes if not policies.of_class(policy.name)]
+    if dataset is None and data_class in idle_classes:
+        return []
+    selection = select_datasets(policies, dataset, data_class)
+    collection_names = [chosen.name for chosen in selection if MONGODB in rules_of(chosen).needs]
+    if has_mongo or len(collection_names) in (0, len(selection)):
+        return selection
+    log.warning("left out, because TIERING_HOT_MONGO_URL is not set: %s", ", ".join(collection_names))
+    return [chosen for chosen in selection if chosen.name not in collection_names]
+
+
+def select_families(policies: Policies, names: Collection[str]) -> list[Dataset]:
+    """List the named datasets with all their parents and children, parents first."""
+    root_names = {dataset.root.name for dataset in policies.datasets if dataset.name in names}
+    return [dataset for dataset in policies.datasets if dataset.root.name in root_names]

@@ -41,7 +41,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
             instants=[first.isoformat(), NOW.isoformat()],
             servers=[server.pid, postgres.pid],
         )
-    assert found["told"] == f"{units} units done", found["told"]
+    assert found["told"].startswith(f"{units} units done"), found["told"]
     own, servers = found["seconds"] / units, found["server_seconds"] / units
     shares = f"{own:.3f} s the run's process, {servers:.3f} s Prefect's server and PostgreSQL"
     note = f"hot → warm, {units} days of {MINUTES * bars.SYMBOLS:,} bars: {shares}"

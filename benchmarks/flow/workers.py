@@ -44,7 +44,7 @@ def run(ground: BenchmarkContext) -> Iterator[Row]:
                 found = ground.child(
                     "backlog", environment=variables, dataset=DATASET, now=NOW.isoformat(), processes=processes
                 )
-            assert found["message"] == f"{UNITS} units done", found["message"]
+            assert found["message"].startswith(f"{UNITS} units done"), found["message"]
             busy = sum(found["cpu"].values()) / found["seconds"]
             shares = ", ".join(f"{process} {seconds:.1f}" for process, seconds in found["cpu"].items())
             note = f"{rows:,} bars; {busy:.1f} of {os.cpu_count()} cores busy; CPU seconds: {shares}"

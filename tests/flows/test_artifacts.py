@@ -72,7 +72,7 @@ def test_commands_in_a_quarantine_artifact_release_the_unit(world: InstalledTabl
     typed(plain, fresh_settings)
     assert run(hot_to_warm, dataset="market_bars").name == "Quarantined", "its checkpoint is tried again, and fails"
     typed(forced, fresh_settings)
-    assert run(hot_to_warm, dataset="market_bars").message == "1 unit done"
+    assert run(hot_to_warm, dataset="market_bars").message.startswith("1 unit done; hot-to-warm: ")
 
 
 def test_artifacts_link_to_data_docs(world: InstalledTable, monkeypatch: pytest.MonkeyPatch) -> None:

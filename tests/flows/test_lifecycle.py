@@ -41,7 +41,8 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: InstalledTable) -> None
     rows = world.rows()
 
     ended = run(hot_to_warm, dataset=BARS)
-    assert (ended.is_completed(), ended.message) == (True, "3 units done")
+    assert ended.is_completed()
+    assert ended.message == "3 units done; hot-to-warm: 3 units of market_bars, 2014-06-13 … 2024-05-21"
     shown = artifact("hot-to-warm-market-bars")
     assert {row["state"] for row in shown} == {"COMMITTED"}
     assert [row["rows"] for row in shown] == [60, 60, 60]
@@ -50,9 +51,9 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: InstalledTable) -> None
     assert artifact("hot-to-warm-market-bars-stays")[0]["why"].startswith("young: ")
     assert world.rows() == rows
 
-    assert run(compress, data_class="market_data").message == "1 unit done"
-    assert run(expire, data_class="market_data", dataset=BARS).message == "1 unit done"
-    assert run(warm_to_cold, dataset=BARS).message == "1 unit done"
+    assert run(compress, data_class="market_data").message.startswith("1 unit done; compress: ")
+    assert run(expire, data_class="market_data", dataset=BARS).message.startswith("1 unit done; expire: ")
+    assert run(warm_to_cold, dataset=BARS).message.startswith("1 unit done; warm-to-cold: ")
     (shown,) = artifact("warm-to-cold-market-bars")
     assert shown["bytes before"] > 0 < shown["bytes after"]
     assert [unit.tier for unit in world.stores.ledger.units(BARS)] == [Tier.EXPIRED, Tier.COLD, Tier.WARM]
@@ -87,15 +88,16 @@ def test_document_table_and_file_classes_use_the_same_flows(world: InstalledTabl
             install.install_dataset(world.stores, dataset)
         seed(world.stores, NOW, SeedScale(symbols=2, days=1, seed=3), data_class=name)
     for name in ("news_data", "user_data"):
-        assert run(hot_to_warm, data_class=name).message == "3 units done"
-        assert run(warm_to_cold, data_class=name).message == "1 unit done"
-        assert run(expire, data_class=name).message == "1 unit done"
+        assert run(hot_to_warm, data_class=name).message.startswith("3 units done; hot-to-warm: ")
+        assert run(warm_to_cold, data_class=name).message.startswith("1 unit done; warm-to-cold: ")
+        assert run(expire, data_class=name).message.startswith("1 unit done; expire: ")
         assert run(hot_to_warm, data_class=name).message == "0 units done"
     assert {row["state"] for row in artifact("warm-to-cold-user-activity")} == {"COMMITTED"}
     ended = run(archive, dataset="chart_images")
-    assert (ended.is_completed(), ended.message) == (True, "3 units done")
+    assert ended.is_completed()
+    assert ended.message.startswith("3 units done; archive: ")
     assert run(archive, dataset="chart_images").message == "0 units done"
-    assert run(expire, dataset="chart_images").message == "1 unit done"
+    assert run(expire, dataset="chart_images").message.startswith("1 unit done; expire: ")
 
 
 @pytest.mark.slow
@@ -130,7 +132,7 @@ def test_dry_run_needs_no_write_privilege(
             monkeypatch.setenv(name, value)
         ended = run(hot_to_warm, dataset=BARS, dry_run=True)
         assert ended.is_completed(), ended.message
-        assert ended.message == "dry run, nothing was changed"
+        assert ended.message == "2 moves due; dry run, nothing was changed"
         assert [row["unit"] for row in artifact("hot-to-warm-market-bars-plan")] == [
             str(Unit(BARS, days_ago(days), days_ago(days - 1))) for days in (800, 30)
         ]
@@ -150,7 +152,7 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: Installed
 
     ended = run(hot_to_warm, dataset=BARS)
     assert (ended.is_completed(), ended.name) == (True, "Quarantined")
-    assert ended.message == f"1 unit done; 1 in quarantine until `tiering release`: {unit}"
+    assert ended.message.startswith(f"1 unit done; 1 in quarantine until `tiering release`: {unit}; hot-to-warm: ")
     told = artifact("quarantine-market-bars-2024-05-21-g1")
     assert "3 violations" in told
     assert "symbol=S1" in told
@@ -162,7 +164,7 @@ def test_a_bad_unit_is_quarantined_visibly_until_it_is_released(world: Installed
         f"0 units done; 1 in quarantine until `tiering release`: {unit}",
     )
     lifecycle.release_unit(world.stores, unit, "test", "checked against the exchange")
-    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
+    assert run(hot_to_warm, dataset=BARS).message.startswith("1 unit done; hot-to-warm: ")
 
 
 @pytest.mark.slow
@@ -205,7 +207,7 @@ def test_transient_error_is_retried(world: InstalledTable) -> None:
     for days in (30, 0):
         world.insert_day(days_ago(days))
     refuse_unit(world, days_ago(30), "57P03", times=1)
-    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
+    assert run(hot_to_warm, dataset=BARS).message.startswith("1 unit done; hot-to-warm: ")
 
 
 @pytest.mark.slow
@@ -304,7 +306,7 @@ def test_hot_to_warm_merges_a_late_row(world: InstalledTable) -> None:
         world.insert_day(days_ago(days))
     run(hot_to_warm, dataset=BARS)
     world.insert_day(days_ago(30), symbols=1, minutes=1, source="late")
-    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
+    assert run(hot_to_warm, dataset=BARS).message.startswith("1 unit done; merge: ")
     assert [(transition, state) for _, transition, state in states(world)] == [
         ("hot-to-warm", "COMMITTED"),
         ("merge", "COMMITTED"),
@@ -321,7 +323,7 @@ def test_warm_to_cold_alone_takes_a_hot_unit_to_the_lake(world, monkeypatch, tmp
         world.insert_day(days_ago(days))
     rows = world.rows()
     assert run(hot_to_warm, dataset=BARS).message == "0 units done"
-    assert run(warm_to_cold, dataset=BARS).message == "1 unit done"
+    assert run(warm_to_cold, dataset=BARS).message.startswith("1 unit done; warm-to-cold: ")
     assert [unit.tier for unit in world.stores.ledger.units(BARS)] == [Tier.COLD]
     assert world.rows() == rows
 
@@ -343,4 +345,4 @@ def test_a_run_ends_when_its_budget_is_used_up_and_fails_if_that_lasts(
     assert str(ended.message).startswith("1 unit done; market_bars: 1 unit waits")
     assert run(compress, dataset=BARS, at=days_ago(-6)).is_failed()
     run(sweep, at=days_ago(-6))
-    assert run(compress, dataset=BARS, at=days_ago(-6)).message == "1 unit done"
+    assert run(compress, dataset=BARS, at=days_ago(-6)).message.startswith("1 unit done; compress: ")

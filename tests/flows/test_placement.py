@@ -61,7 +61,7 @@ def test_without_redis_a_run_completes_and_changes_nothing(
     ended = run(placement, dataset=BARS)
     assert (ended.is_completed(), ended.message) == (True, "0 dates changed")
     assert {row["does"] for row in artifact("placement-market-bars")} == {"unknown", "none"}
-    assert run(hot_to_warm, dataset=BARS).message == "1 unit done"
+    assert run(hot_to_warm, dataset=BARS).message.startswith("1 unit done; hot-to-warm: ")
 
 
 @pytest.mark.slow

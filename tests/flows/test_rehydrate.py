@@ -19,7 +19,7 @@ def test_cold_days_are_compacted_and_rehydrated(world: InstalledTable) -> None:
     for age in (802, 801, 0):
         world.insert_day(days_ago(age))
     for flow in (hot_to_warm, warm_to_cold):
-        assert run(flow, dataset=BARS).message == "2 units done"
+        assert run(flow, dataset=BARS).message.startswith(f"2 units done; {flow.name}: ")
     assert run(compact, dataset=BARS, dry_run=True).message == "2 files would become 1"
     assert run(compact, dataset=BARS).message == "2 files became 1"
     assert [row["files"] for row in artifact("compact-all")] == [2]

@@ -75,7 +75,8 @@ def test_archived_files_are_restored_on_request_and_reported(
     files: InstalledFiles, capsys: pytest.CaptureFixture[str]
 ) -> None:
     state = run(archive, dataset="charts")
-    assert (state.name, state.message) == ("Completed", "1 unit done")
+    assert state.name == "Completed"
+    assert state.message.startswith("1 unit done; archive: ")
     assert files.classes() == {"old1": "DEEP_ARCHIVE", "old2": "DEEP_ARCHIVE", "new": "STANDARD"}
     assert run(archive, dataset="charts").message == "0 units done"
 

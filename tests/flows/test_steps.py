@@ -151,7 +151,7 @@ def test_at_most_fan_out_groups_are_sealed_and_a_blocked_group_stops_no_other(wo
         )
     at_state(world, "COPIED", f"NEW.begin_at = '{days[0]}'", WAIT_FOR_TWO_COMMITS)
     ended = run(hot_to_warm, dataset="market_bars")
-    assert ended.message == "3 units done"
+    assert ended.message.startswith("3 units done; hot-to-warm: ")
     assert chains(ended.state_details.flow_run_id, 3) == [chain()] * 3
     runs = {one["name"]: one for one in task_runs(ended.state_details.flow_run_id, 20)}
     second_committed = datetime.fromisoformat(runs["commit market_bars/2024-05-20"]["end_time"])
@@ -184,7 +184,7 @@ def test_a_signal_ends_the_run_after_its_current_step(
     finally:
         stop_process(process, signal.SIGKILL, 10.0)
     assert ask(world, "SELECT state FROM tiering.move") in ([("SEALED",)], [("COPIED",)])
-    assert run(hot_to_warm, dataset="market_bars").message == "1 unit done"
+    assert run(hot_to_warm, dataset="market_bars").message.startswith("1 unit done; hot-to-warm: ")
 
 
 def test_stores_are_reused_by_one_caller_at_a_time_until_an_error_or_a_change(

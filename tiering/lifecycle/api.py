@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
-from functools import partial
 from itertools import islice
-from multiprocessing.pool import ThreadPool
 
 from tiering import errors
 from tiering.lifecycle.cancel import cancel_if_abandoned, find_emptied_moves
@@ -26,7 +24,7 @@ from tiering.lifecycle.planning.survey import require_dataset as require_dataset
 from tiering.lifecycle.planning.survey import survey_dataset as survey_dataset
 from tiering.lifecycle.retention import unusual_expiry
 from tiering.lifecycle.rows.return_rows import resume_return
-from tiering.lifecycle.steps import GroupOutcome, StepResult, run_group
+from tiering.lifecycle.steps import StepResult, run_group
 from tiering.model import Dataset, Move, Plan, Receipt, State, Transition, Unit
 from tiering.model.conflicts import conflict_warning
 from tiering.stores.ledger.records import OPEN_STATES, MoveRecord
@@ -60,35 +58,24 @@ def run_move(stores: Stores, move_id: int, now: datetime, owner: str) -> Receipt
 
 
 def run_in_groups(
-    stores: Stores, moves: Sequence[Move], move_ids: Sequence[int], now: datetime, owner: str, lanes: int = 1
+    stores: Stores, moves: Sequence[Move], move_ids: Sequence[int], now: datetime, owner: str
 ) -> Iterator[Receipt | errors.TieringError]:
     """Run recorded moves in this process, and yield each one's receipt or error, in order.
 
-    Small units take their steps together, as in the flows, and so share leases and high-water marks. Up to `lanes`
-    groups run at the same time.
+    Small units take their steps together, as in the flows, and so share leases and high-water marks.
 
     Raises:
         NotReconciled: the stores diverge after a restore or failover.
     """
     remaining_ids = iter(move_ids)
     groups = [list(islice(remaining_ids, len(group))) for group in group_moves(moves, 1)]
-    for ids, outcome in zip(groups, _run_groups(stores, groups, now, owner, min(lanes, len(groups))), strict=True):
+    for ids in groups:
+        outcome = run_group(stores, ids, now, owner)
         for move_id, receipt in zip(ids, read_receipts(stores, ids), strict=True):
             error = outcome.failed.get(move_id) or outcome.leased.get(move_id)
             if error and not isinstance(error, errors.TieringError):
                 raise error
             yield error if isinstance(error, errors.TieringError) else receipt
-
-
-def _run_groups(
-    stores: Stores, groups: Sequence[list[int]], now: datetime, owner: str, lanes: int
-) -> Iterator[GroupOutcome]:
-    run = partial(run_group, stores, now=now, owner=owner)
-    if lanes <= 1:
-        yield from map(run, groups)
-        return
-    with ThreadPool(lanes) as pool:  # its threads are daemons, so Ctrl-C does not wait for a long step
-        yield from pool.imap(run, groups)
 
 
 def finish_interrupted_moves(stores: Stores, dataset: Dataset, now: datetime, owner: str) -> int:

@@ -87,6 +87,8 @@ class _TableMover(DatasetMover):
     def changed_stores(self, context: MoveContext) -> frozenset[str]:
         if context.record.transition in (Transition.COMPRESS, Transition.WARM_TO_COLD):
             return _with_lake(context.record, frozenset())
+        if context.record.transition is Transition.EXPIRE and (context.dataset.parent or context.dataset.children):
+            return marks.stores_of(context.stores, context.dataset) | {LAKE}  # a relative's unit may be cold
         return _with_lake(context.record, marks.stores_of(context.stores, context.dataset))
 
     def require_suite(self, context: MoveContext) -> None:

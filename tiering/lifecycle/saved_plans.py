@@ -21,9 +21,10 @@ from typing import Any
 from tiering import errors
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.plan.estimates import MoveEstimate, MoveEstimator, MoveSample, PlanTotals, compute_statistics
-from tiering.lifecycle.plan.moves import plan_moves
+from tiering.lifecycle.plan.moves import LEAVING_HOT, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins
 from tiering.lifecycle.planning.survey import (
+    align_with_family,
     plan_dataset,
     read_active_pins,
     require_dataset,
@@ -31,9 +32,11 @@ from tiering.lifecycle.planning.survey import (
     surveyor_of,
 )
 from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.runs.run import MoveRun
 from tiering.lifecycle.space.budget import begin_waves, predict_wait
 from tiering.lifecycle.space.estimate import estimate_costs
 from tiering.model import Dataset, Move, Plan, Reason, Receipt, Residence, State, Stay, Transition, Unit
+from tiering.model.results import MoveResult
 from tiering.model.space import BudgetWait, SpaceCost
 from tiering.stores.ledger import survey as records
 from tiering.stores.opening import Stores
@@ -131,6 +134,7 @@ def make_plans(
     surveyed, waits, costs = [], [], dict[Move, SpaceCost]()
     for (dataset, residences, newest), dataset_pins in zip(surveys, pins, strict=True):
         plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), dataset_pins)
+        plan = align_with_family(stores, plan, residences)
         surveyed.append(SurveyedDataset(dataset, tuple(residences), newest, dataset_pins, plan))
         dataset_costs = estimate_costs(stores, dataset, plan.moves, residences)
         costs |= dataset_costs
@@ -278,7 +282,28 @@ def apply_plan(
     for wave in _begin_moves(stores, open_rows, now, problems):
         receipts += _run_moves(stores, wave, now, owner, problems, progress)
     receipts += _run_moves(stores, _begin_exports(stores, rows, now), now, owner, problems, progress)
+    for name, dataset_rows in _group_by_dataset(rows).items():
+        begins = {_parse_time(row["begin"]) for row in dataset_rows if row["transition"] in LEAVING_HOT}
+        dataset = stores.policies.dataset(name)
+        if begins and dataset and dataset.children and not dataset.parent:
+            result = _move_children(stores, dataset, begins, now, owner)
+            receipts += result.receipts
+            problems |= result.problems
     return AppliedPlan(done_before, tuple(receipts), problems)
+
+
+def _move_children(
+    stores: Stores, root: Dataset, begins: Collection[datetime], now: datetime, owner: str
+) -> MoveResult:
+    """Move the child rows that have left with these units. A plan cannot list them: they had no units before."""
+    from tiering.lifecycle.runs.in_place import InPlaceSteps  # a slow import, which making a plan must not pay for
+
+    rounds: list[tuple[Transition, ...]] = [LEAVING_HOT]
+    if root.policy.skips_warm:
+        rounds.append((Transition.WARM_TO_COLD,))
+    run = MoveRun(InPlaceSteps(stores, now, owner), includes=lambda unit: unit.begin in begins)
+    run.run_family(root.family[1:], rounds)
+    return run.report.to_result()
 
 
 def _begin_exports(stores: Stores, rows: Sequence[dict[str, Any]], now: datetime) -> list[tuple[Move, int]]:
@@ -381,6 +406,7 @@ def _find_changes(stores: Stores, name: str, rows: Sequence[dict[str, Any]], now
     dataset = require_dataset(stores, name)
     residences, newest = survey_dataset(stores, dataset)
     plan = plan_moves(dataset, residences, newest, now, pins=read_active_pins(stores, dataset, now))
+    plan = align_with_family(stores, plan, residences)
     by_begin = {residence.unit.begin: residence for residence in residences}
     verdicts: dict[datetime, Move | Stay] = {move.unit.begin: move for move in plan.moves}
     verdicts |= {stay.unit.begin: stay for stay in plan.stays}

@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import re
 import unicodedata
+from collections.abc import Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
@@ -38,6 +39,11 @@ class Link:
 def plural(count: int, noun: str, nouns: str = "") -> str:
     """Write a count with its noun: `1 unit`, `1,200 units`. Give `nouns` if the plural is irregular."""
     return f"{count:,} {noun if count == 1 else nouns or f'{noun}s'}"
+
+
+def abbreviate(names: Sequence[str], count_max: int = 5) -> str:
+    """List the first few names, for a message."""
+    return ", ".join(names[:count_max]) + (", …" if len(names) > count_max else "")
 
 
 def significant(value: float) -> str:

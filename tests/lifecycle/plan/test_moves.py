@@ -14,7 +14,7 @@ from tests.lifecycle.plan.planning import BARS, apply, plan_one
 from tests.policy.strategies import later, ledgers, recent_instants
 from tests.support.builders import NOW, dataset, policy, residence, unit
 from tiering.errors import VerificationError
-from tiering.lifecycle.plan.moves import RESUMABLE_STATES, check_plan, plan_moves
+from tiering.lifecycle.plan.moves import RESUMABLE_STATES, LateRows, check_plan, plan_moves
 from tiering.model import Dataset, Move, Residence, Span, State, Stay, Tier, Transition
 
 
@@ -297,3 +297,19 @@ def test_expiry_started_under_another_policy_is_not_resumed() -> None:
     plan = plan_moves(dataset(), [home], NOW, NOW)
     assert plan.moves == ()
     assert [reason.code for reason in plan.stays[0].reasons] == ["moving"]
+
+
+@pytest.mark.parametrize(
+    ("day", "due"),
+    [("2026-06-23", Transition.COMPRESS), ("2024-01-05", Transition.WARM_TO_COLD), ("2016-01-05", Transition.EXPIRE)],
+)
+def test_a_run_merges_only_its_due_units_and_then_moves_them_despite_late_rows(day, due):
+    homes = [replace(residence(at, tier=Tier.WARM, late_count=3), backed_up_at=NOW) for at in (day, "2026-06-30")]
+
+    def planned(definition, late_rows):
+        return [move.transition for move in plan_moves(definition, homes, NOW, NOW, [due], late_rows=late_rows).moves]
+
+    assert planned(BARS, LateRows.WAIT) == []
+    assert planned(BARS, LateRows.MERGE_FIRST) == [Transition.MERGE]
+    assert planned(BARS, LateRows.LEAVE) == [due]
+    assert planned(replace(BARS, wait_for_backup=True), LateRows.MERGE_FIRST) == [due]

@@ -13,14 +13,15 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, Yes, actor, confirm_future, parse_time_option, parse_unit
-from tiering.context import open_current_stores, select_datasets
+from tiering.context import choose_datasets, open_current_stores, select_families
 from tiering.model import State, Transition
 from tiering.model.conflicts import CONFLICTS_COMMAND
 from tiering.model.text import format_bytes
 
 if TYPE_CHECKING:
-    from tiering.model import Dataset, Receipt
-    from tiering.model.space import BudgetWait, SpaceUsage
+    from tiering.lifecycle.plan.run_report import RunReport
+    from tiering.model import Dataset
+    from tiering.model.space import SpaceUsage
     from tiering.stores.opening import Stores
 
 hold_app = typer.Typer(
@@ -51,26 +52,51 @@ def run(
         tiering run hot-to-warm
         tiering run warm-to-cold --dataset market_bars
     """
+    from tiering.lifecycle.runs.in_place import InPlaceSteps
+    from tiering.lifecycle.runs.run import MoveRun
     from tiering.lifecycle.space.reclaim import read_usage
+    from tiering.settings import load_settings
 
-    now, transition = parse_time_option(at), Transition(transition)
-    receipts: list[Receipt] = []
-    problems: list[errors.TieringError] = []
-    warnings: list[str] = []
-    waits: list[BudgetWait] = []
+    now = parse_time_option(at)
+    transition = Transition(transition)
+    settings = load_settings()
     with open_current_stores() as stores:
-        targets = select_datasets(stores.policies, dataset)
+        chosen = choose_datasets(stores.policies, None, dataset, has_mongo=bool(settings.hot_mongo_url))
+        targets = select_families(stores.policies, [target.name for target in chosen])
         if transition is Transition.EXPIRE:
             confirm_future(now, yes, "Expire", lambda: _expiring_table(stores, targets, now))
-        for target in targets:
-            try:
-                warnings += filter(None, [_run_dataset(stores, target, transition, now, receipts, problems, waits)])
-            except errors.TieringError as exc:
-                # Still run and report the other datasets.
-                problems.append(exc)
-        moved_names = {receipt.unit.dataset for receipt in receipts}
+        steps = InPlaceSteps(
+            stores,
+            now,
+            actor(),
+            fan_out=settings.fan_out,
+            checks_conflicts=transition is Transition.MERGE,
+            progress_bar=output.progress,
+        )
+        report = MoveRun(steps).run(targets, [transition])
+        moved_names = {receipt.unit.dataset for receipt in report.receipts}
         usages = {target.name: read_usage(stores, target) for target in targets if target.name in moved_names}
-    problems += [errors.StoreFull("move", wait.dataset, wait.text) for wait in waits if wait.is_stalled]
+    output.notes([*steps.conflict_warnings, *report.leased.values()])
+    _show_run(transition, now, report, steps.expiry_warnings, usages, as_json)
+
+
+def _show_run(
+    transition: Transition,
+    now: datetime,
+    report: RunReport,
+    warnings: Sequence[str],
+    usages: Mapping[str, SpaceUsage | None],
+    as_json: bool,
+) -> None:
+    """Print a run's report, and exit with its code. A move that failed or was leased has a message, not a receipt."""
+    from tiering.lifecycle.plan.run_report import is_finished
+
+    stopped_units = report.problems.keys() | report.leased.keys()
+    receipts = [
+        receipt for receipt in report.receipts if is_finished(receipt) or str(receipt.unit) not in stopped_units
+    ]
+    problems = list(report.problems.values())
+    problems += [str(errors.StoreFull("move", wait.dataset, wait.text)) for wait in report.waits if wait.is_stalled]
     headers = ["unit", "state", "rows", "size", "new size", "seconds"]
     rows = [
         (r.unit, r.state, r.row_count, *map(format_bytes, (r.bytes_before, r.bytes_after)), r.seconds)
@@ -79,14 +105,14 @@ def run(
     document = {
         "now": now,
         "receipts": receipts,
-        "failed": [str(problem) for problem in problems],
+        "failed": problems,
         "warnings": warnings,
-        "waiting": waits,
+        "waiting": report.waits,
         "space": usages,
     }
     title = f"{transition} moves at {now:%Y-%m-%d %H:%M}Z"
     output.emit(document, as_json, output.Table(title, headers, rows, ["seconds", "size"]), *_space_tables(usages))
-    output.notes([f"{wait.dataset}: {wait.text}." for wait in waits if not wait.is_stalled])
+    output.notes(f"{text}." for text in report.describe_waits())
     for warning in warnings:
         output.note(f"WARNING: {warning}")
     for receipt in receipts:
@@ -95,7 +121,7 @@ def run(
         elif receipt.problem:
             hint = f"HINT: `tiering release {receipt.unit.name}`."
             output.note(f"{receipt.unit} is {receipt.state}: {receipt.problem}. {hint}")
-    output.exit_on_problems(dict.fromkeys(map(str, problems)))  # a missing server is the same error for each dataset
+    output.exit_on_problems(dict.fromkeys(problems))  # a missing server is the same error for each dataset
     if any(receipt.state is State.QUARANTINED for receipt in receipts):
         raise typer.Exit(output.DIFFERENCES)
 
@@ -109,64 +135,17 @@ def _space_tables(usages: Mapping[str, SpaceUsage | None]) -> list[output.Table]
 
 def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) -> output.Table:
     """List the units that would expire. A dataset that cannot be planned now is listed too, as it may be later."""
+    from tiering.lifecycle.plan.moves import LateRows
     from tiering.lifecycle.planning.survey import plan_dataset
 
     rows: list[tuple[object, ...]] = []
     for dataset in datasets:
         try:
-            moves = plan_dataset(stores, dataset, now, [Transition.EXPIRE]).moves
+            moves = plan_dataset(stores, dataset, now, [Transition.EXPIRE], LateRows.MERGE_FIRST).moves
             rows += [(move.unit.name, move.row_count, format_bytes(move.size_bytes)) for move in moves]
         except errors.TieringError as exc:
             rows.append((f"{dataset.name}: {exc.cause}", None, None))
     return output.Table("would expire", ["unit", "rows", "size"], rows)
-
-
-def _run_dataset(
-    stores: Stores,
-    dataset: Dataset,
-    transition: Transition,
-    now: datetime,
-    receipts: list[Receipt],
-    problems: list[errors.TieringError],
-    waits: list[BudgetWait],
-) -> str:
-    """Run a dataset's due moves, appending to the three lists. A failed move does not stop the others.
-
-    A move that another run has leased is reported, but is not a problem. Returns the warning of an unusual expiry.
-    """
-    from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import install
-    from tiering.lifecycle.plan.moves import plan_rounds
-    from tiering.lifecycle.retention import unusual_expiry
-    from tiering.lifecycle.space.budget import begin_waves
-    from tiering.settings import load_settings
-
-    install.install_dataset(stores, dataset)
-    unusual_expiry.record_retention(stores, dataset)
-    install.prepare_units(stores, dataset, now)
-    lifecycle.finish_interrupted_moves(stores, dataset, now, actor())
-    if warning := lifecycle.check_conflicts(stores, dataset, now, actor(), is_forced=transition is Transition.MERGE):
-        output.note(warning)
-    lanes = load_settings().fan_out if dataset.table else 1  # a seal by rows keeps only one server process busy
-    for transitions in plan_rounds(dataset, [transition]):
-        plan = lifecycle.plan_dataset(stores, dataset, now, transitions)
-        for stay in plan.stays:
-            for reason in stay.reasons:
-                if reason.code == "leased":
-                    output.note(f"{stay.unit}: {reason.text}")
-        ids: list[int] = []
-        with output.progress(f"{transitions[0]} {dataset.name}", len(plan.moves)) as advance:
-            for wave in begin_waves(stores, plan, waits):
-                ids += wave.values()
-                for result in lifecycle.run_in_groups(stores, [*wave], [*wave.values()], now, actor(), lanes):
-                    if isinstance(result, errors.LeaseHeld):
-                        output.note(str(result))
-                    elif isinstance(result, errors.TieringError):
-                        problems.append(result)
-                    else:
-                        receipts.append(result)
-                    advance(1, "", len(plan.moves))
-    return unusual_expiry.format_warning(stores, ids) if transition is Transition.EXPIRE else ""
 
 
 def release(

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from enum import Enum
 
 from tiering.errors import VerificationError
 from tiering.lifecycle.plan.placement import NO_PINS, SHIFTABLE_TRANSITIONS, ActivePins, pin_reason, shift_policy
@@ -39,6 +40,26 @@ RESUMABLE_STATES = (State.PLANNED, State.SEALED, State.COPIED, State.VERIFIED)
 
 LEAVING_TRANSITIONS = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD, Transition.EXPIRE)
 """The transitions after which the unit's previous store no longer has a copy of it."""
+
+LEAVING_HOT = (Transition.HOT_TO_WARM, Transition.MERGE)
+"""The transitions that take rows out of the hot tier."""
+
+FLOW_TRANSITIONS: dict[str, tuple[Transition, ...]] = {
+    Transition.HOT_TO_WARM: LEAVING_HOT,
+    Transition.COMPRESS: (Transition.COMPRESS,),
+    Transition.WARM_TO_COLD: (Transition.WARM_TO_COLD,),
+    Transition.ARCHIVE: (Transition.ARCHIVE,),
+    Transition.EXPIRE: (Transition.EXPIRE,),
+}
+"""What the move flow of each name does."""
+
+
+class LateRows(Enum):
+    """What a plan without merges does with a unit that is due for one of its transitions, but has late rows."""
+
+    WAIT = "the unit stays"
+    MERGE_FIRST = "the unit's merge is planned"
+    LEAVE = "the unit moves, and its late rows follow in a later run"
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +100,7 @@ def plan_moves(
     now: datetime,
     transitions: Collection[Transition] = tuple(Transition),
     pins: ActivePins = NO_PINS,
+    late_rows: LateRows = LateRows.WAIT,
 ) -> Plan:
     """Plan at most one move per unit, oldest first. Every other unit gets a `Stay` with its reasons.
 
@@ -89,6 +111,7 @@ def plan_moves(
         now: the time to plan for.
         transitions: plan only these. A unit that is due for another stays with the reason `other_transition`.
         pins: the placement pins in force at `now`, from `placement.index_active_pins`.
+        late_rows: what happens to a due unit with late rows, if `transitions` has no merge.
 
     Raises:
         ValueError: a timestamp has no time zone, or a residence belongs to another dataset.
@@ -103,7 +126,7 @@ def plan_moves(
         if residence.unit.dataset != dataset.name:
             raise ValueError(f"{residence.unit} is not a unit of {dataset.name}")
         case = _UnitCase(dataset, residence, _effective_policy(dataset, residence, pins), pins, clock)
-        verdict = _decide_unit(case, transitions)
+        verdict = _decide_unit(case, transitions, late_rows)
         if isinstance(verdict, Move):
             moves.append(verdict)
         else:
@@ -121,7 +144,7 @@ def plan_rounds(dataset: Dataset, transitions: Sequence[Transition]) -> list[tup
     if not dataset.policy.skips_warm or dataset.form is Form.FILES:
         return [tuple(transitions)]
     if Transition.WARM_TO_COLD in transitions:
-        return [(Transition.HOT_TO_WARM, Transition.MERGE), tuple(transitions)]
+        return [LEAVING_HOT, tuple(transitions)]
     return [(Transition.MERGE,) if Transition.HOT_TO_WARM in transitions else tuple(transitions)]
 
 
@@ -131,7 +154,9 @@ def _effective_policy(dataset: Dataset, residence: Residence, pins: ActivePins) 
     return shift_policy(dataset.policy, pins, residence.unit) if is_shifted else dataset.policy
 
 
-def _decide_unit(case: _UnitCase, transitions: Collection[Transition]) -> Move | tuple[Reason, ...]:
+def _decide_unit(
+    case: _UnitCase, transitions: Collection[Transition], late_rows: LateRows
+) -> Move | tuple[Reason, ...]:
     dataset, residence = case.dataset, case.home
     if not dataset.is_tiered:
         return (unmoved_reason(dataset),)
@@ -161,6 +186,9 @@ def _decide_unit(case: _UnitCase, transitions: Collection[Transition]) -> Move |
     is_passing = case.policy.skips_warm and residence.tier is Tier.WARM and case.is_due(case.policy.warm_to_cold)
     if is_passing and step not in transitions and Transition.WARM_TO_COLD in transitions:
         step = Transition.WARM_TO_COLD  # or a steady flow of late rows would keep it out of the lake
+    if step not in transitions and (late_step := _step_for_late_rows(case, step, transitions, late_rows)):
+        step = late_step
+        transitions = (late_step,)
     if step in LEAVING_TRANSITIONS and (reason := _backup_wait_reason(case, step)):
         return (reason,)
     if step not in transitions:
@@ -172,6 +200,42 @@ def _decide_unit(case: _UnitCase, transitions: Collection[Transition]) -> Move |
             ),
         )
     return _build_move(case, step)
+
+
+def _step_for_late_rows(
+    case: _UnitCase, step: Transition, transitions: Collection[Transition], late_rows: LateRows
+) -> Transition | None:
+    """Choose what a plan does with a unit whose next `step` is not among its transitions; None if the unit stays."""
+    if late_rows is LateRows.WAIT or step not in LEAVING_HOT:
+        return None
+    if case.dataset.parent:
+        return step  # these rows have already left with their parent rows, so any run takes them on
+    due_step = _next_transition(replace(case, home=replace(case.home, late_count=0)))
+    if due_step is None or due_step not in transitions:
+        return None
+    # A merge writes a new copy, which would have to wait for the next backup, and by then has late rows again.
+    if late_rows is LateRows.LEAVE or case.dataset.wait_for_backup:
+        return due_step
+    return Transition.MERGE
+
+
+def hold_back_expiries(plan: Plan, residences: Sequence[Residence], relative_plans: Sequence[Plan]) -> Plan:
+    """Keep the units whose parent or child rows cannot expire with them. `relative_plans` are plans for EXPIRE."""
+    tiers = {residence.unit.begin: residence.tier for residence in residences}
+    obstacles: dict[datetime, Stay] = {}
+    for relative_plan in relative_plans:
+        obstacles |= {stay.unit.begin: stay for stay in relative_plan.stays if stay.tier is not Tier.EXPIRED}
+    moves: list[Move] = []
+    stays = list(plan.stays)
+    for move in plan.moves:
+        tier = tiers[move.unit.begin]
+        obstacle = obstacles.get(move.unit.begin)
+        if obstacle and move.transition is Transition.EXPIRE and tier is not Tier.EXPIRED:
+            text = f"it expires together with {obstacle.unit.name}, which stays: {obstacle.reasons[0].text}"
+            stays.append(Stay(move.unit, tier, (Reason("family", text),)))
+        else:
+            moves.append(move)
+    return replace(plan, moves=tuple(moves), stays=tuple(sorted(stays, key=lambda stay: stay.unit.begin)))
 
 
 def _backup_wait_reason(case: _UnitCase, step: Transition) -> Reason | None:

@@ -74,6 +74,7 @@ class MoveGroup:
     def __init__(self, units: Mapping[int, Unit], now: datetime, owner: str) -> None:
         self.units, self.now, self.owner = units, now, owner
         self.name, self.size = name_units(units.values()), len(units)
+        self.dataset = next(iter(units.values())).dataset
         self.failed: Mapping[str, str] = {}
         self.leased: Mapping[str, str] = {}
 

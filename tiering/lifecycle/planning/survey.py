@@ -14,12 +14,13 @@ from typing import Any, TypeVar
 from psycopg2.extensions import connection as Connection
 
 from tiering import errors
+from tiering.context import select_families
 from tiering.lifecycle import files
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.documents.times import suggest_format
 from tiering.lifecycle.plan.grid import UnitGrid, find_overlaps
-from tiering.lifecycle.plan.moves import plan_moves
+from tiering.lifecycle.plan.moves import LateRows, hold_back_expiries, plan_moves
 from tiering.lifecycle.plan.placement import ActivePins, index_active_pins
 from tiering.lifecycle.planning.row_survey import add_unsealed_rows, count_units, without_tied_rows
 from tiering.lifecycle.schema.table_layout import table_layout_of
@@ -342,13 +343,34 @@ def _with_open_merge(residence: Residence, move: MoveRecord | None) -> Residence
 
 
 def plan_dataset(
-    stores: Stores, dataset: Dataset, now: datetime, transitions: Collection[Transition] | None = None
+    stores: Stores,
+    dataset: Dataset,
+    now: datetime,
+    transitions: Collection[Transition] | None = None,
+    late_rows: LateRows = LateRows.WAIT,
 ) -> Plan:
     """Plan a dataset's moves at `now`, limited to `transitions` if any are given."""
     residences, newest = survey_dataset(stores, dataset)
-    return plan_moves(
-        dataset, residences, newest, now, transitions or tuple(Transition), read_active_pins(stores, dataset, now)
-    )
+    pins = read_active_pins(stores, dataset, now)
+    plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins, late_rows)
+    return align_with_family(stores, plan, residences)
+
+
+def list_relatives(stores: Stores, name: str) -> list[Dataset]:
+    """List the other members of a dataset's family, parents first."""
+    return [member for member in select_families(stores.policies, [name]) if member.name != name]
+
+
+def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence]) -> Plan:
+    """Take those expiries out of a plan that another member of the dataset's family cannot join."""
+    if not any(move.transition is Transition.EXPIRE for move in plan.moves):
+        return plan
+    relative_plans = []
+    for relative in list_relatives(stores, plan.dataset):
+        relative_residences, _ = survey_dataset(stores, relative)
+        # One clock for all: without hot rows, each member would measure ages against its own newest unit.
+        relative_plans.append(plan_moves(relative, relative_residences, plan.reference, plan.now, [Transition.EXPIRE]))
+    return hold_back_expiries(plan, residences, relative_plans)
 
 
 def read_active_pins(stores: Stores, dataset: Dataset, now: datetime) -> ActivePins:

@@ -1,28 +1,38 @@
 """EXPIRE for tables and documents: hide a unit whose retention has ended. The sweep deletes it after the undo window.
 
 Legal holds are checked inside the commit's transaction, so a hold placed just before it still stops the expiry.
+The same transaction expires the unit in every table of a family, so no crash or error leaves a parent without children.
 """
 
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Sequence
+from dataclasses import replace
 
 from psycopg2.extensions import connection as Connection
 
+from tiering import errors
 from tiering.lifecycle.documents import collections
 from tiering.lifecycle.documents.times import record_format
 from tiering.lifecycle.documents.trash import trash_location
 from tiering.lifecycle.effects import TransitionEffects
 from tiering.lifecycle.lake.lake_file import withdraw_object
 from tiering.lifecycle.move_context import MoveContext, require_no_hold
+from tiering.lifecycle.plan.moves import RESUMABLE_STATES
+from tiering.lifecycle.planning.survey import list_relatives
 from tiering.lifecycle.read_copies import forget_read_copy
 from tiering.lifecycle.tables import hot_to_warm, merge
-from tiering.model import State, Tier
+from tiering.model import Dataset, Move, Plan, State, Tier, Transition
 from tiering.stores.lake.commit import lock_publisher
+from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
 from tiering.stores.ledger.superseded import clear_superseded
+from tiering.stores.ledger.takeover import take_leases
+from tiering.stores.ledger.units import lock_move, read_unit
 from tiering.stores.ledger.validations import forget_results
+from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 
 
@@ -46,25 +56,32 @@ class UnitExpiry(TransitionEffects):
 
         Raises:
             HeldError: the unit is under legal hold; nothing was changed.
+            LeaseHeld: a relative's unit has another open move; nothing was changed.
         """
         with context.commit() as connection:
-            require_no_hold(context, connection)
             unit = context.unit_record()
-            if unit.tier is Tier.COLD:
-                forget_read_copy(context.stores, connection, context.dataset, context.unit.begin)
-            details = superseding_details(unit) | self._retire_copies(context, connection, unit)
-            expired_record = UnitRecord(context.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
-            context.stores.ledger.put_unit(connection, expired_record)
-            forget_results(connection, context.unit)
-            context.audit(
-                connection,
-                "expire",
-                rows=unit.row_count,
-                bytes=unit.size_bytes,
-                location=unit.location,
-                sha256=unit.sha256,
-            )
-            return context.advance(connection, State.COMMITTED, details=details)
+            relative_expiries = []
+            if unit.tier is not Tier.EXPIRED:
+                for relative in list_relatives(context.stores, context.dataset.name):
+                    if expiry := _join_expiry(context, connection, relative):
+                        relative_expiries.append(expiry)
+            record = self._hide_unit(context, connection, unit)
+            for relative_context, relative_unit in relative_expiries:
+                self._hide_unit(relative_context, connection, relative_unit)
+            return record
+
+    def _hide_unit(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveRecord:
+        require_no_hold(context, connection)
+        if unit.tier is Tier.COLD:
+            forget_read_copy(context.stores, connection, context.dataset, context.unit.begin)
+        details = superseding_details(unit) | self._retire_copies(context, connection, unit)
+        expired_record = UnitRecord(context.unit, Tier.EXPIRED, "", False, 0, 0, unit.fingerprint, unit.sha256)
+        context.stores.ledger.put_unit(connection, expired_record)
+        forget_results(connection, context.unit)
+        context.audit(
+            connection, "expire", rows=unit.row_count, bytes=unit.size_bytes, location=unit.location, sha256=unit.sha256
+        )
+        return context.advance(connection, State.COMMITTED, details=details)
 
     @abstractmethod
     def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveDetails:
@@ -119,6 +136,53 @@ class DocumentExpiry(UnitExpiry):
             trash = collections.trash_collection(context)
             context.record_trash(connection, "documents", trash_location(trash, "hot"), context.record.bytes_before)
         return MoveDetails(has_unretired_source=unit.tier is Tier.EXPIRED or None)
+
+
+def _join_expiry(
+    context: MoveContext, connection: Connection, relative: Dataset
+) -> tuple[MoveContext, UnitRecord] | None:
+    """Record and lease the expiry of the same unit of a parent or child, in the commit's transaction.
+
+    Returns:
+        Its context and its unit, or None if the relative has nothing to expire.
+    """
+    stores = context.stores
+    unit = read_unit(connection, replace(context.unit, dataset=relative.name))
+    # A longer unit, from another `unit` in the policy, has younger rows too. It expires by a move of its own.
+    if unit is None or unit.tier is Tier.EXPIRED or unit.unit.end > context.unit.end:
+        return None
+    move = Move(unit.unit, Transition.EXPIRE, unit.row_count, unit.size_bytes, None)
+    require_not_kept(connection, Plan(relative.name, context.now, None, (move,), ()))
+    move_id = stores.ledger.open_move(connection, move, stores.policies.version)
+    take_leases(connection, unit.unit, [move_id], "expire")
+    record = lock_move(connection, move_id)
+    if record.transition is not Transition.EXPIRE or record.state not in RESUMABLE_STATES:
+        cause = f"it expires together with {unit.unit.name}, whose {record.transition} comes first"
+        raise errors.LeaseHeld("expire", str(context.unit), cause)
+    if read_unit(connection, unit.unit) != unit:  # only the open move keeps other moves away
+        raise errors.CommitConflict("expire", str(unit.unit), "it has moved meanwhile")
+    # The family's trash is kept equally long, or an undo could bring back only a part of it.
+    review = context.record.details
+    details = MoveDetails(
+        expired_at=review.expired_at, unusual_reason=review.unusual_reason, keep_until=review.keep_until
+    )
+    record = stores.ledger.advance(connection, record, State.VERIFIED, source=unit.location, details=details)
+    return replace(context, dataset=relative, record=record), unit
+
+
+def find_family_expiries(stores: Stores, move_ids: Sequence[int]) -> list[int]:
+    """List the expiries of parents and children that have committed with these moves of one family."""
+    expiries = [move for move in stores.ledger.read_moves(move_ids) if move.transition is Transition.EXPIRE]
+    if not expiries:
+        return []
+    leading_ids = {move.unit.begin: move.move_id for move in expiries}
+    joined_ids = []
+    for relative in list_relatives(stores, expiries[0].unit.dataset):
+        for move in stores.ledger.moves(relative.name, [State.COMMITTED]):
+            leading_id = leading_ids.get(move.unit.begin)
+            if move.transition is Transition.EXPIRE and leading_id and move.move_id > leading_id:
+                joined_ids.append(move.move_id)
+    return sorted(set(joined_ids).difference(move_ids))
 
 
 def _retire_object(context: MoveContext, connection: Connection, unit: UnitRecord) -> None:

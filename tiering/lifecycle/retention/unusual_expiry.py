@@ -11,6 +11,7 @@ from datetime import datetime
 
 from psycopg2.extensions import connection as Connection
 
+from tiering.context import select_families
 from tiering.lifecycle.plan.expiry import (
     SHARE_MAX,
     ExpiryRun,
@@ -21,7 +22,7 @@ from tiering.lifecycle.plan.expiry import (
     update_retention,
 )
 from tiering.lifecycle.plan.past_retention import count_overdue_arrivals
-from tiering.lifecycle.planning.survey import require_dataset, survey_dataset
+from tiering.lifecycle.planning.survey import list_relatives, require_dataset, survey_dataset
 from tiering.lifecycle.stores import retentions
 from tiering.model import Dataset, Move, Plan, Tier, Transition
 from tiering.model.text import plural
@@ -55,12 +56,17 @@ def review_plan(stores: Stores, plan: Plan) -> None:
     if not moves:
         return
     dataset = require_dataset(stores, plan.dataset)
+    family = select_families(stores.policies, [dataset.name])
     with stores.warm.transaction("review the expiry of", dataset.name) as connection:
         server_now = server_time(connection)
         at = min(plan.now, server_now)
-        expired_begins = {
-            r.unit.begin for r in read_units(connection, dataset.name, fingerprints=False) if r.tier is Tier.EXPIRED
-        }
+        records = read_units(connection, dataset.name, fingerprints=False)
+        expired_units = {record.unit for record in records if record.tier is Tier.EXPIRED}
+        expired_begins = {unit.begin for unit in expired_units}
+        # Another run, or the expiry of a relative, may have committed some of them since they were planned.
+        moves = [move for move in moves if move.unit not in expired_units]
+        if not moves:
+            return
         since, reason = _large_share_reason(
             stores, connection, dataset, [m for m in moves if m.unit.begin not in expired_begins], at
         )
@@ -70,16 +76,17 @@ def review_plan(stores: Stores, plan: Plan) -> None:
         if retention.usual != current and any(due_until is None or move.unit.end > due_until for move in moves):
             reason = f"its retention was shortened from {retention.usual or 'unlimited'} to {current}"
             if retention.shorter != current:
-                retentions.put_retention(
-                    connection, dataset.name, RecordedRetention(retention.usual, current, server_now)
-                )
+                shortened = RecordedRetention(retention.usual, current, server_now)
+                for member in family:
+                    retentions.put_retention(connection, member.name, shortened)
         until = server_now + UNUSUAL_KEEP
         expiries.update_open_expiries(connection, dataset.name, MoveDetails(expired_at=at))
         if reason:
             expiries.update_open_expiries(
                 connection, dataset.name, MoveDetails(unusual_reason=reason, keep_until=until)
             )
-            expiries.keep_trash(connection, dataset.name, since, until)
+            for member in family:
+                expiries.keep_trash(connection, member.name, since, until)
             details = {"units": len(moves), "unusual": reason, "keep_until": until}
             append_audit(connection, "tiering", "unusual-expiry", dataset.name, None, details)
 
@@ -143,10 +150,13 @@ def format_warning(stores: Stores, move_ids: Sequence[int]) -> str:
 
 
 def accept_expiries(stores: Stores, dataset: Dataset, actor: str) -> int:
-    """Confirm the dataset's expiries and retention, so that the undo window alone applies. Return how many units."""
+    """Confirm the family's expiries and retention, so that the undo window alone applies. Return how many units."""
+    total = 0
     with stores.warm.transaction("accept the expiry of", dataset.name) as connection:
-        retentions.put_retention(connection, dataset.name, RecordedRetention(dataset.policy.retention))
-        count = expiries.accept_expiries(connection, dataset.name)
-        details = {"units": count, "retention": dataset.policy.retention}
-        append_audit(connection, actor, "accept-expiry", dataset.name, None, details)
-    return count
+        for member in (dataset, *list_relatives(stores, dataset.name)):
+            retentions.put_retention(connection, member.name, RecordedRetention(member.policy.retention))
+            count = expiries.accept_expiries(connection, member.name)
+            details = {"units": count, "retention": member.policy.retention}
+            append_audit(connection, actor, "accept-expiry", member.name, None, details)
+            total += count
+    return total

@@ -68,9 +68,10 @@ class Ledger:
         """
         with self.database.transaction("record moves of", plan.dataset) as connection:
             require_not_kept(connection, plan)
-            return [self._open_move(connection, move, policy_version) for move in plan.moves]
+            return [self.open_move(connection, move, policy_version) for move in plan.moves]
 
-    def _open_move(self, connection: Connection, move: Move, policy_version: str) -> int:
+    def open_move(self, connection: Connection, move: Move, policy_version: str) -> int:
+        """Record one move like `open_moves`, in the caller's transaction."""
         unit = move.unit
         new_row = fetch_one(
             connection,
@@ -396,6 +397,12 @@ def _acquire_leases(connection: Connection, move_ids: Sequence[int], owner: str)
 def _lease_lost_error(operation: str, record: MoveRecord) -> errors.LeaseHeld:
     hint = "Nothing was changed; run it again."
     return errors.LeaseHeld(operation, str(record), "the lease was lost to another run", hint)
+
+
+def lock_move(connection: Connection, move_id: int) -> MoveRecord:
+    """Read a move in the caller's transaction, and keep others from changing it."""
+    [row] = fetch(connection, f"SELECT {_MOVE_COLUMNS} FROM tiering.move WHERE move_id = %s FOR UPDATE", (move_id,))
+    return _move_from_row(row)
 
 
 def _move_still_applies(move: Move, unit: UnitRecord | None) -> bool:

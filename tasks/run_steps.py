@@ -1,0 +1,128 @@
+"""Run the library's `MoveRun` with a Prefect task for each step, and publish its artifacts."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import Any
+
+from prefect import State, get_run_logger
+
+from tasks import artifacts, lifecycle, report
+from tasks.logs import is_self_explanatory
+from tiering.context import load_policies, reuse_stores, select_families
+from tiering.lifecycle.plan.moves import FLOW_TRANSITIONS, LateRows
+from tiering.lifecycle.plan.steps import MoveGroup
+from tiering.lifecycle.runs.run import MoveRun
+from tiering.model import Plan, Receipt, Transition
+from tiering.model.results import MoveResult
+from tiering.model.space import BudgetWait
+from tiering.model.text import plural
+from tiering.settings import load_settings
+
+
+@dataclass
+class TaskSteps:
+    """`RunSteps` as Prefect tasks.
+
+    Attributes:
+        name: begins the keys of the artifacts.
+        now: the time to plan for.
+        moved_at: returns the time from which the undo window of a new move counts.
+        move_groups: runs the steps of the groups as tasks, like `RunSteps.move`.
+        lanes: returns how many groups `move_groups` runs in parallel.
+        wait_seconds: how long the run waited for a worker.
+    """
+
+    name: str
+    now: datetime
+    owner: str
+    moved_at: Callable[[], datetime]
+    move_groups: Callable[[Sequence[MoveGroup], Callable[[MoveGroup], None]], None]
+    lanes: Callable[[], int] = lambda: 1
+    dry_run: bool = False
+    wait_seconds: float = 0.0
+    _prepared: dict[str, list[State[Any]]] = field(default_factory=dict)
+    _seconds: dict[str, float] = field(default_factory=lambda: defaultdict(float))
+
+    def prepare(self, dataset: str) -> None:
+        """Prepare a dataset. Its plans get an edge from this task."""
+        state = lifecycle.prepare_dataset(dataset, self.now, self.owner, return_state=True)
+        state.result()  # raises its error
+        self._prepared[dataset] = [state]
+
+    def plan(self, dataset: str, transitions: Sequence[Transition], late_rows: LateRows) -> Plan:
+        """Plan a dataset, and publish why units stay. A dry run also publishes the moves."""
+        upstream = self._prepared.get(dataset, [])
+        plan = lifecycle.plan_moves(dataset, self.now, transitions, late_rows, warns=self.dry_run, wait_for=upstream)
+        get_run_logger().info("%s: %d due, %d stay", dataset, len(plan.moves), len(plan.stays))
+        if self.dry_run:
+            report.show_plan(self.name, plan)
+        else:
+            report.show_stays(self.name, plan)
+        return plan
+
+    def begin(self, plan: Plan) -> list[MoveGroup]:
+        """Begin the next wave."""
+        with self._measure("recording the plan"):
+            return lifecycle.begin_moves(plan, self.moved_at(), self.owner, self.lanes())
+
+    def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
+        """Move the groups."""
+        with self._measure("moving"):
+            self.move_groups(groups, on_end)
+
+    def defer(self, plan: Plan) -> BudgetWait:
+        """Record the wait."""
+        return lifecycle.defer_moves(plan)
+
+    def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:
+        """Read the receipts, and publish them with the time that the plan took."""
+        receipts, space = lifecycle.take_receipts(move_ids)
+        seconds = {
+            "waiting for a worker": self.wait_seconds,
+            **self._seconds,
+            "database and S3 time, summed over all units": sum(receipt.seconds for receipt in receipts),
+        }
+        report.show_receipts(self.name, dataset, receipts, failures, seconds, space)
+        return receipts
+
+    @contextmanager
+    def track_progress(self, plan: Plan) -> Iterator[Callable[[int], None]]:
+        """Publish a progress bar."""
+        self._seconds.clear()
+        key = artifacts.artifact_key(self.name, plan.dataset, "progress")
+        update = artifacts.start_progress(key, f"{plan.dataset}: {plural(len(plan.moves), 'unit')}")
+        done_count = 0
+
+        def advance(count: int) -> None:
+            nonlocal done_count
+            done_count += count
+            update(done_count, len(plan.moves))
+
+        yield advance
+
+    def report_error(self, dataset: str, error: Exception) -> None:
+        """Log a defect with its traceback. A task has already logged an error of ours."""
+        if not is_self_explanatory(error):
+            get_run_logger().error("%s failed", dataset, exc_info=error)
+
+    @contextmanager
+    def _measure(self, label: str) -> Iterator[None]:
+        began_at = time.monotonic()
+        yield
+        self._seconds[label] += time.monotonic() - began_at
+
+
+def run_moves(steps: TaskSteps, transition: Transition, dataset_names: Sequence[str]) -> MoveResult:
+    """Run what the flow of a transition does for the families of these datasets."""
+    datasets = select_families(load_policies(load_settings().policies), dataset_names)
+    with reuse_stores():
+        run_report = MoveRun(steps, dry_run=steps.dry_run).run(datasets, FLOW_TRANSITIONS[transition])
+    for unit, reason in run_report.leased.items():
+        get_run_logger().info("%s is leased by another run: %s", unit, reason)
+    return run_report.to_result()

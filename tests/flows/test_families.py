@@ -1,0 +1,25 @@
+"""The flows and the public tasks move a table together with its children."""
+
+from datetime import UTC, datetime
+
+from prefect import flow
+
+from flows.lifecycle import expire, hot_to_warm
+from tasks.public import move_range
+from tests.support.setups.installation import NOW
+from tests.support.setups.shop import FAMILY, OrdersInstallation
+
+
+def test_a_family_is_moved_and_expired(prefect, fresh_settings, tmp_path):
+    @flow
+    def export_january():
+        return move_range("orders", end=datetime(2025, 2, 1, tzinfo=UTC), transition="warm-to-cold", at=NOW)
+
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    january = [f"{name}/2025-01-01" for name in FAMILY]
+    with shop.entered():
+        assert hot_to_warm(dataset="orders", at=NOW).count == 6
+        assert [receipt.unit.name for receipt in export_january()] == january
+        shop.assert_same_answer(*FAMILY)
+        shop.set_policy(("retention: 10y", "retention: 16mo"))
+        assert expire(dataset="orders", at=NOW).summary == f"3 units done; expire: {', '.join(january)}"

@@ -1,0 +1,127 @@
+"""The steps of a run as plain calls in this process. The Prefect tasks wrap the same functions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, field
+from datetime import datetime
+from multiprocessing.pool import ThreadPool
+
+from tiering import errors
+from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle import install
+from tiering.lifecycle.plan.moves import LateRows
+from tiering.lifecycle.plan.steps import MoveGroup, group_moves
+from tiering.lifecycle.retention import unusual_expiry
+from tiering.lifecycle.retention.expire import find_family_expiries
+from tiering.lifecycle.space.budget import begin_wave, record_wait
+from tiering.lifecycle.steps import run_group
+from tiering.model import Plan, Receipt, Transition
+from tiering.model.space import BudgetWait
+from tiering.stores.opening import Stores
+
+
+def prepare_dataset(stores: Stores, name: str, now: datetime, owner: str, *, checks_conflicts: bool = False) -> str:
+    """Create the dataset's supporting tables, and finish what a crashed run left incomplete. Return a warning, or "".
+
+    A collection is checked for conflicts once a day, or now with `checks_conflicts`.
+    """
+    dataset = lifecycle.require_dataset(stores, name)
+    install.install_dataset(stores, dataset)
+    install.prepare_units(stores, dataset, now)
+    unusual_expiry.record_retention(stores, dataset)
+    lifecycle.finish_interrupted_moves(stores, dataset, now, owner)
+    return lifecycle.check_conflicts(stores, dataset, now, owner, is_forced=checks_conflicts)
+
+
+def begin_groups(stores: Stores, plan: Plan, now: datetime, owner: str, lanes: int) -> tuple[list[MoveGroup], str]:
+    """Record the plan's moves that fit into the budgets. Return their groups, and the warning of an unusual expiry."""
+    move_ids = begin_wave(stores, plan)
+    groups = []
+    for moves in group_moves(list(move_ids), lanes):
+        groups.append(MoveGroup({move_ids[move]: move.unit for move in moves}, now, owner))
+    return groups, unusual_expiry.format_warning(stores, list(move_ids.values()))
+
+
+def take_receipts(stores: Stores, move_ids: Sequence[int]) -> list[Receipt]:
+    """Read the results of one dataset's moves, and of the expiries that committed with them."""
+    return lifecycle.read_receipts(stores, [*move_ids, *find_family_expiries(stores, move_ids)])
+
+
+@dataclass
+class InPlaceSteps:
+    """`RunSteps` without Prefect, and so without retries. An error that is not one of ours stops the run.
+
+    Attributes:
+        fan_out: how many groups of an owner's table move in parallel.
+        progress_bar: takes a title and a total, and yields a function that advances the bar.
+        conflict_warnings, expiry_warnings: collected for the caller to show.
+    """
+
+    stores: Stores
+    now: datetime
+    owner: str
+    fan_out: int = 1
+    checks_conflicts: bool = False
+    progress_bar: Callable[[str, int], AbstractContextManager[Callable[[int], None]]] | None = None
+    conflict_warnings: list[str] = field(default_factory=list)
+    expiry_warnings: list[str] = field(default_factory=list)
+
+    def prepare(self, dataset: str) -> None:
+        """Prepare a dataset."""
+        warning = prepare_dataset(self.stores, dataset, self.now, self.owner, checks_conflicts=self.checks_conflicts)
+        if warning:
+            self.conflict_warnings.append(warning)
+
+    def plan(self, dataset: str, transitions: Sequence[Transition], late_rows: LateRows) -> Plan:
+        """Plan a dataset."""
+        definition = lifecycle.require_dataset(self.stores, dataset)
+        return lifecycle.plan_dataset(self.stores, definition, self.now, transitions, late_rows)
+
+    def begin(self, plan: Plan) -> list[MoveGroup]:
+        """Begin the next wave."""
+        groups, warning = begin_groups(self.stores, plan, self.now, self.owner, self._lanes(plan.dataset))
+        if warning:
+            self.expiry_warnings.append(warning)
+        return groups
+
+    def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
+        """Move the groups."""
+        lanes = min(self._lanes(groups[0].dataset), len(groups))
+        if lanes == 1:
+            for group in groups:
+                on_end(self._move_group(group))
+            return
+        with ThreadPool(lanes) as pool:  # its threads are daemons, so Ctrl-C does not wait for a long step
+            for group in pool.imap(self._move_group, groups):
+                on_end(group)
+
+    def defer(self, plan: Plan) -> BudgetWait:
+        """Record the wait."""
+        return record_wait(self.stores, plan)
+
+    def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:
+        """Read the receipts."""
+        return take_receipts(self.stores, move_ids)
+
+    def track_progress(self, plan: Plan) -> AbstractContextManager[Callable[[int], None]]:
+        """Show the caller's progress bar, if it has one."""
+        if self.progress_bar is None:
+            return nullcontext(lambda _: None)
+        return self.progress_bar(f"{plan.moves[0].transition} {plan.dataset}", len(plan.moves))
+
+    def report_error(self, dataset: str, error: Exception) -> None:
+        """Raise a defect with its traceback. Our own errors are in the run's report."""
+        if not isinstance(error, errors.TieringError):
+            raise error
+
+    def _lanes(self, dataset: str) -> int:
+        # A seal by rows keeps only one server process busy. The other moves already use this process's cores.
+        return self.fan_out if lifecycle.require_dataset(self.stores, dataset).table else 1
+
+    def _move_group(self, group: MoveGroup) -> MoveGroup:
+        outcome = run_group(self.stores, list(group.units), group.now, group.owner)
+        for error in outcome.failed.values():
+            self.report_error(group.dataset, error)
+        return group.after_step(outcome.remaining, outcome.failed, outcome.leased)

@@ -1,0 +1,150 @@
+"""The order of a run: for each family, prepare every member, and then plan and move them round by round."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from typing import Protocol
+
+from tiering import errors
+from tiering.lifecycle.plan.moves import LEAVING_HOT, LateRows, plan_rounds
+from tiering.lifecycle.plan.run_report import RunReport, is_finished
+from tiering.lifecycle.plan.steps import MoveGroup
+from tiering.model import Dataset, Move, Plan, Receipt, Transition, Unit
+from tiering.model.space import BudgetWait
+
+UnitFilter = Callable[[Unit], bool]
+
+
+class RunSteps(Protocol):
+    """Carries out the steps of a run, and shows their results. It makes no decisions."""
+
+    def prepare(self, dataset: str) -> None:
+        """Create the dataset's supporting tables, and finish what a crashed run left incomplete."""
+
+    def plan(self, dataset: str, transitions: Sequence[Transition], late_rows: LateRows) -> Plan:
+        """Plan the moves that are due. Read-only."""
+
+    def begin(self, plan: Plan) -> list[MoveGroup]:
+        """Record the plan's moves that fit into the budgets, and return them in groups."""
+
+    def move(self, groups: Sequence[MoveGroup], on_end: Callable[[MoveGroup], None]) -> None:
+        """Take groups through the steps of a move, and call `on_end` with what is left of each."""
+
+    def defer(self, plan: Plan) -> BudgetWait:
+        """Leave moves that fit into no budget to a later run."""
+
+    def take_receipts(self, dataset: str, move_ids: Sequence[int], failures: Mapping[str, str]) -> list[Receipt]:
+        """Read the results of the moves of one plan."""
+
+    def track_progress(self, plan: Plan) -> AbstractContextManager[Callable[[int], None]]:
+        """Show progress while a plan is moved. The yielded function takes a number of units that have ended."""
+
+    def report_error(self, dataset: str, error: Exception) -> None:
+        """Show the error that stopped a family, or raise it to stop the run."""
+
+
+class MoveRun:
+    """One run of moves, for the units that `includes` accepts. `report` collects what it did."""
+
+    def __init__(self, steps: RunSteps, *, includes: UnitFilter = lambda _: True, dry_run: bool = False) -> None:
+        self._steps = steps
+        self._includes = includes
+        self.report = RunReport(is_dry_run=dry_run)
+
+    def run(self, datasets: Iterable[Dataset], transitions: Sequence[Transition]) -> RunReport:
+        """Run the transitions for the datasets, which must be whole families. A family that fails stops no other."""
+        roots = [dataset for dataset in datasets if not dataset.parent]
+        for index, root in enumerate(roots):
+            if root.name in self.report.problems:
+                continue
+            try:
+                self.run_family(root.family, plan_rounds(root, transitions))
+            except Exception as exc:
+                self._steps.report_error(root.name, exc)
+                self.report.problems[root.name] = str(exc)
+                if isinstance(exc, errors.StoreUnavailable) and exc.store:
+                    # Datasets of the same kind need that server too, and each attempt is retried for minutes.
+                    blocked_names = [other.name for other in roots[index:] if other.form is root.form]
+                    self.report.problems |= dict.fromkeys(blocked_names, str(exc))
+        return self.report
+
+    def run_family(self, members: Sequence[Dataset], rounds: Sequence[tuple[Transition, ...]]) -> None:
+        """Run the rounds for the members of one family, parents first. An error of one member stops them all."""
+        if self.report.is_dry_run:
+            for member in members:
+                self._plan(member, sum(rounds, ()), LateRows.MERGE_FIRST, self._includes)
+            return
+        # All of them before the first move, so that no parent leaves whose child cannot follow.
+        for member in members:
+            self._steps.prepare(member.name)
+        for transitions in rounds:
+            self._run_round(members, transitions)
+
+    def _run_round(self, members: Sequence[Dataset], transitions: Sequence[Transition]) -> None:
+        """Move the due units. Those with late rows are merged first, but only once: more may never stop arriving."""
+        receipts = self._move_members(members, transitions, LateRows.MERGE_FIRST, self._includes)
+        if set(transitions) <= set(LEAVING_HOT):
+            return
+        merged_begins = {
+            receipt.unit.begin for receipt in receipts if is_finished(receipt) and receipt.transition in LEAVING_HOT
+        }
+        if merged_begins:
+            self._move_members(members, transitions, LateRows.LEAVE, lambda unit: unit.begin in merged_begins)
+
+    def _move_members(
+        self, members: Sequence[Dataset], transitions: Sequence[Transition], late_rows: LateRows, includes: UnitFilter
+    ) -> list[Receipt]:
+        """Plan each member when the one before has moved: a child's rows leave the hot table with their parent's."""
+        receipts: list[Receipt] = []
+        stopped_units: list[Unit] = []
+        for member in members:
+            plan = self._plan(member, transitions, late_rows, includes)
+            moves = _without_stopped_units(plan.moves, stopped_units)
+            stopped_units += [stay.unit for stay in plan.stays if stay.reasons[0].code == "quarantined"]
+            if moves:
+                member_receipts = self._move_plan(replace(plan, moves=moves, stays=()))
+                stopped_units += [receipt.unit for receipt in member_receipts if not is_finished(receipt)]
+                receipts += member_receipts
+        return receipts
+
+    def _plan(
+        self, dataset: Dataset, transitions: Sequence[Transition], late_rows: LateRows, includes: UnitFilter
+    ) -> Plan:
+        whole_plan = self._steps.plan(dataset.name, transitions, late_rows)
+        moves = tuple(move for move in whole_plan.moves if includes(move.unit))
+        stays = tuple(stay for stay in whole_plan.stays if includes(stay.unit))
+        plan = replace(whole_plan, moves=moves, stays=stays)
+        self.report.add_plan(plan)
+        return plan
+
+    def _move_plan(self, plan: Plan) -> list[Receipt]:
+        """Move a plan in waves. Each is begun when the one before has ended, and its use of the budgets is known."""
+        move_ids: list[int] = []
+        with self._steps.track_progress(plan) as advance:
+
+            def on_group_end(group: MoveGroup) -> None:
+                self.report.problems |= group.failed
+                self.report.leased |= group.leased
+                advance(group.size)
+
+            while plan.moves and (groups := self._steps.begin(plan)):
+                begun_units: set[Unit] = set()
+                for group in groups:
+                    move_ids += group.units.keys()
+                    begun_units.update(group.units.values())
+                self._steps.move(groups, on_group_end)
+                plan = replace(plan, moves=tuple(move for move in plan.moves if move.unit not in begun_units))
+        if plan.moves:
+            self.report.waits.append(self._steps.defer(plan))
+        receipts = self._steps.take_receipts(plan.dataset, move_ids, self.report.problems)
+        self.report.move_ids.update(move_ids)
+        self.report.receipts += receipts
+        return receipts
+
+
+def _without_stopped_units(moves: Sequence[Move], stopped_units: Sequence[Unit]) -> tuple[Move, ...]:
+    """Keep a child from overtaking a relative that did not move. Rows that have left with their parent still follow."""
+    stopped_begins = {unit.begin for unit in stopped_units}
+    return tuple(move for move in moves if move.transition in LEAVING_HOT or move.unit.begin not in stopped_begins)
