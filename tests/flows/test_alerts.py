@@ -5,6 +5,7 @@ The tests give the monitor its time, so an hour takes a few polls.
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
@@ -29,18 +30,22 @@ from tests.support.setups.flow_runs import PROJECT, run
 from tests.support.setups.table_dataset import InstalledTable, days_ago
 from tests.support.wait import wait_until
 from tiering.backup import api as backups
+from tiering.cli import commands
 from tiering.embedded import Stack
 from tiering.embedded.ports import choose_port
 from tiering.lifecycle import api as lifecycle
-from tiering.model import Unit
+from tiering.model import Transition, Unit
 from tiering.model.backup import BackupKind, BackupState, StoreName
 from tiering.model.watched import Series
 from tiering.monitor.api import Monitor
 from tiering.monitor.pages.site import MonitorSite
+from tiering.monitor.pages.sources import PageSources
 from tiering.monitor.plan.alerts import BY_NAME
+from tiering.monitor.polling import Poller
 from tiering.monitor.runs import PAGE_RUNS, RunCollector
 from tiering.monitor.stores.silences import put_silence
 from tiering.prefect_api import FIRST_BACKUP_TAG, TAG, URL, Entry, PrefectServer
+from tiering.settings import load_settings
 from tiering.stores.mongo.server.entries import OplogPosition
 from tiering.stores.postgres.connection import execute
 
@@ -286,6 +291,62 @@ def test_failure_is_found_behind_many_newer_ones_of_another_deployment(project: 
     assert values[Series("run_failed", "autoscale/watched")] == 0
     assert values[Series("late_runs")] == 1
     assert 3600 <= values[Series("run_delay")] < 86_400
+
+
+def read_overview(world: InstalledTable) -> str:
+    return MonitorSite(Poller([]), PageSources(load_settings(), world.stores), wait_seconds=600).get("/")[1].decode()
+
+
+def doctor_findings(topic: str, capsys: pytest.CaptureFixture[str]) -> list[str]:
+    capsys.readouterr()
+    commands.run(["doctor", "--json"])
+    return [remark["text"] for remark in json.loads(capsys.readouterr().out)["remarks"] if remark["topic"] == topic]
+
+
+def test_each_kind_of_pause_shows_in_doctor_the_overview_and_the_list_of_backups(
+    world: InstalledTable, project: PrefectProject, policy: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for name in ("on", "off"):
+        project.server.request("POST", "/work_pools/", {"name": name, "type": "process", "is_paused": name == "off"})
+    project.server.request("POST", "/work_pools/on/queues", {"name": "slow", "is_paused": True})
+    write_policy(policy, configuration=DAILY)
+    project.deploy("backup/configuration-full", schedules=YEARLY, work_pool_name="on")
+    project.deploy("backup/application-data-full", schedules=YEARLY, paused=True)
+    project.deploy("compact/all", schedules=[YEARLY[0] | {"active": False}])
+    project.deploy("scrub/all", schedules=YEARLY, work_pool_name="on", work_queue_name="slow")
+    project.deploy("sweep/all", schedules=YEARLY, work_pool_name="off")
+    project.deploy("sweep/theirs", is_ours=False, schedules=YEARLY, paused=True)
+    project.deploy("reconcile/on-demand", paused=True)
+    expected = [
+        "backup/application-data-full: the deployment is paused",
+        "compact/all: a schedule is paused",
+        "scrub/all: the work queue slow is paused",
+        "sweep/all: the work pool off is paused",
+    ]
+    assert doctor_findings("schedules", capsys) == expected
+    page = read_overview(world)
+    assert [text for text in expected if text in page] == expected
+    commands.run(["backups"])
+    [paused] = [line for line in capsys.readouterr().out.splitlines() if "paused" in line]
+    assert "application_data" in paused
+    assert "02:00" not in paused
+
+
+def test_unit_that_three_runs_have_left_shows_in_doctor_and_the_overview(
+    world: InstalledTable, project: PrefectProject, policy: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for days in (1000, 0):
+        world.insert_day(days_ago(days))
+    world.run(Transition.HOT_TO_WARM)
+    world.insert_day(days_ago(1000), source="late")
+    export = project.deploy("warm-to-cold/watched")
+    for parameters in ({}, {}, {"dry_run": True}, {"dataset": "index_bars"}):
+        project.add_run(export, "COMPLETED", parameters=parameters)
+    assert "do not move" not in read_overview(world)
+    project.add_run(export, "COMPLETED")
+    [finding] = doctor_findings("progress", capsys)
+    assert f"warm-to-cold left 1 due unit, beginning with market_bars/{days_ago(1000):%F}" in finding
+    assert finding in read_overview(world)
 
 
 def test_first_backups_are_taken_and_verified_one_at_a_time_and_once(project: PrefectProject, policy: Path) -> None:

@@ -19,6 +19,7 @@ from pydantic import SecretStr
 from tests.monitor.decade import DAY, lay_out
 from tests.support.commands import environment
 from tests.support.difficult import TEXTS, acting, squeezed
+from tests.support.setups.shop import OrdersInstallation
 from tiering import errors
 from tiering.backup import api as backups
 from tiering.backup.catalogue import open_catalogue
@@ -122,6 +123,27 @@ def test_map_has_the_numbers_of_explain(settings, command, visit):
     assert re.search(r"trades .* ░+▒+█", command("status"))
 
 
+@pytest.mark.slow
+def test_map_has_the_hot_rows_of_children_and_the_last_move(fresh_settings, tmp_path):
+    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+
+    def check_status(has_moved):
+        maps = {entry["dataset"]: entry for entry in shop.tiering("status", "--json").json["datasets"]}
+        for name in ("items", "notes"):
+            tiers = maps[name]["tiers"]
+            assert tiers["hot"]["rows"] == shop.count(name) > 0
+            assert [(sum(total["rows"] for total in tiers.values()),)] == shop.twin(f"SELECT count(*) FROM {name}")
+            assert bool(maps[name]["moved_at"]) == has_moved
+
+    check_status(has_moved=False)
+    shop.move("orders", "hot-to-warm")
+    check_status(has_moved=True)
+    with site_of(fresh_settings.model_copy(update={"policies": tmp_path / "deployments/policies.yaml"})) as (site, _):
+        page = read(site)
+    assert re.search(r"orders moved \d+ \w+ ago", page)
+    assert "events no move yet" in page
+
+
 def test_hostile_text_stays_text(settings, visit):
     hold = "INSERT INTO tiering.hold (dataset, begin_at, reason, placed_by) VALUES ('trades', %s, %s, 'test')"
     move = """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, problem, lease_owner)
@@ -199,6 +221,25 @@ def test_hung_collection_blocks_no_request_and_runs_once():
     released.set()
     assert (cached.wait(time.monotonic() + 600).value, len(calls)) == (True, 1)
     assert "All is well" not in read(MonitorSite(Poller([]))), "nothing is known yet"
+
+
+def test_overview_shows_no_old_issue_while_it_reads_the_stores(fresh_settings):
+    may_answer = threading.Event()
+
+    def collect(now):
+        may_answer.wait()
+        raise errors.StoreUnavailable("read", "the ledger", "an earlier fault")
+
+    with site_of(fresh_settings) as (site, _):
+        site.sources.data = CachedCollection(collect, is_reused=False)
+        may_answer.set()
+        assert "an earlier fault" in read(site)
+        may_answer.clear()
+        page = read(replace(site, wait_seconds=0))
+        may_answer.set()
+        read(site)  # lets the collections end
+    assert "an earlier fault" not in page
+    assert "Data Checking…" in page
 
 
 def test_every_metric_has_one_chart_and_every_alert_is_shown():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import asdict, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -61,12 +61,14 @@ def backups(context: typer.Context, store: StoreOption = None, as_json: Json = F
     catalogue = open_catalogue(kit)
     entries = catalogue.all_entries(store)
     due = _due_backups(strategy, entries, now, store) if strategy else []
+    pauses = _find_pauses(due) if due else {}
+    schedule = [asdict(item) | {"pause": pauses.get(item, "")} for item in due]
     archives = api.describe_archives(catalogue, entries, kit.scratch_dir)
     gaps, timelines = api.find_log_gaps(catalogue, entries, archives), _timeline_rows(archives)
     gaps = [gap for gap in gaps if strategy is None or gap.store in strategy.archived]
     latest = [{"store": a.store, "source": a.source, "at": a.latest_at, "problem": a.problem} for a in archives]
-    document = {"now": now, "backups": [_entry_document(entry) for entry in entries], "due": due, "gaps": gaps}
-    tables = [_entries_table(entries, now), *([_due_table(due)] if due else [])]
+    document = {"now": now, "backups": [_entry_document(entry) for entry in entries], "due": schedule, "gaps": gaps}
+    tables = [_entries_table(entries, now), *([_due_table(due, pauses)] if due else [])]
     if clusters := _cluster_rows(archives):
         headers = ["store", "source", "cluster", "version", "state", "from", "to"]
         tables.append(output.Table("clusters", headers, [tuple(cluster.values()) for cluster in clusters], ["source"]))
@@ -379,8 +381,19 @@ def _entries_table(entries: list[CatalogueEntry], now: datetime) -> output.Table
     return output.Table("backups", headers, rows, ["parent", "stored", "source", "size", "age"])
 
 
-def _due_table(due: list[BackupDue]) -> output.Table:
-    rows = [(item.store, item.kind, item.next_at, "MISSING" if item.is_overdue else "") for item in due]
+def _find_pauses(due: list[BackupDue]) -> dict[BackupDue, str]:
+    """Say what keeps each of these backups from starting, for those that are paused in Prefect."""
+    from tiering.monitor.schedules import read_pause_causes
+
+    causes = read_pause_causes()
+    deployments = {item: f"backup/{item.store}-{item.kind}".replace("_", "-") for item in due}
+    return {item: causes[name] for item, name in deployments.items() if name in causes}
+
+
+def _due_table(due: list[BackupDue], pauses: dict[BackupDue, str]) -> output.Table:
+    rows = [
+        (item.store, item.kind, pauses.get(item, item.next_at), "MISSING" if item.is_overdue else "") for item in due
+    ]
     return output.Table("schedule", ["store", "kind", "next", "previous"], rows)
 
 

@@ -42,6 +42,7 @@ def to_document(data_map: DatasetMap) -> dict[str, Any]:
         "end": end,
         "tiers": data_map.totals,
         **counts,
+        "moved_at": data_map.moved_at,
         "problem": data_map.problem,
     }
 

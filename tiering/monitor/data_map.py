@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tiering import errors
 from tiering.model import State
-from tiering.monitor.hot_tiers import hot_tier_of
-from tiering.monitor.plan.data_map import DatasetMap, overlay_units, to_units
-from tiering.monitor.stores.units import moved_units, size_when_hot
+from tiering.monitor.hot_tiers import hot_tier_of, measure_child_table
+from tiering.monitor.plan.data_map import DatasetMap, add_child_rows, overlay_units, to_units
+from tiering.monitor.stores.units import last_moved_at, moved_units, size_when_hot
 from tiering.stores.ledger.conflicts import read_conflict_count
 from tiering.stores.ledger.kept_ranges import kept_ranges
 from tiering.stores.opening import Stores
@@ -25,11 +27,14 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
             raise errors.NotFound("read", "the ledger", "nothing is installed yet", "Run `tiering install`.")
     datasets = [dataset for dataset in stores.policies.datasets if dataset.is_tiered]
     hot, failures = {}, dict[str, errors.TieringError]()
+    child_tables = {}
     for dataset in datasets:
         hot_tier = hot_tier_of(stores, dataset)
         try:
             if dataset.name not in failures and hot_tier.is_configured():
                 hot[dataset.name] = hot_tier.survey()
+                if dataset.parent:
+                    child_tables[dataset.name] = measure_child_table(stores, dataset)
         except errors.StoreUnavailable as exc:  # each further attempt would wait for its own timeout
             failures |= {other.name: exc for other in datasets if other.hot == dataset.hot and other.name not in hot}
         except errors.TieringError as exc:
@@ -55,6 +60,12 @@ def collect_maps(stores: Stores) -> list[DatasetMap]:
                     kept=kept_ranges(connection, name),
                     problem=failure.cause if failure and not is_unused else "",
                     conflict_count=read_conflict_count(connection, name) if dataset.hot == "mongodb" else 0,
+                    moved_at=last_moved_at(connection, name),
                 )
             )
-    return maps
+    by_name = {data_map.dataset.name: data_map for data_map in maps}
+    for name, in_table in child_tables.items():
+        child = by_name[name]
+        root = by_name[child.dataset.root.name]
+        by_name[name] = replace(child, units=add_child_rows(child.units, root.units, in_table))
+    return list(by_name.values())

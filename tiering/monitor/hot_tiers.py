@@ -14,6 +14,7 @@ from typing_extensions import override
 from tiering.lifecycle import files
 from tiering.lifecycle.documents import locations
 from tiering.lifecycle.planning.survey import survey_hot_table
+from tiering.lifecycle.stores.table_space import list_leaf_tables
 from tiering.model import Dataset, Form, Residence, Tier
 from tiering.model.document_time import time_field
 from tiering.model.table_time import off_clock, time_of
@@ -21,7 +22,8 @@ from tiering.model.trading import (
     MARKET_COLUMN,
     has_trading_hours,
 )
-from tiering.stores.ledger.survey import tables_with_pages
+from tiering.monitor.plan.data_map import UnitTotal
+from tiering.stores.ledger.survey import estimate_row_counts, tables_with_pages
 from tiering.stores.opening import Stores
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import fetch_one, identifier
@@ -107,6 +109,14 @@ _HOT_TIERS: dict[Form, type[HotTier]] = {
 def hot_tier_of(stores: Stores, dataset: Dataset) -> HotTier:
     """Return the hot tier of a dataset."""
     return _HOT_TIERS[dataset.form](stores, dataset)
+
+
+def measure_child_table(stores: Stores, child: Dataset) -> UnitTotal:
+    """Estimate the rows and bytes in a child's own table. A survey has only those whose parent row has left."""
+    with stores.hot.transaction("measure", child.name, read_only=True) as connection:
+        tables = list_leaf_tables(connection, child.table)
+        rows = sum(estimate_row_counts(connection, tables).values())
+        return UnitTotal(rows=rows, size_bytes=sum(partitions.size_bytes(connection, table) for table in tables))
 
 
 def _last_row(connection: Connection, table: str, dataset: Dataset) -> tuple[datetime, str] | None:

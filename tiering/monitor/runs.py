@@ -96,7 +96,7 @@ class RunCollector:
         if not is_scheduled and now - ended_at > MANUAL_AGE_MAX:
             return False
         is_during_setup = ended_at - datetime.fromisoformat(deployment["created"]) < SETUP_TIME
-        if is_during_setup and "`tiering install`" in _message_of(failure):
+        if is_during_setup and lacks_installation(failure):
             return False
         if self._resolved.get(series) == failure["end_time"]:
             return False
@@ -127,6 +127,11 @@ class RunCollector:
     def _filter_runs(self, filters: Entry, order: str, limit: int) -> list[Entry]:
         body = {"flow_runs": filters, "sort": order, "limit": limit}
         return list(self._server.request("POST", "/flow_runs/filter", body))
+
+
+def lacks_installation(run: Entry) -> bool:
+    """Return whether a run has failed because `tiering install` had not been run."""
+    return "`tiering install`" in _message_of(run)
 
 
 def _message_of(run: Entry) -> str:

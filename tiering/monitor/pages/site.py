@@ -6,7 +6,7 @@ Links are relative, so that the pages also work behind a proxy that adds a prefi
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import parse_qsl, unquote
@@ -28,6 +28,9 @@ from tiering.monitor.polling import Poller
 PAGE_ROWS, POINTS = 50, 60
 FRESH_SECONDS = 30.0
 """Older data is shown with times instead of ages, which would read as if they were current."""
+RETRY_SECONDS, RELOAD_SECONDS_MIN, RELOAD_SECONDS_MAX = 3, 60, 900
+RELOAD_FACTOR = 20
+"""A page reloads after this many times as long as its data took to collect, so one left open cannot load a store."""
 RANGES = {"15m": 900, "1h": 3600, "6h": 21_600, "24h": 86_400}
 UNIT_FILTERS: Mapping[str, Callable[[UnitRow], object]] = {
     "all": lambda row: True,
@@ -48,14 +51,14 @@ class MonitorSite:
     Attributes:
         sources: None shows only the alerts and the metrics.
         prefect_url: the address of the Prefect UI, if it is known.
-        wait_seconds: how long a request waits for fresh data. Then it shows the older data, and reloads soon.
+        wait_seconds: how long a request waits for fresh data. Then it shows what it has, and reloads soon.
         delivery_problems: says why channels do not accept notifications.
     """
 
     poller: Poller
     sources: PageSources | None = None
     prefect_url: str = ""
-    wait_seconds: float = 3.0
+    wait_seconds: float = 20.0
     delivery_problems: Callable[[], list[str]] = list
 
     def get(self, target: str) -> tuple[str, bytes]:
@@ -66,7 +69,10 @@ class MonitorSite:
             PolicyError: the page of a dataset was requested, and the policy file is invalid.
         """
         path, _, query = target.removeprefix("/").partition("?")
-        options, deadline = dict(parse_qsl(query)), time.monotonic() + self.wait_seconds
+        options = dict(parse_qsl(query))
+        deadline = time.monotonic() + self.wait_seconds
+        if self.poller.state.silent:  # the page names the store that is down, and must not wait for it
+            deadline = min(deadline, time.monotonic() + RETRY_SECONDS)
         match [unquote(part) for part in path.split("/")]:
             case [""]:
                 page, values = "overview", self._overview_context(deadline)
@@ -76,24 +82,33 @@ class MonitorSite:
                 page, values = "metrics", self._metrics_context(group, options)
             case _:
                 raise errors.NotFound("show", "this page", "it does not exist", "Try /, /metrics or /data-docs/.")
-        values["snapshots"] = [value for value in values.values() if isinstance(value, CollectedValue)]
+        snapshots = [value for value in values.values() if isinstance(value, CollectedValue)]
+        values["reload_seconds"] = _reload_seconds(snapshots)
         values |= {"root": "../" * path.count("/") or "./", "prefect_url": self.prefect_url, "state": self.poller.state}
         return "text/html; charset=utf-8", render(f"{page}.html", page=page, **values).encode()
 
     def _overview_context(self, deadline: float) -> dict[str, Any]:
         data: CollectedValue[Any] = CollectedValue()
         coverage: CollectedValue[Any] = CollectedValue()
+        schedules: CollectedValue[Any] = CollectedValue()
         if self.sources:
-            refreshes = self.sources.data.refresh(), self.sources.coverage.refresh()
-            data, coverage = refreshes[0].wait(deadline), refreshes[1].wait(deadline)
+            for source in (self.sources.data, self.sources.coverage, self.sources.schedules):
+                source.refresh()
+            data = self.sources.data.wait(deadline)
+            coverage = self.sources.coverage.wait(deadline)
+            schedules = self.sources.schedules.wait(deadline)
         maps = data.value.maps if data.value else []
         risks = list(attention.recovery_issues(coverage.value)) if coverage.value else []
         read_errors = {"The data map is not available": data.error, "The backups cannot be read": coverage.error}
+        if "prefect" not in self.poller.state.silent and not data.error:
+            read_errors["The schedules cannot be read"] = schedules.error
         issues = [
             AttentionItem(CRITICAL, title, exc.cause, exc.hint or CHECK_SERVERS)
             for title, exc in read_errors.items()
             if exc
         ]
+        if schedules.value:
+            issues += attention.schedule_issues(schedules.value.pauses, schedules.value.stalls)
         alerts = list(attention.metric_issues(self.poller.state))
         if problems := self.delivery_problems():
             remedy = "They are retried for three days. Check `TIERING_NOTIFY_URLS` with `tiering alerts test`."
@@ -102,6 +117,7 @@ class MonitorSite:
         return {
             "data": data,
             "coverage": coverage,
+            "schedules": schedules,
             "issues": attention.merge_issues([*issues, *attention.data_issues(maps), *risks], alerts),
             "is_coverage_old": bool(coverage.at and time.time() - coverage.at.timestamp() > FRESH_SECONDS),
             "risks": sorted(risks, key=lambda issue: issue.severity is not CRITICAL),
@@ -134,6 +150,13 @@ class MonitorSite:
             "cards": cards,
             "missing": missing,
         }
+
+
+def _reload_seconds(snapshots: Sequence[CollectedValue[Any]]) -> int:
+    if any(snapshot.is_refreshing for snapshot in snapshots):
+        return RETRY_SECONDS
+    longest = max((snapshot.seconds for snapshot in snapshots), default=0.0)
+    return min(max(RELOAD_SECONDS_MIN, round(RELOAD_FACTOR * longest)), RELOAD_SECONDS_MAX)
 
 
 def _dataset_context(sources: PageSources, name: str, options: Mapping[str, str], deadline: float) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from tiering.model.space import SpaceUsage
 from tiering.monitor.coverage import CoverageCollector
 from tiering.monitor.data_map import collect_maps
 from tiering.monitor.plan.data_map import DatasetMap
+from tiering.monitor.schedules import ScheduleFindings, inspect_schedules
 from tiering.monitor.stores.units import last_runs
 from tiering.settings import Settings
 from tiering.stores.ledger.validations import ResultRecord
@@ -28,18 +29,19 @@ from tiering.stores.opening import Stores
 
 T = TypeVar("T")
 
-KEEP_SECONDS, KEEP_SECONDS_MAX, KEEP_FACTOR = 15.0, 900.0, 20
-"""A result is reused for KEEP_FACTOR times as long as it took to collect, so an open page cannot load a store much."""
+KEEP_SECONDS = 30.0
+"""For how long a result is reused. An older one is never shown."""
 
 
 @dataclass(frozen=True, slots=True)
 class CollectedValue(Generic[T]):
-    """The result of a collection that began at `at`, or its error. Empty until the first collection ends."""
+    """The result of a collection that began at `at` and took `seconds`, or its error. Empty while it is running."""
 
     at: datetime | None = None
     value: T | None = None
     error: errors.TieringError | None = None
     is_refreshing: bool = False
+    seconds: float = 0.0
 
 
 class CachedCollection(Generic[T]):
@@ -61,21 +63,23 @@ class CachedCollection(Generic[T]):
         return self
 
     def wait(self, deadline: float) -> CollectedValue[T]:
-        """Return the result, or the previous one if the collection is still running at this monotonic time."""
+        """Return the result, or an empty one if the collection is still running at this monotonic time."""
         is_done = self._idle.wait(max(0.0, deadline - time.monotonic()))
-        return replace(self._snapshot, is_refreshing=not is_done)
+        return self._snapshot if is_done else CollectedValue(is_refreshing=True)
 
     def _run(self) -> None:
-        began, now, keep_seconds = time.monotonic(), datetime.now(UTC), KEEP_SECONDS
+        began = time.monotonic()
+        now = datetime.now(UTC)
         unexpected = errors.PermanentError("collect", "the page's data", "an internal error", "See the monitor's log.")
         snapshot: CollectedValue[T] = CollectedValue(now, error=unexpected)
         try:
-            snapshot = CollectedValue(now, self._collect(now))
-            keep_seconds = min(max(KEEP_SECONDS, KEEP_FACTOR * (time.monotonic() - began)), KEEP_SECONDS_MAX)
+            value = self._collect(now)
+            snapshot = CollectedValue(now, value, seconds=time.monotonic() - began)
         except errors.TieringError as exc:
             snapshot = CollectedValue(now, error=exc)
         finally:
-            self._snapshot, self._expires_at = snapshot, time.monotonic() + keep_seconds
+            self._snapshot = snapshot
+            self._expires_at = time.monotonic() + KEEP_SECONDS
             self._idle.set()
 
 
@@ -107,6 +111,7 @@ class PageSources:
         self._units: dict[str, CachedCollection[list[UnitRow]]] = {}
         self.data = CachedCollection(self._collect_data, is_reused)
         self.coverage = CachedCollection(CoverageCollector(settings), is_reused)
+        self.schedules = CachedCollection(self._collect_schedules, is_reused)
 
     def units(self, dataset: str) -> CachedCollection[list[UnitRow]]:
         """Return the source of a dataset's units, newest first. Raises NotFound if there is no such dataset."""
@@ -122,6 +127,9 @@ class PageSources:
         datasets = [data_map.dataset for data_map in maps if data_map.span and not data_map.problem]
         space = {dataset.name: usage for dataset in datasets if (usage := read_usage(stores, dataset))}
         return PricedDataMap(maps, stores.policies.prices, space)
+
+    def _collect_schedules(self, now: datetime) -> ScheduleFindings:
+        return inspect_schedules(self._stores(), self._settings.policies, now)
 
     def _collect_units(self, name: str, now: datetime) -> list[UnitRow]:
         stores = self._stores()

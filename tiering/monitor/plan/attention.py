@@ -14,6 +14,7 @@ from tiering.monitor.plan.coverage import RecoveryCoverage, StoreCoverage
 from tiering.monitor.plan.data_map import DatasetMap
 from tiering.monitor.plan.metrics import format_seconds
 from tiering.monitor.plan.notices import shorten_detail
+from tiering.monitor.plan.schedules import SchedulePause, StalledUnits
 from tiering.monitor.plan.state import MonitorState
 
 CRITICAL, WARNING = AlertSeverity.CRITICAL, AlertSeverity.WARNING
@@ -86,6 +87,15 @@ def data_issues(maps: Sequence[DatasetMap]) -> Iterator[AttentionItem]:
             title, name = plural(len(data_map.quarantined), "quarantined unit"), data_map.dataset.name
             remedy = "Correct the rows or the suite, then run `tiering release UNIT`."
             yield AttentionItem(WARNING, title, name, remedy, f"datasets/{name}?show=quarantined", "UnitQuarantined")
+
+
+def schedule_issues(pauses: Sequence[SchedulePause], stalls: Sequence[StalledUnits]) -> Iterator[AttentionItem]:
+    """Report what the schedules leave undone."""
+    for pause in pauses:
+        yield AttentionItem(WARNING, "Scheduled runs do not start", pause.text, pause.remedy)
+    for stall in stalls:
+        link = f"datasets/{stall.dataset}?show=due"
+        yield AttentionItem(WARNING, f"Units of {stall.dataset} do not move", stall.text, stall.remedy, link)
 
 
 def recovery_issues(coverage: RecoveryCoverage) -> Iterator[AttentionItem]:

@@ -85,6 +85,7 @@ class DatasetMap:
         kept: the ranges that `tiering untier` keeps hot.
         problem: why its hot tier could not be read. `units` then has only what the ledger knows.
         conflict_count: its hot documents that must not replace their moved version, at the last check.
+        moved_at: when its policy last moved any of its rows.
     """
 
     dataset: Dataset
@@ -96,6 +97,7 @@ class DatasetMap:
     kept: Sequence[tuple[datetime, datetime]] = ()
     problem: str = ""
     conflict_count: int = 0
+    moved_at: datetime | None = None
 
     @cached_property
     def totals(self) -> dict[Tier, UnitTotal]:
@@ -202,6 +204,25 @@ def overlay_units(*layers: Units) -> Units:
     """Combine units in time order. Of those with the same start, the first one counts."""
     units = np.concatenate(layers)
     return units.take(np.unique(units["begin"], return_index=True)[1])
+
+
+def add_child_rows(units: Units, root_units: Units, in_table: UnitTotal) -> Units:
+    """Add the rows in a child's own table to its units, in proportion to the hot units of its topmost parent.
+
+    They have no time of their own, and finding it would take a join of the whole tables.
+    """
+    moved_begins = units["begin"][units["stage"] != LifecycleStage.HOT]
+    hot = root_units[(root_units["stage"] == LifecycleStage.HOT) & ~np.isin(root_units["begin"], moved_begins)]
+    if not in_table.rows or not hot["rows"].any():
+        return units
+    shares = hot["rows"].cumsum() / hot["rows"].sum()
+    hot["rows"] = 0
+    hot["bytes"] = 0
+    combined = overlay_units(units, hot)
+    is_shared = np.isin(combined["begin"], hot["begin"])
+    for column, total in (("rows", in_table.rows), ("bytes", in_table.size_bytes)):
+        combined[column][is_shared] += np.diff(np.rint(total * shares).astype("i8"), prepend=0)
+    return combined
 
 
 def unix_time(instant: datetime) -> int:

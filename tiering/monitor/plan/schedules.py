@@ -1,0 +1,144 @@
+"""Decide what the schedules leave undone: deployments that are paused, and units that stay although they are due."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import datetime, timedelta
+
+from tiering.lifecycle.plan.moves import plan_moves
+from tiering.lifecycle.plan.placement import NO_PINS, ActivePins
+from tiering.model import Dataset, Residence, Tier, Transition, Unit
+from tiering.model.text import plural
+
+STALL_RUNS = 3
+NAMED_MAX = 3
+QUIET_TIME_MAX = timedelta(days=4)
+"""For how long a healthy feed may write nothing: a long weekend."""
+
+_TIER_CHANGES = (Transition.HOT_TO_WARM, Transition.WARM_TO_COLD)
+
+
+@dataclass(frozen=True, slots=True)
+class SchedulePause:
+    """Something in Prefect that keeps scheduled runs of these deployments from starting."""
+
+    cause: str
+    remedy: str
+    deployments: tuple[str, ...]
+
+    @property
+    def text(self) -> str:
+        """The first deployments, and the cause."""
+        names = ", ".join(self.deployments[:NAMED_MAX])
+        if len(self.deployments) > NAMED_MAX:
+            names += f" and {len(self.deployments) - NAMED_MAX} more"
+        return f"{names}: {self.cause}"
+
+
+@dataclass(frozen=True, slots=True)
+class RecentRuns:
+    """The last STALL_RUNS runs of a transition that covered a dataset: when the first was due, and if all failed."""
+
+    since: datetime
+    have_failed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetProgress:
+    """A dataset's survey, and for each transition when it last moved each unit, by the unit's start."""
+
+    dataset: Dataset
+    residences: Sequence[Residence]
+    newest: datetime
+    moved_at: Mapping[Transition, Mapping[datetime, datetime]] = field(default_factory=dict)
+    pins: ActivePins = NO_PINS
+
+
+@dataclass(frozen=True, slots=True)
+class StalledUnits:
+    """The units of a dataset that a transition has left behind, oldest first."""
+
+    dataset: str
+    transition: Transition
+    units: tuple[Unit, ...]
+
+    @property
+    def text(self) -> str:
+        """What has not happened."""
+        count = plural(len(self.units), "due unit")
+        return f"the last {STALL_RUNS} runs of {self.transition} left {count}, beginning with {self.units[0].name}"
+
+    @property
+    def remedy(self) -> str:
+        """Where to find the cause."""
+        return f"Read those runs in Prefect, and `tiering explain {self.dataset}`; see docs/runbooks/stuck-unit.md."
+
+
+def find_stalls(
+    progress: DatasetProgress, runs: Mapping[Transition, RecentRuns], now: datetime
+) -> Iterator[StalledUnits]:
+    """Find the units that are due now, and were already at the first of the recent runs.
+
+    Holds, pins, quarantines and `wait_for_backup` keep a unit on purpose or have an alert, so it is not due.
+    """
+    residences = [_without_obstacles(residence) for residence in progress.residences]
+    due_now = _due_by_flow(progress, residences, progress.newest, now)
+    for transition, recent in runs.items():
+        due_then = _due_by_flow(progress, due_now.get(transition, []), _newest_at(progress, recent.since), recent.since)
+        # A backlog moves oldest first, so a unit behind one that has moved meanwhile only waits for its turn.
+        moved_at = progress.moved_at.get(transition, {})
+        backlog_begin = min((begin for begin, at in moved_at.items() if at >= recent.since), default=None)
+        units = [
+            residence.unit
+            for residence in due_then.get(transition, [])
+            if (backlog_begin is None or residence.unit.begin < backlog_begin)
+            and _was_in_place(progress, residence, transition, recent)
+        ]
+        if units:
+            yield StalledUnits(progress.dataset.name, transition, tuple(units))
+
+
+def _without_obstacles(residence: Residence) -> Residence:
+    """Remove what would hide the transition that a unit's age calls for: it may be the cause of the stall."""
+    has_obstacle = residence.late_count or residence.overlaps or residence.move_state
+    if not has_obstacle or residence.quarantine or residence.lease_owner:
+        return residence
+    return replace(residence, late_count=0, overlaps="", move_state=None, move_transition=None)
+
+
+def _due_by_flow(
+    progress: DatasetProgress, residences: Sequence[Residence], newest: datetime | None, at: datetime
+) -> dict[Transition, list[Residence]]:
+    by_begin = {residence.unit.begin: residence for residence in residences}
+    due: dict[Transition, list[Residence]] = {}
+    for move in plan_moves(progress.dataset, residences, newest, at, pins=progress.pins).moves:
+        transition = move.transition
+        if transition is Transition.HOT_TO_WARM and progress.dataset.policy.skips_warm:
+            transition = Transition.WARM_TO_COLD
+        due.setdefault(transition, []).append(by_begin[move.unit.begin])
+    return due
+
+
+def _newest_at(progress: DatasetProgress, at: datetime) -> datetime | None:
+    """Estimate the newest row's time as of `at`. Ages count from it, so nothing becomes due while a feed rests."""
+    if progress.newest <= at:
+        return progress.newest
+    units = [residence.unit for residence in progress.residences if residence.unit.begin <= at]
+    if not units:
+        return None
+    return max(units[-1].begin, min(units[-1].end, at) - QUIET_TIME_MAX)
+
+
+def _was_in_place(progress: DatasetProgress, residence: Residence, transition: Transition, recent: RecentRuns) -> bool:
+    """Return whether the first of the runs found a unit where it is now."""
+    if residence.tier is Tier.HOT:
+        # Nothing records when rows arrived. Those older than all that has moved may have been loaded since the runs,
+        # and those of a child arrive when its parent moves.
+        follows_moved_unit = progress.residences[0].tier is not Tier.HOT
+        return not progress.dataset.parent and (recent.have_failed or follows_moved_unit)
+    steps = list(_TIER_CHANGES)
+    if transition in (Transition.COMPRESS, Transition.ARCHIVE):
+        steps += [Transition.MERGE, Transition.DELETE]  # their new copy may need the transition again
+    times = [progress.moved_at.get(step, {}).get(residence.unit.begin) for step in steps]
+    return all(at < recent.since for at in times if at)
