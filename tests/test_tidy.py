@@ -129,6 +129,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/regions/drill.py", "_fail_over"): "its own lease and notes, after the drill",
     ("destroys", "tiering/regions/mirror.py", "_apply_deletions"): "gone at home for its own whole undo window",
     ("destroys", "tiering/regions/mirror.py", "_apply_erasures"): "an erasure has no undo window",
+    ("destroys", "tiering/monitor/record.py", "close"): "its own empty marker file",
     (
         "destroys",
         "tiering/backup/postgres/wal/archive.py",

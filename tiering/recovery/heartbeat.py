@@ -72,9 +72,9 @@ class HeartbeatLane:
 class RefusalAlarm:
     """Notifies when a store responds but refuses writes, and when that ends. Outages are the monitor's to report."""
 
-    def __init__(self, ledger: BeatLedger, notify: Callable[[Notice], object]) -> None:
+    def __init__(self, ledger: BeatLedger, send: Callable[[Notice], object]) -> None:
         self._ledger = ledger
-        self._notify = notify
+        self._send = send
         self._store = "the files bucket" if isinstance(ledger, ObjectBeats) else ledger.name
         self._failing_since: float | None = None
         self._has_responded = False
@@ -95,13 +95,13 @@ class RefusalAlarm:
             f"HeartbeatsRefused ({self._store}): A store responds, but refuses writes. Cause: {error.cause}. "
             "Check its disk space and our rights; see docs/runbooks/alerts.md."
         )
-        self._notify(Notice("HeartbeatsRefused", body, is_good=False))
+        self._send(Notice("HeartbeatsRefused", body, is_good=False))
 
     def record_success(self) -> None:
         """Record a write that succeeded."""
         if self._is_firing:
             body = f"HeartbeatsRefused ({self._store}) is resolved."
-            self._notify(Notice("resolved: HeartbeatsRefused", body, is_good=True))
+            self._send(Notice("resolved: HeartbeatsRefused", body, is_good=True))
         self._failing_since = None
         self._has_responded = False
         self._is_firing = False
@@ -131,7 +131,7 @@ class HeartbeatWriter:
     ) -> None:
         self.lanes = [HeartbeatLane(ledger) for ledger in ledgers]
         self.last: Beat | None = None
-        self._notify = partial(send_notification, notify_urls)
+        self._send = partial(send_notification, notify_urls)
         self._new_chain = new_chain
         self._ending = threading.Event()
         self._threads: list[threading.Thread] = []
@@ -187,7 +187,7 @@ class HeartbeatWriter:
                     lane.wakes.set()
 
     def _write_lane(self, lane: HeartbeatLane) -> None:
-        alarm = RefusalAlarm(lane.ledger, self._notify)
+        alarm = RefusalAlarm(lane.ledger, self._send)
         beat_count = 0
         while not self._ending.is_set() or (lane.pending and not lane.problem):
             batch = [lane.pending[index] for index in range(min(BATCH, len(lane.pending)))]
