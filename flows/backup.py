@@ -16,7 +16,7 @@ from pydantic import AwareDatetime
 
 import tasks.backup
 from flows.runs import conclude_run, failed, inherits_parameters, name_run, owner, run_now
-from tasks.outcomes import result_of, states_of
+from tasks.outcomes import error_of, result_of, states_of
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.results import BackupResult, FlowResult
 from tiering.model.text import plural
@@ -45,12 +45,13 @@ def backup(
         source: back up only this server: main, hot or warm. Default: each server of the store.
         proof: verify each backup by a test restore, and mark it PROVEN.
         if_changed: for files and the configuration, skip the backup if it would equal the newest one.
-        at: the time to run for, with a time zone. Default: the run's scheduled start.
+        at: the time to run for, with a time zone. Default: the run's scheduled start. A backup that begins later is
+            dated when it begins.
     """
     if reason := tasks.backup.why_outdated(store, kind):
         return conclude_run(BackupResult(reason), "Skipped")
     now = run_now(at)
-    sources = [source] if source else tasks.backup.list_sources(store)
+    sources = tasks.backup.list_sources(store, source)
     if not sources:
         return conclude_run(BackupResult(f"nothing to back up: the settings name no {store}"), "Skipped")
 
@@ -66,12 +67,14 @@ def backup(
     problems = tasks.backup.report_failures(store, sources, states_of(backups), states_of(verified), restored)
     proven = [entry for state in restored if state.is_completed() and (entry := state.result())]
     tasks.backup.show_backups(proven)
-    tasks.backup.mirror_catalogue()
+    remarks = tasks.backup.list_remarks([*states_of(backups), *states_of(verified), *restored])
+    remarks += _mirror_catalogue()
     backup_ids = [backup_id for state in states_of(backups) if state.is_completed() and (backup_id := state.result())]
     if backup_ids or problems:
         summary = f"{plural(len(backup_ids), 'backup')} of {store} taken, {len(proven)} verified by a test restore"
+        summary = "; ".join([summary, *remarks])
     else:
-        summary = f"no backup of {store} taken: {'; '.join(str(state.message) for state in states_of(backups))}"
+        summary = f"no backup of {store} taken: {'; '.join(remarks)}"
     result = BackupResult(summary, len(backup_ids), problems, tuple(backup_ids), tuple(proven))
     if problems:
         return failed(result, _format_problems(problems))
@@ -89,9 +92,10 @@ def backup_retention(at: AwareDatetime | None = None, dry_run: bool = False) -> 
     """
     outcomes = tasks.backup.apply_retention(run_now(at), owner(), dry_run)
     tasks.backup.show_retention(outcomes, dry_run)
-    tasks.backup.mirror_catalogue()
+    remarks = [] if dry_run else _mirror_catalogue()
     expired = sum(len(result.plan.removed) for result in outcomes)
     summary = f"{plural(expired, 'backup')} {'would expire' if dry_run else 'expired'}"
+    summary = "; ".join([summary, *remarks])
     for outcome in outcomes:
         if reason := outcome.plan.refused or outcome.skipped:
             summary += f". Nothing of {outcome.plan.store}/{outcome.plan.source} expires: {reason}"
@@ -121,6 +125,12 @@ def log_gaps(at: AwareDatetime | None = None) -> FlowResult:
         summary = f"{plural(len(gaps), 'problem')} with the WAL and oplog archives"
         return failed(FlowResult(summary, len(gaps), problems), _format_problems(problems))
     return conclude_run(FlowResult("no gap in the WAL or oplog archive of any server that has a backup"))
+
+
+def _mirror_catalogue() -> list[str]:
+    """Update the catalogue's copy in PostgreSQL. The bucket is authoritative, so a failure is only a remark."""
+    state = tasks.backup.mirror_catalogue(return_state=True)
+    return [] if state.is_completed() else [f"could not update the table tiering.backup: {error_of(state)}"]
 
 
 def _format_problems(problems: dict[str, str]) -> str:

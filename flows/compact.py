@@ -37,6 +37,7 @@ def compact(
     datasets = choose_datasets(data_class, dataset)
     if not datasets:
         return conclude_run(FlowResult("nothing to do: no such dataset moves between tiers"), "Skipped")
+    tasks.compact.prepare(dry_run)
     futures = tasks.compact.compact_dataset.map(datasets, owner(), dry_run)
 
     results, problems = [], {}

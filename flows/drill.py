@@ -19,7 +19,7 @@ from flows.runs import completed, failed, inherits_parameters, owner, run_now
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
 from tiering.model.backup import StoreName
-from tiering.model.recovery import DrillPlan, DrillReport, Incident, Pick, RecoveryOutcome, RecoveryPoint
+from tiering.model.recovery import DrillPlan, DrillReport, Incident, RecoveryOutcome, RecoveryPoint
 
 APPROVAL_SECONDS = 4 * 3600
 
@@ -49,12 +49,11 @@ def dr_drill(
     if reason := tasks.drill.why_outdated(tier):
         return completed(None, reason, "Skipped")
     now = attempt_began_at(at)
-    seed = now.toordinal() if seed is None else seed
     with resource_scope():
         choice = reraise_task_error(
             tasks.drill.choose_points(tier, incident, seed, now, check, quick, return_state=True)
         )
-        if incident is Incident.DATA_CORRUPTION and result_of(choice).points:
+        if result_of(choice).needs_search:
             choice = reraise_task_error(tasks.drill.search_corruption(wait_for=after_stages(choice), return_state=True))
         plan = result_of(choice)
         previous = after_stages(choice)
@@ -81,8 +80,7 @@ def _drill_point(plan: DrillPlan, point: RecoveryPoint, previous: list[object]) 
     # One component at a time, because its probes are timed.
     probed = [
         reraise_task_error(tasks.drill.probe_component(component, wait_for=after_stages(compared), return_state=True))
-        for component in plan.components
-        if point.pick is Pick.LATEST
+        for component in plan.components_at(point)
     ]
     return reraise_task_error(
         tasks.drill.stop_servers(point, wait_for=after_stages(*probed or [compared]), return_state=True)
@@ -173,9 +171,7 @@ def recover(
         )
     outcome = result_of(finished)
     tasks.drill.show_recovery(plan, outcome.recovered, outcome.remarks)
-    problems = "; ".join(recovered.text for recovered in outcome.recovered if not recovered.is_good)
-    if outcome.reconciled and outcome.reconciled.losses:
-        problems = f"restored, but rows are lost: {outcome.reconciled.summary}"
+    problems = "; ".join(outcome.failures) or outcome.loss
     title = f"{'FAILED to recover' if problems else 'Recovered'} to {plan.moment}, approved by {approved_by}"
     body = "\n".join([*(recovered.text for recovered in outcome.recovered), *outcome.remarks, *destinations.warnings])
     tasks.drill.send_notification(title, body, not problems, wait_for=after_stages(finished), return_state=True)

@@ -35,12 +35,10 @@ def rehydrate(
         keep_for: how long to keep the copies: `7d`, `12h`, `1mo`.
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
-    prepared = tasks.rehydrate.prepare.submit(dataset)
-    prepared.result()
-    units = tasks.rehydrate.find_units(dataset, begin, end, wait_for=[prepared])
-    futures = tasks.rehydrate.rehydrate_unit.map(
-        [entry.unit.name for entry in units], units, run_now(at), keep_for, owner()
-    )
+    now = run_now(at)
+    until = tasks.rehydrate.expiry_of_copies(now, keep_for)
+    units = tasks.rehydrate.find_units(dataset, begin, end)
+    futures = tasks.rehydrate.rehydrate_unit.map([entry.unit.name for entry in units], units, now, until, owner())
 
     results, problems = [], {}
     for requested, state in zip(units, states_of(futures), strict=True):

@@ -40,7 +40,7 @@ def rehydrate_objects(
         at: the time to run for, with a time zone. Default: the run's scheduled start.
     """
     now, requested = run_now(at), []
-    if dataset or prefix:
+    if dataset or prefix or begin or end:
         requested = tasks.restores.request_restores(dataset, begin, end, prefix, now, owner(), days, speed)
         tasks.restores.show_requested(requested)
     changes = tasks.restores.poll_restores(now, owner())

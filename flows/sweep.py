@@ -25,4 +25,6 @@ def sweep(at: AwareDatetime | None = None, dry_run: bool = False) -> FlowResult:
     report.show_swept(runtime.flow_run.flow_name, results, dry_run)
     count = sum(not item.is_kept for item in results)
     summary = f"{plural(count, 'copy', 'copies')} {'to delete' if dry_run else 'deleted'}"
+    if kept := [item for item in results if item.is_kept]:
+        summary += f"; {len(kept):,} kept, the first because: {kept[0].reason.removeprefix('kept: ')}"
     return conclude_run(FlowResult(summary, count))

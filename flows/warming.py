@@ -50,16 +50,18 @@ def warm_cache(
     reasons = {
         exchange: tasks.warming.market_closed_reason(exchange, now) for exchange in ([market] if market else MARKETS)
     }
-    summaries, problems = [f"nothing to do: {reason}" for reason in reasons.values() if reason], {}
+    closures = [f"nothing to do: {reason}" for reason in reasons.values() if reason]
     markets = [exchange for exchange, reason in reasons.items() if not reason]
     if not markets:
-        return conclude_run(FlowResult("; ".join(summaries)), "Skipped")
+        return conclude_run(FlowResult("; ".join(closures)), "Skipped")
     prediction = tasks.warming.predict_keys(now, return_state=True)
     if not prediction.is_completed():
         log.warning("no predictions: %s", prediction.message)
     predicted = prediction.result() if prediction.is_completed() else ()
     after: list[Any] = [allow_failure(prediction)]
     futures = tasks.warming.warm_market.map(markets, mode, now, unmapped(predicted), dry_run, wait_for=after)
+    summaries = []
+    problems = {}
     for exchange, state in zip(markets, states_of(futures), strict=True):
         if not state.is_completed():
             problems[str(exchange)] = error_of(state)
@@ -67,7 +69,7 @@ def warm_cache(
             tasks.warming.show_warmed(result)
             summaries.append(f"{exchange}: {result}")
             log.info("%s: %s %s", exchange, result, " ".join(result.notes))
-    summary = "; ".join(summaries) or "nothing was loaded"
+    summary = "; ".join([*summaries, *closures]) or "nothing was loaded"
     if dry_run:
         summary = f"dry run, nothing was loaded: {summary}"
     return conclude_run(FlowResult(summary, len(markets) - len(problems), problems))

@@ -6,10 +6,11 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from prefect import State, get_run_logger, runtime, task
 from prefect.events import emit_event
+from prefect.states import Completed
 
 from tasks.artifacts import artifact_key, publish_table
 from tasks.options import BOUNDED, EFFECT, ONCE, PLAN
@@ -24,9 +25,12 @@ from tiering.settings import load_settings
 if TYPE_CHECKING:
     from tiering.backup.api import LogGap
     from tiering.backup.retention import RetentionResult
+    from tiering.backup.steps import BackupSteps
 
 FAILED_EVENT, GAP_EVENT = "tiering.backup.failed", "tiering.log.gap"
 NO_BACKUP = "no backup was taken"
+ALREADY_PROVEN = "a backup has passed a test restore already"
+UNCHANGED = "nothing has changed since the newest backup"
 
 
 def why_outdated(store: StoreName, kind: BackupKind) -> str:
@@ -37,11 +41,11 @@ def why_outdated(store: StoreName, kind: BackupKind) -> str:
 
 
 @task(name="sources of backups", **PLAN)
-def list_sources(store: StoreName) -> list[str]:
-    """Return the source names of a store."""
-    from tiering.backup.sources import sources_to_back_up
+def list_sources(store: StoreName, source: str | None) -> list[str]:
+    """Return the names of the servers to back up."""
+    from tiering.backup.steps import choose_sources
 
-    return list(sources_to_back_up(load_settings(), store))
+    return choose_sources(load_settings(), store, source)
 
 
 @task(name="back up", task_run_name="back up {store}/{source} {kind}", **EFFECT)
@@ -51,40 +55,34 @@ def take_backup(source: str, store: StoreName, kind: BackupKind, now: datetime, 
 
     The task is skipped if another run holds the lease, if the server does not support this kind of backup, or if
     `if_changed` is set and nothing has changed. A run for the first backup uses the one that an archiver has taken.
+    The message of a completed task has the backup's caveats.
     """
-    from tiering.backup import api
-
     logging.getLogger("tiering").setLevel(logging.INFO)
-    settings, catalogue = api.open_configured_catalogue()
-    catalogue = replace(catalogue, awaits_expiry=True)  # or the lease of a dead machine would cost a whole backup
+    is_first = FIRST_BACKUP_TAG in runtime.flow_run.tags
+    steps = _open_steps(now, awaits_expiry=not is_first)  # or the lease of a dead machine would cost a whole backup
     try:
-        if FIRST_BACKUP_TAG in runtime.flow_run.tags:
-            first_backup = api.first_backup_to_prove(*api.open_configured_catalogue(), store, source, now)
-            return (
-                first_backup.backup_id
-                if first_backup
-                else mark_skipped("a backup has passed a test restore already", None)
-            )
-        if not if_changed:
-            return api.take_backup(settings, catalogue, store, kind, source, now).backup_id
-        backup = api.take_if_changed(settings, catalogue, store, source, now)
+        if is_first:
+            backup = steps.take_first(store, source)
+        elif if_changed:
+            backup = steps.take_if_changed(store, source)
+        else:
+            backup = steps.take(store, kind, source)
     except (LeaseHeld, Unsupported) as exc:
         return mark_skipped(_log_skip_reason(exc), None)
-    return backup.backup_id if backup else mark_skipped("nothing has changed since the newest backup", None)
+    if backup is None:
+        return mark_skipped(ALREADY_PROVEN if is_first else UNCHANGED, None)
+    return cast(str, Completed(message=" ".join(steps.list_caveats(backup)) or None, data=backup.backup_id))
 
 
 @task(name="verify backup", task_run_name="verify {source}", **PLAN)
 @watch_progress()
 def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
     """Read back every byte of a backup, and return its id. `source` identifies the task run in the UI."""
-    from tiering.backup import api
-
     if backup_id is None:
         return mark_skipped(NO_BACKUP, None)
-    _, catalogue = api.open_configured_catalogue()
-    backup = catalogue.entry(backup_id).backup
+    steps = _open_steps(now)
     try:
-        api.backups_with(catalogue, backup).verify(backup, now)
+        steps.verify(steps.catalogue.entry(backup_id).backup)
     except (LeaseHeld, Unsupported) as exc:
         return mark_skipped(_log_skip_reason(exc), None)
     return backup_id
@@ -94,17 +92,27 @@ def verify(source: str, backup_id: str | None, now: datetime) -> str | None:
 @watch_progress()
 def test_restore(source: str, backup_id: str | None, now: datetime) -> CatalogueEntry | None:
     """Restore a backup onto a scratch server, and return its updated catalogue entry."""
-    from tiering.backup import api
-
     if backup_id is None:
         return mark_skipped(NO_BACKUP, None)
-    settings, catalogue = api.open_configured_catalogue()
-    backup = catalogue.entry(backup_id).backup
+    steps = _open_steps(now)
     try:
-        api.backups_with(catalogue, backup, settings.scratch_dir).prove(backup, now)
+        steps.prove(steps.catalogue.entry(backup_id).backup)
     except (LeaseHeld, Unsupported) as exc:
         return mark_skipped(_log_skip_reason(exc), None)
-    return catalogue.entry(backup_id)
+    return steps.catalogue.entry(backup_id)
+
+
+def list_remarks(states: Iterable[State[Any]]) -> list[str]:
+    """List the caveats of the backups, and the reasons for which steps were skipped."""
+    return [str(state.message) for state in states if state.is_completed() and state.message not in (None, NO_BACKUP)]
+
+
+def _open_steps(scheduled_at: datetime, *, awaits_expiry: bool = False) -> BackupSteps:
+    from tiering.backup import api
+    from tiering.backup.steps import BackupSteps
+
+    settings, catalogue = api.open_configured_catalogue()
+    return BackupSteps(settings, replace(catalogue, awaits_expiry=awaits_expiry), scheduled_at)
 
 
 def _log_skip_reason(reason: TieringError) -> str:

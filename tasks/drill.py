@@ -52,7 +52,7 @@ def why_outdated(tier: int) -> str:
 @task(name="choose recovery points", task_run_name="choose recovery points", **ONCE)
 @watch_progress()
 def choose_points(
-    tier: int, incident: Incident, seed: int, incident_at: datetime, check: str | None, quick: bool
+    tier: int, incident: Incident, seed: int | None, incident_at: datetime, check: str | None, quick: bool
 ) -> DrillPlan:
     """Open the drill, and choose what it restores. The task fails if a backup is missing or stale."""
     from tiering.recovery import api

@@ -27,8 +27,7 @@ def place_dataset(dataset: str, now: datetime, owner: str, dry_run: bool) -> App
         if not dry_run:
             install.install_schemas(stores)
             install.install_dataset(stores, definition)
-        outcome = placement.score_dataset(stores, stores.heat, definition, now)
-        return placement.AppliedPlacement(outcome) if dry_run else placement.apply_placement(stores, outcome, owner)
+        return placement.place_dataset(stores, definition, now, owner, dry_run=dry_run)
 
 
 def show_placement(applied: AppliedPlacement) -> None:

@@ -30,10 +30,11 @@ def reconcile_stores(now: datetime, owner: str, dry_run: bool, accept_loss: bool
 
 
 def show_reconciled(result: Reconciled) -> None:
-    """Publish the losses, then the repairs."""
+    """Publish the losses, the repairs, and then how the stores had diverged."""
     rows = [
         {"subject": item.unit or item.dataset, "rows lost": item.row_count, "detail": item.text}
         for item in result.losses
     ]
     rows += [{"subject": item.unit or item.dataset, "rows lost": 0, "detail": item.text} for item in result.repairs]
+    rows += [{"subject": "divergence", "rows lost": 0, "detail": text} for text in result.divergences]
     publish_table(rows, artifact_key("reconcile"), f"Result: {result.summary}.")

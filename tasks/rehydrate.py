@@ -9,45 +9,40 @@ from typing import TYPE_CHECKING
 from prefect import task
 
 from tasks.artifacts import artifact_key, publish_table
-from tasks.options import EFFECT, PLAN
+from tasks.options import EFFECT
 from tasks.stores import open_task_stores
 from tiering.model.text import plural
+from tiering.policy.spans import add_span, parse_span
 
 if TYPE_CHECKING:
     from tiering.lifecycle.maintenance.rehydrate import RehydrationResult
     from tiering.lifecycle.plan.rehydrate import RequestedUnit
 
 
-@task(name="find cold units", task_run_name="find cold units of {dataset}", **PLAN)
+def expiry_of_copies(now: datetime, keep_for: str) -> datetime:
+    """Return when the copies expire. Raises if `keep_for` is not a duration."""
+    return add_span(now, parse_span(keep_for))
+
+
+@task(name="find cold units", task_run_name="find cold units of {dataset}", **EFFECT)
 def find_units(dataset: str, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
-    """Plan what to do for each unit in the range. Writes nothing."""
+    """Plan what to do for each unit in the range, and prepare the warm table."""
     from tiering.lifecycle.maintenance import rehydrate
     from tiering.lifecycle.planning import survey
 
     with open_task_stores() as stores:
-        return rehydrate.preview_rehydration(stores, survey.require_dataset(stores, dataset), begin, end)
-
-
-@task(name="prepare rehydration", task_run_name="prepare {dataset}", **EFFECT)
-def prepare(dataset: str) -> None:
-    """Update the warm table's columns before read copies are attached to it."""
-    from tiering.lifecycle import install
-    from tiering.lifecycle.planning import survey
-
-    with open_task_stores() as stores:
-        install.install_dataset(stores, survey.require_dataset(stores, dataset))
+        return rehydrate.prepare_rehydration(stores, survey.require_dataset(stores, dataset), begin, end)
 
 
 @task(name="rehydrate unit", task_run_name="rehydrate {subject}", **EFFECT)
-def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, keep_for: str, owner: str) -> RehydrationResult:
+def rehydrate_unit(subject: str, unit: RequestedUnit, now: datetime, until: datetime, owner: str) -> RehydrationResult:
     """Create or extend one unit's read copy, or request the restore of its archived object."""
     from tiering.lifecycle.maintenance import rehydrate
     from tiering.lifecycle.planning import survey
-    from tiering.policy.spans import add_span, parse_span
 
     with open_task_stores() as stores:
         dataset = survey.require_dataset(stores, unit.unit.dataset)
-        return rehydrate.rehydrate_unit(stores, dataset, unit, now, add_span(now, parse_span(keep_for)), owner)
+        return rehydrate.rehydrate_unit(stores, dataset, unit, now, until, owner)
 
 
 def show_rehydrated(dataset: str, units: Sequence[RehydrationResult]) -> None:

@@ -36,6 +36,7 @@ def request_restores(
     from tiering.lifecycle.lake import deep_archive
     from tiering.lifecycle.planning import survey
 
+    deep_archive.require_selection(dataset, prefix)
     with open_task_stores() as stores:
         definition = survey.require_dataset(stores, dataset) if dataset else None
         objects = deep_archive.find_objects(stores, dataset=definition, begin=begin, end=end, prefix=prefix)

@@ -20,6 +20,7 @@ from tiering.model.text import format_bytes, plural
 if TYPE_CHECKING:
     from tiering.backup.api import ArchiveState
     from tiering.backup.catalogue import Catalogue
+    from tiering.backup.steps import BackupSteps
     from tiering.model.backup import BackupStrategy, CatalogueEntry
     from tiering.policy.backups import BackupDue
     from tiering.settings import Settings
@@ -186,37 +187,54 @@ def backup(
         tiering backup postgresql --kind incremental --no-prove
     """
     from tiering.backup import api
-    from tiering.backup.primary import is_of_another_cluster
-    from tiering.backup.sources import MAIN, sources_to_back_up
-    from tiering.stores.owner.guard import standalone_guard
-    from tiering.stores.owner.plan import VAULT
+    from tiering.backup.sources import MAIN
+    from tiering.backup.steps import BackupSteps, choose_sources
 
     settings, catalogue = api.open_configured_catalogue()
+    steps = BackupSteps(settings, catalogue)
     entries = []
-    for source_name in [source] if source else list(sources_to_back_up(settings, store)) or [MAIN]:
-        if is_primary and (url := sources_to_back_up(settings, store).get(source_name)):
-            standalone_guard(settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
-            api.backups_to_take(settings, catalogue, store, source_name).make_primary(url)
-        with output.progress(f"backing up {store}/{source_name}") as advance:
-            new_backup = api.take_backup(settings, catalogue, store, kind, source_name, datetime.now(UTC), advance)
-        backups = api.backups_with(catalogue, new_backup, settings.scratch_dir)
-        with output.progress(f"verifying {new_backup.backup_id}") as advance:
-            backups.verify(new_backup, datetime.now(UTC), advance)
-        if proof:
-            with output.progress(f"test-restoring {new_backup.backup_id}") as advance:
-                backups.prove(new_backup, datetime.now(UTC), advance)
-        if consistency := new_backup.facts.get("consistency"):
-            output.note(f"{backups.subject}: {consistency}.")
-        if isinstance(left_out := new_backup.facts.get("left_out"), list):
-            output.note(f"{backups.subject}: not in the backup: {'; '.join(left_out)}.")
-        if is_of_another_cluster(catalogue, new_backup):
-            remedy = f"If it has replaced the primary, run `tiering backup {store} --primary`."
-            output.note(f"{backups.subject}: the earlier backups are of another cluster than this server. {remedy}")
-        entries.append(catalogue.entry(new_backup.backup_id))
-    _update_catalogue_table(settings, catalogue)
+    problems: list[errors.TieringError] = []
+    for source_name in choose_sources(settings, store, source) or [MAIN]:  # whose error says what is not configured
+        try:
+            if is_primary:
+                _make_primary(settings, catalogue, store, source_name)
+            entries.append(_back_up_source(steps, store, kind, source_name, proof=proof))
+        except errors.TieringError as exc:  # the other server still needs its backup
+            problems.append(exc)
+    if entries:
+        _update_catalogue_table(settings, catalogue)
+    if problems:
+        output.notes(f"{store}/{entry.backup.source}: {entry.backup.backup_id} is {entry.state}." for entry in entries)
+        output.notes(problems[1:])
+        raise problems[0]
     output.emit(
         {"backups": [_entry_document(entry) for entry in entries]}, as_json, _entries_table(entries, datetime.now(UTC))
     )
+
+
+def _make_primary(settings: Settings, catalogue: Catalogue, store: StoreName, source: str) -> None:
+    from tiering.backup import api
+    from tiering.backup.sources import sources_to_back_up
+    from tiering.stores.owner.guard import standalone_guard
+    from tiering.stores.owner.plan import VAULT
+
+    if url := sources_to_back_up(settings, store).get(source):
+        standalone_guard(settings, VAULT)(False)  # a copy must not lose the flag that shows what it is
+        api.backups_to_take(settings, catalogue, store, source).make_primary(url)
+
+
+def _back_up_source(
+    steps: BackupSteps, store: StoreName, kind: BackupKind, source: str, *, proof: bool
+) -> CatalogueEntry:
+    with output.progress(f"backing up {store}/{source}") as advance:
+        new_backup = steps.take(store, kind, source, advance)
+    with output.progress(f"verifying {new_backup.backup_id}") as advance:
+        steps.verify(new_backup, advance)
+    if proof:
+        with output.progress(f"test-restoring {new_backup.backup_id}") as advance:
+            steps.prove(new_backup, advance)
+    output.notes(steps.list_caveats(new_backup))
+    return steps.catalogue.entry(new_backup.backup_id)
 
 
 def verify(
@@ -235,8 +253,10 @@ def verify(
         tiering verify 20261123T020000Z-full-0a1b2c
     """
     from tiering.backup import api
+    from tiering.backup.steps import BackupSteps
 
     settings, catalogue = api.open_configured_catalogue()
+    steps = BackupSteps(settings, catalogue)
     newest = {(entry.backup.store, entry.backup.source): entry for entry in catalogue.readable_entries(store)}
     entries = [catalogue.entry(backup_id)] if backup_id else list(newest.values())
     if not entries:
@@ -244,12 +264,11 @@ def verify(
         raise errors.NotFound("verify", str(store or "backups"), "no backup exists", "Run `tiering backup STORE`.")
     problems: list[errors.TieringError] = []
     for entry in entries:
-        backups = api.backups_with(catalogue, entry.backup, settings.scratch_dir)
         with output.progress(f"verifying {entry.backup.backup_id}") as advance:
             try:
-                backups.verify(entry.backup, datetime.now(UTC), advance)
+                steps.verify(entry.backup, advance)
                 if proof:
-                    backups.prove(entry.backup, datetime.now(UTC), advance)
+                    steps.prove(entry.backup, advance)
             except (errors.VerificationError, errors.NotFound) as exc:
                 problems.append(exc)
     _update_catalogue_table(settings, catalogue)

@@ -58,7 +58,6 @@ def drill(
 
     now = parse_time_option(at or None)
     with output.progress("drilling a failover" if regions else f"drilling tier {tier}: {incident}") as advance:
-        seed = now.toordinal() if seed is None else seed
         report = _drill_regions(now) if regions else api.run_configured_drill(tier, incident, seed, now, check)
         advance(1, "done", 1)
     evidence_key = api.store_evidence(report, evidence)
@@ -147,9 +146,9 @@ def recover(
     output.emit(outcome, as_json, table, *(reconciled_tables(outcome.reconciled) if outcome.reconciled else ()))
     for remark in outcome.remarks:
         output.note(remark)
-    if not all(result.is_good for result in results):
+    if outcome.failures:
         raise typer.Exit(output.FAILED)
-    if outcome.reconciled and outcome.reconciled.losses:
+    if outcome.loss:
         raise typer.Exit(output.DIFFERENCES)
 
 

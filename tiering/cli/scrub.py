@@ -31,14 +31,13 @@ def scrub(
         tiering scrub
         tiering scrub --dataset market_bars --budget-gib inf
     """
-    from tiering.lifecycle.api import require_dataset
     from tiering.recovery import scrub
 
     with open_current_stores() as stores, output.progress("scrubbing") as advance:
         report = scrub.scrub(
             stores,
             actor(),
-            dataset=dataset and require_dataset(stores, dataset).name,
+            dataset=dataset,
             location=location,
             budget_gib=budget_gib,
             dry_run=dry_run,

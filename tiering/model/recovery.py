@@ -237,12 +237,18 @@ class DrillPlan:
     Attributes:
         sources: each as `<store>/<source>`.
         points: the latest recovery point first; empty if the stores have none in common.
+        needs_search: the latest point is corrupt, and the last good one has yet to be found.
     """
 
     sources: tuple[str, ...]
     points: tuple[RecoveryPoint, ...]
     components: tuple[str, ...]
     outcome: StageOutcome
+    needs_search: bool = False
+
+    def components_at(self, point: RecoveryPoint) -> tuple[str, ...]:
+        """Return the components to probe at a recovery point. Older points are only restored and verified."""
+        return self.components if point.pick is Pick.LATEST else ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +334,18 @@ class RecoveryOutcome:
     recovered: list[Recovered]
     reconciled: Reconciled | None = None
     notes: tuple[str, ...] = ()
+
+    @property
+    def failures(self) -> list[str]:
+        """Why each store that was not restored has failed."""
+        return [recovered.text for recovered in self.recovered if not recovered.is_good]
+
+    @property
+    def loss(self) -> str:
+        """What the reconcile found lost; "" if nothing."""
+        if self.reconciled and self.reconciled.losses:
+            return f"restored, but rows are lost: {self.reconciled.summary}"
+        return ""
 
     @property
     def remarks(self) -> list[str]:

@@ -84,7 +84,6 @@ class RecoveryDrill:
         skipped_stores = [store for store in sorted(absent) if store in objective.stores or store in kit.cadence]
         run.notes += [f"this platform has no {store}, so none was restored" for store in skipped_stores]
         run.notes += [f"backup_strategy has no {store}" for store in scope.stores if store not in kit.cadence]
-        self.incident = incident
         self._run, self._check, self._is_quick = run, check, is_quick
         self._windows: list[tuple[StoreBackups, Window]] = []
         self._points: tuple[RecoveryPoint, ...] = ()
@@ -104,7 +103,8 @@ class RecoveryDrill:
                 ranges = [f"{window.store} is recoverable from {window.begins} to {window.ends}" for window in windows]
                 text = f"the stores have no common recoverable time: {'; '.join(ranges) or 'nothing can be restored'}"
                 run.add_defect("no_recovery_point", f"tier {run.objective.tier}", text)
-        return self._build_plan(defects)
+        needs_search = bool(self._points) and run.incident is Incident.DATA_CORRUPTION
+        return replace(self._build_plan(defects), needs_search=needs_search)
 
     def search_last_good(self) -> DrillPlan:
         """Replace the latest recovery point by the last one before the corruption."""
@@ -238,14 +238,13 @@ def run_drill(
 def run_stages(drill: RecoveryDrill) -> DrillReport:
     """Run all stages of a drill, those of different sources in parallel."""
     plan = drill.choose_points()
-    if plan.points and drill.incident is Incident.DATA_CORRUPTION:
+    if plan.needs_search:
         plan = drill.search_last_good()
     for point in plan.points:
         _run_per_source(partial(_restore_and_verify, drill, point), plan.sources)
         drill.compare(point)
-        if point.pick is Pick.LATEST:
-            for component in plan.components:
-                drill.probe(component)
+        for component in plan.components_at(point):
+            drill.probe(component)
         drill.release(point)
     return drill.report()
 

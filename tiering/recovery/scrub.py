@@ -17,6 +17,7 @@ from tiering.lifecycle.plan.fsck import FsckFinding
 from tiering.lifecycle.plan.marks import LAKE
 from tiering.lifecycle.plan.scrub import ARCHIVE_CLASSES, count_within_budget
 from tiering.lifecycle.plan.storage_class import nearest_class
+from tiering.lifecycle.planning.survey import require_dataset
 from tiering.model.scrub import BUDGET_GIB, DamagedObject, ScrubReport
 from tiering.stores.ledger.object_checks import LiveObject, list_live_objects, prune_checks
 from tiering.stores.opening import Stores
@@ -38,21 +39,25 @@ def scrub(
     dry_run: bool = False,
     progress: Progress = lambda *_: None,
 ) -> ScrubReport:
-    """Check the objects of the lake, of one dataset or at one location, and repair them where an intact copy exists.
+    """Check the objects of the lake, of a dataset and its children, or at one location; repair them if possible.
 
     An interrupted scrub keeps its progress. A dry run neither records nor repairs.
 
     Raises:
-        BadArgument: the budget is not positive, or no cold unit or compacted file has this location.
+        BadArgument: the budget is not positive, the dataset is unknown, or no live object has this location.
         NotReconciled: the stores diverge after a restore or failover, so a missing object need not be damage.
     """
     if not budget_gib > 0:
         raise errors.BadArgument("scrub", "the lake", f"a budget of {budget_gib} GiB is not positive")
+    family = require_dataset(stores, dataset).family if dataset else ()
     if dry_run:
         marks.warn_if_diverged(stores)
     else:
         marks.require_reconciled(stores, "scrub", needs=[LAKE])
-    objects = [live for live in _live_objects(stores, dataset) if location in (None, live.location)]
+    objects = [live for live in _live_objects(stores, None) if location in (None, live.location)]
+    if family:
+        names = {member.name for member in family}
+        objects = [live for live in objects if live.dataset in names]
     if location and not objects:
         raise errors.BadArgument("scrub", location, "no cold unit or compacted file has this location")
     prefixes = [stores.key(location)] if location else sorted({f"lake/{live.dataset}/" for live in objects})

@@ -10,7 +10,7 @@ import typer
 from tiering import errors
 from tiering.cli import output
 from tiering.cli.common import At, Json, OneDataset, actor, parse_time_option, run_in_foreground
-from tiering.context import open_current_stores, select_datasets
+from tiering.context import choose_datasets, open_current_stores
 from tiering.model.text import format_bytes, plural
 
 if TYPE_CHECKING:
@@ -122,7 +122,7 @@ def compact(
     with open_current_stores() as stores:
         if dry_run:
             marks.warn_if_diverged(stores)
-        for target in select_datasets(stores.policies, dataset):
+        for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.hot_documents.is_configured):
             try:
                 results += compact.compact_dataset(stores, target, actor(), dry_run=dry_run)
             except errors.TieringError as exc:
@@ -172,9 +172,7 @@ def restore(
     """
     from tiering.lifecycle.lake import deep_archive
 
-    if not dataset and not prefix:
-        hint = "Give --dataset or --prefix: restores are billed per gigabyte."
-        raise errors.PermanentError("request restore", "everything", "no objects were selected", hint)
+    deep_archive.require_selection(dataset, prefix)
     records = _find_objects(dataset, prefix, begin, end)
     with open_current_stores() as stores:
         requested = deep_archive.request_restores(

@@ -23,7 +23,7 @@ from tiering.cli.common import (
     parse_unit,
 )
 from tiering.cli.table import format_value
-from tiering.context import open_current_stores, select_datasets
+from tiering.context import choose_datasets, open_current_stores, select_datasets
 from tiering.model import Reason, State
 from tiering.model.text import format_bytes, plural
 
@@ -395,19 +395,25 @@ def placement(
     from tiering.lifecycle.planning import placement
 
     now = parse_time_option(at)
+    results = []
+    problems: list[errors.TieringError] = []
     with open_current_stores() as stores:
-        results = [
-            placement.AppliedPlacement(placement.score_dataset(stores, stores.heat, target, now))
-            for target in select_datasets(stores.policies, dataset)
-        ]
-        if apply:
-            results = [placement.apply_placement(stores, result.outcome, actor()) for result in results]
+        for target in choose_datasets(stores.policies, None, dataset, has_mongo=stores.hot_documents.is_configured):
+            try:
+                results.append(placement.place_dataset(stores, target, now, actor(), dry_run=not apply))
+            except errors.StoreUnavailable:
+                raise  # each further dataset would wait for it too
+            except errors.TieringError as exc:
+                problems.append(exc)
+    if problems and not results:
+        raise problems[0]
     outcomes = [result.outcome for result in results]
     pin_count = sum(len(result.written) for result in results)
     document = {
         "now": now,
         "applied": apply,
         "pins_written": pin_count,
+        "failed": [str(problem) for problem in problems],
         "datasets": [
             {
                 "dataset": outcome.dataset,
@@ -425,6 +431,7 @@ def placement(
     for outcome in outcomes:
         hot = ", ".join(score.symbol for score in outcome.hot_symbols)
         output.note(f"{outcome.dataset}: {outcome.heat}{f'; hot symbols: {hot}' if hot else ''}")
+    output.exit_on_problems(problems)
 
 
 def _decision_fields(decision: PlacementDecision) -> dict[str, Any]:

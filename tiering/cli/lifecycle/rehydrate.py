@@ -34,24 +34,20 @@ def rehydrate(
             --from 2024-01-05T00:00Z --to 2024-02-01T00:00Z
     """
     from tiering.lifecycle import api as lifecycle
-    from tiering.lifecycle import install
     from tiering.lifecycle.maintenance import rehydrate
 
-    now, first, last, span = (
-        parse_time_option(at),
-        parse_time_option(begin, "--from"),
-        parse_time_option(end, "--to"),
-        parse_span(keep_for),
-    )
+    now = parse_time_option(at)
+    first = parse_time_option(begin, "--from")
+    last = parse_time_option(end, "--to")
+    until = add_span(now, parse_span(keep_for))
     copies: list[RehydrationResult] = []
     problems: list[errors.TieringError] = []
     with open_current_stores() as stores, output.progress("rehydrating") as advance:
         target = lifecycle.require_dataset(stores, dataset)
-        units = rehydrate.preview_rehydration(stores, target, first, last)
-        install.install_dataset(stores, target)
+        units = rehydrate.prepare_rehydration(stores, target, first, last)
         for unit in units:
             try:
-                copies.append(rehydrate.rehydrate_unit(stores, target, unit, now, add_span(now, span), actor()))
+                copies.append(rehydrate.rehydrate_unit(stores, target, unit, now, until, actor()))
             except errors.TieringError as exc:
                 problems.append(exc)
             advance(1, str(unit.unit), len(units))

@@ -54,6 +54,13 @@ def find_objects(
     ]
 
 
+def require_selection(dataset: str | None, prefix: str) -> None:
+    """Raise PermanentError if a request for restores names neither a dataset nor a prefix."""
+    if not dataset and not prefix:
+        hint = "Give --dataset or --prefix: restores are billed per gigabyte."
+        raise errors.PermanentError("request restore", "everything", "no objects were selected", hint)
+
+
 def request_restores(
     stores: Stores, records: Iterable[ObjectRecord], now: datetime, actor: str, *, days: int, speed: str
 ) -> list[ObjectRecord]:

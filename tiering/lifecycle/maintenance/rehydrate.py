@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime
 
 from tiering import errors
+from tiering.lifecycle.install import install_dataset
 from tiering.lifecycle.lake import readable
 from tiering.lifecycle.move_context import retry_policy
 from tiering.lifecycle.plan.rehydrate import RehydrationAction, RequestedUnit, plan_rehydration
@@ -72,6 +73,13 @@ def preview_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: 
     return plan_rehydration(residences, copies, begin, end)
 
 
+def prepare_rehydration(stores: Stores, dataset: Dataset, begin: datetime, end: datetime) -> tuple[RequestedUnit, ...]:
+    """Plan like `preview_rehydration`, and then update the warm table's columns, so that copies can be attached."""
+    requests = preview_rehydration(stores, dataset, begin, end)
+    install_dataset(stores, dataset)
+    return requests
+
+
 def rehydrate(
     stores: Stores, dataset: Dataset, begin: datetime, end: datetime, now: datetime, keep_for: Span, actor: str
 ) -> list[RehydrationResult]:
@@ -79,7 +87,7 @@ def rehydrate(
 
     A repeated call extends the existing copies and creates the missing ones.
     """
-    requests = preview_rehydration(stores, dataset, begin, end)
+    requests = prepare_rehydration(stores, dataset, begin, end)
     return [rehydrate_unit(stores, dataset, request, now, add_span(now, keep_for), actor) for request in requests]
 
 

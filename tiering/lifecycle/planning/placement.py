@@ -66,6 +66,12 @@ def score_dataset(
     return plan_placement(dataset, stores.policies.placement, residences, newest, dataset_heat, pins, now)
 
 
+def place_dataset(stores: Stores, dataset: Dataset, now: datetime, actor: str, *, dry_run: bool) -> AppliedPlacement:
+    """Score a dataset, and record the resulting pins unless this is a dry run."""
+    outcome = score_dataset(stores, stores.heat, dataset, now)
+    return AppliedPlacement(outcome) if dry_run else apply_placement(stores, outcome, actor)
+
+
 def apply_placement(stores: Stores, outcome: PlacementOutcome, actor: str) -> AppliedPlacement:
     """Record the decisions, and an audit entry for each changed date, in one transaction.
 

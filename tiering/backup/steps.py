@@ -1,0 +1,72 @@
+"""The steps of a backup run: take, verify, test-restore. `tiering backup` runs them in place, and the flow as tasks.
+
+Each step reads the clock itself. A restore chooses a snapshot by its date, so the backup of a run that was late or
+retried must not carry the time for which it was scheduled: it has the writes since then.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from tiering.backup import api
+from tiering.backup.catalogue import Catalogue, Progress, no_progress
+from tiering.backup.primary import is_of_another_cluster
+from tiering.backup.sources import sources_to_back_up
+from tiering.model.backup import Backup, BackupKind, StoreName
+from tiering.settings import Settings
+
+
+def choose_sources(settings: Settings, store: StoreName, source: str | None) -> list[str]:
+    """List the servers that a run backs up: the named one, or all that the settings have for the store."""
+    return [source] if source else list(sources_to_back_up(settings, store))
+
+
+@dataclass(frozen=True)
+class BackupSteps:
+    """The steps for one vault. See `api.py` for what they raise.
+
+    Attributes:
+        scheduled_at: no backup is dated earlier, or one that starts a moment early would count as missed.
+    """
+
+    settings: Settings
+    catalogue: Catalogue
+    scheduled_at: datetime | None = None
+
+    def take(self, store: StoreName, kind: BackupKind, source: str, progress: Progress = no_progress) -> Backup:
+        """Take a backup of one source."""
+        return api.take_backup(self.settings, self.catalogue, store, kind, source, self._now(), progress)
+
+    def take_if_changed(self, store: StoreName, source: str) -> Backup | None:
+        """Take a snapshot of files; return None if it would equal the newest one."""
+        return api.take_if_changed(self.settings, self.catalogue, store, source, self._now())
+
+    def take_first(self, store: StoreName, source: str) -> Backup | None:
+        """Find or take the backup for a source's first test restore; return None if it has had one."""
+        return api.first_backup_to_prove(self.settings, self.catalogue, store, source, self._now())
+
+    def verify(self, backup: Backup, progress: Progress = no_progress) -> None:
+        """Read back every byte of a backup."""
+        api.backups_with(self.catalogue, backup, self.settings.scratch_dir).verify(backup, self._now(), progress)
+
+    def prove(self, backup: Backup, progress: Progress = no_progress) -> None:
+        """Verify a backup by a test restore."""
+        api.backups_with(self.catalogue, backup, self.settings.scratch_dir).prove(backup, self._now(), progress)
+
+    def list_caveats(self, backup: Backup) -> list[str]:
+        """Say what a new backup lacks or cannot guarantee, in one sentence each."""
+        caveats = []
+        if consistency := backup.facts.get("consistency"):
+            caveats.append(f"{consistency}.")
+        left_out = backup.facts.get("left_out")
+        if left_out and isinstance(left_out, list):
+            caveats.append(f"not in the backup: {'; '.join(left_out)}.")
+        if is_of_another_cluster(self.catalogue, backup):
+            remedy = f"If it has replaced the primary, run `tiering backup {backup.store} --primary`."
+            caveats.append(f"the earlier backups are of another cluster than this server. {remedy}")
+        return [f"{backup.store}/{backup.source}: {caveat}" for caveat in caveats]
+
+    def _now(self) -> datetime:
+        now = datetime.now(UTC)
+        return max(now, self.scheduled_at or now)
