@@ -11,14 +11,14 @@ from typing import Literal
 from prefect import flow
 
 import tasks.adopt
-from flows.runs import conclude_run, failed, inherits_parameters
+from flows.runs import name_run_as, conclude_run, failed, inherits_parameters
 from tasks.outcomes import result_of
 from tiering.model.results import FlowResult
 from tiering.model.text import plural
 
 
 @inherits_parameters
-@flow(name="adopt", flow_run_name="adopt {step}")
+@flow(name="adopt", flow_run_name=name_run_as("adopt {step}"))
 def adopt(step: Literal["survey", "copy", "follow", "verify"]) -> FlowResult:
     """Run one step of the migration from the database at TIERING_PLATFORM_URL, which is only read.
 

@@ -15,7 +15,7 @@ from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 import tasks.backup
-from flows.runs import conclude_run, failed, inherits_parameters, name_run, owner, run_now
+from flows.runs import name_run_as, conclude_run, failed, inherits_parameters, name_run, owner, run_now
 from tasks.outcomes import error_of, result_of, states_of
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.results import BackupResult, FlowResult
@@ -28,7 +28,7 @@ RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=2)
 
 
 @inherits_parameters
-@flow(name="backup", flow_run_name="back up {store} {kind}", task_runner=RUNNER)
+@flow(name="backup", flow_run_name=name_run_as("back up {store} {kind}"), task_runner=RUNNER)
 def backup(
     store: StoreName,
     kind: BackupKind = BackupKind.FULL,

@@ -15,7 +15,7 @@ from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
 import tasks.drill
-from flows.runs import completed, failed, inherits_parameters, owner, run_now
+from flows.runs import add_outcome_to_name, name_run_as, completed, failed, inherits_parameters, owner, run_now
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
 from tiering.model.backup import StoreName
@@ -25,7 +25,7 @@ APPROVAL_SECONDS = 4 * 3600
 
 
 @inherits_parameters
-@flow(name="dr-drill", flow_run_name="drill tier {tier} {incident}")
+@flow(name="dr-drill", flow_run_name=name_run_as("drill tier {tier} {incident}"))
 def dr_drill(
     tier: int = 1,
     incident: Incident = Incident.COMPLETE_OUTAGE,
@@ -102,11 +102,13 @@ def conclude_drill(measured: State[DrillReport]) -> DrillReport:
     )
     tasks.drill.show_report(report, result_of(notified), evidence)
     get_run_logger().info(body)
-    return completed(report, title) if report.passed else failed(report, body)
+    if report.passed:
+        return completed(report, title, outcome="passed")
+    return failed(report, body, outcome=f"failed with {', '.join(tasks.drill.failure_codes(report))}")
 
 
 @inherits_parameters
-@flow(name="recover", flow_run_name="recover from {incident} to {to}")
+@flow(name="recover", flow_run_name=name_run_as("recover from {incident} to {to}, started"))
 def recover(
     to: str = "latest",
     into: dict[str, str] | None = None,
@@ -190,4 +192,5 @@ def _describe_conflict(incident: Incident, to: str, check: str | None) -> str:
 
 def cancel_unapproved() -> State[None]:
     """End a flow's run as Cancelled, because its plan was not approved."""
+    add_outcome_to_name("not approved")
     return Cancelled(message="not approved: nothing was changed")

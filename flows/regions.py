@@ -14,7 +14,7 @@ from pydantic import AwareDatetime
 
 import tasks.regions
 from flows.drill import APPROVAL_SECONDS, attempt_began_at, cancel_unapproved, conclude_drill
-from flows.runs import completed, failed, inherits_parameters, name_run, owner
+from flows.runs import name_run_as, completed, failed, inherits_parameters, name_run, owner
 from tasks.drill import request_approval
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
@@ -41,7 +41,7 @@ def replication() -> Picture | None:
 
 
 @inherits_parameters
-@flow(name="failover", flow_run_name="fail over to {to}")
+@flow(name="failover", flow_run_name=name_run_as("fail over to {to}"))
 def failover(to: str) -> Switch | None:
     """Promote another region to primary. The run pauses for approval in the Prefect UI.
 
@@ -54,14 +54,14 @@ def failover(to: str) -> Switch | None:
 
 
 @inherits_parameters
-@flow(name="failback", flow_run_name="fail back to the primary region")
+@flow(name="failback", flow_run_name=name_run_as("fail back to the primary region"))
 def failback() -> Switch | None:
     """Switch back to the policy's primary region once its stores are replicas. The run pauses for approval."""
     return _switch_region(None)
 
 
 @inherits_parameters
-@flow(name="region-drill", flow_run_name="drill a failover")
+@flow(name="region-drill", flow_run_name=name_run_as("drill a failover"))
 def region_drill(at: AwareDatetime | None = None) -> DrillReport | None:
     """Simulate the loss of the primary and promote clones of the replicas; measure RTO and RPO, sign, notify.
 

@@ -7,10 +7,14 @@ A flow is written like this. Prefect's form shows the descriptions under `Args`,
     def sweep(at: AwareDatetime | None = None) -> FlowResult:
         ...
         return conclude_run(FlowResult("3 copies deleted", 3))
+
+That run is named `sweep 2026-11-22 21:30Z`, and when it has ended `sweep 2026-11-22 21:30Z: 3 copies deleted`.
 """
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import TypeVar, cast
 
@@ -19,6 +23,7 @@ from prefect.exceptions import FailedRun
 from prefect.states import Completed, Failed
 
 from tasks.lifecycle import abbreviate
+from tasks.outcomes import rename_run
 from tasks.parameters import inherits_parameters as inherits_parameters
 from tiering.model.results import FlowResult
 from tiering.model.text import one_line
@@ -29,6 +34,8 @@ Result = TypeVar("Result", bound=FlowResult)
 SUBJECTS = ("data_class", "dataset", "store", "market")
 """The parameters that say what a run works on."""
 PROBLEMS_MAX, PROBLEM_CHARACTERS_MAX = 5, 400
+OUTCOME_CHARACTERS_MAX = 80
+_CLAUSE_END = re.compile(r"; |\. |\n")
 
 
 def run_now(at: datetime | None) -> datetime:
@@ -42,27 +49,53 @@ def owner() -> str:
 
 
 def name_run() -> str:
-    """Name a run after its flow, subject and day: `warm-to-cold market_data 2026-11-22`, `sweep 2026-11-22`."""
+    """Name a run after its flow, subject and time: `warm-to-cold market_data 2026-11-22 17:00Z`."""
     parameters = runtime.flow_run.parameters
-    subject = one_line("/".join(str(parameters[name]) for name in SUBJECTS if parameters.get(name)))
+    subject = "/".join(str(parameters[name]) for name in SUBJECTS if parameters.get(name))
     if not subject and "data_class" in parameters:
         subject = "everything"
-    words = [runtime.flow_run.flow_name, subject, f"{run_now(parameters.get('at')):%Y-%m-%d}"]
-    if parameters.get("dry_run"):
-        words.append("(dry run)")
-    return " ".join(word for word in words if word)
+    return dated_name(f"{runtime.flow_run.flow_name} {subject}".strip())
 
 
-def completed(result: T, message: str, name: str = "Completed") -> T:
-    """Return a flow's result, and end its run in a completed state with this message and name."""
+def name_run_as(template: str) -> Callable[[], str]:
+    """Return a `flow_run_name` that fills a template with the run's parameters, and adds its time."""
+    return lambda: dated_name(template.format_map(runtime.flow_run.parameters))
+
+
+def dated_name(title: str) -> str:
+    """Add the run's time to a title, and whether it is a dry run."""
+    parameters = runtime.flow_run.parameters
+    name = f"{one_line(title)} {run_now(parameters.get('at')):%Y-%m-%d %H:%M}Z"
+    return f"{name} (dry run)" if parameters.get("dry_run") else name
+
+
+def add_outcome_to_name(message: str) -> None:
+    """Append the first clause of a message to the run's name, because Prefect's list of runs shows no messages.
+
+    Only the server's record changes, so `owner` stays the same.
+    """
+    clause = one_line(_CLAUSE_END.split(message, maxsplit=1)[0])
+    if len(clause) > OUTCOME_CHARACTERS_MAX:
+        clause = f"{clause[: OUTCOME_CHARACTERS_MAX - 1]}…"
+    if runtime.flow_run.id:
+        rename_run(runtime.flow_run.id, f"{runtime.flow_run.name}: {clause}")
+
+
+def completed(result: T, message: str, name: str = "Completed", *, outcome: str = "") -> T:
+    """Return a flow's result, and end its run in a completed state with this message and name.
+
+    The run's own name gets `outcome`, by default the message's first clause.
+    """
+    add_outcome_to_name(outcome or message)
     return cast(T, Completed(name=name, message=message, data=result))
 
 
-def failed(result: T, message: str) -> T:
+def failed(result: T, message: str, *, outcome: str = "") -> T:
     """End a flow's run as Failed. Its caller gets Prefect's `FailedRun`; `tasks.public.flow_result` reads the result.
 
     The result cannot be the state's data: Prefect raises a failed run's data, and a TypeError if that is no exception.
     """
+    add_outcome_to_name(outcome or message)
     error = FailedRun(message)
     vars(error)["result"] = result
     return cast(T, Failed(message=message, data=error))
@@ -76,4 +109,5 @@ def conclude_run(result: Result, name: str = "Completed") -> Result:
     for subject, text in result.problems.items():
         subjects.setdefault(text[:PROBLEM_CHARACTERS_MAX], []).append(subject)
     details = "; ".join(f"{abbreviate(names)}: {text}" for text, names in list(subjects.items())[:PROBLEMS_MAX])
-    return failed(result, f"{len(result.problems)} failed; {result.summary}. {details}")
+    failures = f"{len(result.problems)} failed"
+    return failed(result, f"{failures}; {result.summary}. {details}", outcome=f"{failures}, {result.summary}")

@@ -12,7 +12,7 @@ from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 import tasks.warming
-from flows.runs import conclude_run, inherits_parameters, run_now
+from flows.runs import conclude_run, dated_name, inherits_parameters, run_now
 from tasks.outcomes import error_of, states_of
 from tiering.model.results import FlowResult
 
@@ -24,10 +24,9 @@ RUNNER: TaskRunner[Any] = ThreadPoolTaskRunner(max_workers=1)
 
 
 def name_run() -> str:
-    """Name a run by what it loads: `refresh-active HK 2026-11-23`."""
+    """Name a run by what it loads: `refresh-active HK 2026-11-23 01:30Z`."""
     parameters = runtime.flow_run.parameters
-    name = f"{parameters['mode']} {parameters.get('market') or 'all markets'} {run_now(parameters.get('at')):%Y-%m-%d}"
-    return f"{name} (dry run)" if parameters.get("dry_run") else name
+    return dated_name(f"{parameters['mode']} {parameters.get('market') or 'all markets'}")
 
 
 @inherits_parameters

@@ -168,6 +168,13 @@ def summary_of(report: DrillReport) -> tuple[str, str]:
     return drill_report.title_of(report), drill_report.summary_of(report)
 
 
+def failure_codes(report: DrillReport) -> tuple[str, ...]:
+    """Return the codes of the report's defects and missed objectives."""
+    from tiering.recovery.plan import report as drill_report
+
+    return drill_report.failure_codes(report)
+
+
 @task(name="choose destinations", task_run_name="choose destinations", **ONCE)
 @watch_progress()
 def choose_destinations(

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Iterator
 from typing import TypeVar, cast
+from uuid import UUID
 
-from prefect import State, runtime
+import httpx
+from prefect import State, get_client, runtime
 from prefect.futures import PrefectFuture
 from prefect.states import Completed, Failed
 
 from tiering.errors import TieringError
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -27,6 +32,15 @@ def mark_skipped(reason: str, result: T) -> T:
 def is_scheduled() -> bool:
     """Return whether Prefect's scheduler created this flow run, possibly from a schedule that is outdated by now."""
     return "auto-scheduled" in runtime.flow_run.tags
+
+
+def rename_run(run_id: str, name: str) -> None:
+    """Rename a flow run. A failure is only logged: the run's work is done."""
+    try:
+        with get_client(sync_client=True) as client:
+            client.set_flow_run_name(UUID(run_id), name)
+    except httpx.HTTPError as exc:
+        log.warning("could not rename the run to %r: %s", name, type(exc).__name__)
 
 
 def states_of(futures: Iterable[PrefectFuture[T]]) -> Iterator[State[T]]:
