@@ -11,7 +11,7 @@ from typing import Literal
 from prefect import flow
 
 import tasks.adopt
-from flows.runs import name_run_as, conclude_run, failed, inherits_parameters
+from flows.runs import conclude_run, failed, inherits_parameters, name_run_as
 from tasks.outcomes import result_of
 from tiering.model.results import FlowResult
 from tiering.model.text import plural

@@ -15,7 +15,7 @@ from prefect.task_runners import TaskRunner, ThreadPoolTaskRunner
 from pydantic import AwareDatetime
 
 import tasks.backup
-from flows.runs import name_run_as, conclude_run, failed, inherits_parameters, name_run, owner, run_now
+from flows.runs import conclude_run, failed, inherits_parameters, name_run, name_run_as, owner, run_now
 from tasks.outcomes import error_of, result_of, states_of
 from tiering.model.backup import BackupKind, StoreName
 from tiering.model.results import BackupResult, FlowResult

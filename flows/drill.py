@@ -15,7 +15,7 @@ from prefect.utilities.annotations import quote
 from pydantic import AwareDatetime
 
 import tasks.drill
-from flows.runs import add_outcome_to_name, name_run_as, completed, failed, inherits_parameters, owner, run_now
+from flows.runs import add_outcome_to_name, completed, failed, inherits_parameters, name_run_as, owner, run_now
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of
 from tiering.model.backup import StoreName

@@ -14,7 +14,7 @@ from pydantic import AwareDatetime
 
 import tasks.regions
 from flows.drill import APPROVAL_SECONDS, attempt_began_at, cancel_unapproved, conclude_drill
-from flows.runs import name_run_as, completed, failed, inherits_parameters, name_run, owner
+from flows.runs import completed, failed, inherits_parameters, name_run, name_run_as, owner
 from tasks.drill import request_approval
 from tasks.outcomes import result_of
 from tasks.stages import after_stages, reraise_task_error, resource_scope, results_of

@@ -20,6 +20,7 @@ from tests.support.setups.flow_runs import artifact, environment, failed_tasks, 
 from tiering.backup.catalogue import Catalogue, mirror_to_postgres
 from tiering.backup.mongo import take as backup_mongo
 from tiering.backup.vault.encrypted import Keyring, Vault
+from tiering.cli import commands
 from tiering.model.backup import BackupKind, BackupState, StoreName
 from tiering.settings import Settings
 from tiering.stores.objects.s3 import S3Objects
@@ -56,6 +57,10 @@ def test_a_backup_is_taken_proven_mirrored_and_shown(catalogue: Catalogue, fresh
     assert entry.state is BackupState.PROVEN
     assert state.message == "1 backup of application_data taken, 1 verified by a test restore"
     assert (state.result().backup_ids, state.result().proven) == ((entry.backup.backup_id,), (entry,))
+    with get_client(sync_client=True) as client:
+        name = client.read_flow_run(state.state_details.flow_run_id).name
+    assert name.startswith("back up application_data full 20")
+    assert name.endswith(f"Z: {state.message}")
     [row] = artifact("backup-application-data")
     assert (row["backup"], row["state"]) == (entry.backup.backup_id, "PROVEN")
     database = Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")
@@ -110,6 +115,17 @@ def test_the_graph_has_a_chain_for_each_server_and_one_failure_does_not_stop_the
     edges = {(nodes[one["id"]]["label"], node["label"]) for node in nodes.values() for one in node["parents"]}
     assert {("back up mongodb/hot full", "verify hot"), ("verify hot", "test-restore hot")} <= edges
     assert not [edge for edge in edges if "warm" in edge[0] and "hot" in edge[1]]
+
+
+@pytest.mark.slow
+def test_the_command_also_backs_up_the_second_server_if_the_first_fails(
+    catalogue: Catalogue, monkeypatch: pytest.MonkeyPatch, fresh_settings: Settings
+) -> None:
+    with closing(FaultyProxy(fresh_settings.hot_mongo_url.get_secret_value())) as proxy:
+        place = urlsplit(proxy.url).netloc
+        monkeypatch.setenv("TIERING_HOT_MONGO_URL", f"mongodb://nobody:wrong@{place}/hot?directConnection=true")
+        assert commands.run(["backup", "mongodb", "--no-prove"]) != 0
+    assert [(entry.backup.source, entry.state) for entry in catalogue.entries()] == [("warm", BackupState.VERIFIED)]
 
 
 @pytest.mark.slow

@@ -106,7 +106,7 @@ def test_a_run_is_named_by_what_it_moves(world: InstalledTable) -> None:
     assert ended.state_details.flow_run_id
     with get_client(sync_client=True) as client:
         found = client.read_flow_run(ended.state_details.flow_run_id)
-    assert found.name == "warm-to-cold market_data/market_bars 2024-06-20 (dry run)"
+    assert found.name.startswith("warm-to-cold market_data/market_bars 2024-06-20 12:00Z (dry run): ")
 
 
 def test_dry_run_needs_no_write_privilege(

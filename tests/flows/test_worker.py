@@ -130,20 +130,19 @@ def test_a_deployment_of_one_class_never_runs_for_all(
     finally:
         client.request("PATCH", path, json={key: found[key] for key in ("parameters", "job_variables")})
     for ended in (nulls, missing, empty):
-        assert ended.name == "expire market_data 2024-06-20 (dry run)"
+        assert ended.name.startswith("expire market_data 2024-06-20 12:00Z (dry run): ")
         assert ended.parameters["data_class"] == "market_data"
     assert states(world) == []
     # Only market_bars is installed, so the runs have failed for the other datasets of the class, and say so plainly.
     logs = client.request("POST", "/logs/filter", json={"logs": {"flow_run_id": {"any_": [str(nulls.id)]}}}).text
     assert ("tiering install" in logs, "Traceback" in logs) == (True, False)
     archive = client.request("GET", "/deployments/name/archive/all").json()["id"]
-    assert (
-        run(f"/deployments/{archive}", data_class=None, dry_run=True).name == "archive everything 2024-06-20 (dry run)"
-    )
+    archived = run(f"/deployments/{archive}", data_class=None, dry_run=True)
+    assert archived.name.startswith("archive everything 2024-06-20 12:00Z (dry run): ")
 
 
 def runs_named(client: SyncPrefectClient, name: str) -> list[FlowRun]:
-    found = client.request("POST", "/flow_runs/filter", json={"flow_runs": {"name": {"any_": [name]}}}).json()
+    found = client.request("POST", "/flow_runs/filter", json={"flow_runs": {"name": {"like_": name}}}).json()
     runs = [FlowRun.model_validate(one) for one in found]
     return [run for run in runs if run.deployment_id]  # other tests call the flows without a deployment
 

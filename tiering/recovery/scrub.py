@@ -54,7 +54,7 @@ def scrub(
         marks.warn_if_diverged(stores)
     else:
         marks.require_reconciled(stores, "scrub", needs=[LAKE])
-    objects = [live for live in _live_objects(stores, None) if location in (None, live.location)]
+    objects = [live for live in _live_objects(stores) if location in (None, live.location)]
     if family:
         names = {member.name for member in family}
         objects = [live for live in objects if live.dataset in names]
@@ -80,9 +80,9 @@ def scrub(
     return ScrubReport(dry_run, len(objects), len(read_sizes), sum(read_sizes), archived_count, damaged)
 
 
-def _live_objects(stores: Stores, dataset: str | None) -> list[LiveObject]:
+def _live_objects(stores: Stores) -> list[LiveObject]:
     with stores.warm.transaction("list", "lake objects", read_only=True) as connection:
-        return list_live_objects(connection, dataset)
+        return list_live_objects(connection)
 
 
 def _check_objects(
@@ -101,7 +101,7 @@ def _check_objects(
                 progress(live.dataset, count, len(objects))
         finally:
             readers.shutdown(cancel_futures=True)
-    still_live = {live.location for live in _live_objects(stores, None)} if findings else set()
+    still_live = {live.location for live in _live_objects(stores)} if findings else set()
     return {live: finding for live, finding in findings.items() if live.location in still_live}
 
 
