@@ -22,11 +22,10 @@ from prefect import runtime
 from prefect.exceptions import FailedRun
 from prefect.states import Completed, Failed
 
-from tasks.lifecycle import abbreviate
 from tasks.outcomes import rename_run
 from tasks.parameters import inherits_parameters as inherits_parameters
 from tiering.model.results import FlowResult
-from tiering.model.text import one_line
+from tiering.model.text import abbreviate, one_line
 
 T = TypeVar("T")
 Result = TypeVar("Result", bound=FlowResult)

@@ -19,8 +19,7 @@ from tiering.lifecycle.plan.steps import MoveStep, StepFailed
 from tiering.lifecycle.plan.steps import group_of as group_of
 from tiering.model import Plan, Receipt, Transition
 from tiering.model.space import BudgetWait, SpaceUsage
-from tiering.model.text import abbreviate as abbreviate
-from tiering.model.text import plural
+from tiering.model.text import abbreviate, plural
 from tiering.settings import load_settings
 
 if TYPE_CHECKING:
