@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help demo up down status test test-all test-slow check format docs site lock bench faults matrix lowest engines client installed image clean moved
+.PHONY: help demo up down status test test-all test-slow check format docs site lock bench faults soak matrix lowest engines client installed image clean moved
 
 VENV := .venv
 STAMP := $(VENV)/.installed
@@ -31,6 +31,8 @@ KEEP ?=
 N ?=
 # Minutes after which `make test-slow` starts no further test.
 BUDGET ?= 10
+# Minutes for which `make soak` writes, before its final checks.
+MINUTES ?= 20
 PURE := tests/test_tidy.py tests/test_dependencies.py tests/text/test_cover.py tests/test_docs.py tests/upgrade/test_offered.py \
   tests/policy $(wildcard tests/*/plan tests/*/*/plan)
 # Restricts the test targets to a path, a feature or any other pytest -k expression.
@@ -166,6 +168,11 @@ faults: $(TEST_STAMP) ## run or resume the fault campaigns (FULL=1: full size; N
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
 	$(VENV)/bin/tiering servers install >/dev/null
 	$(PY) -m tests.faults.all $(if $(FULL),--full) $(if $(N),--n $(N))
+
+soak: $(TEST_STAMP) ## run the stack on schedules for MINUTES, with a writer and faults (SEED=n); writes build/soak.json
+	@export TMPDIR="$${TMPDIR:-$(MEMORY)}" SEED="$${SEED:-random}"
+	$(VENV)/bin/tiering servers install >/dev/null
+	exec $(PY) -m tests.soak --minutes $(MINUTES)
 
 matrix: $(TEST_STAMP) ## test against every server version installed here; writes build/matrix.json
 	@export TMPDIR="$${TMPDIR:-$(MEMORY)}"

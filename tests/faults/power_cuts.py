@@ -100,14 +100,17 @@ class CrashableInstallation(Installation):
         assert done.returncode == code, f"tiering {' '.join(words)}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done
 
+    def processes(self) -> list[ProcessIdentity]:
+        """List the stack's recorded processes that are running, its supervisor first."""
+        recorded = [self.stack.state.supervisor(), *self.stack.state.processes().values()]
+        return [process for process in recorded if is_running(process)]
+
+    def pids(self) -> list[int]:
+        return [process.pid for process in self.processes()]
+
     def wait_until(self, test: Callable[[], object], what: str) -> None:
         """Like `wait.wait_until`, but count the work of the stack's processes, which are not our descendants."""
-
-        def pids() -> list[int]:
-            processes = [*self.stack.state.processes().values(), self.stack.state.supervisor()]
-            return [process.pid for process in processes if process]
-
-        cause = WaitProgress(pids, idle_seconds_max=IDLE_SECONDS_MAX).wait(test)
+        cause = WaitProgress(self.pids, idle_seconds_max=IDLE_SECONDS_MAX).wait(test)
         assert not cause, f"{cause} while waiting for {what}"
 
     def install(self) -> None:
@@ -166,7 +169,7 @@ class CrashableInstallation(Installation):
 
     def cut_power(self) -> None:
         """Kill the stack's recorded processes and their descendants. All are frozen first, so that none reacts."""
-        roots = [process for process in self.stack.state.processes().values() if is_running(process)]
+        roots = self.processes()
         frozen: set[ProcessIdentity] = set()
         while found := {*roots, *(child for root in roots for child in find_descendants(root.pid))} - frozen:
             for process in found:
