@@ -266,20 +266,17 @@ class Catalogue:
         begins: str,
         ends: str,
         data: bytes,
-    ) -> LogRange:
-        """Store a WAL or oplog range. Idempotent for the same bytes.
+    ) -> str:
+        """Store a WAL or oplog range with one request, and return its name in the vault. Idempotent for the same bytes.
 
         Raises:
             AlreadyExists: the range is stored with different bytes.
         """
         prefix = _log_prefix(store, source, incarnation)
         name = f"{prefix}{timeline:08x}/{encode_position(begins)}-{encode_position(ends)}"
-        stored = None
         with suppress(KeyMissing):  # it was stored under a key that is lost, and no new backup needs it
-            stored = self._put_once(name, data)
-        stat = next(self.vault.list_objects(name))
-        stored = stored or StoredObject(name, len(data), stat.size, "")
-        return LogRange(store, source, incarnation, timeline, begins, ends, stored, stat.modified_at)
+            self._put_once(name, data)
+        return name
 
     def logs(self, store: StoreName, source: str, incarnation: str | None = None) -> list[LogRange]:
         """List the archived ranges, ordered by incarnation, timeline and position.

@@ -30,6 +30,7 @@ from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.stores.mongo.replayable import find_replay_obstacle, is_staging_write
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
 from tiering.model.backup import LogRange, StoreName
+from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries, parse_entry, raw_wall_time
 
@@ -170,10 +171,10 @@ def _merge_run(catalogue: Catalogue, ranges: list[LogRange], count: int) -> int:
     if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
         return 0  # one range contains the others (archives of SecantusDB), so the merged name is taken
     data = join_entries(entries)
-    merged_range = catalogue.put_log(StoreName.MONGODB, run[0].source, run[0].incarnation, 0, run[0].begins, ends, data)
-    if read_range(catalogue, merged_range) != data:
-        raise CorruptCopy("merge", merged_range.stored.name, "it differs from what was written", "Nothing was deleted.")
-    catalogue.vault.discard([span.stored.name for span in run if span.stored.name != merged_range.stored.name])
+    merged_name = catalogue.put_log(StoreName.MONGODB, run[0].source, run[0].incarnation, 0, run[0].begins, ends, data)
+    if catalogue.vault.read(merged_name, ratio=LOG_RATIO_MAX) != data:
+        raise CorruptCopy("merge", merged_name, "it differs from what was written", "Nothing was deleted.")
+    catalogue.vault.discard([span.stored.name for span in run if span.stored.name != merged_name])
     return len(run)
 
 

@@ -209,7 +209,8 @@ def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, segm
     A merged object is read back before its inputs are deleted. After a crash in between, the next run deletes them.
     """
     ranges = catalogue.logs(STORE, source, incarnation)
-    for run in wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX):
+    runs = wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX)
+    for run in runs:
         buffer = bytearray()
         first = lsn_number(run[0].begins)
         try:
@@ -219,11 +220,13 @@ def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, segm
         except KeyMissing:
             continue
         archive_key = (source, incarnation, run[0].timeline, run[0].begins, run[-1].ends)
-        merged = catalogue.put_log(STORE, *archive_key, bytes(buffer))
-        if catalogue.vault.read(merged.stored.name, limit=segment_bytes) != buffer:
+        merged_name = catalogue.put_log(STORE, *archive_key, bytes(buffer))
+        if catalogue.vault.read(merged_name, limit=segment_bytes) != buffer:
             cause = "it differs from what was written"
-            raise PermanentError("merge WAL", merged.stored.name, cause, "Nothing was deleted.")
-    obsolete = wal.superseded_ranges(catalogue.logs(STORE, source, incarnation))
+            raise PermanentError("merge WAL", merged_name, cause, "Nothing was deleted.")
+    if runs:
+        ranges = catalogue.logs(STORE, source, incarnation)
+    obsolete = wal.superseded_ranges(ranges)
     catalogue.vault.discard([span.stored.name for span in obsolete])
     return len(obsolete)
 

@@ -189,8 +189,8 @@ class WalReceiver:
             while True:
                 is_finished = stop.is_set() or (ends is not None and progress.received >= ends)
                 if not is_finished and uploader.has_capacity:
-                    # Poll more often during uploads, because commits may be waiting for the confirmation.
-                    uploader.add(stream.read(0.003 if uploader.is_busy else 0.05))
+                    # Poll more often during uploads, if commits are waiting for the confirmation.
+                    uploader.add(stream.read(0.003 if is_synchronous and uploader.is_busy else 0.05))
                 stored = uploader.collect_stored(is_finished)
                 now = time.monotonic()
                 if stored > progress.stored or now - confirmed_at > _CONFIRM_SECONDS:
