@@ -24,6 +24,12 @@ SERVER_TUNING = {
     "PREFECT_SERVER_SERVICES_EVENT_PERSISTER_READ_BATCH_SIZE": "100",
     "PREFECT_SERVER_SERVICES_TRIGGERS_READ_BATCH_SIZE": "100",
     "PREFECT_SERVER_SERVICES_DB_VACUUM_ENABLED": "events,flow_runs",
+    # These loops run every 5 to 20 s by default, also in an idle server. None of them starts a run.
+    "PREFECT_SERVER_SERVICES_LATE_RUNS_LOOP_SECONDS": "15",
+    "PREFECT_SERVER_SERVICES_PAUSE_EXPIRATIONS_LOOP_SECONDS": "30",
+    "PREFECT_SERVER_SERVICES_CANCELLATION_CLEANUP_LOOP_SECONDS": "60",
+    "PREFECT_SERVER_SERVICES_CLEANUP_RECONCILER_LOOP_SECONDS": "60",
+    "PREFECT_SERVER_SERVICES_FOREMAN_LOOP_SECONDS": "30",
     # On a busy machine, the database exceeds the default timeouts of 5 and 10 seconds.
     "PREFECT_SERVER_DATABASE_CONNECTION_TIMEOUT": "30",
     "PREFECT_SERVER_DATABASE_TIMEOUT": "60",
@@ -33,7 +39,8 @@ SERVER_TUNING = {
 }
 # Written to .env, so that `prefect` commands in the project use them too.
 CLIENT_TUNING = {
-    "PREFECT_WORKER_QUERY_SECONDS": "1",
+    # A poll updates every deployment, and that WAL is archived. Scheduled runs are fetched 10 s before they are due.
+    "PREFECT_WORKER_QUERY_SECONDS": "3",
     "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30",
     # Clients would first request a CSRF token, which this server does not issue: it requires a login instead.
     "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED": "false",
