@@ -385,15 +385,13 @@ class Catalogue:
                 hint = "Take a full backup."
                 raise NotFound("publish", backup.backup_id, f"its parent {backup.parent_id} is missing", hint)
 
-    def _put_once(self, name: str, data: bytes) -> StoredObject:
+    def _put_once(self, name: str, data: bytes) -> None:
         """Store an object, and accept an existing one with the same bytes: an earlier response may have been lost."""
         try:
-            return self.vault.put(name, data)
+            self.vault.put(name, data)
         except AlreadyExists:
-            stored, existing_data = self.vault.read_with_metadata(name)
-            if existing_data != data:
+            if self.vault.read(name) != data:
                 raise
-            return stored
 
 
 def open_catalogue(settings: Settings | RecoverySettings | None = None) -> Catalogue:

@@ -155,12 +155,6 @@ class Vault:
         """
         return self._decrypt_object(name, self._load_ciphertext(name), ratio, limit)
 
-    def read_with_metadata(self, name: str) -> tuple[StoredObject, bytes]:
-        """Return what `put` returned for a small object, and its plaintext. Raises as `read`."""
-        body = self._load_ciphertext(name)
-        data = self._decrypt_object(name, body)
-        return StoredObject(name, len(data), len(body), hashlib.sha256(body).hexdigest()), data
-
     def fetch(self, stored: StoredObject) -> bytes:
         """Return the plaintext of a part, after checking the object against its hash in the catalogue.
 
