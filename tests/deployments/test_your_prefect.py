@@ -336,13 +336,14 @@ def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shar
     worker = spawn(ServerCommand("worker", command, project / "worker.log", variables, Path("/")))
     try:
         state = run_to_end(shared, "tell/a", file=str(project / "told"), waits=True)
+        assert state["type"] == "COMPLETED", (project / "worker.log").read_text()
+        # A run sends its last batch of logs after its final state, and stopping the worker kills it.
+        wait_until(lambda: "a line of the library" in json.dumps(api.read_all("logs")), "the library's log line")
     finally:
         stop_process(worker, signal.SIGTERM, 15.0)
-    assert state["type"] == "COMPLETED", (project / "worker.log").read_text()
     told = [str(project), "own.yaml", "30", "5", url, "json://hook-token@127.0.0.1:9"]
     assert (project / "told").read_text().splitlines() == told
     stored = json.dumps([api.read_all(kind) for kind in ("deployments", "flow_runs", "logs")])
-    wait_until(lambda: "a line of the library" in json.dumps(api.read_all("logs")), "the library's log line")
     beats = {"filter": {"event": {"name": ["prefect.flow-run.heartbeat"]}}}
     beat = ReceivedEvent.model_validate(wait_until(lambda: api.request("POST", "/events/filter", beats)["events"])[0])
     (rule,) = (one for one in api.read_all("automations") if one["name"] == "crash-runs-without-heartbeat")
