@@ -22,7 +22,7 @@ from deployments import definitions, merge
 from deployments.changes import CHANGED, CONFLICT, CREATED, DeployPlan, ServerChange, ServerSurvey
 from deployments.derive import derive
 from deployments.ownership import InstallationIdentity, choose_pool
-from deployments.runs import reconcile
+from deployments.runs import reconcile, reconcile_worker
 from tiering import errors
 from tiering.context import load_policies
 from tiering.embedded.processes import ServerCommand, inherited_environment, run_tool
@@ -238,6 +238,9 @@ def main() -> int:
     parser.add_argument(
         "--reconcile", action="store_true", help="mark our unfinished runs as Crashed; stop workers first"
     )
+    parser.add_argument(
+        "--dead-worker", action="append", default=[], metavar="NAME", help="mark only this worker's runs as Crashed"
+    )
     parser.add_argument("--take-over", action="store_true", help="replace the deployments of another installation")
     parser.add_argument("--forward", action="store_true", help="pass exported settings that are not secret to the runs")
     parser.add_argument(
@@ -253,6 +256,8 @@ def main() -> int:
             )
             if options.reconcile:
                 print(f"flow runs left by a dead worker: {reconcile(server, result.pool)}", file=sys.stderr)
+            for worker in options.dead_worker:
+                print(f"flow runs left by {worker}: {reconcile_worker(server, worker)}", file=sys.stderr)
     except errors.TieringError as exc:
         print(exc, file=sys.stderr)
         return 1

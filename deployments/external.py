@@ -91,8 +91,12 @@ def apply_options(
 ) -> list[str]:
     """Build the options of `deployments.apply`. Unfinished runs are dead only if no worker can be running them."""
     options = ["--pool", target.pool, *([] if external else ["--take-over"]), *([] if has_worker else ["--forward"])]
-    may_be_alive = not has_worker or is_running(state.process(WORKER))
-    if external and not may_be_alive and external.find("/work_pools", target.pool):
-        our_names = {worker_name(state), worker_name(state, BACKUP_WORKER)}
-        may_be_alive = bool(set(external.online_workers(target.pool)) - our_names)
-    return options if may_be_alive else [*options, "--reconcile"]
+    if not has_worker:
+        return options
+    our_workers = {worker_name(state, name): state.process(name) for name in (WORKER, BACKUP_WORKER)}
+    live_names = {name for name, process in our_workers.items() if is_running(process)}
+    if external and external.find("/work_pools", target.pool):
+        live_names |= set(external.online_workers(target.pool)) - our_workers.keys()
+    if not live_names:
+        return [*options, "--reconcile"]
+    return [*options, *(f"--dead-worker={name}" for name in our_workers if name not in live_names)]

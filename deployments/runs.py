@@ -11,6 +11,11 @@ from tiering.errors import SettingsError
 from tiering.prefect_api import UNFINISHED, URL, VARIABLES, Entry, PrefectServer, read_mark
 
 RETRY = "AwaitingRetry"
+WORKER_LABEL = "prefect.worker.name"
+BACKUP_FLOW = "flows.backup.backup"
+IS_UNFINISHED = {"state": {"type": {"any_": UNFINISHED}}}
+IS_OPEN_TASK = {"state": {"type": {"any_": [*UNFINISHED, "SCHEDULED"]}}}
+"""A task run that waits for a retry is Scheduled."""
 
 
 def current_server() -> PrefectServer:
@@ -39,26 +44,64 @@ def reconcile(server: PrefectServer, pool: str) -> int:
     """
     deployments = server.read_own_deployments()
     runs = [run for run in read_runs(server, deployments, [*UNFINISHED, "PAUSED"]) if run["work_pool_name"] == pool]
-    # A paused run waits in its process, so nothing would act on its approval. A suspended one gets a new process.
-    runs = [run for run in runs if not run["state"]["state_details"].get("pause_reschedule")]
-    count = mark_crashed(server, runs, "The worker exited before the run finished; detected at startup.")
+    count = _end_abandoned(server, deployments, runs)
     for deployment in find_leaked_slots(server, deployments):
         if deployment["work_pool_name"] == pool:
             free_slots(server, deployment)
     return count
 
 
-def mark_crashed(server: PrefectServer, runs: list[Entry], message: str) -> int:
-    """Mark flow runs and their unfinished subflows as Crashed, which frees their slots; return how many there were."""
-    state, count = {"type": "CRASHED", "message": message}, 0
-    while runs:
-        for run in runs:
-            server.request("POST", f"/flow_runs/{run['id']}/set_state", {"state": state, "force": True})
-        count += len(runs)
-        filters = {"parent_flow_run_id": {"any_": [run["id"] for run in runs]}, "state": {"type": {"any_": UNFINISHED}}}
-        # A child that has a deployment runs in a process of its own.
-        runs = [run for run in server.read_all("flow_runs", flow_runs=filters) if not run["deployment_id"]]
+def reconcile_worker(server: PrefectServer, worker: str) -> int:
+    """Mark the unfinished flow runs of one dead worker as Crashed, and return their number."""
+    deployments = server.read_own_deployments()
+    runs = read_runs(server, deployments, [*UNFINISHED, "PAUSED"])
+    return _end_abandoned(server, deployments, [run for run in runs if run["labels"].get(WORKER_LABEL) == worker])
+
+
+def _end_abandoned(server: PrefectServer, deployments: Collection[Entry], runs: list[Entry]) -> int:
+    """Mark the runs of dead workers as Crashed, and repeat the scheduled backups: the next may be a day away."""
+    # A paused run waits in its process, so nothing would act on its approval. A suspended one gets a new process.
+    runs = [run for run in runs if not run["state"]["state_details"].get("pause_reschedule")]
+    count = mark_crashed(server, runs, "The worker exited before the run finished; detected at startup.")
+    backup_ids = {entry["id"] for entry in deployments if entry["entrypoint"] == BACKUP_FLOW and not entry["paused"]}
+    for run in runs:
+        # The new run is not `auto_scheduled`, so a backup that kills its worker is repeated only once.
+        if run["deployment_id"] in backup_ids and run["auto_scheduled"] and run["state_type"] != "CANCELLING":
+            state = {"type": "SCHEDULED", "message": f"Repeats {run['name']}, whose worker exited."}
+            path = f"/deployments/{run['deployment_id']}/create_flow_run"
+            server.request("POST", path, {"state": state, "parameters": run["parameters"]})
     return count
+
+
+def mark_crashed(server: PrefectServer, runs: list[Entry], message: str) -> int:
+    """Mark flow runs and all they left unfinished as Crashed, which frees their slots; count the flow runs."""
+    for run in runs:
+        _set_crashed(server, f"/flow_runs/{run['id']}", message)
+    return len(runs) + crash_children(server, runs, message)
+
+
+def crash_children(server: PrefectServer, runs: list[Entry], message: str) -> int:
+    """Mark the unfinished subflows and task runs of dead flow runs as Crashed; return the number of subflows."""
+    if not runs:
+        return 0
+    ids = {"any_": [run["id"] for run in runs]}
+    subflows = server.read_all("flow_runs", flow_runs={"parent_flow_run_id": ids, **IS_UNFINISHED})
+    # A child that has a deployment runs in a process of its own.
+    count = mark_crashed(server, [run for run in subflows if not run["deployment_id"]], message)
+    for task_run in server.read_all("task_runs", task_runs={"flow_run_id": ids, **IS_OPEN_TASK}):
+        _set_crashed(server, f"/task_runs/{task_run['id']}", message)
+    return count
+
+
+def find_crashed_with_open_tasks(server: PrefectServer, deployments: Collection[Entry]) -> list[Entry]:
+    """Find the crashed runs that have unfinished task runs. Prefect ends only those of cancelled runs."""
+    ids = [deployment["id"] for deployment in deployments]
+    filters = {"deployment_id": {"any_": ids}, "state": {"type": {"any_": ["CRASHED"]}}}
+    return server.read_all("flow_runs", flow_runs=filters, task_runs=IS_OPEN_TASK) if ids else []
+
+
+def _set_crashed(server: PrefectServer, path: str, message: str) -> None:
+    server.request("POST", f"{path}/set_state", {"state": {"type": "CRASHED", "message": message}, "force": True})
 
 
 def find_leaked_slots(server: PrefectServer, deployments: Collection[Entry]) -> list[Entry]:

@@ -32,17 +32,25 @@ def skip_if_superseded(run_id: UUID, now: datetime | None = None) -> bool:
         run = client.read_flow_run(run_id)
         if not run.auto_scheduled or run.expected_start_time is None or run.expected_start_time > now - LATE:
             return False
-        if not read_mark(client.request("GET", "/deployments/{id}", path_params={"id": run.deployment_id}).json()):
+        deployment = client.request("GET", "/deployments/{id}", path_params={"id": run.deployment_id}).json()
+        if not read_mark(deployment):
             return False  # another project uses our pool
         late_runs = [sibling for sibling in _list_due_runs(client, run, now) if sibling.id != run.id]
         newest = max([run, *late_runs], key=_expected_start)
+        name = f"{client.read_flow(run.flow_id).name}/{deployment['name']}"
         for sibling in [run, *late_runs]:
             if sibling is not newest:
-                due_at = _expected_start(sibling)
-                newest_due_at = _expected_start(newest)
-                text = f"Due at {due_at:%F %H:%M}Z; the run of {newest_due_at:%F %H:%M}Z does the same work."
-                client.set_flow_run_state(sibling.id, Cancelled(name="Skipped", message=text))
+                _mark_skipped(client, sibling, name, newest)
         return newest is not run
+
+
+def _mark_skipped(client: SyncPrefectClient, run: FlowRun, deployment: str, newest: FlowRun) -> None:
+    due_at = f"{_expected_start(run):%F %H:%M}Z"
+    newest_due_at = f"{_expected_start(newest):%F %H:%M}Z"
+    message = f"Due at {due_at}, but not started before the run of {newest_due_at}, which does the same work."
+    client.set_flow_run_state(run.id, Cancelled(name="Skipped", message=message))
+    # A flow names its run when it starts, so this one still has a random name.
+    client.update_flow_run(run.id, name=f"{deployment} {due_at} (overdue, skipped)")
 
 
 def _list_due_runs(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun]:

@@ -11,7 +11,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from datetime import datetime, timedelta
 
-from deployments.runs import find_leaked_slots, free_slots, mark_crashed, read_runs
+from deployments.runs import (
+    crash_children,
+    find_crashed_with_open_tasks,
+    find_leaked_slots,
+    free_slots,
+    mark_crashed,
+    read_runs,
+)
 from tiering.prefect_api import UNFINISHED, Entry, PrefectServer
 
 SILENCE_MAX = timedelta(minutes=10)
@@ -35,6 +42,10 @@ class LostRuns:
                 mark_crashed(server, [run], f"{cause}. The next run resumes its work.")
                 yield f"marked the run {run['name']} as Crashed: {cause}"
         self._state_ids = {run["state_id"] for run in silent_runs}
+
+        for run in find_crashed_with_open_tasks(server, deployments):
+            crash_children(server, [run], "Its flow run has crashed.")
+            yield f"marked the unfinished task runs of {run['name']} as Crashed"
 
         leaked = find_leaked_slots(server, deployments)
         for deployment in leaked:
