@@ -144,6 +144,7 @@ EXCEPTIONS = {
     ("environment", "deployments/runtime/engine.py", "main"): "standard library only, for speed: where the socket is",
     ("environment", "deployments/runtime/engine.py", "has_fork_server"): "standard library only, for speed",
     ("environment", "deployments/runtime/resident.py", "_serve_with_services"): "all of it goes to the services",
+    ("environment", "deployments/demo/story.py", "_bring_up"): "a setting of its Prefect worker",
     ("environment", "deployments/runtime/engine.py", "submit"): "all of it goes to the run",
     ("environment", "deployments/runtime/worker.py", "spawn"): "all of it goes to the worker",
     (

@@ -31,6 +31,10 @@ class Service(ABC):
             TieringError: it cannot continue; a restart may succeed.
         """
 
+    def is_ready(self) -> bool:
+        """Return whether `run` has begun to do its work, or has none. Another thread calls this."""
+        return True
+
     @abstractmethod
     def status(self) -> str:
         """Describe its progress in one line."""

@@ -17,6 +17,7 @@ from deployments.demo.report import DemoFailed
 from deployments.demo.terminal import out, progress, say, step
 from deployments.external import find_external
 from deployments.runtime import bringup, interrupts
+from deployments.runtime.prefect_settings import QUERY_SECONDS
 from deployments.runtime.summary import activate_command
 from tiering.embedded import Stack, find_given_services
 from tiering.embedded.processes import is_running, stop_process
@@ -111,6 +112,7 @@ def _bring_up(demo_dir: Path, deployments: Collection[str] | None) -> Stack:
         if "prefect.yaml" not in text:  # the edits in that file are the demo's own
             progress(name, text)
 
+    os.environ.setdefault(QUERY_SECONDS, "1")  # every scene waits for runs that it has started
     bringup.up(stack.directory, demo_dir, report, guarded=False)
     stack = Stack(stack.directory)
     if stopped_names := [name for name, process in stack.status().items() if not is_running(process)]:

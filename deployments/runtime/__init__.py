@@ -4,6 +4,6 @@ Read `bringup` first, which is `tiering up` and `down`. In a container, `worker`
 the work pool's command; it passes each flow run to the fork server (`resident`, `forks`), which also runs the
 background `services`. Every run imports this file, so it imports nothing.
 
-`supervisor` restarts the processes of `tiering up`, and `systemd` starts it at boot. `housekeeping` is the background
-service that rotates logs (`logs`) and ends the runs that a crash left in Prefect (`lost_runs`).
+`readiness` waits for what `tiering up` has started, `supervisor` restarts it, and `systemd` starts it at boot. The
+service `housekeeping` rotates logs (`logs`) and ends the runs that a crash left in Prefect (`lost_runs`).
 """

@@ -27,10 +27,13 @@ from deployments.external import (
 from deployments.external import SERVER as SERVER
 from deployments.external import WORKER as WORKER
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
-from deployments.runtime import backup_queue
+from deployments.runtime import backup_queue, monitor_settings
 from deployments.runtime.detached_gateway import detach_gateway, replacing_detached_gateway, stop_detached_gateway
+from deployments.runtime.monitor_settings import MONITOR as MONITOR
+from deployments.runtime.monitor_settings import monitor_url as monitor_url
+from deployments.runtime.monitor_settings import read_setting, unless_set
 from deployments.runtime.pause import resume_pool
-from deployments.runtime.prefect_settings import CLIENT_TUNING, QUIET, SERVER_TUNING, minimal_ca_bundle
+from deployments.runtime.prefect_settings import CLIENT_TUNING, QUERY_SECONDS, QUIET, SERVER_TUNING, minimal_ca_bundle
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
@@ -49,14 +52,14 @@ from tiering.embedded.processes import (
 from tiering.embedded.restored import require_restored
 from tiering.embedded.scratch.directories import configured_scratch_dir, remove_abandoned
 from tiering.embedded.stack import Report, ignore_report
-from tiering.errors import PolicyError
+from tiering.errors import PolicyError, TransientError
 from tiering.policy.backups import parse_strategy
 from tiering.prefect_api import URL, PrefectServer, ui_address
 from tiering.settings import configured_policies, load_prefect_server, read_policies, read_variables
 
 PROJECT = Path(launch.PROJECT)
 """The directory of the shipped prefect.yaml, policies and automations."""
-FORK_SERVER, MONITOR = "resident", "monitor"
+FORK_SERVER = "resident"
 # Flow runs get these from prefect.yaml, but modules read them once, when the fork server imports them.
 PRELOAD_VARIABLES = {"PREFECT_LOGGING_EXTRA_LOGGERS": "tiering", "ARROW_DEFAULT_MEMORY_POOL": "system"}
 # The background services and the servers that each uses. If one of those is external, the user runs the service:
@@ -91,7 +94,7 @@ PLATFORM_LOCK = "platform.lock"
 
 # In the first release, each background service had its own process.
 STOP_ORDER = (*WORKERS, FORK_SERVER, *BACKGROUND_SERVICES, SERVER)
-UI_PORT, MONITOR_PORT = 4200, 9464
+UI_PORT = 4200
 HOST = "127.0.0.1"
 STOP_SECONDS_MAX = 15.0
 
@@ -131,7 +134,8 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     stack = Stack(stack_dir, own_services(given, has_prefect=external is None), report, unused=unused)
     if stack.changed_programs():  # their clients may be from the previous release too
         _stop_processes(stack, STOP_ORDER, report)
-    _clear_after_crash(stack, project, report)
+    for directory in remove_abandoned(configured_scratch_dir(project / ".env")):
+        report("scratch", f"removed {directory}, which a killed process left")
     if stack.regions():
         from tiering.regions.embedded import require_primary
 
@@ -204,14 +208,6 @@ def undo_startup(stack_dir: Path, report: Report) -> None:
 def own_services(given: Collection[str], *, has_prefect: bool = True) -> list[str]:
     """Return the services that the stack runs. An embedded Prefect server always needs PostgreSQL."""
     return [name for name in SERVICES if (name == "postgres" and has_prefect) or name not in given]
-
-
-def _clear_after_crash(stack: Stack, project: Path, report: Report) -> None:
-    """If one worker has died, stop the other, so that all unfinished runs are dead. Remove what they have left."""
-    if any(process and not is_running(process) for process in map(stack.state.process, WORKERS)):
-        _stop_processes(stack, WORKERS, report)
-    for directory in remove_abandoned(configured_scratch_dir(project / ".env")):
-        report("scratch", f"removed {directory}, which a killed process left")
 
 
 def _choose_workers(project: Path, guarded: bool) -> tuple[str, ...]:
@@ -316,12 +312,6 @@ def _server_port(stack: Stack) -> int:
     return stack.state.port(SERVER, preferred=UI_PORT)
 
 
-def _monitor_port(stack: Stack, *, is_new: bool = False) -> int:
-    if is_new and not reclaim_port(stack.state.port(MONITOR, preferred=MONITOR_PORT)):
-        stack.state.drop_ports(MONITOR)  # another program has taken it
-    return stack.state.port(MONITOR, preferred=MONITOR_PORT)
-
-
 def _write_address(stack: Stack, env_file: Path, given: Collection[str], name: str, url: str) -> None:
     """Write the address of a web page for links, unless the user has set another host, such as a proxy's."""
     lines = env_file.read_text(encoding="utf-8").splitlines()
@@ -342,7 +332,9 @@ def _start_server(stack: Stack, report: Report) -> None:
         # A worker that outlived its server would continue runs that are about to be marked as Crashed.
         _stop_processes(stack, WORKERS, ignore_report)
         url = stack.postgres.prefect_url().replace("postgresql://", "postgresql+asyncpg://", 1)
+        _, exported = read_variables()
         environment = {
+            **{name: exported.get(name, value) for name, value in SERVER_TUNING.items()},
             "PREFECT_SERVER_DATABASE_CONNECTION_URL": url,
             # By default the server writes the UI's files into its installation, which may be read-only.
             "PREFECT_UI_STATIC_DIRECTORY": str(stack.directory / "prefect" / "ui"),
@@ -352,9 +344,7 @@ def _start_server(stack: Stack, report: Report) -> None:
         }
         arguments = ["server", "start", "--host", HOST, "--port", str(port)]
         report(SERVER, "starting")
-        _spawn(
-            stack, SERVER, ["deployments.runtime.prefect_cli", *arguments], stack.directory, environment | SERVER_TUNING
-        )
+        _spawn(stack, SERVER, ["deployments.runtime.prefect_cli", *arguments], stack.directory, environment)
     _wait_healthy(stack)
     stack.state.forget_former_secrets(*SERVER_SECRETS)
     report(SERVER, f"{'already up' if was_up else 'up'}, UI on http://{HOST}:{_server_port(stack)}")
@@ -377,11 +367,14 @@ def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: b
     report(name, "starting")
     options = ["--pool", WorkerTarget.read(stack.directory).pool, "--name", worker_name(stack.state, name)]
     variables = {"TIERING_MONITOR_URL": monitor_url(stack.directory), **_monitor_login(stack)} if has_monitor else {}
+    variables = unless_set(project, variables)
     if name == BACKUP_WORKER:
         options += backup_queue.WORKER_OPTIONS
         variables |= backup_queue.WORKER_VARIABLES
     else:
         options += ["--type", "process", "--limit", str(os.cpu_count() or 1)]
+        if query_seconds := read_setting(project, QUERY_SECONDS):
+            variables[QUERY_SECONDS] = query_seconds
     _spawn(stack, name, ["deployments.engine", "worker", "start", *options], project, variables)
     report(name, "up")
 
@@ -397,15 +390,17 @@ def _start_fork_server(stack: Stack, project: Path, services: Collection[str], r
             report(name, f"not started, because it would use an external server: run `tiering {command}`")
     if is_running(stack.state.process(FORK_SERVER)):
         report(FORK_SERVER, "already up")
+        address = monitor_settings.read_address(stack.state)
+        if read_setting(project, monitor_settings.LISTEN) not in ("", address):
+            report(MONITOR, f"still on {address}: {monitor_settings.LISTEN} takes effect after `tiering down`")
         return
     prefect_home, logs = stack.directory / "prefect", stack.directory / "logs"
     arguments = ["deployments.resident", *services, "--home", str(prefect_home), "--logs", str(logs)]
     environment = {
         **PRELOAD_VARIABLES,
         "MALLOC_ARENA_MAX": "2",  # it has many idle threads, whose own arenas would only retain memory
-        "TIERING_MONITOR_LISTEN": f"{HOST}:{_monitor_port(stack, is_new=True)}",
-        **_monitor_login(stack),
-        "TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"),
+        monitor_settings.LISTEN: monitor_settings.choose_address(stack.state, project),
+        **unless_set(project, {"TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"), **_monitor_login(stack)}),
         "TIERING_STACK_DIR": str(stack.directory),
     }
     _spawn(stack, FORK_SERVER, arguments, project, environment)
@@ -434,7 +429,13 @@ def _wait_healthy(stack: Stack) -> None:
             return bool(response.status == 200) and is_listening(server, port)
         return False
 
-    wait_ready(SERVER, server, _log_path(stack, SERVER), is_healthy)
+    def passes_check() -> bool:
+        with contextlib.suppress(TransientError), contextlib.closing(PrefectServer(client_environment(stack))) as api:
+            return bool(api.check())
+        return False
+
+    # On a busy machine, a server that has just become healthy can exceed the timeout of the deploy's own check.
+    wait_ready(SERVER, server, _log_path(stack, SERVER), lambda: is_healthy() and passes_check())
 
 
 def _stop_processes(stack: Stack, names: Iterable[str], report: Report) -> None:
@@ -457,8 +458,3 @@ def ui_url(stack_dir: Path) -> str:
     if address := WorkerTarget.read(stack_dir).address:
         return ui_address(address)
     return f"http://{HOST}:{_server_port(Stack(stack_dir))}"
-
-
-def monitor_url(stack_dir: Path) -> str:
-    """Return the URL of the monitor's web page."""
-    return f"http://{HOST}:{_monitor_port(Stack(stack_dir))}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from tiering.context import load_policies
 from tiering.errors import NotFound, PolicyError, TieringError
@@ -12,6 +12,9 @@ from tiering.policy.classes import deployment_name
 from tiering.policy.kinds import rules_of
 from tiering.schemas import is_shipped_table
 from tiering.settings import configured_policies, load_settings
+from tiering.stores.ledger.definitions import has_been_installed
+from tiering.stores.postgres.connection import Postgres
+from tiering.stores.postgres.partitions import relation_exists
 
 
 def first_commands() -> tuple[str, str]:
@@ -27,6 +30,21 @@ def first_commands() -> tuple[str, str]:
     flow = "warm-to-cold" if moving[0].policy.skips_warm else "hot-to-warm"
     name = deployment_name(moving[0].policy.name)
     return f"tiering install{seed_command}", f"prefect deployment run '{flow}/{name}' --watch"
+
+
+def is_installed() -> bool:
+    """Return whether the ledger knows every tiered dataset of the policy; False if either cannot be read."""
+    try:
+        settings = load_settings()
+        names = [dataset.name for dataset in load_policies(settings.policies).datasets if dataset.is_tiered]
+        with (
+            closing(Postgres(settings.warm_pg_url, "warm PostgreSQL")) as database,
+            database.transaction("inspect", "the ledger", read_only=True) as connection,
+        ):
+            has_ledger = relation_exists(connection, "tiering.unit")
+            return has_ledger and all(has_been_installed(connection, name) for name in names)
+    except TieringError:
+        return False
 
 
 def _may_have_data(datasets: Sequence[Dataset]) -> bool:

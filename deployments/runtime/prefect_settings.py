@@ -37,10 +37,11 @@ SERVER_TUNING = {
     "PYTHONTZPATH": "",
     "MALLOC_ARENA_MAX": "2",
 }
+QUERY_SECONDS = "PREFECT_WORKER_QUERY_SECONDS"
 # Written to .env, so that `prefect` commands in the project use them too.
 CLIENT_TUNING = {
     # A poll updates every deployment, and that WAL is archived. Scheduled runs are fetched 10 s before they are due.
-    "PREFECT_WORKER_QUERY_SECONDS": "3",
+    QUERY_SECONDS: "3",
     "PREFECT_FLOWS_HEARTBEAT_FREQUENCY": "30",
     # Clients would first request a CSRF token, which this server does not issue: it requires a login instead.
     "PREFECT_CLIENT_CSRF_SUPPORT_ENABLED": "false",

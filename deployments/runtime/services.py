@@ -11,11 +11,14 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from deployments.runtime.memory import release_memory_periodically
 from deployments.runtime.restart import DELAY_SECONDS, keep_running, log_to_stderr
-from tiering.errors import TieringError
+from deployments.runtime.service_status import ServiceStatus, write_statuses
+from tiering.errors import TieringError, TransientError
 from tiering.model.backup import StoreName
 from tiering.model.text import lines
 from tiering.service import Reporter, Service
@@ -26,6 +29,7 @@ NAMES = (
 )
 RESTART_DELAYS = (DELAY_SECONDS, 300.0)
 STOP_SECONDS_MAX = 12.0
+STATUS_SECONDS = 0.5
 
 
 def make_service(name: str, log: Reporter) -> Service:
@@ -82,10 +86,10 @@ def run_services(names: Sequence[str], logs: Path | None) -> int:
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: stop.set())
-    threads = [
-        threading.Thread(target=supervise, args=(name, make_service, logs and logs / f"{name}.log", stop), daemon=True)
-        for name in names
-    ]
+    services = [SupervisedService(name, make_service, logs and logs / f"{name}.log") for name in names]
+    threads = [threading.Thread(target=service.run, args=(stop,), daemon=True) for service in services]
+    if logs:
+        threads.append(threading.Thread(target=_publish_statuses, args=(services, logs, stop), daemon=True))
     for thread in threads:
         thread.start()
     release_memory_periodically()
@@ -96,29 +100,57 @@ def run_services(names: Sequence[str], logs: Path | None) -> int:
     return 0
 
 
-def supervise(
-    name: str,
-    make: Callable[[str, Reporter], Service],
-    file: Path | None,
-    stop: threading.Event,
-    delays: tuple[float, float] = RESTART_DELAYS,
-) -> None:
-    """Keep one service running until `stop` is set. It logs to `file`, or to stderr if that is None."""
+def _publish_statuses(services: Sequence[SupervisedService], logs: Path, stop: threading.Event) -> None:
+    published = None
+    while not stop.wait(STATUS_SECONDS):
+        statuses = {service.name: service.status() for service in services}
+        if statuses != published:
+            with suppress(OSError):  # such as a full disk; the next round tries again
+                write_statuses(logs, statuses)
+                published = statuses
 
-    def log(text: str) -> None:
-        if file is None:
-            log_to_stderr(f"{name}: {lines(text)}")
-            return
-        with file.open("a", encoding="utf-8") as stream:
-            stream.write(f"{time.strftime('%F %T')} {lines(text)}\n")
 
-    def run_once() -> str:
+class SupervisedService:
+    """A service that is created again whenever it stops. It logs to `file`, or to stderr if that is None."""
+
+    def __init__(self, name: str, make: Callable[[str, Reporter], Service], file: Path | None) -> None:
+        self.name = name
+        self._make = make
+        self._file = file
+        self._service: Service | None = None
+        self._last_message = "it is still starting"
+        self._has_failed = False
+
+    def run(self, stop: threading.Event, delays: tuple[float, float] = RESTART_DELAYS) -> None:
+        """Keep the service running until `stop` is set."""
+        keep_running(partial(self._run_once, stop), stop.wait, self._log, delays)
+
+    def status(self) -> ServiceStatus:
+        """Say whether the service is ready. If it is not, its last message is the best explanation."""
+        service = self._service
+        if service is not None and service.is_ready():
+            return ServiceStatus()
+        return ServiceStatus(self._last_message, self._has_failed)
+
+    def _run_once(self, stop: threading.Event) -> str:
+        self._has_failed = False
         try:
-            make(name, log).run(stop)
+            self._service = self._make(self.name, self._log)
+            self._service.run(stop)
         except TieringError as exc:
+            self._last_message = str(exc)
+            self._has_failed = not isinstance(exc, TransientError)
             return str(exc)
         except Exception:  # a bug in one service must not stop the others
             return traceback.format_exc()
+        finally:
+            self._service = None
         return "the service stopped"
 
-    keep_running(run_once, stop.wait, log, delays)
+    def _log(self, text: str) -> None:
+        self._last_message = text
+        if self._file is None:
+            log_to_stderr(f"{self.name}: {lines(text)}")
+            return
+        with self._file.open("a", encoding="utf-8") as stream:
+            stream.write(f"{time.strftime('%F %T')} {lines(text)}\n")

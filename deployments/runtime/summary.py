@@ -10,7 +10,8 @@ from pathlib import Path
 
 from deployments.external import WorkerTarget
 from deployments.runtime.bringup import monitor_url, ui_url
-from deployments.runtime.first_commands import first_commands
+from deployments.runtime.first_commands import first_commands, is_installed
+from deployments.runtime.monitor_settings import LOGIN, read_setting
 
 
 def activate_command() -> str:
@@ -24,6 +25,8 @@ def addresses(stack_dir: Path) -> str:
     """Return the lines that name the web pages and their login."""
     if WorkerTarget.read(stack_dir).address:
         login = "TIERING_MONITOR_LOGIN in .env is user:password, for the monitor"
+    elif read_setting(Path.cwd(), LOGIN):
+        login = f"PREFECT_API_AUTH_STRING in .env is user:password for Prefect, and {LOGIN} for the monitor"
     else:
         login = (
             "PREFECT_API_AUTH_STRING in .env is user:password, for both\n"
@@ -37,9 +40,11 @@ Login:      {login}"""
 
 def next_steps(stack_dir: Path, stop: str) -> str:
     """Return the text that `tiering up` prints at the end; `stop` is the command that stops everything."""
-    activate, (install, move) = activate_command(), first_commands()
-    return f"""\
-{addresses(stack_dir)}
-Next:       {activate and f"{activate} && "}{install}
-            {move}
-Stop:       {stop} (keeps the data)"""
+    lines = [addresses(stack_dir)]
+    if not is_installed():
+        install, move = first_commands()
+        if activate := activate_command():
+            install = f"{activate} && {install}"
+        lines += [f"Next:       {install}", f"            {move}"]
+    lines.append(f"Stop:       {stop} (keeps the data)")
+    return "\n".join(lines)

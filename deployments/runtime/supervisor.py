@@ -7,8 +7,8 @@ Prefect's concurrency limits stay taken after a power cut, and runs that wait fo
 only lock is therefore the ledger's lease, which ends with its connection, and backups have a second worker. The
 supervisor runs `tiering up`, so one death and a reboot are the same code.
 
-The two workers restart together, because only then is every unfinished run known to be dead. Most servers cannot reopen
-their logs, so rotation copies and truncates, and can lose a line.
+Each worker restarts alone: Prefect labels a run with its worker's name, so the dead one's runs are known. Most servers
+cannot reopen their logs, so rotation copies and truncates, and can lose a line.
 
 Rejected alternatives:
 

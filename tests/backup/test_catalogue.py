@@ -18,6 +18,7 @@ import pytest
 from pydantic import SecretStr
 
 from tests.support.directory_objects import DirectoryObjects
+from tests.support.growth import calls
 from tests.support.servers.moto import ACCESS_KEY, SECRET_KEY, Moto
 from tests.support.wait import wait_until
 from tiering import errors
@@ -206,6 +207,11 @@ def test_range_is_written_once(catalogue: Catalogue) -> None:
     assert catalogue.put_log(PG, "main", "7410", 1, "0/28", "0/30", b"once") == first
     with pytest.raises(errors.AlreadyExists):
         catalogue.put_log(PG, "main", "7410", 1, "0/28", "0/30", b"else")
+
+
+def test_storing_a_range_lists_nothing(catalogue: Catalogue) -> None:
+    assert calls(lambda: catalogue.put_log(PG, "main", "7410", 1, "0/28", "0/30", b"x"), "list_objects") == 0
+    assert calls(lambda: catalogue.logs(PG, "main"), "list_objects") == 1
 
 
 def test_encoded_positions_sort_as_strings() -> None:

@@ -7,7 +7,7 @@ import threading
 import pytest
 
 from deployments.runtime.memory import clean_file_mappings
-from deployments.runtime.services import NAMES, make_service, supervise
+from deployments.runtime.services import NAMES, SupervisedService, make_service
 from tests.deployments.projects import PROTECTED, SHIPPED
 from tests.support.wait import wait_until
 from tiering.errors import StoreUnavailable
@@ -45,8 +45,8 @@ class Failing:
 
 def test_failed_service_is_restarted_and_logs_the_cause(tmp_path):
     begun, stop, log = [], threading.Event(), tmp_path / "it.log"
-    arguments = ("it", lambda name, log: Failing(begun), log, stop, (0.01, 1.0))
-    thread = threading.Thread(target=supervise, args=arguments, daemon=True)
+    service = SupervisedService("it", lambda name, log: Failing(begun), log)
+    thread = threading.Thread(target=service.run, args=(stop, (0.01, 1.0)), daemon=True)
     thread.start()
     wait_until(lambda: len(begun) == 3, "the service to be started a third time")
     stop.set()
@@ -70,7 +70,7 @@ def test_service_logs_to_stderr_without_a_log_directory(capsys):
         log = given
         return Ending()
 
-    supervise("heartbeat", make, None, threading.Event())
+    SupervisedService("heartbeat", make, None).run(threading.Event())
     assert capsys.readouterr().err.splitlines()[0].endswith(" heartbeat: one")
 
 

@@ -5,16 +5,21 @@ from __future__ import annotations
 import json
 import os
 import signal
+import socket
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
+import httpx
 import pytest
 
-from deployments.runs import reconcile
+from deployments.external import BACKUP_WORKER, WORKER, worker_name
+from deployments.runs import read_runs, reconcile
 from deployments.runtime import bringup
 from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
-from tests.faults.power_cuts import TO_COLD, TO_WARM, installed
+from tests.faults.power_cuts import BACKUP, TO_COLD, TO_WARM, installed
 from tests.support.servers.shared_prefect import add_run
+from tests.support.wait import run_program
+from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, is_running, spawn, stop_process
 from tiering.launch import command_of
 
@@ -104,6 +109,95 @@ def test_silent_runs_and_leaked_slots_are_cleared_at_the_second_check(site):
     paused = add_run(site.api, sweep, "PAUSED")
     assert reconcile(site.api, "local") == 2
     assert (site.state(paused)["type"], active_slots(site, "compact/all")) == ("CRASHED", 0)
+
+
+def add_task_run(site, run, state):
+    body = {"flow_run_id": run, "task_key": "copy", "dynamic_key": state, "state": {"type": state}}
+    return site.api.request("POST", "/task_runs/", body)["id"]
+
+
+def task_states(site, task_runs):
+    return [site.api.find("/task_runs", task_run)["state_type"] for task_run in task_runs]
+
+
+@pytest.mark.slow
+def test_task_runs_end_with_their_crashed_flow_run(site):
+    sweep = site.api.find("/deployments/name", "sweep/all")
+    crashed = add_run(site.api, sweep, "CRASHED")
+    tasks = [add_task_run(site, crashed, state) for state in ("RUNNING", "PENDING", "COMPLETED")]
+    tasks.append(add_task_run(site, add_run(site.api, sweep, "RUNNING"), "RUNNING"))
+    list(LostRuns().check(site.api, datetime.now(UTC)))
+    assert task_states(site, tasks) == ["CRASHED", "CRASHED", "COMPLETED", "RUNNING"]
+    reconcile(site.api, "local")
+    assert task_states(site, tasks) == ["CRASHED", "CRASHED", "COMPLETED", "CRASHED"]
+
+
+@pytest.mark.slow
+def test_a_dead_worker_ends_only_its_own_runs_and_its_scheduled_backup_is_repeated(site):
+    state = site.stack.state
+    backup = site.api.find("/deployments/name", BACKUP)
+    schedules = f"/deployments/{backup['id']}/schedules"
+    (schedule,) = site.api.request("POST", schedules, [{"schedule": {"interval": 86_400}, "active": True}])
+    site.api.request("POST", f"/deployments/{backup['id']}/schedule", {"min_runs": 1, "max_runs": 1})
+    lost = read_runs(site.api, [backup], ["SCHEDULED"])[0]["id"]
+    site.api.request("PATCH", f"/flow_runs/{lost}/labels", {"prefect.worker.name": worker_name(state, BACKUP_WORKER)})
+    site.api.request("POST", f"/flow_runs/{lost}/set_state", {"state": {"type": "PENDING"}, "force": True})
+    site.api.request("DELETE", f"{schedules}/{schedule['id']}")
+    backup_count = len(read_runs(site.api, [backup], ["COMPLETED"]))
+
+    site.add_old_days(1)
+    with blocked_commits(site):
+        move = site.submit(TO_WARM)
+        site.wait_for_start(move)
+        for dead, alive, move_state in ((BACKUP_WORKER, WORKER, "RUNNING"), (WORKER, BACKUP_WORKER, "CRASHED")):
+            survivor = state.process(alive)
+            stop_process(state.process(dead), signal.SIGKILL, 60)
+            site.run("up")
+            assert is_running(survivor)
+            assert (site.state(lost)["type"], site.state(move)["type"]) == ("CRASHED", move_state)
+            site.wait_until(lambda: len(read_runs(site.api, [backup], ["COMPLETED"])) > backup_count, "the backup")
+    site.complete(site.submit(TO_WARM))
+
+
+@pytest.mark.slow
+def test_a_run_that_is_being_submitted_survives_a_crash_of_prefects_database(site):
+    fork_server = site.stack.state.process(bringup.FORK_SERVER)
+    log = site.stack.directory / "logs" / f"{bringup.SERVER}.log"
+    os.kill(fork_server.pid, signal.SIGSTOP)  # holds the run before its first request
+    try:
+        run = site.submit(TO_WARM)
+        site.wait_until(lambda: site.api.find("/flow_runs", run)["infrastructure_pid"], "the run's process")
+        offset = log.stat().st_size
+        stop_process(site.stack.state.process("postgres"), signal.SIGQUIT, 60)
+    finally:
+        os.kill(fork_server.pid, signal.SIGCONT)
+    site.wait_until(lambda: b"in read_flow_run\n" in log.read_bytes()[offset:], "the run's request to fail")
+    site.run("up")
+    site.complete(run)
+
+
+def restart_services(site, **variables):
+    stop_process(site.stack.state.process(bringup.FORK_SERVER), signal.SIGTERM, 60)
+    done = run_program(command_of("tiering.cli", "up", "--json"), site.directory, site.environment | variables)
+    assert done.returncode == 0, done.stderr
+    return json.loads(done.stdout), done.stderr
+
+
+@pytest.mark.slow
+def test_up_waits_for_the_monitor_at_the_users_address_and_says_if_it_does_not_answer(site):
+    port = choose_port(set())
+    settings = {"TIERING_MONITOR_LISTEN": f"127.0.0.1:{port}", "TIERING_MONITOR_LOGIN": "me:mine"}
+    with socket.create_server(("127.0.0.1", port)):
+        document, printed = restart_services(site, **settings)
+    assert "monitor does not answer" in printed
+    assert list(document["not_answering"]) == ["monitor"]
+    assert "in use" in document["not_answering"]["monitor"]
+
+    document, printed = restart_services(site, **settings)
+    assert (document["monitor"], document["not_answering"]) == (f"http://127.0.0.1:{port}", {})
+    assert httpx.get(f"{document['monitor']}/metrics", auth=("me", "mine"), timeout=60).status_code == 200
+    assert site.sql("SELECT active FROM pg_replication_slots WHERE slot_name = 'tiering'") == [(True,)]
+    assert "tiering install" not in printed
 
 
 @pytest.mark.slow

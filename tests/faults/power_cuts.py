@@ -205,7 +205,7 @@ def installed(*, has_all_servers: bool = False) -> Iterator[CrashableInstallatio
     with tempfile.TemporaryDirectory(prefix="tiering-cuts-") as directory:
         site = CrashableInstallation(Path(directory), has_all_servers=has_all_servers)
         try:
-            site.run("up")
+            assert "tiering install" in site.run("up").stderr
             site.install()
             with closing(site.api):
                 yield site

@@ -22,7 +22,7 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from pydantic import SecretStr
 
-from deployments.runtime.services import supervise
+from deployments.runtime.services import SupervisedService
 from tests.support.difficult import HALF, NUL, TEXTS, acting, covers, demand_harmless, squeezed
 from tests.support.directory_objects import DirectoryObjects
 from tests.support.servers.receivers import http_receiver, mail_receiver
@@ -160,7 +160,7 @@ def test_log_record_stays_on_one_line(text: str) -> None:
 
 
 @each
-@covers("deployments/runtime/services.py:log")
+@covers("deployments/runtime/services.py:_log")
 def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
     stop = threading.Event()
 
@@ -168,7 +168,7 @@ def test_service_log_is_escaped(text: str, tmp_path: Path) -> None:
         stop.set()
         return Talker(text, tell)
 
-    supervise("talker", make, tmp_path / "log", stop)
+    SupervisedService("talker", make, tmp_path / "log").run(stop)
     written = (tmp_path / "log").read_text(encoding="utf-8")
     assert lines(text) in written
     assert not acting(written)

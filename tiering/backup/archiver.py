@@ -31,15 +31,18 @@ class ArchiverSupervisor(Service):
         self._report, self._store, self._make = report, store, make_service
         self._settings = load_settings()
         self._running: Service | None = None
+        self._is_idle = False
 
     @override
     def run(self, stop: threading.Event) -> None:
         if not sources_of(self._settings, self._store):
             if self._should_archive(False):
                 self._report(f"not archiving: backup_strategy.{self._store} has `log: continuous`, but no URL is set")
+            self._is_idle = True
             stop.wait()
         while not stop.is_set():
-            if self._should_archive(True):
+            self._is_idle = not self._should_archive(True)
+            if not self._is_idle:
                 self._archive(stop)
                 continue
             self._report(f"not archiving: backup_strategy.{self._store} has no `log: continuous` in the policy file")
@@ -47,6 +50,11 @@ class ArchiverSupervisor(Service):
                 self._release_slots()
             while not stop.wait(POLICY_SECONDS) and not self._should_archive(False):
                 pass
+
+    @override
+    def is_ready(self) -> bool:
+        archiver = self._running
+        return archiver.is_ready() if archiver else self._is_idle
 
     @override
     def status(self) -> str:

@@ -83,6 +83,17 @@ def start_platform(directory: Path, report: Report) -> Any:
     return timings
 
 
+def _wait_for_services(directory: Path, report: Report) -> dict[str, str]:
+    """Wait for the background services and the workers; return those that do not answer, and why."""
+    with _stop_on_failure(directory, report):
+        from deployments.runtime import readiness
+
+        report("services", "starting")
+        problems = readiness.wait_for_services(directory, Path.cwd())
+    report("services", f"no answer from {', '.join(problems)}" if problems else "all answer")
+    return problems
+
+
 def describe_addresses(directory: Path) -> str:
     """Return the lines that name a running platform's web pages and their login."""
     from deployments.runtime import summary
@@ -103,6 +114,8 @@ def up(
     whose TIERING_*_URL is set in the environment is external: it is not started or written to `.env`. If
     PREFECT_API_URL names a Prefect server of your own, the flows are deployed there and no other one is started.
 
+    Returns when every background service and worker answers, or with a warning for each one that does not.
+
     With --foreground, SIGTERM and Ctrl-C stop everything, also a gateway. `tiering systemd` starts it at boot.
 
     Examples:
@@ -115,6 +128,7 @@ def up(
         supervisor.claim_stack(directory)
     with show_progress() as report:
         timings = start_platform(directory, report)
+        problems = _wait_for_services(directory, report)
     from deployments.runtime import bringup
 
     stop = "make down" if Path.cwd() == Path(PROJECT).resolve() else "tiering down"
@@ -122,9 +136,11 @@ def up(
 
     output.note(summary.next_steps(directory, stop))
     warn_about_location(Path(".env"), directory)
+    for name, problem in problems.items():
+        output.note(f"Warning: {name} does not answer: {problem}. See {directory / 'logs' / name}.log.")
     if as_json:
         pages = {"ui": bringup.ui_url(directory), "monitor": bringup.monitor_url(directory)}
-        output.emit({**pages, "directory": directory.resolve(), "seconds": timings}, as_json)
+        output.emit({**pages, "directory": directory.resolve(), "seconds": timings, "not_answering": problems}, as_json)
     if foreground:
         sys.stdout.flush()
         from deployments.runtime import supervisor

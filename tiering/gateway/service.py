@@ -54,6 +54,7 @@ class Gateway(Service):
         self._address = parse_address(self._listen)
         self._tls = load_certificate(file) if (file := self._settings.gateway_tls_file) else None
         self._traffic = RunningCommands()
+        self._is_listening = False
 
     @override
     def run(self, stop: threading.Event) -> None:
@@ -72,8 +73,10 @@ class Gateway(Service):
                     ):
                         problem = ""
                         self._report(f"listening on {self._listen} for {keeper.address[0]}:{keeper.address[1]}")
+                        self._is_listening = True
                         self._run_keeper(keeper, stop)
                 except errors.TransientError as exc:
+                    self._is_listening = False
                     if exc.cause != problem:
                         self._report(f"waiting for {exc.subject}: {exc.cause}")
                     problem = exc.cause
@@ -97,6 +100,10 @@ class Gateway(Service):
                 threading.Thread(target=keeper.warm_up, name="warm-up", daemon=True).start()
             if not keeper.serve_requests():
                 stop.wait(POLL_SECONDS)
+
+    @override
+    def is_ready(self) -> bool:
+        return self._is_listening
 
     @override
     def status(self) -> str:

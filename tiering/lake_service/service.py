@@ -25,14 +25,17 @@ class LakeService(Service):
         self._report, self._settings = report, settings or load_settings()
         limits = ServiceLimits(self._settings.lake_service_readers, self._settings.lake_service_reader_bytes)
         self._usage = ServiceUsage(limits)
+        self._is_ready = False
 
     @override
     def run(self, stop: threading.Event) -> None:
         if not self._is_needed():
             self._report("idle until a dataset has `cold_rows: read`")
+            self._is_ready = True
         while not self._is_needed():
             if stop.wait(POLICY_POLL_SECONDS):
                 return
+        self._is_ready = False
         self._serve(stop)
 
     def _is_needed(self) -> bool:
@@ -49,7 +52,12 @@ class LakeService(Service):
 
             with closing(LakeListener(settings, current_stores, self._usage, self._report)):
                 self._report(f"listening on {settings.lake_service_listen}")
+                self._is_ready = True
                 stop.wait()
+
+    @override
+    def is_ready(self) -> bool:
+        return self._is_ready
 
     @override
     def status(self) -> str:

@@ -183,6 +183,7 @@ class Monitor(Service):
         self._seconds, self._settings = seconds, load_settings()
         self._listen = listen or self._settings.monitor_listen
         self._poller: Poller | None = None
+        self._is_listening = False
         self._events: deque[tuple[notices.Notification, alerts.AlertStates]] = deque(maxlen=MESSAGES_MAX)
         file = self._settings.monitor_file
         urls = self._settings.notify_urls if has_alerts else None
@@ -211,6 +212,7 @@ class Monitor(Service):
             ):
                 host, port = server.server_address[:2]
                 threading.Thread(target=server.serve_forever, name="page", daemon=True).start()
+                self._is_listening = True
                 self._marker.touch()
                 self._report(f"watching the stores; http://{str(host)}:{port}")
                 ends_at = time.monotonic() + self._seconds
@@ -257,6 +259,10 @@ class Monitor(Service):
         if self._has_alerts:
             self._outbox.add(Notice(title, body, is_good=not notification.firing), state.now)
             self._events.append((notification, state.alerts))
+
+    @override
+    def is_ready(self) -> bool:
+        return self._is_listening
 
     @override
     def status(self) -> str:

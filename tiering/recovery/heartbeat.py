@@ -297,6 +297,10 @@ class HeartbeatService(Service):
                 seconds_left, cycle = seconds_left - LOCK_SECONDS, cycle + 1
 
     @override
+    def is_ready(self) -> bool:
+        return any(lane.acknowledged for lane in self._lanes)
+
+    @override
     def status(self) -> str:
         return ", ".join(f"{name} {seq}" for name, seq, _ in self.rows())
 

@@ -40,11 +40,13 @@ class OplogArchiveService(Service):
         self._is_check_due = full
         self._checking = threading.Lock()
         self._trouble = ""
+        self._is_ready = False
 
     @override
     def run(self, stop: threading.Event) -> None:
         if self._is_standalone(default=False):
             self._report(f"not archiving until MongoDB {self.source} is a replica set: it has only full backups")
+            self._is_ready = True
             while not stop.wait(self._again_seconds) and self._is_standalone(default=True):
                 pass
             if stop.is_set():
@@ -53,6 +55,7 @@ class OplogArchiveService(Service):
 
         def on_archived(progress: oplog.OplogProgress) -> None:
             self._archived = progress
+            self._is_ready = True
             if self._is_check_due:  # only now: a backup taken earlier would not reach the archive
                 self._is_check_due = False
                 threading.Thread(target=self._ensure_backup, args=[stop], name="full backup", daemon=True).start()
@@ -61,6 +64,10 @@ class OplogArchiveService(Service):
             self._catalogue, self._url, self.source, clock=lambda: datetime.now(UTC), stop=stop,
             on_archived=on_archived, on_gap=self._on_gap, on_error=self._on_error,
         )  # fmt: skip
+
+    @override
+    def is_ready(self) -> bool:
+        return self._is_ready
 
     @override
     def status(self) -> str:
@@ -84,6 +91,7 @@ class OplogArchiveService(Service):
         self._is_check_due = self._full
 
     def _on_error(self, error: errors.TransientError) -> None:
+        self._is_ready = False
         if str(error) != self._trouble:
             self._trouble = str(error)
             self._report(f"{self.source}: {error}")

@@ -64,6 +64,10 @@ class WalArchiveService(Service):
             watcher.join(SHUTDOWN_SECONDS)
 
     @override
+    def is_ready(self) -> bool:
+        return self._receiver.is_streaming
+
+    @override
     def status(self) -> str:
         return str(self._receiver.progress)
 

@@ -97,6 +97,7 @@ class WalReceiver:
     report: Reporter = log.warning
     progress: ReceiverProgress = field(default_factory=ReceiverProgress, init=False)
     incarnation: str = field(default="", init=False)
+    is_streaming: bool = field(default=False, init=False)
     _is_gap_accepted: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
@@ -131,6 +132,7 @@ class WalReceiver:
             for timeline, begins, ends in self._plan_ranges(position, history):
                 stream.start(self.slot, begins, timeline)
                 self.progress.timeline, self.progress.problem = timeline, ""
+                self.is_streaming = True
                 self._receive_range(stream, timeline, begins, ends, stop)
                 if stop.is_set():
                     return
@@ -138,6 +140,7 @@ class WalReceiver:
                 stream.close()
                 stream = WalStream(self.url, self.application_name)
         finally:
+            self.is_streaming = False
             stream.close()
 
     def _plan_ranges(self, position: ServerPosition, history: str) -> list[tuple[int, int, int | None]]:

@@ -1,0 +1,45 @@
+"""The file, beside their logs, in which the background services tell `tiering up` whether they are ready."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from tiering.embedded.processes import ProcessIdentity, is_running, read_start_token
+from tiering.embedded.state import write_private
+
+FILE = "services.json"
+
+
+@dataclass(frozen=True)
+class ServiceStatus:
+    """Whether a service is ready.
+
+    Attributes:
+        problem: why it is not; empty if it is.
+        has_failed: waiting is unlikely to help.
+    """
+
+    problem: str = ""
+    has_failed: bool = False
+
+
+def write_statuses(logs: Path, statuses: Mapping[str, ServiceStatus]) -> None:
+    """Publish the statuses of this process's services."""
+    services = {name: asdict(status) for name, status in statuses.items()}
+    process = [os.getpid(), read_start_token(os.getpid())]
+    write_private(logs / FILE, json.dumps({"process": process, "services": services}))
+
+
+def read_statuses(logs: Path) -> dict[str, ServiceStatus]:
+    """Read the published statuses; there are none if their process has exited."""
+    try:
+        document = json.loads((logs / FILE).read_text(encoding="utf-8"))
+    except (FileNotFoundError, ValueError):
+        return {}
+    if not is_running(ProcessIdentity(*document["process"])):
+        return {}
+    return {name: ServiceStatus(**status) for name, status in document["services"].items()}
