@@ -26,6 +26,8 @@ from tiering.backup import lease as backup_lease
 from tiering.backup.catalogue import Catalogue, new_backup_id
 from tiering.backup.mongo import oplog
 from tiering.backup.plan.wal import merge_spans
+from tiering.backup.postgres.wal.archive import merge_small_ranges
+from tiering.backup.recent_ranges import COUNT_MAX, RecentRanges
 from tiering.backup.vault.encrypted import Keyring, Vault
 from tiering.model.backup import Backup, BackupKind, BackupState, StoreName, decode_position, encode_position
 from tiering.settings import Settings
@@ -212,6 +214,18 @@ def test_range_is_written_once(catalogue: Catalogue) -> None:
 def test_storing_a_range_lists_nothing(catalogue: Catalogue) -> None:
     assert calls(lambda: catalogue.put_log(PG, "main", "7410", 1, "0/28", "0/30", b"x"), "list_objects") == 0
     assert calls(lambda: catalogue.logs(PG, "main"), "list_objects") == 1
+
+
+def test_merge_downloads_only_the_ranges_that_are_not_in_memory(tmp_path: Path) -> None:
+    catalogue = opened(DirectoryObjects(tmp_path))
+    recent = RecentRanges()
+    wal = random.Random(SEED).randbytes(COUNT_MAX + 2)
+    for lsn in range(len(wal)):
+        data = wal[lsn : lsn + 1]
+        recent.add(catalogue.put_log(PG, "main", "7410", 1, f"0/{lsn:X}", f"0/{lsn + 1:X}", data), data)
+    downloads = calls(lambda: merge_small_ranges(catalogue, "main", "7410", 1 << 24, recent), "fetch_bytes")
+    assert downloads == 3, "the two oldest ranges, and the merged object"
+    assert [catalogue.vault.read(span.stored.name) for span in catalogue.logs(PG, "main")] == [wal]
 
 
 def test_encoded_positions_sort_as_strings() -> None:

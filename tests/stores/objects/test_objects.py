@@ -370,3 +370,16 @@ def test_unknown_error_code_is_mapped_by_status() -> None:
 
     assert mapped_class(502) is errors.StoreUnavailable
     assert mapped_class(418) is errors.PermanentError
+
+
+@pytest.mark.slow
+def test_many_keys_of_a_folder_are_deleted_after_one_listing(settings: Settings) -> None:
+    objects = open_bucket(settings, settings.backup_bucket)
+    folder = f"many-{uuid.uuid4().hex}/"
+    keys = [f"{folder}{number:03}" for number in range(100)]
+    neighbour = f"{keys[50]}-kept"
+    for key in [*keys, keys[0], neighbour]:
+        objects.put_new_version(key, b"x")
+    assert calls(lambda: objects.delete(keys), "paginate") == 1
+    assert [version.key for version in objects.versions(folder)] == [neighbour]
+    objects.delete([neighbour])

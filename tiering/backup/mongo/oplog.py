@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from itertools import takewhile
 
@@ -26,6 +26,7 @@ from tiering.backup.mongo.restore import contiguous_end
 from tiering.backup.mongo.take import ensure_incarnation
 from tiering.backup.mongo.window import read_dump_oplog
 from tiering.backup.plan.wal import choose_merge_run
+from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.mongo.oplog import OplogCursor, RawEntry
 from tiering.backup.stores.mongo.replayable import find_replay_obstacle, is_staging_write
 from tiering.errors import AlreadyExists, CommitConflict, CorruptCopy, KeyMissing, StoreUnavailable, TransientError
@@ -34,7 +35,7 @@ from tiering.stores.limits import LOG_RATIO_MAX
 from tiering.stores.mongo.server.connection import RECOVERY_DATABASE, MongoServer
 from tiering.stores.mongo.server.entries import OplogPosition, join_entries, merge_entries, parse_entry, raw_wall_time
 
-BATCH_SECONDS = 0.5
+BATCH_SECONDS = 0.4
 QUIET_SECONDS = 5.0
 SMALL_COUNT, MERGED_BYTES_MAX = 120, 8 << 20
 """Small ranges are merged after this many: one day of them would cost a restore 100,000 requests."""
@@ -132,7 +133,9 @@ def needs_backup(catalogue: Catalogue, progress: OplogProgress) -> bool:
     return not any(contiguous_end(backup, logs) >= OplogPosition.parse(progress.through) for backup in on_timeline)
 
 
-def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT) -> int:
+def merge_small_ranges(
+    catalogue: Catalogue, source: str, incarnation: str, count: int = SMALL_COUNT, recent: RecentRanges | None = None
+) -> int:
     """Merge `count` or more contiguous small ranges into one object, and return how many were replaced.
 
     The new object is read back before the ranges are deleted. A crash in between leaves harmless duplicates. The newest
@@ -141,11 +144,12 @@ def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, coun
     Raises:
         CorruptCopy: a range or the merged object is damaged; nothing was deleted.
     """
+    recent = recent or RecentRanges()
     ranges = sorted(
         catalogue.logs(StoreName.MONGODB, source, incarnation), key=lambda span: OplogPosition.parse(span.ends)
     )
     try:
-        return _merge_run(catalogue, ranges[:-1], count)
+        return _merge_run(catalogue, ranges[:-1], count, recent)
     except KeyMissing:
         # What follows a readable backup was stored after the key was replaced.
         on_timeline = [
@@ -157,16 +161,16 @@ def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, coun
             if on_timeline and OplogPosition.parse(span.begins) > OplogPosition.parse(on_timeline[-1].ends)
         ]
         with suppress(KeyMissing):
-            return _merge_run(catalogue, later_ranges, count)
+            return _merge_run(catalogue, later_ranges, count, recent)
         return 0
 
 
-def _merge_run(catalogue: Catalogue, ranges: list[LogRange], count: int) -> int:
+def _merge_run(catalogue: Catalogue, ranges: list[LogRange], count: int, recent: RecentRanges) -> int:
     run = choose_merge_run(ranges, count, MERGED_BYTES_MAX)
     if not run:
         return 0
     with ThreadPoolExecutor(_READERS, "oplog") as pool:
-        entries = merge_entries(pool.map(lambda span: read_range(catalogue, span), run))
+        entries = merge_entries(pool.map(lambda span: recent.pop(span.stored.name) or read_range(catalogue, span), run))
     ends = max((span.ends for span in run), key=OplogPosition.parse)
     if any((span.begins, span.ends) == (run[0].begins, ends) for span in run):
         return 0  # one range contains the others (archives of SecantusDB), so the merged name is taken
@@ -189,6 +193,7 @@ class _OplogArchiver:
     on_archived: Callable[[OplogProgress], None]
     on_gap: Callable[[OplogGap], None]
     stored: int = 0
+    recent: RecentRanges = field(default_factory=RecentRanges)
 
     def run(self, stop: threading.Event) -> None:
         """Archive until `stop` is set.
@@ -223,7 +228,7 @@ class _OplogArchiver:
                     ends = self._store_entries(incarnation, ends, pending)
                     pending, stored_at = [], time.monotonic()
                 if self.stored >= SMALL_COUNT:
-                    merge_small_ranges(self.catalogue, self.source, incarnation)
+                    merge_small_ranges(self.catalogue, self.source, incarnation, recent=self.recent)
                     self.stored = 0
                 if is_stopping:
                     rounds -= 1
@@ -313,10 +318,11 @@ class _OplogArchiver:
         # A restore's load would double the archive. The last entry always stays, because archiving resumes from it.
         data = join_entries([*(entry for entry in entries[:-1] if not is_staging_write(entry[1])), entries[-1]])
         try:
-            self.catalogue.put_log(StoreName.MONGODB, self.source, incarnation, 0, str(begins), str(ends), data)
+            name = self.catalogue.put_log(StoreName.MONGODB, self.source, incarnation, 0, str(begins), str(ends), data)
         except AlreadyExists as exc:
             hint = "Check for a second archiver of this server. Only one can hold the lease."
             raise CommitConflict("archive", self.source, f"range {begins} already exists", hint) from exc
+        self.recent.add(name, data)
         self.stored += 1
         written_at = raw_wall_time(entries[-1][1])
         self.on_archived(OplogProgress(self.source, incarnation, str(ends), len(entries), written_at, self.clock()))

@@ -45,7 +45,9 @@ class WalArchiveService(Service):
         self._catalogue = open_catalogue(settings)
         self._receiver = WalReceiver(self._catalogue, self._url, self.source, slot, name, report=report)
         take_full = self._take_full if full else None
-        self._watch = ArchiveWatch(self._catalogue, self._url, self.source, report=report, take_full=take_full)
+        self._watch = ArchiveWatch(
+            self._catalogue, self._url, self.source, report=report, take_full=take_full, recent=self._receiver.recent
+        )
 
     @override
     def run(self, stop: threading.Event) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
@@ -19,6 +20,8 @@ from tiering.stores.objects.errors import map_errors
 from tiering.stores.ports import ObjectStore, ObjectVersion
 
 _DELETE_BATCH = 1000  # S3's limit
+_PAGE = 1000
+_SHARED_LISTING_KEYS_MIN = 100
 _NO_LOCKS = (
     "ObjectLockConfigurationNotFoundError",
     "NoSuchObjectLockConfiguration",
@@ -132,19 +135,26 @@ class VersionedBucket(S3Bucket, ObjectStore):
 
     @override
     def delete(self, keys: Iterable[str]) -> None:
-        """In a versioned bucket, one extra request per key lists its versions."""
+        """In a versioned bucket, the versions of the keys are listed first."""
         pending_keys = iter(keys)
         with_versions: bool | None = None
         refusals: list[tuple[str, str]] = []
         while batch := list(itertools.islice(pending_keys, _DELETE_BATCH)):
             with_versions = self.is_versioned() if with_versions is None else with_versions
-            if with_versions:
-                versions = [(key, version.version_id) for key in batch for version in self.versions_of(key)]
-            else:
-                versions = [(key, "") for key in batch]
+            versions = self._find_versions(batch) if with_versions else [(key, "") for key in batch]
             refusals += self._try_delete_versions(versions)
         if refusals:
             raise self._refusal_error("delete", *refusals[0])
+
+    def _find_versions(self, keys: list[str]) -> list[tuple[str, str]]:
+        """List the keys' version ids: with one listing if they are many of a small folder, else with one for each."""
+        folders = {key.rpartition("/")[0] for key in keys}
+        if len(keys) >= _SHARED_LISTING_KEYS_MIN and len(folders) == 1 and "" not in folders:
+            listed = list(itertools.islice(self.versions(os.path.commonprefix(keys)), _PAGE))
+            if len(listed) < _PAGE:
+                wanted = set(keys)
+                return [(version.key, version.version_id) for version in listed if version.key in wanted]
+        return [(key, version.version_id) for key in keys for version in self.versions_of(key)]
 
     def delete_versions(self, versions: Iterable[tuple[str, str]]) -> None:
         """Delete object versions by key and version id. Missing versions are ignored.

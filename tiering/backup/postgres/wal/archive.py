@@ -15,6 +15,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.plan.wal import WalRange
 from tiering.backup.primary import find_primary
+from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.postgres.wal import check_segment_bytes
 from tiering.errors import AlreadyExists, KeyMissing, NotFound, PermanentError
 from tiering.model.backup import Backup, LogRange, StoreName, lsn_number, lsn_text
@@ -203,11 +204,14 @@ def read_histories(catalogue: Catalogue, source: str, incarnation: str) -> dict[
     return wal.with_ancestors(texts)
 
 
-def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int) -> int:
+def merge_small_ranges(
+    catalogue: Catalogue, source: str, incarnation: str, segment_bytes: int, recent: RecentRanges | None = None
+) -> int:
     """Merge the small objects of each segment into one, and return how many objects were deleted.
 
     A merged object is read back before its inputs are deleted. After a crash in between, the next run deletes them.
     """
+    recent = recent or RecentRanges()
     ranges = catalogue.logs(STORE, source, incarnation)
     runs = wal.choose_merges(ranges, segment_bytes, SMALL_COUNT_MAX)
     for run in runs:
@@ -215,7 +219,7 @@ def merge_small_ranges(catalogue: Catalogue, source: str, incarnation: str, segm
         first = lsn_number(run[0].begins)
         try:
             for span in run:
-                data = catalogue.vault.read(span.stored.name, limit=segment_bytes)
+                data = recent.pop(span.stored.name) or catalogue.vault.read(span.stored.name, limit=segment_bytes)
                 buffer += data[first + len(buffer) - lsn_number(span.begins) :]
         except KeyMissing:
             continue

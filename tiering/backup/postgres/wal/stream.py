@@ -28,6 +28,7 @@ from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan import wal
 from tiering.backup.postgres.wal.admit import admit_server
 from tiering.backup.postgres.wal.archive import STORE, LogArchive, store_history
+from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.postgres.wal import (
     HISTORY_NAME,
     SEGMENT_NAME,
@@ -97,6 +98,7 @@ class WalReceiver:
     report: Reporter = log.warning
     progress: ReceiverProgress = field(default_factory=ReceiverProgress, init=False)
     incarnation: str = field(default="", init=False)
+    recent: RecentRanges = field(default_factory=RecentRanges, init=False)
     is_streaming: bool = field(default=False, init=False)
     _is_gap_accepted: bool = field(default=False, init=False)
 
@@ -218,7 +220,8 @@ class WalReceiver:
         range_key = (self.source, self.incarnation, timeline, lsn_text(begins), lsn_text(begins + len(data)))
         while True:
             try:
-                self.catalogue.put_log(STORE, *range_key, data)
+                name = self.catalogue.put_log(STORE, *range_key, data)
+                self.recent.add(name, data)
                 return
             except TransientError as exc:
                 self.progress.problem = str(exc)

@@ -18,6 +18,7 @@ from pydantic import SecretStr
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.plan.wal import LogReport, WalRange, merge_spans, parse_history
 from tiering.backup.postgres.wal import archive
+from tiering.backup.recent_ranges import RecentRanges
 from tiering.backup.stores.postgres.wal import WalServer, WalStream
 from tiering.errors import TieringError
 from tiering.model.backup import LogRange, lsn_text
@@ -92,6 +93,7 @@ class ArchiveWatch:
     report: Reporter = log.warning
     take_full: Callable[[], object] | None = None
     patience_seconds: float = PATIENCE_SECONDS
+    recent: RecentRanges | None = None
     _reported: set[str] = field(default_factory=set, init=False)
 
     def run(self, stop: threading.Event) -> None:
@@ -117,7 +119,7 @@ class ArchiveWatch:
         if result.report.needs_full and self.take_full is not None:
             self.take_full()
         segment_bytes = WalServer(self.url).segment_bytes()
-        archive.merge_small_ranges(self.catalogue, self.source, result.system_id, segment_bytes)
+        archive.merge_small_ranges(self.catalogue, self.source, result.system_id, segment_bytes, self.recent)
         return result
 
 

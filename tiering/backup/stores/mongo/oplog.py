@@ -18,7 +18,7 @@ from tiering.stores.mongo.remove import iter_raw_batches
 from tiering.stores.mongo.server.connection import MongoServer, to_bson_timestamp
 from tiering.stores.mongo.server.entries import OplogPosition, entry_positions
 
-AWAIT_MS = 100
+AWAIT_MS = 200
 
 RawEntry = tuple[OplogPosition, bytes]
 
