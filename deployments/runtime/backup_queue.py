@@ -11,4 +11,4 @@ FLOWS = "flows.backup."
 """What the entrypoints of the deployments in the queue start with."""
 
 WORKER_OPTIONS = ("--type", "process", "--work-queue", QUEUE, "--limit", "1")
-WORKER_VARIABLES = {"PREFECT_WORKER_QUERY_SECONDS": "10"}  # it is rarely needed, and every poll costs the server CPU
+WORKER_VARIABLES = {"PREFECT_WORKER_QUERY_SECONDS": "20"}  # it is rarely needed, and every poll costs the server CPU

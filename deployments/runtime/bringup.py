@@ -33,7 +33,14 @@ from deployments.runtime.monitor_settings import MONITOR as MONITOR
 from deployments.runtime.monitor_settings import monitor_url as monitor_url
 from deployments.runtime.monitor_settings import read_setting, unless_set
 from deployments.runtime.pause import resume_pool
-from deployments.runtime.prefect_settings import CLIENT_TUNING, QUERY_SECONDS, QUIET, SERVER_TUNING, minimal_ca_bundle
+from deployments.runtime.prefect_settings import (
+    CLIENT_TUNING,
+    QUERY_SECONDS,
+    QUIET,
+    SERVER_LOOPS,
+    SERVER_TUNING,
+    minimal_ca_bundle,
+)
 from tiering import launch
 from tiering.backup.migration import back_up_migrated
 from tiering.embedded import SERVICES, Stack, find_given_services, find_unused_services
@@ -334,7 +341,7 @@ def _start_server(stack: Stack, report: Report) -> None:
         url = stack.postgres.prefect_url().replace("postgresql://", "postgresql+asyncpg://", 1)
         _, exported = read_variables()
         environment = {
-            **{name: exported.get(name, value) for name, value in SERVER_TUNING.items()},
+            **{name: exported.get(name, value) for name, value in (SERVER_TUNING | SERVER_LOOPS).items()},
             "PREFECT_SERVER_DATABASE_CONNECTION_URL": url,
             # By default the server writes the UI's files into its installation, which may be read-only.
             "PREFECT_UI_STATIC_DIRECTORY": str(stack.directory / "prefect" / "ui"),
