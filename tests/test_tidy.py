@@ -156,7 +156,7 @@ EXCEPTIONS = {
     ("destroys", "tiering/query/export/files.py", "write_file"): "its own half-written file",
     ("swallows", "deployments/runtime/forks.py", "preload"): "logged; each run tells by itself what is wrong",
     ("swallows", "deployments/runtime/forks.py", "fork"): "logged; the fork ends with exit code 1",
-    ("swallows", "deployments/runtime/services.py", "run_once"): "written to the service's log; it is started again",
+    ("swallows", "deployments/runtime/services.py", "_run_once"): "written to the service's log; it is started again",
     ("thin", "tasks/run_steps.py", ""): "it implements the library's `RunSteps` with tasks",
     ("thin", "tasks/runner.py", ""): "Prefect takes a task runner as an instance of its own class",
     ("swallows", "tiering/lifecycle/runs/run.py", "run"): "the run fails at its end, naming each dataset",

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 
 import httpx
+import psutil
 import pytest
 
 from deployments.external import BACKUP_WORKER, WORKER, worker_name
@@ -167,12 +168,14 @@ def test_a_run_that_is_being_submitted_survives_a_crash_of_prefects_database(sit
     try:
         run = site.submit(TO_WARM)
         site.wait_until(lambda: site.api.find("/flow_runs", run)["infrastructure_pid"], "the run's process")
+        pid = site.api.find("/flow_runs", run)["infrastructure_pid"]
         offset = log.stat().st_size
         stop_process(site.stack.state.process("postgres"), signal.SIGQUIT, 60)
     finally:
         os.kill(fork_server.pid, signal.SIGCONT)
     site.wait_until(lambda: b"in read_flow_run\n" in log.read_bytes()[offset:], "the run's request to fail")
     site.run("up")
+    assert psutil.pid_exists(int(pid)) or site.state(run)["type"] == "COMPLETED", site.state(run)
     site.complete(run)
 
 
