@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import access, backup, cold_rows, drill, gateway, loading, mirror, monitor, regions, scaling, warming
-from benchmarks.flow import commands, units, weekend, workers
+from benchmarks.flow import commands, idle, units, weekend, workers
 from benchmarks.flow import runs as flow
 from benchmarks.growth import documents as hourly
 from benchmarks.growth import history, lake, many, persons, platform, queries, upkeep
@@ -64,6 +64,7 @@ GROUPS = tuple(
         *(export, stream, metadata, plan, compression, documents, erase, fidelity, backup, flow, drill, access),
         *(units, warming, commands, weekend, scaling, mirror, regions, monitor, gateway, cold_rows, loading, client),
         *(ordinary, history, platform, lake, upkeep, hourly, persons, many, queries, round_trip, compare, workers),
+        idle,
         wide,
         space,
         footprint_speed,
@@ -90,7 +91,9 @@ def main() -> int:
     wanted = tuple(arguments.only) or ("",)
     groups = [g for g in GROUPS if any(is_wanted(name, wanted) for name in g.names)]
     if arguments.skip_prefect:
-        groups = [g for g in groups if g not in (*flow.GROUPS, *units.GROUPS, *weekend.GROUPS, *workers.GROUPS)]
+        groups = [
+            g for g in groups if g not in (*flow.GROUPS, *idle.GROUPS, *units.GROUPS, *weekend.GROUPS, *workers.GROUPS)
+        ]
     if not groups:
         parser.error(f"no such row; there are: {', '.join(name for g in GROUPS for name in g.names)}")
     size = (FULL if arguments.full else SMALL) + (f", {arguments.rows:,} rows" if arguments.rows else "")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import closing
 from typing import TYPE_CHECKING
 
-from benchmarks.rows import Row, at_most
+from benchmarks.rows import Group, Row, at_most
 from tests.faults.power_cuts import CrashableInstallation
 from tiering.embedded.progress import measure_work
 
@@ -64,3 +64,6 @@ def _measure(stack: Stack, seconds: int) -> Row:
     shares = ", ".join(f"{name} {cpu_seconds:.1f}" for name, cpu_seconds in used.items() if cpu_seconds)
     note = f"CPU seconds in {seconds} s, with children (the services and workers are the resident's): {shares}"
     return at_most(NAME, "cores", sum(used.values()) / seconds, CORES_MAX, note, None, "")
+
+
+GROUPS = (Group((NAME,), run, services=()),)

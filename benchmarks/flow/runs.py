@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.flow import idle, resident
+from benchmarks.flow import resident
 from benchmarks.ground import OLD, BenchmarkContext, fill, lay_out
 from benchmarks.moves import bars
 from benchmarks.rows import Group, Row, at_most
@@ -208,5 +208,4 @@ NAMES = (*UP, "flow_overhead_seconds", "flow_overhead_per_unit_seconds", "flow.e
 GROUPS = (
     Group(NAMES, run, full_only=("flow.idle_hour_cpu_s",), services=()),
     Group((resident.IDLE_STACK,), run_idle_stack, full_only=(resident.IDLE_STACK,), services=()),
-    Group((idle.NAME,), idle.run, services=()),
 )
