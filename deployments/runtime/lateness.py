@@ -50,7 +50,7 @@ def _mark_skipped(client: SyncPrefectClient, run: FlowRun, deployment: str, newe
     message = f"Due at {due_at}, but not started before the run of {newest_due_at}, which does the same work."
     client.set_flow_run_state(run.id, Cancelled(name="Skipped", message=message))
     # A flow names its run when it starts, so this one still has a random name.
-    client.update_flow_run(run.id, name=f"{deployment} {due_at} (overdue, skipped)")
+    client.update_flow_run(run.id, name=f"{deployment} {due_at}: overdue, skipped")
 
 
 def _list_due_runs(client: SyncPrefectClient, run: FlowRun, now: datetime) -> list[FlowRun]:

@@ -260,4 +260,4 @@ def test_only_the_newest_late_run_executes(applied: dict[str, str], client: Sync
     message = client.read_flow_run(first).state.message  # type: ignore[union-attr]
     assert f"{last.astimezone(UTC):%F %H:%M}Z" in str(message)
     due_at = datetime.fromisoformat(runs[1]["expected_start_time"])
-    assert client.read_flow_run(second).name == f"hot-to-warm/social-data {due_at:%F %H:%M}Z (overdue, skipped)"
+    assert client.read_flow_run(second).name == f"hot-to-warm/social-data {due_at:%F %H:%M}Z: overdue, skipped"
