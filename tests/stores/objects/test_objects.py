@@ -380,6 +380,6 @@ def test_many_keys_of_a_folder_are_deleted_after_one_listing(settings: Settings)
     neighbour = f"{keys[50]}-kept"
     for key in [*keys, keys[0], neighbour]:
         objects.put_new_version(key, b"x")
-    assert calls(lambda: objects.delete(keys), "paginate") == 1
+    assert calls(lambda: objects.delete(keys), "_make_api_call") == 3, "versioning, listing, deletion"
     assert [version.key for version in objects.versions(folder)] == [neighbour]
     objects.delete([neighbour])
