@@ -63,7 +63,7 @@ def test_each_flow_moves_what_is_due_and_shows_it(world: InstalledTable) -> None
     after_window = add_span(NOW, world.stores.policies.undo_window).replace(minute=1)
     would = run(sweep, at=after_window, dry_run=True)
     assert would.message
-    assert would.message.endswith("to delete")
+    assert would.message.startswith("2 copies to delete; 1 kept")
     done = run(sweep, at=after_window)
     assert done.message == would.message.replace("to delete", "deleted")
     assert len(artifact("sweep")) > 0
