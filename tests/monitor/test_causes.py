@@ -92,6 +92,14 @@ def test_alert_that_is_unrelated_or_outlasts_the_outage_is_sent():
     assert timeline.wait(55) == [f"RunCrashed ({CRASHED_RUN.of})"]
 
 
+def test_lasting_outage_hides_no_gap_of_another_store_and_no_failure_for_good():
+    timeline = Timeline()
+    timeline.down = {"postgresql/hot"}
+    timeline.values = {CRASHED_RUN: 1.0, Series("archive_gaps", "mongodb/main"): 1.0}
+    assert set(timeline.wait(30)) == {"ArchiveGap (mongodb/main)", "StoreSilent (postgresql/hot)"}
+    assert f"RunCrashed ({CRASHED_RUN.of})" in timeline.wait(95)
+
+
 @pytest.mark.parametrize(("minutes", "silences"), [(1, {}), (5, {"StoreSilent": float("inf")})])
 def test_outage_that_is_not_notified_holds_nothing_back(minutes, silences):
     timeline = Timeline(silences=lambda: silences)

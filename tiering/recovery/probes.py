@@ -195,7 +195,7 @@ def _probe_lake(platform: RestoredPlatform) -> str:
     summary = f"{plural(report.units, 'unit')} and {plural(report.objects, 'object')} verified"
     summary += f", {plural(report.rows, 'row')} read"
     if pending_codes := sorted({finding.code for finding in findings}):
-        summary += f"; the primary had {', '.join(pending_codes)}, see `tiering fsck`"
+        summary += f"; the restore has {', '.join(pending_codes)}, see `tiering fsck`"
     return summary
 
 

@@ -21,6 +21,9 @@ RECOVERY_SECONDS = 600.0
 NEXT_RUN_SECONDS = 3900.0
 """Only a later run resolves a failed one. This leaves time for that of an hourly schedule."""
 
+HOLD_SECONDS_MAX = 7200.0
+"""A server that stays down for days must not hide the failures that have another cause."""
+
 _DATABASES = ("postgresql", "mongodb")
 _BACKUP_LOCATIONS = ("s3", "backups")
 _STORES = (*_DATABASES, *_BACKUP_LOCATIONS, "redis")
@@ -30,7 +33,6 @@ _DEPENDENCIES = {
     "RunFailed": (*_STORES, "prefect"),
     "RunCrashed": (*_STORES, "prefect"),
     "RunsLate": (*_STORES, "prefect"),
-    "ArchiveGap": (*_DATABASES, *_BACKUP_LOCATIONS),
     "BackupOverdue": _BACKUP_LOCATIONS,
     "ErrorRateHigh": (*_DATABASES, "s3", "redis"),
     "GatewayRecallsFail": (*_DATABASES, "s3"),
@@ -53,6 +55,8 @@ def find_consequences(states: AlertStates, causes: Mapping[Key, float], now: flo
     """List the alerts that a cause explains for now. `causes` has the last time at which each of them applied."""
     consequences = set()
     for key, state in states.items():
+        if now >= state.since + HOLD_SECONDS_MAX:
+            continue
         delay = NEXT_RUN_SECONDS if key[0] in ("RunFailed", "RunCrashed") else RECOVERY_SECONDS
         for cause, ended_at in causes.items():
             if state.since <= ended_at + RECOVERY_SECONDS and now < ended_at + delay and _can_cause(cause, key):
@@ -73,6 +77,8 @@ def _dependencies_of(key: Key) -> tuple[str, ...]:
     if name == "ReplicationLags":
         primary, _, replica = subject.partition(", ")
         return (primary, *_BACKUP_LOCATIONS) if replica in _ARCHIVER_NAMES else (primary,)
+    if name == "ArchiveGap":
+        return (_kind_of(subject), *_BACKUP_LOCATIONS)
     if key == ("StoreSilent", "prefect"):
         return ("postgresql",)  # the embedded Prefect server has its database there
     if name == "StoreSilent" and _kind_of(subject) not in (*_STORES, "disks"):
