@@ -58,6 +58,18 @@ def test_a_direct_write_just_before_the_delete_is_kept(world: GatewayWithTwin) -
     world.same(contents)
 
 
+def test_a_delete_just_before_the_trims_delete_stays(world: GatewayWithTwin) -> None:
+    with ThreadPoolExecutor(2) as pool, world.hanging(DELETE, skip=1) as wait:
+        trim = pool.submit(world.trim, BARS)
+        wait()
+        first = world.stubs.find_one({"state": "trimming"})["ids"][0]
+        delete = pool.submit(world.through[BARS].find_one_and_delete, {"_id": first})
+        wait_until(lambda: delete.running() or delete.done())
+    trim.result()
+    assert delete.result() == world.twin[BARS].find_one_and_delete({"_id": first})
+    world.same(contents)
+
+
 def test_a_killed_gateways_delete_cannot_overtake_its_successor(world: GatewayWithTwin) -> None:
     world.start(is_killable=True)
     with ThreadPoolExecutor(1) as pool, world.hanging(DELETE, skip=1) as wait:

@@ -65,6 +65,7 @@ def test_a_repeated_untier_does_not_bring_back_what_was_deleted_meanwhile(site):
         assert (refused.code, "token" in refused.err, site.count("views")) == (1, True, 2102)
         assert database.pageViews.count_documents({"_id": {"$in": [0, 700]}}) == 2
     both(site, lambda one: one.delete_many({"_id": {"$in": [0, 700, -699, -1399]}}))
+    assert "interrupted" in site.tiering("untier", "views", "--resume-tiering").err, "their copies would stay"
     site.ok("untier", "views")
     assert raw(site, "pageViews") == raw(site, "twin")
 

@@ -26,7 +26,7 @@ from tiering.lifecycle.cache import invalidate_cache
 from tiering.lifecycle.definitions.check import require_definition
 from tiering.lifecycle.integrity import marks
 from tiering.lifecycle.planning.survey import read_grid
-from tiering.model import Dataset
+from tiering.model import Dataset, State
 from tiering.model.table_time import on_clock
 from tiering.policy.spans import due_time, unit_bounds
 from tiering.stores.opening import Stores
@@ -182,6 +182,7 @@ def _run_round(
         spared_ranges = list(map(read_grid(stores, dataset).unit_at, blocked_units)) if blocked_units else []
         if dataset_places and dataset.is_tiered:
             lifecycle.finish_interrupted_moves(stores, dataset, now, actor)
+            _require_retired_sources(stores, dataset)
         if in_databases := [item for item in dataset_places if item.store != "lake"]:
             effects_of(dataset).erase(stores, dataset, in_databases, person, erasure, spared_ranges, actor)
         if in_lake := [item for item in dataset_places if item.store == "lake"]:
@@ -189,6 +190,13 @@ def _run_round(
         elif dataset.name in unpurged_datasets:
             lake.purge_old_objects(stores, dataset, [], erasure, actor)
     erasure_redis.remove_keys(stores.heat, all_user_keys(person.name), person.is_mentioned_in)
+
+
+def _require_retired_sources(stores: Stores, dataset: Dataset) -> None:
+    """Raise CommitConflict while a lock keeps a move from finishing. It needs the file that an erasure destroys."""
+    for move in stores.ledger.moves(dataset.name, [State.COMMITTED]):
+        if move.details.has_unretired_source:
+            raise errors.CommitConflict("erase from", move.unit.name, "its last move has not finished", "Run it again.")
 
 
 def _record_outcomes(stores: Stores, erasure: RunningErasure, plan: ErasurePlan) -> None:

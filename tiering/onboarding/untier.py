@@ -149,7 +149,7 @@ def resume_tiering(
         for entry in list_tiered_units(stores, dataset, begin, end):
             member = lifecycle.require_dataset(stores, entry.unit.dataset)
             has_begun = entry.tier != SEALED and overlaps_any(entry.unit.begin, entry.unit.end, ranges)
-            if has_begun and member.form is Form.TABLE and untier_tables.find_sealed_table(stores, member, entry.unit):
+            if has_begun and EFFECTS[member.form].is_half_copied(stores, member, entry.unit):
                 hint = f"Run `tiering untier {dataset.name}` for that range first."
                 raise errors.PermanentError("resume tiering of", entry.unit.name, "its untier was interrupted", hint)
             if member.form is Form.TABLE and untier_tables.is_partly_attached(stores, member, entry.unit):

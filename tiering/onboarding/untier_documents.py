@@ -25,7 +25,7 @@ from tiering.lifecycle.move_context import MoveContext
 from tiering.model import Dataset, State, Tier, Transition, Unit
 from tiering.model.text import plural
 from tiering.onboarding.plan.verify import verify_returned_rows
-from tiering.onboarding.stores.journal import InsertJournal, forget_journal
+from tiering.onboarding.stores.journal import InsertJournal, forget_journal, has_entries
 from tiering.onboarding.untier_effects import Handover, UntierEffects
 from tiering.stores.bson.batches import RawBatch, hash_batches
 from tiering.stores.ledger.records import UnitRecord
@@ -42,6 +42,10 @@ class DocumentUntier(UntierEffects):
         return any(
             m.details.has_unretired_source for m in stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
         )
+
+    def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        """Return whether documents have returned. If the unit stayed tiered, deleting one would uncover its copy."""
+        return has_entries(stores.hot_documents, unit, _last_hot_move_id(stores, unit))
 
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
         """Do nothing: whether the collection can take a unit depends on its documents."""
@@ -66,7 +70,7 @@ class DocumentUntier(UntierEffects):
             stores.hot_documents,
             dataset.hot_collection,
             old_copy.unit,
-            _last_hot_move_id(context),
+            _last_hot_move_id(stores, context.unit),
             lambda key, hot, moved: finder.is_open(VersionPair(key, hot, moved)),
         )
         batches = map(journal.without_returned, _read_returning(context, connection, old_copy))
@@ -115,9 +119,9 @@ def _require_unexpired(context: MoveContext, batches: Iterator[RawBatch]) -> Non
         raise errors.SchemaMismatch("untier into", collection, cause, hint)
 
 
-def _last_hot_move_id(context: MoveContext) -> int:
+def _last_hot_move_id(stores: Stores, unit: Unit) -> int:
     """Return the last move that took documents from the hot collection. It voids the journal of earlier attempts."""
-    moves = context.stores.ledger.moves(context.dataset.name, tuple(State), context.unit.begin)
+    moves = stores.ledger.moves(unit.dataset, tuple(State), unit.begin)
     return max((m.move_id for m in moves if m.transition in (Transition.HOT_TO_WARM, Transition.MERGE)), default=0)
 
 

@@ -1,4 +1,4 @@
-"""What an untier needs from a kind of dataset. untier.py calls these methods in their order here."""
+"""What an untier needs from a kind of dataset. The methods that change something are called in their order here."""
 
 from __future__ import annotations
 
@@ -37,6 +37,9 @@ class UntierEffects(Protocol):
 
     def has_unretired_source(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
         """Return whether a committed move has yet to remove its source."""
+
+    def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        """Return whether an interrupted untier has left rows of a tiered unit in the hot store."""
 
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
         """Make the hot store ready for the rows, or raise why it cannot take them."""

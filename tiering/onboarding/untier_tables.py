@@ -63,6 +63,10 @@ class TableUntier(UntierEffects):
         moves = stores.ledger.moves(dataset.name, [State.COMMITTED], unit.begin)
         return any(move.source == table and not move.details.undone_generation for move in moves)
 
+    def is_half_copied(self, stores: Stores, dataset: Dataset, unit: Unit) -> bool:
+        """Return whether the unit has a sealed table."""
+        return bool(find_sealed_table(stores, dataset, unit))
+
     def prepare_hot_store(self, stores: Stores, dataset: Dataset) -> None:
         """Apply the application's latest migration to our tables."""
         follow_migration(stores, dataset)

@@ -165,7 +165,7 @@ def _open_complete_files(
 
 
 def _fill_superseded(engine: Any, stores: Stores, scan: DatasetScan, cold: Sequence[UnitRecord]) -> None:
-    """Load the `_id`s of the lake's documents that are superseded by a newer version in another unit."""
+    """Load the `_id`s of the lake's documents that are superseded or deleted."""
     with stores.warm.transaction("query", scan.dataset.name, read_only=True) as connection:
         superseded = list_superseded(connection, scan.dataset.name)
     keys_of: dict[datetime, list[bytes]] = {}

@@ -226,7 +226,7 @@ def read_lake_documents(
 
 
 def _superseded_ids(stores: Stores, dataset: Dataset) -> list[tuple[pa.Array, datetime, datetime]]:
-    """List the `_id`s of the lake's documents that have a newer version in another unit, with their unit's range."""
+    """List the `_id`s of the lake's documents that are superseded or deleted, with their unit's range."""
     ids: dict[Span, list[str]] = {}
     with stores.warm.transaction("query", dataset.name, read_only=True) as connection:
         for entry in list_superseded(connection, dataset.name):

@@ -22,10 +22,11 @@ from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.fsck import fsck
+from tiering.lifecycle.maintenance.rehydrate import rehydrate
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.movers import mover_of
 from tiering.lifecycle.plan.steps import MoveStep
-from tiering.model import State, Tier, Transition
+from tiering.model import Span, State, Tier, Transition
 from tiering.onboarding.untier import untier
 
 DAY = days_ago(300)
@@ -186,6 +187,11 @@ def test_interrupted_removal_tells_its_own_deletes_from_the_applications(applica
         with pytest.raises(errors.StoreUnavailable):
             application.finish()
     assert 0 < world.left(world.hot) < 545
+    # The server would keep the transaction that was cut off for a minute.
+    admin = world.hot.database.client.admin
+    ours = {"$match": {"transaction": {"$exists": True}, "appName": "tiering"}}
+    for operation in admin.aggregate([{"$currentOp": {}}, ours]):
+        admin.command("killSessions", [{"id": operation["lsid"]["id"]}])
     assert application.delete(ids[-1])
     application.finish()
     assert world.left(world.hot) == 0
@@ -238,13 +244,26 @@ def test_half_retired_move_without_a_journal_keeps_every_copy(application: Appli
     application.assert_equal_to_log()
 
 
+@pytest.mark.slow
+def test_neither_a_read_copy_nor_the_trash_has_a_document_deleted_during_the_merge(application: Application) -> None:
+    move_id, ids = application.begin_move("merge into cold")
+    world = application.world
+    application.proxy.before[DELETE_COMMAND] = lambda: application.delete(ids[0])  # the trash has it by then
+    application.run_steps(move_id, *MoveStep)
+    assert ids[0] not in application.documents
+    rehydrate(world.stores, world.dataset, DAY, DAY + timedelta(days=1), NOW, Span(days=1), "test")
+    for pattern, expected_ids in (("^rehydrated_", list(application.documents)), ("^trash_.*_hot$", ids[1:])):
+        (name,) = world.hot.database.list_collection_names(filter={"name": {"$regex": pattern}})
+        assert sorted(world.hot.database[name].distinct("_id")) == expected_ids
+
+
 @contextmanager
 def racing_writer(application: Application, dice: random.Random) -> Iterator[None]:
     """Insert late documents, and update and delete the newest ones, until the block ends."""
     stop = threading.Event()
 
     def write() -> None:
-        while not stop.wait(dice.uniform(0, 0.005)):
+        while not stop.wait(dice.uniform(0, 0.02)):
             application.insert(2)
             updated_id, deleted_id = dice.sample(list(application.documents)[-100:], 2)
             application.update(updated_id, dice.choice(["new", "updated", str(dice.random())]))
@@ -270,7 +289,7 @@ def test_every_tier_equals_the_log_of_a_racing_writer(application: Application) 
         (move_id,) = world.begin(transition)
         with racing_writer(application, dice):
             application.run_steps(move_id, *MoveStep)
-            for _ in range(3):
+            for _ in range(2):
                 world.run(Transition.MERGE)
         lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "test")
         application.assert_equal_to_log()

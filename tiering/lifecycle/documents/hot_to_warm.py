@@ -29,7 +29,7 @@ class DocumentHotToWarm(SinglePassTransitionEffects):
     """Moves a range of documents to the warm collection."""
 
     def seal(self, context: MoveContext) -> MoveRecord:
-        """Record the source. Writes cannot be blocked, so a document changed later stays and supersedes its copy."""
+        """Record the source. Writes cannot be blocked, so retire.py deals with those that follow the copy."""
         return context.advance_and_commit(State.SEALED, source=collections.hot_collection(context).collection)
 
     def check_and_copy(self, context: MoveContext) -> CheckpointReport:

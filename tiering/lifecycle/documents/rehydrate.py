@@ -21,6 +21,7 @@ from tiering.model import Dataset, Unit
 from tiering.model.document_time import time_field
 from tiering.stores.bson.batches import hash_batches
 from tiering.stores.ledger.records import UnitRecord
+from tiering.stores.ledger.superseded import list_superseded
 from tiering.stores.opening import Stores
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS
 from tiering.stores.warm.rehydrate import (
@@ -87,7 +88,7 @@ class DocumentReadCopies:
 
 
 def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> str:
-    """Write a unit's documents byte for byte, verify them, and return the name of their collection."""
+    """Write a unit's documents byte for byte, verify them, drop the superseded ones, and return the collection."""
     server, unit = stores.warm_documents, record.unit
     name = collection_of(unit)
     stage = name.replace(PREFIX, STAGE_PREFIX, 1)
@@ -101,6 +102,10 @@ def _write_collection(stores: Stores, dataset: Dataset, record: UnitRecord) -> s
         batches = server.read(stage, time_field(dataset), unit.begin, unit.end)
         fingerprint = collections.sum_fingerprints(hash_batches([batch]) for batch in batches)
         require_equal_fingerprints(f"{unit} (read copy)", record.fingerprint, fingerprint)
+    with stores.warm.transaction("list superseded of", str(unit), read_only=True) as connection:
+        superseded = list_superseded(connection, dataset.name, unit.begin)
+    for batch in server.find_batches(stage, [entry.key for entry in superseded]):
+        server.remove_unchanged(stage, batch)
     if server.exists(stage):  # an empty unit has no collection
         server.rename(stage, name)
     return name

@@ -100,6 +100,12 @@ class InsertJournal:
                     yield from documents_by_key(RawBatch.from_bytes(data)).items()
 
 
+def has_entries(server: MongoDatabase, unit: Unit, history: int) -> bool:
+    """Return whether an untier has returned any of a unit's documents."""
+    with map_errors("read", COLLECTION):
+        return server.database[COLLECTION].find_one({"unit": unit.name, "history": history}, ["_id"]) is not None
+
+
 def forget_journal(server: MongoDatabase, unit: Unit | None = None) -> None:
     """Delete the entries of a unit, or of all."""
     with map_errors("clear", COLLECTION):

@@ -1,4 +1,4 @@
-"""Superseded documents in cold files: the same `_id` now exists with another time, in another unit.
+"""Superseded documents in cold files: changed or deleted during their move, or written again in another unit.
 
 `lifecycle/documents/` finds them and removes them from the files. Functions join the caller's transaction.
 """
