@@ -36,7 +36,7 @@ from tiering.stores.ports import BeforeWrite
 
 if TYPE_CHECKING:
     from tiering.stores.bson.batches import RawBatch
-    from tiering.stores.mongo.move_journal import MoveJournal
+    from tiering.stores.mongo.remove import RemovalJournal
 
 _Document = Mapping[str, Any]
 
@@ -412,7 +412,11 @@ class MongoDatabase:
                 source.aggregate([match, {"$merge": {"into": into, "whenMatched": "replace"}}])
 
     def remove_unchanged(
-        self, collection: str, batch: RawBatch, time_field: TimeField | None = None, journal: MoveJournal | None = None
+        self,
+        collection: str,
+        batch: RawBatch,
+        time_field: TimeField | None = None,
+        journal: RemovalJournal | None = None,
     ) -> int:
         """Delete the documents whose stored bytes still equal those in the batch; return how many.
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 from bson.datetime_ms import DatetimeMS
@@ -19,7 +19,6 @@ from tiering.errors import CommitConflict
 from tiering.stores.bson import edit
 from tiering.stores.bson.batches import RawBatch, document_ids, locate_values
 from tiering.stores.bson.keys import has_text
-from tiering.stores.mongo.move_journal import MoveJournal
 
 _DOCUMENTS_MAX, _BYTES_MAX = 500, 8 << 20
 _IDS_MAX, _IDS_BYTES_MAX = 1000, 4 << 20
@@ -36,6 +35,16 @@ class Replacement(RawBSONDocument):
         return True
 
 
+class RemovalJournal(Protocol):
+    """Records which documents a removal has deleted (move_journal.py)."""
+
+    def record_removed(self, session: ClientSession, ids: Sequence[bytes]) -> None:
+        """Record documents in the transaction that removes them."""
+
+    def remove_each(self, ids: Sequence[bytes], remove: Callable[[bytes], bool]) -> int:
+        """Remove and record documents without a transaction; return for how many `remove` succeeded."""
+
+
 class ConditionalRemoval:
     """One conditional deletion from one collection. A `journal` records exactly the documents that it removes."""
 
@@ -44,7 +53,7 @@ class ConditionalRemoval:
         client: MongoClient[dict[str, Any]],
         collection: Collection[dict[str, Any]],
         time_field: str | None,
-        journal: MoveJournal | None = None,
+        journal: RemovalJournal | None = None,
     ) -> None:
         self._client = client
         self._collection = collection
@@ -178,7 +187,7 @@ class ConditionalRemoval:
             removed += self._collection.bulk_write(deletes, ordered=False).deleted_count
         return removed
 
-    def _delete_singly(self, part: RawBatch, journal: MoveJournal) -> int:
+    def _delete_singly(self, part: RawBatch, journal: RemovalJournal) -> int:
         """Send one command per document: the total of a bulk write does not say which the application deleted first."""
         expected = dict(zip(document_ids(part), part.documents(), strict=True))
         collection = self._collection.with_options(write_concern=WriteConcern(1))
