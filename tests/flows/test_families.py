@@ -22,4 +22,6 @@ def test_a_family_is_moved_and_expired(prefect, fresh_settings, tmp_path):
         assert [receipt.unit.name for receipt in export_january()] == january
         shop.assert_same_answer(*FAMILY)
         shop.set_policy(("retention: 10y", "retention: 16mo"))
+        shop.own("INSERT INTO orders (number, created_at) VALUES ('late', '2025-01-20')")
+        assert [move.unit.name for move in expire(dataset="orders", at=NOW, dry_run=True).due] == january
         assert expire(dataset="orders", at=NOW).summary == f"3 units done; expire: {', '.join(january)}"

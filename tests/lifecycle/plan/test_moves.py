@@ -312,4 +312,5 @@ def test_a_run_merges_only_its_due_units_and_then_moves_them_despite_late_rows(d
     assert planned(BARS, LateRows.WAIT) == []
     assert planned(BARS, LateRows.MERGE_FIRST) == [Transition.MERGE]
     assert planned(BARS, LateRows.LEAVE) == [due]
-    assert planned(replace(BARS, wait_for_backup=True), LateRows.MERGE_FIRST) == [due]
+    first_step = Transition.MERGE if due is Transition.COMPRESS else due  # compression waits for no backup
+    assert planned(replace(BARS, wait_for_backup=True), LateRows.MERGE_FIRST) == [first_step]

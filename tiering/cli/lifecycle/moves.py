@@ -141,8 +141,10 @@ def _expiring_table(stores: Stores, datasets: Sequence[Dataset], now: datetime) 
     rows: list[tuple[object, ...]] = []
     for dataset in datasets:
         try:
-            moves = plan_dataset(stores, dataset, now, [Transition.EXPIRE], LateRows.MERGE_FIRST).moves
-            rows += [(move.unit.name, move.row_count, format_bytes(move.size_bytes)) for move in moves]
+            plan = plan_dataset(stores, dataset, now, [Transition.EXPIRE], LateRows.ASSUME_MERGED)
+            rows += [(move.unit.name, move.row_count, format_bytes(move.size_bytes)) for move in plan.moves]
+            # The run itself may remove this obstacle, by moving the child's waiting rows.
+            rows += [(stay.unit.name, None, None) for stay in plan.stays if stay.reasons[0].code == "family"]
         except errors.TieringError as exc:
             rows.append((f"{dataset.name}: {exc.cause}", None, None))
     return output.Table("would expire", ["unit", "rows", "size"], rows)

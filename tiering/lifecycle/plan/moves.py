@@ -60,6 +60,7 @@ class LateRows(Enum):
     WAIT = "the unit stays"
     MERGE_FIRST = "the unit's merge is planned"
     LEAVE = "the unit moves, and its late rows follow in a later run"
+    ASSUME_MERGED = "the unit is planned as it will be after its merge, for a preview"
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,15 +209,16 @@ def _step_for_late_rows(
     """Choose what a plan does with a unit whose next `step` is not among its transitions; None if the unit stays."""
     if late_rows is LateRows.WAIT or step not in LEAVING_HOT:
         return None
-    if case.dataset.parent:
+    if case.dataset.parent and late_rows is not LateRows.ASSUME_MERGED:
         return step  # these rows have already left with their parent rows, so any run takes them on
     due_step = _next_transition(replace(case, home=replace(case.home, late_count=0)))
     if due_step is None or due_step not in transitions:
         return None
     # A merge writes a new copy, which would have to wait for the next backup, and by then has late rows again.
-    if late_rows is LateRows.LEAVE or case.dataset.wait_for_backup:
-        return due_step
-    return Transition.MERGE
+    needs_backup = case.dataset.wait_for_backup and due_step in LEAVING_TRANSITIONS
+    if late_rows is LateRows.MERGE_FIRST and not needs_backup:
+        return Transition.MERGE
+    return due_step
 
 
 def hold_back_expiries(plan: Plan, residences: Sequence[Residence], relative_plans: Sequence[Plan]) -> Plan:

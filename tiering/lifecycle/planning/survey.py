@@ -353,7 +353,7 @@ def plan_dataset(
     residences, newest = survey_dataset(stores, dataset)
     pins = read_active_pins(stores, dataset, now)
     plan = plan_moves(dataset, residences, newest, now, transitions or tuple(Transition), pins, late_rows)
-    return align_with_family(stores, plan, residences)
+    return align_with_family(stores, plan, residences, is_preview=late_rows is LateRows.ASSUME_MERGED)
 
 
 def list_relatives(stores: Stores, name: str) -> list[Dataset]:
@@ -361,15 +361,19 @@ def list_relatives(stores: Stores, name: str) -> list[Dataset]:
     return [member for member in select_families(stores.policies, [name]) if member.name != name]
 
 
-def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence]) -> Plan:
+def align_with_family(stores: Stores, plan: Plan, residences: Sequence[Residence], *, is_preview: bool = False) -> Plan:
     """Take those expiries out of a plan that another member of the dataset's family cannot join."""
     if not any(move.transition is Transition.EXPIRE for move in plan.moves):
         return plan
+    late_rows = LateRows.ASSUME_MERGED if is_preview else LateRows.WAIT
     relative_plans = []
     for relative in list_relatives(stores, plan.dataset):
         relative_residences, _ = survey_dataset(stores, relative)
         # One clock for all: without hot rows, each member would measure ages against its own newest unit.
-        relative_plans.append(plan_moves(relative, relative_residences, plan.reference, plan.now, [Transition.EXPIRE]))
+        relative_plan = plan_moves(
+            relative, relative_residences, plan.reference, plan.now, [Transition.EXPIRE], late_rows=late_rows
+        )
+        relative_plans.append(relative_plan)
     return hold_back_expiries(plan, residences, relative_plans)
 
 

@@ -74,7 +74,7 @@ class MoveRun:
         """Run the rounds for the members of one family, parents first. An error of one member stops them all."""
         if self.report.is_dry_run:
             for member in members:
-                self._plan(member, sum(rounds, ()), LateRows.MERGE_FIRST, self._includes)
+                self._plan(member, sum(rounds, ()), LateRows.ASSUME_MERGED, self._includes)
             return
         # All of them before the first move, so that no parent leaves whose child cannot follow.
         for member in members:
