@@ -21,11 +21,14 @@ from tests.support.setups.document_dataset import InstalledCollection, open_docu
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
+from tiering.lifecycle.cancel import cancel_move
 from tiering.lifecycle.fsck import fsck
 from tiering.lifecycle.maintenance.rehydrate import rehydrate
 from tiering.lifecycle.move_context import MoveContext
 from tiering.lifecycle.movers import mover_of
+from tiering.lifecycle.plan.moves import LateRows
 from tiering.lifecycle.plan.steps import MoveStep
+from tiering.lifecycle.undo.undo_unit import return_unit
 from tiering.model import Span, State, Tier, Transition
 from tiering.onboarding.untier import untier
 
@@ -294,3 +297,35 @@ def test_every_tier_equals_the_log_of_a_racing_writer(application: Application) 
         lifecycle.finish_interrupted_moves(world.stores, world.dataset, NOW, "test")
         application.assert_equal_to_log()
     application.assert_log_reaches_the_lake()
+
+
+@pytest.mark.slow
+def test_writes_during_the_last_merge_survive_the_undo_of_an_expiry(application: Application) -> None:
+    world = application.world
+    move_id, ids = application.begin_move("merge into cold", 5)
+    application.run_steps(move_id, *BEFORE_COMMIT)
+    assert application.delete(ids[0])
+    assert application.update(ids[1])
+    application.run_steps(move_id, MoveStep.COMMIT)
+    later = NOW + timedelta(days=2500)
+    world.hot.update_one({"_id": "anchor"}, {"$set": {"publish_time": later}})
+    for _ in ("the file", "the updated document"):
+        plan = lifecycle.plan_dataset(world.stores, world.dataset, later, [Transition.EXPIRE], LateRows.LEAVE)
+        lifecycle.run_moves(world.stores, lifecycle.begin_moves(world.stores, plan), later, "test")
+    assert not world.seen()
+    return_unit(world.stores, world.dataset, DAY, later, "test", "a mistake")
+    application.assert_equal_to_log()
+
+
+@pytest.mark.slow
+def test_a_move_keeps_its_journal_if_its_cancellation_rolls_back(application: Application) -> None:
+    stores = application.world.stores
+    move_id, ids = application.begin_move("merge into cold", 5)
+    application.run_steps(move_id, *BEFORE_COMMIT)
+    context = MoveContext(stores, application.world.dataset, stores.ledger.read_move(move_id), NOW, "killed")
+    with stores.warm.transaction("cancel", "a move") as connection:
+        cancel_move(context, connection, "an untier")
+        connection.rollback()
+    assert application.delete(ids[0])
+    application.run_steps(move_id, MoveStep.COMMIT)
+    application.assert_equal_to_log()

@@ -88,9 +88,9 @@ class DocumentMerge(CheckedTransitionEffects):
             sources: dict[str, str] = {}
             for side in filter(sizes.get, sizes):
                 sources |= record_source(context, connection, side, sizes[side])
+            clear_superseded(connection, context.unit)
             if old_copy.tier is Tier.COLD:
                 rehydrate.DocumentReadCopies().forget(context.stores, connection, context.dataset, context.unit.begin)
-                clear_superseded(connection, context.unit)
                 record = lake_file.publish_object(context, connection, replaces=old_copy)
             else:
                 unit = UnitRecord(context.unit, Tier.WARM, warm.collection, False, record.row_count, record.bytes_after)

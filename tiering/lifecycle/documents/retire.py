@@ -86,7 +86,7 @@ def withdraw_cancelled_copies(context: MoveContext) -> None:
         provisional_hashes = _read_provisional_hashes(context)
         for batch in warm.read(context.unit):
             _remove_warm_copies(context, _select_by_hash(batch, provisional_hashes))
-    _forget_journal(context)
+    # The journal stays until the unit's next move: the cancellation may still roll back, and this move resume.
 
 
 def _withdraw_outdated_copies(context: MoveContext) -> None:
@@ -158,7 +158,7 @@ def _select_by_hash(batch: RawBatch, hashes: Set[bytes]) -> RawBatch:
 
 
 def _forget_journal(context: MoveContext) -> None:
-    forget_entries([place.documents for place in _source_collections(context)], context.record.move_id)
+    forget_entries([place.documents for place in _source_collections(context)], context.unit)
 
 
 def _sources_with_trash(context: MoveContext) -> list[tuple[DatasetCollection, str]]:

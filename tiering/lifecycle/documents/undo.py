@@ -83,7 +83,9 @@ class DocumentUndo:
             _late_ids(context, plan),
         )
         is_updatable = plan.present.tier is Tier.WARM and not plan.is_missing
-        excluded_ids = _superseded_ids(context, connection) | _ids_deleted_since(context, plan, late_ids)
+        excluded_ids = _ids_deleted_since(context, plan, late_ids)
+        if plan.present.tier is not Tier.EXPIRED:  # documents that expired after the file are newer than its records
+            excluded_ids |= _superseded_ids(context, connection)
         if is_updatable:
             _insert_missing(
                 hot, _read_merged_documents(context, late_ids) if plan.tier is Tier.WARM else warm.read(context.unit)
@@ -138,7 +140,7 @@ class DocumentUndo:
             record_moved_documents(context, connection, plan, cold)
         if cold:  # what is superseded in the present file is also superseded in an older one
             record_deleted_documents(context, connection, plan, items)
-        else:
+        elif plan.tier is not Tier.EXPIRED:
             clear_superseded(connection, context.unit)
         if plan.tier in (Tier.WARM, Tier.COLD):  # its range of the warm collection is visible again
             remove_from_trash(connection, [item for item in items if item.location.startswith("warm:warm_")])

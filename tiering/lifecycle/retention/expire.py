@@ -28,7 +28,6 @@ from tiering.stores.lake.commit import lock_publisher
 from tiering.stores.ledger.kept_ranges import require_not_kept
 from tiering.stores.ledger.move_details import MoveDetails
 from tiering.stores.ledger.records import MoveRecord, UnitRecord, fingerprint_to_json, superseding_details
-from tiering.stores.ledger.superseded import clear_superseded
 from tiering.stores.ledger.takeover import take_leases
 from tiering.stores.ledger.units import lock_move, read_unit
 from tiering.stores.ledger.validations import forget_results
@@ -126,7 +125,7 @@ class DocumentExpiry(UnitExpiry):
 
     def _retire_copies(self, context: MoveContext, connection: Connection, unit: UnitRecord) -> MoveDetails:
         if unit.tier is Tier.COLD:
-            clear_superseded(connection, context.unit)
+            # The records of its superseded documents stay until the sweep, because an undo returns the file as it is.
             _retire_object(context, connection, unit)
         if unit.tier in (Tier.COLD, Tier.WARM):
             # Also for a cold unit: documents that changed during its export may still be in the warm collection.

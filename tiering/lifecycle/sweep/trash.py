@@ -23,6 +23,7 @@ from tiering.policy.spans import subtract_span, unit_bounds
 from tiering.stores.ledger import takeover, trash
 from tiering.stores.ledger.objects import forget_objects, list_objects
 from tiering.stores.ledger.records import OPEN_STATES, UNUSUAL_KEEP, TrashRecord, UnitRecord
+from tiering.stores.ledger.superseded import clear_superseded
 from tiering.stores.ledger.units import read_units
 from tiering.stores.postgres import partitions
 from tiering.stores.postgres.connection import LOCK_TIMEOUT_MS, take_advisory_lock
@@ -162,6 +163,7 @@ def _drop_warm_range(run: SweepRun, dataset: Dataset, item: TrashRecord) -> list
         if open_move and run.stores.ledger.read_move(open_move).target:
             return [SweepResult.kept(item.store, item.location, "a move is writing to this range")]
         documents.remove_range(collection, time_field(dataset), *span)
+        clear_superseded(connection, Unit(dataset.name, *span))
         return record_reclaimed(run, connection, claimed_items)
 
 

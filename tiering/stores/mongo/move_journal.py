@@ -77,14 +77,14 @@ class MoveJournal:
         return {**self._move, "kind": kind, "ids": b"".join(map(id_hash, ids))}
 
 
-def forget_entries(servers: Sequence[MongoDatabase], move_id: int | None = None) -> None:
-    """Delete the entries of a move, or of all."""
-    of_move = {} if move_id is None else {"move": move_id}
+def forget_entries(servers: Sequence[MongoDatabase], unit: Unit | None = None) -> None:
+    """Delete the entries of a unit's moves, or all entries."""
+    of_unit = {} if unit is None else {"unit": unit.name}
     # In the other order, a crash would make the documents that were moved look deleted.
     for kind in ("copied", "removed"):
         for server in servers:
             with map_errors("clear", COLLECTION):
-                server.writable_collection(COLLECTION).delete_many({**of_move, "kind": kind})
+                server.writable_collection(COLLECTION).delete_many({**of_unit, "kind": kind})
 
 
 def id_hash(identity: bytes) -> bytes:
