@@ -69,7 +69,8 @@ class Campaign:
     def run(self, fault_count: int) -> None:
         if not self.check("the stack starts and takes its first backups", self._set_up):
             return
-        if self.check("it recovers from every fault", lambda: self._inject_faults(fault_count)):
+        has_recovered = self.check("it recovers from every fault", lambda: self._inject_faults(fault_count))
+        if has_recovered:
             self._sleep_until(self.scenario.time_at(1))
             self.check("every due unit moves while late rows arrive", self._catch_up)
             self.check("the last late rows move", self._drain)
@@ -79,17 +80,20 @@ class Campaign:
         self.check("every order has its items", lambda: verdicts.check_family(self._rows))
         self.check("only faults disturb the writers", lambda: verdicts.check_writes(self.writes, self.faults))
         self.check("fsck --deep is clean", self.site.fsck)
-        self.check("every alert resolves", lambda: self._wait_rounds(self._find_firing))
+        if has_recovered:
+            self.check("every alert resolves", lambda: self._wait_rounds(self._find_firing))
         self.check("every flow works, and only faults disturb it", self._check_runs)
         self.check("every alert has a cause", lambda: verdicts.check_causes(self.notifications, self.faults, self.runs))
 
     def check(self, name: str, find_problems: Check) -> bool:
         """Run a check and print its result. An exception is one of its problems, so that the other checks still run."""
         problems = self.problems.setdefault(name, [])
+        errors = []
         try:
             problems.extend(find_problems())
         except Exception as exc:
-            problems.append("".join(traceback.format_exception(exc)))
+            errors.append(exc)
+        problems.extend("".join(traceback.format_exception(error)) for error in errors)
         result = f"FAILED ({len(problems)})" if problems else "ok"
         self._say("\n         ".join([f"{result}: {name}", *problems[:PROBLEMS_SHOWN]]))
         return not problems
@@ -137,7 +141,6 @@ class Campaign:
             if problems := self._inject(kind):
                 yield from problems
                 return
-            self._repeat_interrupted()
 
     def _inject(self, kind: FaultKind) -> list[str]:
         since = time.time()
@@ -172,6 +175,7 @@ class Campaign:
                 problems.append(f"{writer.name} takes no writes")
         if not problems:
             self.runs = self.site.read_runs()  # Prefect must answer too
+            self._repeat_interrupted()
         return problems
 
     def _repeat_interrupted(self) -> None:

@@ -87,6 +87,7 @@ def test_an_alert_must_name_the_fault_that_it_follows():
     assert any(verdicts.check_causes([SILENT], outage(FaultKind.KILL_POSTGRES), []))
     for notification in (
         replace(SILENT, at=99),
+        Notification(99, "RunsLate", "RunsLate: Flow runs do not start on time."),
         replace(SILENT, at=2000),
         replace(SILENT, body=f"{SILENT.body}\nReplicationLags (tiering): A replica is behind."),
         Notification(150, "lake/main does not accept heartbeats", "timed out"),

@@ -19,11 +19,10 @@ CAUSES = {
     "ServerRestarted (postgresql/main)": POSTGRES_FAULTS,
     "ServerRestarted (mongodb/main)": STACK_FAULTS,
     "UncleanShutdown": {FaultKind.KILL_STACK},
-    "RunsLate": set(FaultKind),
 }
 """The alerts that faults explain. Those about a run are explained by that run."""
 ALERT_SECONDS_MAX = 900
-"""How long after a recovery its alert may arrive: the timers of RunsLate, the slowest rule in CAUSES."""
+"""How long an alert may take to arrive. The monitor's timers add up to two minutes."""
 BAD_STATES = {"FAILED": "RunFailed", "CRASHED": "RunCrashed"}
 ARCHIVE_LAG = r"(\w+/main: (the WAL archive is \d+ bytes behind;|nothing has been archived since) [^;]*(; )?)+"
 """How `log-gaps` shows a lag of seconds, as on a slow machine. One that lasts is ArchiveGap, and fails the soak."""
@@ -162,6 +161,8 @@ def check_causes(notifications: Iterable[Notification], faults: Sequence[Fault],
         for alert, kinds in CAUSES.items():
             if _meets_fault(faults, kinds, notification.at - ALERT_SECONDS_MAX, notification.at):
                 explained.append(alert)
+        if _meets_fault(faults, set(FaultKind), 0, notification.at):
+            explained.append("RunsLate")  # how long a fault's backlog lasts depends on the machine
         for alert, is_firing in _read_alerts(notification):
             if is_firing and alert not in explained:
                 yield f"no fault explains {alert}: {notification.body}"
