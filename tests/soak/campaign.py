@@ -88,12 +88,10 @@ class Campaign:
     def check(self, name: str, find_problems: Check) -> bool:
         """Run a check and print its result. An exception is one of its problems, so that the other checks still run."""
         problems = self.problems.setdefault(name, [])
-        errors = []
         try:
             problems.extend(find_problems())
-        except Exception as exc:
-            errors.append(exc)
-        problems.extend("".join(traceback.format_exception(error)) for error in errors)
+        except Exception:
+            problems.append(traceback.format_exc())
         result = f"FAILED ({len(problems)})" if problems else "ok"
         self._say("\n         ".join([f"{result}: {name}", *problems[:PROBLEMS_SHOWN]]))
         return not problems
