@@ -19,6 +19,7 @@ from tests.support.servers.faulty_proxy import Fault, FaultyProxy
 from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.setups.document_dataset import InstalledCollection, open_documents, raw
 from tests.support.setups.table_dataset import NOW, days_ago
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.cancel import cancel_move
@@ -178,17 +179,21 @@ def test_interrupted_removal_tells_its_own_deletes_from_the_applications(applica
     move_id, ids = application.begin_move("hot to warm", 620)
     world, proxy = application.world, application.proxy
     application.commit_and_stop(move_id)
+    is_cut = threading.Event()
     with ExitStack() as outage:
 
         def cut_once_some_have_left() -> None:
             if world.left(world.hot) < 545:
                 outage.enter_context(proxy.fault(Fault()))
+                is_cut.set()
             else:
                 proxy.before[DELETE_COMMAND] = cut_once_some_have_left
 
         proxy.before[DELETE_COMMAND] = cut_once_some_have_left
         with pytest.raises(errors.StoreUnavailable):
             application.finish()
+        # The move can fail before the proxy's thread has registered the fault, which would then never end.
+        wait_until(is_cut.is_set, "the outage")
     assert 0 < world.left(world.hot) < 545
     # The server would keep the transaction that was cut off for a minute.
     admin = world.hot.database.client.admin

@@ -79,8 +79,9 @@ class FaultyProxy:
             while data := source.recv(_CHUNK_BYTES):
                 for words, seconds in self.held_up.items():
                     threading.Event().wait(seconds if words in data else 0)
-                for words in [words for words in self.before if words in data]:
-                    self.before.pop(words)()
+                for words in list(self.before):
+                    if words in data and (action := self.before.pop(words, None)):  # another connection may be first
+                        action()
                 if (passing := self._passing(direction, len(data))) < len(data):
                     answer = self._fault.answer if self._fault else b""
                     if answer:
