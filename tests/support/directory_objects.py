@@ -68,15 +68,16 @@ class DirectoryObjects:
     def stat(self, key: str) -> ObjectStat:
         path = self._path(key)
         with _mapped("stat", str(path)):
-            return self._stat(path, _hash(path))
+            return self._stat(key, _hash(path))
 
     def list(self, prefix: str = "", *, after: str = "") -> Iterator[ObjectStat]:
-        with _mapped("list", str(self.root / prefix)):
-            files = {path.relative_to(self.root).as_posix(): path for path in self.root.rglob("*") if path.is_file()}
-        for key in sorted(files):
+        keys = []
+        for folder, _, names in os.walk(self.root / prefix.rpartition("/")[0]):
+            keys += [f"{folder}/{name}".removeprefix(f"{self.root}/") for name in names]
+        for key in sorted(keys):
             if key.startswith(prefix) and key > after and not key.startswith(_INCOMING):
                 try:
-                    yield self._stat(files[key])
+                    yield self._stat(key)
                 except FileNotFoundError:
                     continue  # deleted concurrently
 
@@ -114,9 +115,8 @@ class DirectoryObjects:
             raise ValueError(f"not an object key: {key!r}")
         return self.root / key
 
-    def _stat(self, path: Path, sha256: str = "") -> ObjectStat:
-        facts = path.stat()
-        key = path.relative_to(self.root).as_posix()
+    def _stat(self, key: str, sha256: str = "") -> ObjectStat:
+        facts = (self.root / key).stat()
         modified_at = datetime.fromtimestamp(facts.st_mtime, UTC)
         return ObjectStat(key, facts.st_size, f"{facts.st_mtime_ns:x}-{facts.st_ino:x}", modified_at, sha256)
 

@@ -7,20 +7,24 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from pathlib import Path
 
 import psycopg2
 
+from tests.support.logins import make_logins_cheap
 from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
+from tiering.backup.mongo.service import OplogArchiveService
+from tiering.backup.postgres.service import WalArchiveService
 from tiering.embedded import Stack
 from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop_process
 
 ROOT = Path(__file__).parents[3]
-COMMAND = [sys.executable, "-c", "import sys; from tiering.cli.commands import run; sys.exit(run(sys.argv[1:]))"]
+ARCHIVERS = {"postgresql": WalArchiveService, "mongodb": OplogArchiveService}
 ARCHIVED = "SELECT 1 FROM pg_stat_replication WHERE application_name = 'tiering' AND flush_lsn >= %s"
 
 
@@ -42,28 +46,8 @@ class ArchivedInstallation(Installation):
     def ids(self):
         return {row for (row,) in self.sql("SELECT id FROM entries")}
 
-    @contextmanager
     def streaming(self, store="postgresql"):
-        """Run `tiering stream`. At the end, wait until it has archived PostgreSQL's WAL."""
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
-        with tempfile.TemporaryFile("w+") as log:
-            words = [*COMMAND, "stream", store, "--no-full"]
-            stream = subprocess.Popen(
-                words, cwd=self.directory, env=environment | {"PYTHONPATH": str(ROOT)}, stdout=log, stderr=log
-            )
-
-            def has(position):
-                assert stream.poll() is None, (log.seek(0), f"the stream has ended: {log.read()}")[1]
-                return store != "postgresql" or self.sql(ARCHIVED, (position,))
-
-            try:
-                wait_until(lambda: has("0/0"), "the stream runs")
-                yield has
-                [(flushed,)] = self.sql("SELECT pg_current_wal_flush_lsn()")
-                wait_until(lambda: has(flushed), "the WAL is archived")
-            finally:
-                stream.terminate()
-                stream.wait()
+        return streaming(self, store)
 
     def recover(self, to, *options):
         """Replace the PostgreSQL by a recovery, and start it. If that is refused, start the old one again."""
@@ -111,11 +95,36 @@ class ArchivedInstallation(Installation):
 
 
 @contextmanager
+def streaming(site, store="postgresql"):
+    """Run the service of `tiering stream` in a thread. At the end, wait until it has archived PostgreSQL's WAL."""
+    messages = []
+    stop = threading.Event()
+    with site.entered():
+        service = ARCHIVERS[store](messages.append, full=False)
+    with ThreadPoolExecutor(1) as pool:
+        stream = pool.submit(service.run, stop)
+
+        def has(position):
+            assert not stream.done(), f"the stream has ended: {stream.exception()}, {messages}"
+            return store != "postgresql" or site.sql(ARCHIVED, (position,))
+
+        try:
+            wait_until(lambda: has("0/0"), "the stream runs")
+            yield has
+            [(flushed,)] = site.sql("SELECT pg_current_wal_flush_lsn()")
+            wait_until(lambda: has(flushed), "the WAL is archived")
+        finally:
+            stop.set()
+    stream.result()
+
+
+@contextmanager
 def archived(*services):
     directory = Path(tempfile.mkdtemp(prefix="tiering-arc-"))
     directory.chmod(0o711)  # under root, PostgreSQL runs as the user nobody
     try:
         with Stack(directory / ".stack", {"postgres", "s3", *services}) as stack:
+            make_logins_cheap(stack)
             yield ArchivedInstallation(stack)
     finally:
         shutil.rmtree(directory)
