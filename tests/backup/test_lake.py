@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import io
+import shutil
 import threading
 from base64 import b64encode
 from collections.abc import Iterator
@@ -39,14 +40,33 @@ from tiering.stores.objects.s3 import PART_BYTES, S3Objects
 OLD, OLDER = days_ago(2200), days_ago(2201)
 
 
+def open_catalogue(directory: Path) -> Catalogue:
+    key = SecretStr(b64encode(b"k" * 32).decode())
+    return Catalogue(Vault(DirectoryObjects(directory), Keyring(key)))
+
+
 @pytest.fixture
 def catalogue(tmp_path: Path) -> Catalogue:
-    key = SecretStr(b64encode(b"k" * 32).decode())
-    return Catalogue(Vault(DirectoryObjects(tmp_path / "bucket"), Keyring(key)))
+    return open_catalogue(tmp_path / "bucket")
+
+
+@pytest.fixture(scope="module")
+def early_vault(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory of a backup that `world` takes between its two moves."""
+    return tmp_path_factory.mktemp("early")
+
+
+@pytest.fixture(scope="module")
+def world(module_settings: Settings, early_vault: Path) -> Iterator[InstalledTable]:
+    """A table with two cold units. Each test restores what it destroys."""
+    with cold_world(module_settings) as opened:
+        take(open_catalogue(early_vault), opened)
+        cool(opened, OLDER)
+        yield opened
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
+def own_world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with cold_world(fresh_settings) as opened:
         yield opened
 
@@ -87,11 +107,13 @@ def is_sound(world: InstalledTable) -> bool:
     return not [one for one in fsck(world.stores, world.now, deep=True).findings if not one.is_note]
 
 
-def test_lost_bucket_is_restored_to_match_its_catalog(catalogue: Catalogue, world: InstalledTable) -> None:
-    first = take(catalogue, world)
-    cool(world, OLDER)
+@pytest.mark.slow
+def test_lost_bucket_is_restored_to_match_its_catalog(
+    catalogue: Catalogue, world: InstalledTable, early_vault: Path, tmp_path: Path
+) -> None:
+    shutil.copytree(early_vault, tmp_path / "bucket", dirs_exist_ok=True)
     second = take(catalogue, world)
-    print(f"copied {first.facts['copied']}, then {second.facts['copied']} of {second.facts['versions']}")
+    print(f"copied {second.facts['copied']} of {second.facts['versions']}")
     assert 0 < int(str(second.facts["copied"])) < int(str(second.facts["versions"]))
     assert LakeBackups(catalogue).verify(second, datetime.now(UTC))["bytes"] == second.size_bytes
     assert LakeBackups(catalogue).prove(second, datetime.now(UTC))["objects"] > 4
@@ -109,7 +131,6 @@ def test_lost_bucket_is_restored_to_match_its_catalog(catalogue: Catalogue, worl
 
 @pytest.mark.slow
 def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Catalogue, world: InstalledTable) -> None:
-    cool(world, OLDER)
     take(catalogue, world)
     expected, objects = world.rows(), world.stores.objects
     deleted, spoiled = data_keys(world)
@@ -126,15 +147,15 @@ def test_surviving_objects_are_used_and_overwriting_needs_approval(catalogue: Ca
 
 
 @pytest.mark.slow
-def test_one_unrecoverable_object_refuses_the_whole_restore(catalogue: Catalogue, world: InstalledTable) -> None:
+def test_one_unrecoverable_object_refuses_the_whole_restore(
+    catalogue: Catalogue, world: InstalledTable, early_vault: Path
+) -> None:
     take(catalogue, world)
-    cool(world, OLDER)
-    objects = world.stores.objects
-    old, new = sorted(data_keys(world), key=lambda key: "g1" in key and str(OLDER.day) in key)
-    objects.delete([old, new])
+    world.stores.objects.delete(data_keys(world))
     with pytest.raises(errors.NotFound, match="no copy was found of 1 object:"):
-        restore(catalogue, world)
+        restore(open_catalogue(early_vault), world)
     assert data_keys(world) == []
+    assert restore(catalogue, world).from_vault == 2
 
 
 @pytest.mark.slow
@@ -182,26 +203,26 @@ def test_buckets_are_restored_to_another_object_store(
 
 
 @pytest.mark.slow
-def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, world: InstalledTable) -> None:
+def test_an_expiry_waits_for_a_backup_of_the_lake(catalogue: Catalogue, own_world: InstalledTable) -> None:
     """A backup from before the unit went cold does not count, and neither does one that failed its test restore."""
-    waiting = replace(world.dataset, wait_for_backup=True)
-    far = world.now + timedelta(days=3653)
+    waiting = replace(own_world.dataset, wait_for_backup=True)
+    far = own_world.now + timedelta(days=3653)
 
     def codes() -> list[str]:
-        mirror_to_postgres(catalogue, world.stores.warm)
-        plan = lifecycle.plan_dataset(world.stores, waiting, far)
+        mirror_to_postgres(catalogue, own_world.stores.warm)
+        plan = lifecycle.plan_dataset(own_world.stores, waiting, far)
         assert all(move.transition is not Transition.EXPIRE or move.unit.begin == OLD for move in plan.moves)
         by_begin = {move.unit.begin: str(move.transition) for move in plan.moves}
         by_begin |= {stay.unit.begin: stay.reasons[0].code for stay in plan.stays}
         return [by_begin[begin] for begin in (OLD, OLDER) if begin in by_begin]
 
-    world.insert_day(far)  # a dataset ages by its newest row
+    own_world.insert_day(far)  # a dataset ages by its newest row
     assert codes() == ["waiting_for_backup"]
-    first = take(catalogue, world)
+    first = take(catalogue, own_world)
     assert codes() == ["expire"]
-    cool(world, OLDER)
+    cool(own_world, OLDER)
     assert codes() == ["expire", "waiting_for_backup"]
-    second = take(catalogue, world)
+    second = take(catalogue, own_world)
     catalogue.mark_state(second, BackupState.FAILED, datetime.now(UTC), {}, "a part is damaged")
     assert codes() == ["expire", "waiting_for_backup"]
     assert first.began_at < second.began_at

@@ -1,23 +1,25 @@
 """What is needed to get from backups to a working system: locks, logins, and stopping one server."""
 
 import shutil
-import subprocess
-import sys
-import tempfile
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 import boto3
 import psycopg2
 import pytest
 
-from tests.support.setups.installation import Installation
-from tests.support.wait import wait_until
+from tests.recovery.sites import install_only, write_policy
+from tests.support.setups.archived import archived
 from tiering.embedded import Stack
 
 
-def freeze_audit_log(site):
+@pytest.fixture(scope="module")
+def site(module_settings, tmp_path_factory):
+    return install_only("audit_log", module_settings, tmp_path_factory.mktemp("audited"))
+
+
+@pytest.fixture(scope="module")
+def locked_object(site):
     """Move one day of the audit log into the lake; return its object's key and the end of its lock."""
     now = datetime.now(UTC)
     for at in (now - timedelta(days=400), now):
@@ -34,26 +36,17 @@ def lock_of(client, bucket, key):
     return head.get("ObjectLockMode"), head.get("ObjectLockRetainUntilDate")
 
 
-@pytest.fixture
-def own_stack():
-    """PostgreSQL and S3 in the directory of an installation, for tests that stop and replace them."""
-    directory = Path(tempfile.mkdtemp(prefix="tiering-own-"))
-    directory.chmod(0o711)
-    with Stack(directory / ".stack", {"postgres", "s3"}) as stack:
-        yield stack
-    shutil.rmtree(directory)
+@pytest.fixture(scope="module")
+def embedded():
+    """An installation with a PostgreSQL and an S3 of its own, for tests that stop and replace them."""
+    with archived() as site:
+        write_policy(site, "market_bars")
+        site.ok("install")
+        yield site
 
 
-def install(stack):
-    site = Installation(stack.directory.parent)
-    stack.write_env(site.directory / ".env")
-    site.set_policy()
-    site.ok("install", "--class", "market_data")
-    return site
-
-
-def test_an_object_restored_in_place_is_locked_again(site):
-    key, until = freeze_audit_log(site)
+def test_an_object_restored_in_place_is_locked_again(site, locked_object):
+    key, until = locked_object
     site.ok("backup", "lake", "--no-prove")
     site.s3().delete_object(Bucket=site.setting("lake_bucket"), Key=key)
 
@@ -63,8 +56,8 @@ def test_an_object_restored_in_place_is_locked_again(site):
 
 
 @pytest.mark.slow
-def test_objects_come_back_in_a_new_store_with_their_locks_classes_and_headers(site, tmp_path):
-    key, until = freeze_audit_log(site)
+def test_objects_come_back_in_a_new_store_with_their_locks_classes_and_headers(site, locked_object, tmp_path):
+    key, until = locked_object
     chart = {"Bucket": site.setting("files_bucket"), "Key": "charts/a.png"}
     site.s3().put_object(**chart, Body=b"x", ContentType="image/png", StorageClass="GLACIER_IR", Metadata={"by": "me"})
     site.ok("backup", "lake", "--no-prove")
@@ -82,50 +75,42 @@ def test_objects_come_back_in_a_new_store_with_their_locks_classes_and_headers(s
 
 
 @pytest.mark.slow
-def test_postgresql_can_be_stopped_while_the_bucket_stays_up(own_stack):
-    site = install(own_stack)
+def test_postgresql_can_be_stopped_while_the_bucket_stays_up(embedded):
 
-    stopped = site.tiering("stack", "stop", "postgres")
+    stopped = embedded.tiering("stack", "stop", "postgres")
 
-    assert {name: process is not None for name, process in own_stack.status().items()} == {
+    assert {name: process is not None for name, process in embedded.stack.status().items()} == {
         "postgres": False,
         "s3": True,
     }
-    assert stopped.code == site.tiering("stack", "start", "postgres").code == 0
-    assert site.count("market_bars") == 0
+    assert stopped.code == embedded.tiering("stack", "start", "postgres").code == 0
+    assert embedded.count("market_bars") == 0
 
 
 @pytest.mark.slow
-def test_a_recovered_embedded_postgresql_runs_and_accepts_the_current_password(own_stack):
-    site = install(own_stack)
-    command = [sys.executable, "-m", "tiering.cli", "stream", "postgresql", "--no-full"]
-    with subprocess.Popen(command, cwd=site.directory) as stream:
-        try:
-            wait_until(lambda: site.sql("SELECT 1 FROM pg_replication_slots WHERE active"), "the archiver streams")
-            site.ok("backup", "postgresql", "--no-prove")
-            site.add_bars(datetime.now(UTC), 10)
-            [(target,)] = site.sql("SELECT clock_timestamp()")
-            site.add_bars(target, 1)
-            [end] = site.sql("SELECT pg_current_wal_lsn()")
-            wait_until(lambda: site.sql("SELECT 1 FROM pg_replication_slots WHERE restart_lsn >= %s", end), "archived")
-        finally:
-            stream.kill()
-    own_stack.change_secret("postgres", lambda: own_stack.write_env(site.directory / ".env"))
-    own_stack.kill("postgres")
-    shutil.rmtree(own_stack.directory / "postgres")
+def test_a_recovered_embedded_postgresql_runs_and_accepts_the_current_password(embedded):
+    with embedded.streaming():
+        embedded.ok("backup", "postgresql", "--no-prove")
+        embedded.add_bars(datetime.now(UTC), 10)
+        [(target,)] = embedded.sql("SELECT clock_timestamp()")
+        embedded.add_bars(target, 1)
+    embedded.stack.change_secret("postgres", lambda: embedded.stack.write_env(embedded.directory / ".env"))
+    embedded.stack.kill("postgres")
+    shutil.rmtree(embedded.stack.directory / "postgres")
 
-    recovered = site.tiering("recover", "--to", target, "--into", "postgresql=.stack/postgres", "--json")
+    recovered = embedded.tiering("recover", "--to", target, "--into", "postgresql=.stack/postgres", "--json")
 
     rows = None
     with suppress(psycopg2.OperationalError):
-        rows = site.sql("SELECT count(*) FROM hot.market_bars")
+        rows = embedded.sql("SELECT count(*) FROM hot.market_bars")
     assert rows == [(10,)], recovered.out
     assert (recovered.code, recovered.json["reconciled"]["lost_rows"]) == (0, 0)
-    assert site.sweep_at_once().code == 0
+    assert embedded.sweep_at_once().code == 0
 
 
 @pytest.mark.slow
-def test_a_recovery_beside_the_primary_leaves_it_alone(site, tmp_path):
+def test_a_recovery_beside_the_primary_leaves_it_alone(fresh_settings, tmp_path):
+    site = install_only("news", fresh_settings, tmp_path)
     site.ok("backup", "mongodb", "--no-prove")
     site.ok("hold", "place", "news", "--reason", "a lawsuit")
     before = site.lake_keys("")

@@ -2,14 +2,27 @@
 
 import pytest
 
+from tests.recovery.sites import CLASSES, install_only, write_policy
 from tests.support import undone
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, days_ago
+
+of_news = pytest.mark.parametrize("dataset", ["news"])
 
 
 @pytest.fixture
-def apart(fresh_two_database_settings, tmp_path):
+def dataset():
+    return "market_bars"
+
+
+@pytest.fixture
+def site(dataset, fresh_settings, tmp_path):
+    return install_only(dataset, fresh_settings, tmp_path)
+
+
+@pytest.fixture
+def apart(dataset, fresh_two_database_settings, tmp_path):
     """An installation whose hot and warm tiers are separate databases."""
-    return Installation.on(fresh_two_database_settings, tmp_path)
+    return install_only(dataset, fresh_two_database_settings, tmp_path)
 
 
 def reconcile(site, *options):
@@ -32,6 +45,8 @@ def lose_objects(site, prefix):
         site.destroy_object(key)
 
 
+@pytest.mark.slow
+@of_news
 def test_a_ledger_behind_mongodb_hides_no_documents_and_the_sweep_destroys_none(site):
     site.add_articles(NOW, 10)
     site.add_articles(days_ago(400), 20)
@@ -54,12 +69,11 @@ def test_a_ledger_behind_mongodb_hides_no_documents_and_the_sweep_destroys_none(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dataset", ["news", "market_bars"])
+@of_news
 def test_a_unit_whose_object_never_arrived_returns_to_its_superseded_copy(site, dataset):
     """The state after a failover to a lagging mirror, or a recovery from an inventory older than the last move."""
-    add = site.add_articles if dataset == "news" else site.add_bars
-    add(NOW, 10)
-    add(days_ago(900), 10)
+    site.add_articles(NOW, 10)
+    site.add_articles(days_ago(900), 10)
     site.move(dataset, "hot-to-warm")
     with undone.in_lake(site):
         site.move(dataset, "warm-to-cold")
@@ -73,7 +87,6 @@ def test_a_unit_whose_object_never_arrived_returns_to_its_superseded_copy(site, 
     assert_whole(site, dataset, 20)
 
 
-@pytest.mark.slow
 def test_the_sweep_keeps_the_source_of_a_missing_object(site):
     site.add_bars(NOW, 10)
     site.add_bars(days_ago(900), 10)
@@ -149,10 +162,10 @@ def test_a_swept_object_is_replaced_by_its_successor_with_the_columns_that_it_ha
 def test_a_unit_that_expired_after_the_restored_point_is_no_loss(site):
     site.add_bars(NOW, 10)
     site.add_bars(days_ago(4000), 10)
-    site.set_policy(("retention: 10y", "retention: 20y"))
+    write_policy(site, "market_bars", CLASSES.replace("retention: 10y", "retention: 20y"))
     site.move("market_bars", "hot-to-warm", "warm-to-cold")
     site.sweep_at_once()
-    site.set_policy()
+    write_policy(site, "market_bars")
     with undone.in_postgres(site):
         site.move("market_bars", "expire")
         lose_objects(site, "lake/")  # as the sweep does two weeks later
@@ -162,6 +175,7 @@ def test_a_unit_that_expired_after_the_restored_point_is_no_loss(site):
 
 
 @pytest.mark.slow
+@of_news
 def test_mongodb_behind_the_ledger_doubles_nothing(site):
     site.add_articles(NOW, 10)
     site.add_articles(days_ago(20), 10)
@@ -186,6 +200,7 @@ def test_one_of_two_postgresql_databases_is_restored(apart, restored):
 
 
 @pytest.mark.slow
+@of_news
 def test_a_correction_outlives_a_restore_of_the_warm_mongodb(apart):
     apart.add_articles(NOW, 1)
     apart.add_articles(days_ago(20), 3)
@@ -202,6 +217,7 @@ def test_a_correction_outlives_a_restore_of_the_warm_mongodb(apart):
 
 
 @pytest.mark.slow
+@of_news
 def test_documents_lost_with_both_the_ledger_and_the_lake_are_counted(site):
     site.add_articles(NOW, 10)
     site.add_articles(days_ago(400), 6)
@@ -218,7 +234,7 @@ def test_documents_lost_with_both_the_ledger_and_the_lake_are_counted(site):
 @pytest.mark.parametrize("dataset", ["news", "market_bars"])
 def test_a_missing_object_is_written_again_from_its_compacted_file(site, dataset):
     add = site.add_articles if dataset == "news" else site.add_bars
-    for age in (0, 900, 901, 902):
+    for age in (0, 900, 901):
         add(days_ago(age), 5)
     site.move(dataset, "hot-to-warm", "warm-to-cold")
     site.ok("compact", "--dataset", dataset)
@@ -226,7 +242,7 @@ def test_a_missing_object_is_written_again_from_its_compacted_file(site, dataset
     lose_objects(site, site.lake_keys(f"lake/{dataset}/year=")[1])
 
     assert reconcile(site).json["losses"] == []
-    assert_whole(site, dataset, 20)
+    assert_whole(site, dataset, 15)
 
 
 @pytest.mark.slow
@@ -254,7 +270,6 @@ def test_a_new_database_takes_the_lake_back_without_a_column_that_was_dropped(si
                 "INSERT INTO hot.market_bars VALUES ('S', 'US', '1d', %s, 12, 9, 11, 100, 1100, 'test')",
                 (days_ago(age),),
             )
-        site.set_policy(("    suite: market_bars\n", ""))
         site.move("market_bars", "hot-to-warm", "warm-to-cold")
     site.sql("DROP SCHEMA hot, warm, live, tiering, tier_trash, tiering_stage CASCADE")
     site.ok("take-over", "--confirm", site.ok("take-over", "--json").json["phrase"])

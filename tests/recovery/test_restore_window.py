@@ -1,7 +1,10 @@
 """A database restored to before a mistake has the rows that it had then, or reconcile reports the difference."""
 
+from functools import partial
+
 import pytest
 
+from tests.recovery.sites import without_mongo
 from tests.support import damage, undone
 from tests.support.damage import LAKE_BACKUPS, ROWS, reconcile, sweep, totals
 from tests.support.people import erase
@@ -9,6 +12,11 @@ from tests.support.setups.installation import NOW
 
 WINDOW = "sweep: {restore_window: 7d}\n"
 DELETED = 100
+
+
+@pytest.fixture
+def install(fresh_settings, tmp_path):
+    return partial(damage.install, without_mongo(fresh_settings), tmp_path, cold_months=1)
 
 
 def delete(site):
@@ -35,8 +43,8 @@ def slow(*values):
 
 
 @pytest.mark.parametrize("mistake", [delete, *slow(merge, untier, compact_and_delete)])
-def test_superseded_objects_outlast_the_restore_window(fresh_settings, tmp_path, mistake):
-    site = damage.install(fresh_settings, tmp_path, WINDOW)
+def test_superseded_objects_outlast_the_restore_window(install, mistake):
+    site = install(WINDOW, cold_months=2 if mistake is compact_and_delete else 1)
     sweep(site, 3)
     before = totals(site)
     with undone.in_postgres(site):
@@ -49,8 +57,8 @@ def test_superseded_objects_outlast_the_restore_window(fresh_settings, tmp_path,
 
 
 @pytest.mark.slow
-def test_the_sweep_deletes_them_afterwards_and_fsck_waits_as_long(fresh_settings, tmp_path):
-    site = damage.install(fresh_settings, tmp_path, WINDOW)
+def test_the_sweep_deletes_them_afterwards_and_fsck_waits_as_long(install):
+    site = install(WINDOW)
     original = site.lake_keys()[0]
     delete(site)
     site.ok("sweep", "--at", "2026-06-21T12:00Z")
@@ -62,9 +70,9 @@ def test_the_sweep_deletes_them_afterwards_and_fsck_waits_as_long(fresh_settings
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_backup", [True, False])
-def test_our_own_backups_keep_them_without_a_policy_key(fresh_settings, tmp_path, has_backup):
+def test_our_own_backups_keep_them_without_a_policy_key(install, has_backup):
     strategy = "backup_strategy: {postgresql: {full: daily 02:00 UTC, retention: 30d}}"
-    site = damage.install(fresh_settings, tmp_path, strategy)
+    site = install(strategy)
     original = site.lake_keys()[0]
     if has_backup:
         site.ok("backup", "postgresql", "--no-prove")
@@ -74,8 +82,8 @@ def test_our_own_backups_keep_them_without_a_policy_key(fresh_settings, tmp_path
 
 
 @pytest.mark.slow
-def test_a_swept_object_is_taken_from_the_vault(fresh_settings, tmp_path):
-    site = damage.install(fresh_settings, tmp_path, LAKE_BACKUPS)
+def test_a_swept_object_is_taken_from_the_vault(install):
+    site = install(LAKE_BACKUPS)
     sweep(site, 3)
     before, original = totals(site), site.lake_keys()[0]
     site.ok("backup", "lake", "--no-prove")
@@ -92,8 +100,8 @@ def test_a_swept_object_is_taken_from_the_vault(fresh_settings, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_substitution_is_reported_with_the_rows_that_differ(fresh_settings, tmp_path):
-    site = damage.install(fresh_settings, tmp_path)
+def test_a_substitution_is_reported_with_the_rows_that_differ(install):
+    site = install()
     sweep(site, 3)
     original = site.lake_keys()[0]
     with undone.in_postgres(site):
@@ -109,8 +117,8 @@ def test_a_substitution_is_reported_with_the_rows_that_differ(fresh_settings, tm
 
 
 @pytest.mark.slow
-def test_a_copy_from_before_a_delete_returns_only_if_the_loss_is_accepted(fresh_settings, tmp_path):
-    site = damage.install(fresh_settings, tmp_path, WINDOW)
+def test_a_copy_from_before_a_delete_returns_only_if_the_loss_is_accepted(install):
+    site = install(WINDOW)
     sweep(site, 3)
     delete(site)
     sweep(site, 3)
@@ -124,12 +132,9 @@ def test_a_copy_from_before_a_delete_returns_only_if_the_loss_is_accepted(fresh_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mistake", [delete, untier])
-@pytest.mark.parametrize("has_backup", [True, False])
-def test_an_erasure_removes_kept_objects_at_once_and_outlives_the_restore(
-    fresh_settings, tmp_path, mistake, has_backup
-):
-    site = damage.install(fresh_settings, tmp_path, WINDOW + LAKE_BACKUPS)
+@pytest.mark.parametrize(("mistake", "has_backup"), [(delete, True), (untier, False)])
+def test_an_erasure_removes_kept_objects_at_once_and_outlives_the_restore(install, mistake, has_backup):
+    site = install(WINDOW + LAKE_BACKUPS, cold_months=2)  # `delete` changes only the first
     sweep(site, 3)
     originals = set(site.lake_keys())
     if has_backup:

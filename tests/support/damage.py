@@ -19,16 +19,16 @@ ROWS = 600
 TOTALS = "SELECT count(*), sum(amount::numeric(18, 12))::text FROM visits"
 
 
-def install(settings, directory, more_policy=""):
-    """Tier a table with two cold months of 200 rows each, and 200 rows that stay."""
+def install(settings, directory, more_policy="", cold_months=2):
+    """Tier a table with one or two cold months of 200 rows each. The other rows stay."""
     site = Installation.configured(settings, directory)
     set_policy(site, more_policy)
     site.sql("CREATE TABLE visits (id int PRIMARY KEY, person text, seen_at timestamptz NOT NULL, amount float8)")
     site.sql("CREATE INDEX ON visits (seen_at)")
     site.sql(
-        """INSERT INTO visits SELECT n, 'user-' || n %% 10, (ARRAY['2025-01-10Z', '2025-02-10Z', %s])[n %% 3 + 1],
+        """INSERT INTO visits SELECT n, 'user-' || n %% 10, (ARRAY['2025-01-10Z', %s, %s])[n %% 3 + 1],
                                      100 * abs(sin(n)) FROM generate_series(1, %s) n""",
-        (NOW, ROWS),
+        ("2025-02-10Z" if cold_months == 2 else NOW, NOW, ROWS),
     )
     site.ok("install", "--at", NOW)
     site.move("visits", "warm-to-cold")

@@ -19,11 +19,18 @@ def mongod():
     return find_mongod()
 
 
-@pytest.fixture(scope="package")
-def urls():
+@pytest.fixture(scope="module")
+def target_url():
+    """A server to restore into."""
+    with scratch_mongo() as url:
+        yield url
+
+
+@pytest.fixture(scope="module")
+def urls(target_url):
     """A server to back up, and one to restore into."""
-    with scratch_mongo() as source, scratch_mongo() as target:
-        yield source, target
+    with scratch_mongo() as source_url:
+        yield source_url, target_url
 
 
 @pytest.fixture

@@ -25,23 +25,24 @@ from tiering.stores.mongo.server.dump import drop_user_databases
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("name", CHANGES)
-def test_change_is_restored_exactly(urls, catalogue, name):
+def test_every_change_is_restored_exactly(urls, catalogue):
     source_url, target_url = urls
     with MongoServer(source_url) as source, MongoServer(target_url) as target:
         drop_user_databases(source)
         before = take_backup(catalogue, source_url, "main", datetime.now(UTC))
         with Archiver(catalogue, source_url) as archiver:
-            CHANGES[name](source.database("trading"))
+            for name, change in CHANGES.items():
+                change(source.database(name))
             after = take_backup(catalogue, source_url, "main", datetime.now(UTC))
             newest = source.committed_position()
             wait_until(lambda: archiver.has(newest), "the archive has everything")
-        expected = contents(source.database("trading"))
-        for way, taken in (("log", before), ("dump", after)):
+        expected = {name: contents(source.database(name)) for name in CHANGES}
+        for way, taken in (("oplog", before), ("dump", after)):
             restore_server(
                 catalogue, "latest", target_url, now=taken.ended_at, is_approved=True, backup_id=taken.backup_id
             )
-            assert contents(target.database("trading")) == expected, way
+            for name in CHANGES:
+                assert contents(target.database(name)) == expected[name], f"{name}, from the {way}"
 
 
 def test_oplog_is_stored_during_a_long_dump(urls, catalogue):
