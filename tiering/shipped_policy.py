@@ -1,12 +1,11 @@
 """Keep an upgrade from changing the policy of an installation that has no policy file of its own.
 
 `pip install`, `git pull` and a new image all replace the shipped file. A new installation therefore records the release
-of its policy in `.env`, and the files of earlier releases are shipped too.
+of its policy in `.env`, and a copy of each released policy is shipped too.
 """
 
 from __future__ import annotations
 
-import hashlib
 import re
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,25 +14,34 @@ from tiering.launch import PROJECT
 
 RELEASE_VARIABLE = "TIERING_SHIPPED_POLICY"
 CURRENT_RELEASE, UNRECORDED_RELEASE = "0.4", "0.3"
-CURRENT_DIGEST = "6b506aa169733a9a"
-"""The `policy_digest` of the shipped file. It shows whether the owner of a checkout has edited that file."""
+RELEASES = ("0.3", "0.4")
+"""The releases that have changed the shipped policy."""
 
 _REPLACED_FILES = [Path(directory, "deployments", "policies.yaml") for directory in (PROJECT, "/app")]
 """The shipped file in the package or checkout, and in the image."""
 
 
-def policy_digest(file: Path) -> str:
-    """Hash a policy file without its comments and line ends."""
+def _released_file(release: str) -> Path:
+    return Path(PROJECT, "deployments", f"policies-{release}.yaml")
+
+
+def _policy_lines(file: Path) -> list[bytes]:
+    """Read a policy file without its comments, empty lines and line ends."""
     lines = [re.sub(rb"(^|\s)#.*", b"", line).rstrip() for line in file.read_bytes().splitlines()]
-    return hashlib.sha256(b"\n".join(filter(None, lines))).hexdigest()[:16]
+    return [line for line in lines if line]
+
+
+def is_released_policy(file: Path) -> bool:
+    """Return whether a release has shipped this policy. Any other may have its owner's edits, which must apply."""
+    released_files = [_released_file(release) for release in RELEASES]
+    return file.is_file() and _policy_lines(file) in map(_policy_lines, released_files)
 
 
 def policy_of_release(file: Path, release: str) -> Path:
     """Return the shipped file of `release` if `file` is the unedited shipped one, and otherwise `file`."""
     if release != UNRECORDED_RELEASE or file.resolve() not in map(Path.resolve, _REPLACED_FILES):
         return file
-    is_unedited = file.is_file() and policy_digest(file) == CURRENT_DIGEST
-    return Path(PROJECT, "deployments", f"policies-{release}.yaml") if is_unedited else file
+    return _released_file(release) if is_released_policy(file) else file
 
 
 def recorded_release(variables: Mapping[str, str]) -> str:

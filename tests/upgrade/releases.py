@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -45,5 +46,10 @@ def check_out(commit: str, *, with_benchmarks: bool = False) -> Path:
         unfinished = Path(tempfile.mkdtemp(dir=place.parent))
         with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
             archive.extractall(unfinished, filter="data")
-        unfinished.rename(place)
+        try:
+            unfinished.rename(place)
+        except OSError:
+            if not place.exists():
+                raise
+            shutil.rmtree(unfinished)  # another worker was faster
     return place

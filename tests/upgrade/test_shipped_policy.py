@@ -10,12 +10,15 @@ import pytest
 
 from infra.make_env import COMPOSE, make_lines
 from tests.support.wait import run_program
+from tests.upgrade.releases import RELEASES, check_out
 from tiering.embedded import Stack
 from tiering.launch import PROJECT
 from tiering.settings import configured_policies, load_settings
-from tiering.shipped_policy import CURRENT_DIGEST, policy_digest
+from tiering.shipped_policy import is_released_policy
 
 CURRENT, RELEASED = (Path(PROJECT, "deployments", name) for name in ("policies.yaml", "policies-0.3.yaml"))
+KEPT = RELEASED if is_released_policy(CURRENT) else CURRENT
+"""The policy of an earlier installation. A change that is not yet released counts as its owner's edit."""
 OLD_ENV = "TIERING_HOT_PG_URL=postgresql:///a\nTIERING_WARM_PG_URL=postgresql:///a\nTIERING_S3_URL=http://127.0.0.1:1\n"
 
 
@@ -36,9 +39,9 @@ def write_stack_env(env):
     Stack(env.parent / ".stack", {"postgres", "s3"}).write_env(env)
 
 
-def test_the_shipped_files_are_the_recorded_ones():
-    assert policy_digest(RELEASED) == "e257a6b9a9b2dc9f"
-    assert policy_digest(CURRENT) == CURRENT_DIGEST, "update it; if the file was released, also ship that version"
+@pytest.mark.parametrize("release", RELEASES[2:])
+def test_the_policy_of_each_release_since_0_3_is_shipped(release):
+    assert is_released_policy(check_out(release) / "deployments" / "policies.yaml")
 
 
 def test_the_client_package_has_every_shipped_policy():
@@ -51,9 +54,10 @@ def test_the_client_package_has_every_shipped_policy():
 def test_an_earlier_installation_keeps_its_policy_until_it_opts_in(env, monkeypatch):
     env.write_text(OLD_ENV)
     write_stack_env(env)
-    assert policy_in_force(env) == RELEASED
+    assert load_settings(env).shipped_policy == "0.3"
+    assert policy_in_force(env) == KEPT
     monkeypatch.chdir(PROJECT)  # a checkout after `git pull`
-    assert policy_in_force(env) == RELEASED
+    assert policy_in_force(env) == KEPT
     env.write_text(OLD_ENV + "TIERING_SHIPPED_POLICY=0.4\n")
     write_stack_env(env)
     assert policy_in_force(env) == CURRENT
@@ -63,7 +67,8 @@ def test_an_earlier_stack_keeps_its_policy_when_its_env_file_is_lost(env):
     (env.parent / ".stack").mkdir()
     (env.parent / ".stack" / "stack.json").write_text("{}")
     write_stack_env(env)
-    assert policy_in_force(env) == RELEASED
+    assert load_settings(env).shipped_policy == "0.3"
+    assert policy_in_force(env) == KEPT
 
 
 def test_new_installations_get_the_current_policy(env):
@@ -87,7 +92,10 @@ def test_an_edited_file_of_a_checkout_is_the_owners(tmp_path):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(Path(PROJECT, name), tmp_path / name)
     (tmp_path / "deployments").mkdir()
+    for file in CURRENT.parent.glob("policies-*.yaml"):
+        shutil.copy(file, tmp_path / "deployments")
+    pulled = CURRENT.with_name("policies-0.4.yaml").read_text() + "# A comment is no edit.\n"
     code = "from tiering.shipped_policy import *; print(policy_of_release(Path('deployments/policies.yaml'), '0.3'))"
     for retention, expected in (("10y", RELEASED), ("20y", CURRENT)):
-        (tmp_path / "deployments/policies.yaml").write_text(CURRENT.read_text().replace("10y", retention))
+        (tmp_path / "deployments/policies.yaml").write_text(pulled.replace("10y", retention))
         assert Path(run_program([sys.executable, "-c", code], tmp_path).stdout.strip()).name == expected.name
