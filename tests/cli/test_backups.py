@@ -7,13 +7,14 @@ import subprocess
 import sys
 from base64 import b64encode
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 from pydantic import SecretStr
 
 import tiering.sql
-from tests.support.commands import environment
+from tests.support.commands import environment, run_in_process
 from tests.support.wait import run_program
 from tiering.embedded.scratch.servers import scratch_mongo
 from tiering.settings import Settings
@@ -36,21 +37,24 @@ def mongo_url() -> Iterator[SecretStr]:
         yield url
 
 
-@pytest.fixture
-def run(fresh_settings: Settings, mongo_url: SecretStr) -> Run:
-    database = Postgres(fresh_settings.warm_pg_url, "warm PostgreSQL")
+@pytest.fixture(scope="module")
+def variables(module_settings: Settings, mongo_url: SecretStr) -> dict[str, str]:
+    database = Postgres(module_settings.warm_pg_url, "warm PostgreSQL")
     with database.transaction("prepare", "ledger") as connection:
         execute(connection, tiering.sql.read("ledger"))
     database.close()
-    variables = environment(fresh_settings) | {
-        "TIERING_BACKUP_BUCKET": fresh_settings.backup_bucket,
+    return environment(module_settings) | {
+        "TIERING_BACKUP_BUCKET": module_settings.backup_bucket,
         "TIERING_BACKUP_KEY": KEY,
         "TIERING_HOT_MONGO_URL": mongo_url.get_secret_value(),
         "TIERING_WARM_MONGO_URL": mongo_url.get_secret_value(),
     }
 
+
+@pytest.fixture
+def run(variables: dict[str, str], tmp_path: Path) -> Run:
     def run(*words: str, **more: str) -> subprocess.CompletedProcess[str]:
-        return run_program([sys.executable, "-m", "tiering.cli", *words], environment={**variables, **more})
+        return run_in_process(variables | more, tmp_path, *words)
 
     return run
 
@@ -61,7 +65,7 @@ def document(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return found
 
 
-def test_backup_verify_retain_and_restore(run: Run, fresh_settings: Settings) -> None:
+def test_backup_verify_retain_and_restore(run: Run, module_settings: Settings) -> None:
     empty = document(run("backups", "--json"))
     assert empty["backups"] == []
     assert {one["store"] for one in empty["due"] if one["is_overdue"]} >= {"postgresql", "mongodb", "redis"}
@@ -75,7 +79,7 @@ def test_backup_verify_retain_and_restore(run: Run, fresh_settings: Settings) ->
 
     [proven] = document(run("verify", "--store", "mongodb", "--prove", "--json"))["backups"]
     assert proven["state"] == "PROVEN"
-    assert mirrored(fresh_settings) == [(taken["backup_id"], "PROVEN")]
+    assert mirrored(module_settings) == [(taken["backup_id"], "PROVEN")]
 
     [retention] = document(run("backups", "retention", "--apply", "--json"))["retention"]
     assert retention["is_applied"]
@@ -125,10 +129,12 @@ def test_missing_backup_key_names_the_variable(run: Run) -> None:
     assert "TIERING_BACKUP_KEY" in done.stderr
 
 
-def test_errors_contain_no_secret(run: Run) -> None:
+def test_errors_contain_no_secret(variables: dict[str, str]) -> None:
+    """In a real process, whose stderr also has the log and the warnings of the drivers."""
     url = f"mongodb://user:{CANARY}@127.0.0.1:1/?serverSelectionTimeoutMS=500"
+    urls = dict.fromkeys(("TIERING_HOT_MONGO_URL", "TIERING_WARM_MONGO_URL", "PLACE"), url)
     for words in (("backup", "mongodb"), ("restore", "--store", "mongodb", "--into", "env:PLACE")):
-        done = run(*words, TIERING_HOT_MONGO_URL=url, TIERING_WARM_MONGO_URL=url, PLACE=url)
+        done = run_program([sys.executable, "-m", "tiering.cli", *words], environment=variables | urls)
         assert done.returncode == 1
         assert CANARY not in done.stdout + done.stderr
         assert KEY not in done.stdout + done.stderr

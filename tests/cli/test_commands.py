@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from datetime import datetime
@@ -11,7 +12,7 @@ import pytest
 from pydantic import SecretStr
 from pyiceberg.catalog.sql import SqlCatalog
 
-from tests.support.commands import AT, Run, document, environment, run
+from tests.support.commands import AT, Install, Run, document, environment, run_in_process
 from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import run_program
 from tiering.lifecycle import api as lifecycle
@@ -22,8 +23,6 @@ from tiering.stores.ledger.records import OPEN_STATES
 from tiering.stores.opening import open_stores
 from tiering.stores.postgres.connection import execute
 
-__all__ = ["run"]
-
 
 def call(variables: dict[str, str], directory: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "tiering.cli", *arguments]
@@ -32,10 +31,16 @@ def call(variables: dict[str, str], directory: Path, *arguments: str) -> subproc
 
 @pytest.mark.slow
 def test_registered_lake_is_readable_through_another_catalog(
-    run: Run, fresh_settings: Settings, tmp_path: Path
+    run: Run, install: Install, fresh_settings: Settings, tmp_path: Path
 ) -> None:
-    assert run("install", "--class", "market_data", "--at", AT).returncode == 0
-    assert run("seed", "--symbols", "1", "--days", "1", "--class", "market_data", "--at", AT).returncode == 0
+    def load_bar(symbol: str, day: str) -> None:
+        bar = f"symbol,market,timeframe,ts,open,high,low,close,source\n{symbol},US,1m,{day}T10:00Z,2,3,1,2,test\n"
+        (tmp_path / "bar.csv").write_text(bar)
+        assert run("load", "bar.csv", "--on-conflict", "replace").returncode == 0
+
+    install("market_bars")
+    load_bar("OLD", "2022-01-05")
+    load_bar("NEW", "2024-06-20")
     properties = {
         "uri": f"sqlite:///{tmp_path}/theirs.db",
         "s3.endpoint": fresh_settings.s3_url,
@@ -44,21 +49,18 @@ def test_registered_lake_is_readable_through_another_catalog(
         "s3.region": fresh_settings.s3_region,
     }
     named = {name.upper().replace("-", "_").replace(".", "__"): value for name, value in properties.items()}
-    variables = environment(fresh_settings) | {f"PYICEBERG_CATALOG__THEIRS__{name}": v for name, v in named.items()}
+    variables = os.environ | {f"PYICEBERG_CATALOG__THEIRS__{name}": v for name, v in named.items()}
 
     def register() -> dict[str, str]:
+        # PyIceberg reads its variables once, when it is imported.
         done = document(call(variables, tmp_path, "lake", "register", "theirs", "--json"))
         return {row["table"]: row["result"] for row in done["tables"]}
 
-    for transition in ("hot-to-warm", "compress", "warm-to-cold"):
+    for transition in ("hot-to-warm", "warm-to-cold"):
         assert run("run", transition, "--dataset", "market_bars", "--at", AT).returncode == 0
     assert register() == {"market_bars": "registered"}
     assert register() == {"market_bars": "unchanged"}
-    units = document(run("explain", "market_bars", "--at", AT, "--json"))["units"]
-    day = next(unit["unit"].split("/")[1] for unit in units if unit["tier"] == "cold")
-    bar = f"symbol,market,timeframe,ts,open,high,low,close,source\nLATE,US,1m,{day}T20:00Z,2,3,1,2,test\n"
-    (tmp_path / "bar.csv").write_text(bar)
-    assert run("load", "bar.csv", "--on-conflict", "replace").returncode == 0
+    load_bar("LATE", "2022-01-05")
     assert run("run", "merge", "--dataset", "market_bars", "--at", AT).returncode == 0
     assert register() == {"market_bars": "refreshed"}
     printed = {row["table"]: row["metadata"] for row in document(run("lake", "tables", "--json"))["tables"]}
@@ -102,8 +104,8 @@ def test_full_lifecycle_through_commands(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_load_and_query_keep_digits(run: Run, tmp_path: Path) -> None:
-    run("install")
+def test_load_and_query_keep_digits(run: Run, install: Install, tmp_path: Path) -> None:
+    install("market_bars")
     file = tmp_path / "bars.csv"
     file.write_text("symbol,timeframe,ts,close\nA,1d,2024-06-19,0.12345678\n")
     constants = ("--set", "market=US", "--set", "source=test")
@@ -123,8 +125,9 @@ def test_load_and_query_keep_digits(run: Run, tmp_path: Path) -> None:
     assert (done.returncode, document(done)["error"]["cause"][:22]) == (1, "1 bad row: line 2: clo")
 
 
-def test_a_quarantined_unit_exits_with_3_and_is_released(run: Run, tmp_path: Path) -> None:
-    run("install", "--at", AT)
+@pytest.mark.slow
+def test_a_quarantined_unit_exits_with_3_and_is_released(run: Run, install: Install, tmp_path: Path) -> None:
+    install("market_bars")
     head = "symbol,market,timeframe,ts,open,high,low,close,source\n"
     file = tmp_path / "bars.csv"
     bad = "".join(f"A,US,1d,2024-05-{day},2,1,3,2,t\n" for day in (20, 21, 22))
@@ -142,10 +145,12 @@ def test_a_quarantined_unit_exits_with_3_and_is_released(run: Run, tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_failed_dataset_does_not_hide_results_of_others(run: Run, fresh_settings: Settings) -> None:
-    run("install", "--at", AT)
+def test_failed_dataset_does_not_hide_results_of_others(
+    run: Run, install: Install, fresh_settings: Settings, tmp_path: Path
+) -> None:
+    install("market_bars", "technical_indicators", "financial_statements")
     run("seed", "--symbols", "1", "--days", "1", "--at", AT)
-    with open_stores(fresh_settings, parse_policies(POLICIES.read_text(), str(POLICIES))) as stores:
+    with open_stores(fresh_settings, parse_policies((tmp_path / "policies.yaml").read_text(), "p")) as stores:
         bars = lifecycle.require_dataset(stores, "market_bars")
         plan = lifecycle.plan_dataset(stores, bars, datetime.fromisoformat(AT), [Transition.HOT_TO_WARM])
         first, *_ = lifecycle.begin_moves(stores, plan)
@@ -187,9 +192,9 @@ def test_failed_dataset_does_not_hide_results_of_others(run: Run, fresh_settings
     ],
 )
 def test_invalid_input_gives_a_message_and_an_exit_code(
-    run: Run, arguments: tuple[str, ...], code: int, text: str
+    module_settings: Settings, tmp_path: Path, arguments: tuple[str, ...], code: int, text: str
 ) -> None:
-    done = run(*arguments, "--json")
+    done = run_in_process(environment(module_settings), tmp_path, *arguments, "--json")
     assert done.returncode == code, done.stderr
     assert text in done.stderr
     assert "Traceback" not in done.stderr
@@ -199,19 +204,19 @@ def test_invalid_input_gives_a_message_and_an_exit_code(
 @pytest.mark.slow
 def test_postgresql_classes_work_without_mongodb(fresh_settings: Settings, tmp_path: Path) -> None:
     given = {name: value for name, value in environment(fresh_settings).items() if "MONGO" not in name}
-    done = call(given, tmp_path, "install")
+    done = run_in_process(given, tmp_path, "install")
     assert (done.returncode, "TIERING_HOT_MONGO_URL" in done.stderr) == (2, True), done.stderr
     for command in ("install", "seed", "plan"):
         few = ("--days", "1", "--symbols", "1") if command == "seed" else ()
-        done = call(given, tmp_path, command, "--class", "audit_logs", *few)
+        done = run_in_process(given, tmp_path, command, "--class", "audit_logs", *few)
         assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.slow
-def test_settings_errors_name_the_variable_and_hide_secrets(fresh_settings: Settings, tmp_path: Path) -> None:
-    good = environment(fresh_settings)
+def test_settings_errors_name_the_variable_and_hide_secrets(module_settings: Settings, tmp_path: Path) -> None:
+    good = environment(module_settings)
     missing = {name: value for name, value in good.items() if name != "TIERING_S3_URL"}
-    done = call(missing, tmp_path, "plan")
+    done = run_in_process(missing, tmp_path, "plan")
     assert (done.returncode, "TIERING_S3_URL" in done.stderr) == (2, True)
 
     wrong = good | {"TIERING_WARM_PG_URL": "postgresql://nobody:hunter2@127.0.0.1:1/x"}
@@ -221,10 +226,10 @@ def test_settings_errors_name_the_variable_and_hide_secrets(fresh_settings: Sett
     assert "HINT" in done.stderr
 
     (tmp_path / "bad.yaml").write_text("market_data: {hot_to_warm: 7min}\n")
-    done = call(good, tmp_path, "policies", "lint", "bad.yaml")
+    done = run_in_process(good, tmp_path, "policies", "lint", "bad.yaml")
     assert (done.returncode, "market_data" in done.stderr) == (2, True)
-    assert call(good, tmp_path, "policies", "lint", str(POLICIES), "--json").returncode == 0
-    assert call(good | {"TIERING_POLICIES": "none.yaml"}, tmp_path, "plan").returncode == 2
+    assert run_in_process(good, tmp_path, "policies", "lint", str(POLICIES), "--json").returncode == 0
+    assert run_in_process(good | {"TIERING_POLICIES": "none.yaml"}, tmp_path, "plan").returncode == 2
 
 
 def test_sessions_show_and_rebalance(run: Run, redis_url: SecretStr, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -83,6 +83,7 @@ def test_version_is_that_of_the_package(capsys: pytest.CaptureFixture[str]) -> N
     assert capsys.readouterr().out == f"tiering {version}\n"
 
 
+@pytest.mark.slow
 def test_bash_completes_commands_options_and_values(tmp_path: Path) -> None:
     script = """
         tiering --install-completion >/dev/null && . ~/.bashrc

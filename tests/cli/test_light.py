@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands import AT, Run, environment, run  # noqa: F401 - a fixture
+from tests.support.commands import AT, Run, environment
 from tests.support.setups.table_dataset import POLICIES
 from tests.support.wait import run_program
 from tiering.settings import Settings
@@ -63,7 +63,7 @@ def test_help_of_one_command_imports_no_other(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_read_only_commands_import_no_data_libraries(
-    run: Run,  # noqa: F811
+    run: Run,
     fresh_settings: Settings,
     tmp_path: Path,
 ) -> None:
@@ -75,8 +75,8 @@ def test_read_only_commands_import_no_data_libraries(
 
 
 @pytest.mark.slow
-def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_path):  # noqa: F811
-    assert run("install").returncode == 0
+def test_moves_and_queries_import_only_what_they_need(run, fresh_settings, tmp_path):
+    assert run("install", "--class", "market_data").returncode == 0
     assert run("seed", "--symbols", "1", "--days", "1", "--class", "market_data", "--at", AT).returncode == 0
     for step in ("hot-to-warm", "warm-to-cold"):
         found = imported_by(tmp_path, fresh_settings, "run", step, "--dataset", "market_bars", "--at", AT)

@@ -8,12 +8,17 @@ from typing import Any
 
 import pytest
 
-from tests.support.commands import Run, document, run  # noqa: F401 - a fixture
+from tests.support.commands import Install, Run, document
 from tests.support.difficult import TEXTS, acting, covers, squeezed
 from tiering.model.text import lines
 
 SAMPLES = Path(__file__).parents[1] / "ingest" / "files" / "samples"
 CN = ("--set", "market=CN", "--set", "timeframe=1d")
+
+
+@pytest.fixture(autouse=True)
+def bars(install: Install) -> None:
+    install("market_bars")
 
 
 @pytest.fixture
@@ -25,14 +30,13 @@ def folder(tmp_path: Path) -> Path:
     return made
 
 
-def rows_of(run: Run) -> list[list[Any]]:  # noqa: F811
+def rows_of(run: Run) -> list[list[Any]]:
     text = "SELECT source, symbol, ts, close, volume FROM market_bars ORDER BY source, ts"
     return list(document(run("query", text, "--json"))["rows"])
 
 
 @pytest.mark.slow
-def test_files_of_several_sources_at_once(run: Run, folder: Path) -> None:  # noqa: F811
-    run("install")
+def test_files_of_several_sources_at_once(run: Run, folder: Path) -> None:
     polygon = folder / "2024-01-05.csv.gz"
     chinese = [str(folder / name) for name in ("600999_akshare.csv", "history*.csv")]
     loaded = document(run("load", *chinese, *CN, "--json"))
@@ -58,8 +62,7 @@ def test_files_of_several_sources_at_once(run: Run, folder: Path) -> None:  # no
     assert {row[1] for row in rows_of(run)} == {"600999", "ACME", "NEW"}
 
 
-def test_a_folder_with_one_bad_file_loads_nothing(run: Run, folder: Path) -> None:  # noqa: F811
-    run("install")
+def test_a_folder_with_one_bad_file_loads_nothing(run: Run, folder: Path) -> None:
     (folder / "bad.csv").write_text("symbol,market,timeframe,ts,source\nA,US,1d,01/02/2024,x\n")
     (folder / "notes.docx").write_text("no table")
     done = run("load", str(folder), *CN)
@@ -70,8 +73,7 @@ def test_a_folder_with_one_bad_file_loads_nothing(run: Run, folder: Path) -> Non
 
 
 @pytest.mark.slow
-def test_ambiguous_input_is_rejected_naming_the_option(run: Run, tmp_path: Path) -> None:  # noqa: F811
-    run("install")
+def test_ambiguous_input_is_rejected_naming_the_option(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "bars.csv"
     file.write_text("symbol,market,timeframe,ts,close,source\nA,US,1d,01/02/2024,1,x\n")
     done = run("load", str(file))
@@ -84,8 +86,7 @@ def test_ambiguous_input_is_rejected_naming_the_option(run: Run, tmp_path: Path)
         assert run("load", str(file), *wrong).returncode == 2, wrong
 
 
-def test_dry_run_shows_the_column_mapping_and_writes_nothing(run: Run, folder: Path) -> None:  # noqa: F811
-    run("install")
+def test_dry_run_shows_the_column_mapping_and_writes_nothing(run: Run, folder: Path) -> None:
     shown = document(run("load", str(folder / "600999_akshare.csv"), *CN, "--dry-run", "--json"))
     (file,) = shown["files"]
     columns = {one["column"]: (one["from"], one["read_as"]) for one in file["columns"]}
@@ -98,8 +99,7 @@ def test_dry_run_shows_the_column_mapping_and_writes_nothing(run: Run, folder: P
 
 
 @pytest.mark.slow
-def test_rows_that_will_fail_a_checkpoint_are_reported(run: Run) -> None:  # noqa: F811
-    run("install")
+def test_rows_that_will_fail_a_checkpoint_are_reported(run: Run) -> None:
     done = run("load", str(SAMPLES / "qfq.csv"))
     assert done.returncode == 0
     assert "6 rows break the rule «open, high, low and close are above zero and finite» (lines 2, 4, 6" in done.stderr
@@ -107,8 +107,7 @@ def test_rows_that_will_fail_a_checkpoint_are_reported(run: Run) -> None:  # noq
 
 @pytest.mark.slow
 @covers("tiering/cli/output.py:note", "tiering/cli/output.py:print_error")
-def test_control_characters_in_headers_are_escaped(run: Run, tmp_path: Path) -> None:  # noqa: F811
-    run("install")
+def test_control_characters_in_headers_are_escaped(run: Run, tmp_path: Path) -> None:
     for number, text in enumerate(TEXTS.values()):
         name = text.replace('"', "'")[:80].strip() or "x"
         file = tmp_path / f"{number}.csv"

@@ -10,13 +10,18 @@ import sys
 import psycopg2
 import pytest
 
-from tests.support.setups.installation import Installation
+from tests.support.setups.few_datasets import install_datasets
 from tests.support.wait import wait_until
 from tiering.ingest.files.text import BLOCK_BYTES
 
 HEADER = b"symbol,market,timeframe,ts,close,source\n"
 PADDING = b"x" * 1_000
 ROWS = BLOCK_BYTES // 800
+
+
+@pytest.fixture
+def installation(fresh_settings, tmp_path):
+    return install_datasets(fresh_settings, tmp_path, "market_bars")
 
 
 def rows(first):
@@ -35,16 +40,16 @@ def outcome(process):
     return process.returncode, message
 
 
-def test_endless_line_is_refused_with_the_limit(fresh_settings, tmp_path):
-    installation = Installation.on(fresh_settings, tmp_path)
+@pytest.mark.slow
+def test_endless_line_is_refused_with_the_limit(installation, tmp_path):
     (tmp_path / "bars.csv.gz").write_bytes(gzip.compress(HEADER + b"x" * 40_000_000, 1))
     code, message = outcome(start(installation, "bars.csv.gz"))
     assert (code, "line 2 is longer than the limit of 32 MB" in message) == (1, True), message
 
 
 @pytest.mark.slow
-def test_refusals_in_the_middle_of_a_file(fresh_settings, tmp_path):
-    installation = Installation.on(fresh_settings, tmp_path)
+def test_refusals_in_the_middle_of_a_file(installation, tmp_path):
+    """A thread that Arrow leaves behind can abort the interpreter at its exit, which only a real process shows."""
     line = f"line {ROWS + 2}"
     faults = {
         f"{line}: expected 6 fields, found 2": b"A,US\n",
@@ -58,15 +63,19 @@ def test_refusals_in_the_middle_of_a_file(fresh_settings, tmp_path):
     for cause, fault in faults.items():
         packed = gzip.compress(HEADER + rows(0) + fault + rows(ROWS) * 4, 1)
         (tmp_path / "bars.csv.gz").write_bytes(packed if fault else packed[: len(packed) // 2])
-        code, message = outcome(start(installation, "bars.csv.gz"))
+        if cause.endswith(("found 2", "not a valid")):  # a refusal by Arrow's reader, and one while it is suspended
+            code, message = outcome(start(installation, "bars.csv.gz"))
+        else:
+            ran = installation.tiering("load", "bars.csv.gz")
+            code = ran.code
+            message = ran.err
         assert (code, cause in message) == (1, True), message
     assert installation.sql("SELECT count(*) FROM hot.market_bars") == [(0,)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("pack", [bytes, gzip.compress], ids=["raw", "parsed"])
-def test_ctrl_c_during_the_copy(fresh_settings, tmp_path, pack):
-    installation = Installation.on(fresh_settings, tmp_path)
+def test_ctrl_c_during_the_copy(installation, tmp_path, pack):
     (tmp_path / "bars").write_bytes(HEADER + b"A,US,1d,2024-01-05,1.5,x\n")
     installation.ok("load", "bars")
     (tmp_path / "bars").write_bytes(pack(HEADER + b"".join(rows(n * ROWS) for n in range(3))))

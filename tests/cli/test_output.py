@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from tests.support.commands import AT, Run, run  # noqa: F401 - a fixture
+from tests.support.commands import AT, Run
 from tests.text.outputs import terminal
 from tiering.cli import output
 from tiering.cli.table import format_value
@@ -71,7 +71,8 @@ def test_numbers_have_no_negative_zero_and_no_exponent() -> None:
     ]
 
 
-def test_commands_fit_the_terminal_and_read_well(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:  # noqa: F811
+@pytest.mark.slow
+def test_commands_fit_the_terminal_and_read_well(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     def check(line: str, *widths: int) -> None:
         for width in widths:
             monkeypatch.setenv("COLUMNS", str(width))

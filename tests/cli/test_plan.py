@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands import AT, Run, document, run  # noqa: F401 - a fixture
+from tests.support.commands import AT, Install, Run, document
 from tests.support.setups.table_dataset import POLICIES
 from tiering.model import Pin, Placement, Term, Transition
 from tiering.policy.parser import parse_policies
@@ -20,9 +20,9 @@ NOW = datetime.fromisoformat(AT)
 
 
 @pytest.fixture
-def seeded(run: Run) -> Run:  # noqa: F811
+def seeded(run: Run, install: Install) -> Run:
     """Run commands on a small dataset with rows due for every tier."""
-    assert run("install", "--at", AT).returncode == 0
+    install("market_bars")
     assert run("seed", "--symbols", "1", "--days", "1", "--at", AT).returncode == 0
     return run
 
@@ -59,8 +59,11 @@ def test_saved_plan_is_applied_once_and_rejected_if_altered(seeded: Run, tmp_pat
         (("--out", "nowhere/plan.json", "--at", AT), 1, "write plan"),
     ],
 )
-def test_invalid_plan_arguments_are_reported(seeded: Run, arguments: tuple[str, ...], code: int, message: str) -> None:
-    done = seeded("plan", *arguments)
+def test_invalid_plan_arguments_are_reported(
+    run: Run, install: Install, arguments: tuple[str, ...], code: int, message: str
+) -> None:
+    install("market_bars")
+    done = run("plan", *arguments)
     assert (done.returncode, message in done.stderr) == (code, True), done.stderr
 
 
@@ -88,11 +91,13 @@ def test_explain_shows_every_rule_and_the_placement_decision(seeded: Run, fresh_
     assert everything.count("verdict") == len(units)
 
 
-def test_explain_shows_why_a_state_table_never_moves(seeded: Run) -> None:
-    done = seeded("explain", "positions", "--json")
+@pytest.mark.slow
+def test_explain_shows_why_a_state_table_never_moves(run: Run, install: Install) -> None:
+    install("market_bars", "positions", "user_activity")
+    done = run("explain", "positions", "--json")
     assert done.returncode == 0, done.stderr
     (note,) = document(done)["notes"]
     assert note["code"] == "state_table"
     assert "it is backed up" in note["text"]
-    planned = document(seeded("plan", "--class", "user_data", "--at", AT, "--json"))
+    planned = document(run("plan", "--class", "user_data", "--at", AT, "--json"))
     assert [plan["dataset"] for plan in planned["plans"]] == ["user_activity"]

@@ -1,20 +1,23 @@
 """`tiering undo` and its runbook, unusual expiries, and the question that a future `--at` asks on a terminal."""
 
+import io
 import os
 import pty
 import sys
+from contextlib import redirect_stdout
 from datetime import UTC, datetime, timedelta
-from subprocess import PIPE, Popen
 
 import pytest
 
 from tests.runbooks.pages import Shell, follows
-from tests.support.setups.installation import NOW, Installation, days_ago
-from tests.support.setups.table_dataset import own_policies
+from tests.support.setups.few_datasets import install_datasets
+from tests.support.setups.installation import NOW, days_ago
+from tests.text.outputs import terminal
+from tiering.cli import commands as cli
+from tiering.context import open_current_stores
 from tiering.model.watched import Series
 from tiering.monitor.data import collect_data
 from tiering.monitor.plan.alerts import evaluate_rules, firing_keys
-from tiering.stores.opening import open_stores
 
 slow = pytest.mark.slow
 FAR = datetime(2200, 1, 1, tzinfo=UTC)
@@ -23,7 +26,12 @@ TYPO = ("overrides: {retention: 50y}", "overrides: {retention: 5y}")
 
 @pytest.fixture
 def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+    return install_datasets(fresh_settings, tmp_path, "market_bars", "index_bars")
+
+
+@pytest.fixture(scope="module")
+def empty_site(module_settings, tmp_path_factory):
+    return install_datasets(module_settings, tmp_path_factory.mktemp("undo"), "market_bars", "news")
 
 
 def warm_years(site, *years):
@@ -40,8 +48,8 @@ def trash_tables(site):
     return site.sql("SELECT count(*) FROM pg_tables WHERE schemaname = 'tier_trash'")[0][0]
 
 
-def alerts(settings):
-    with open_stores(settings, own_policies()) as stores:
+def alerts(site):
+    with site.entered(), open_current_stores() as stores:
         values = collect_data(stores, NOW).values
     assert Series("unusually_expired_units", "index_bars") in values
     return firing_keys(evaluate_rules({}, values, 0))
@@ -49,7 +57,7 @@ def alerts(settings):
 
 @slow
 @follows("undo", "Find the move", "Undo one move", "An unusual expiry")
-def test_the_runbook(site, fresh_settings):
+def test_the_runbook(site):
     day, shell = datetime(2024, 1, 5, tzinfo=UTC), Shell(site.directory)
     for at in (day, NOW):
         site.add_bars(at, 10)
@@ -71,11 +79,11 @@ def test_the_runbook(site, fresh_settings):
     for mistaken in (True, False):
         site.set_policy(TYPO)
         assert "50y to 5y" in expire(site)["warnings"][0]
-        assert alerts(fresh_settings) == [("UnusualExpiry", "index_bars")]
+        assert alerts(site) == [("UnusualExpiry", "index_bars")]
         if mistaken:
             site.set_policy()
         shell.follow("undo", "An unusual expiry", only="--expired" if mistaken else "--accept")
-        assert (site.count("index_bars"), alerts(fresh_settings)) == (20 if mistaken else 10, [])
+        assert (site.count("index_bars"), alerts(site)) == (20 if mistaken else 10, [])
     site.ok("sweep", "--at", FAR)
     assert trash_tables(site) == 0
     shell.inline("undo", "Verification", "tiering explain market_bars market_bars/2024-01-05")
@@ -104,7 +112,8 @@ def test_small_expiries_add_up_and_a_held_unit_returns_against_the_policy(site):
 
 
 @slow
-def test_since_undoes_every_later_move_and_erased_rows_do_not_return(site):
+def test_since_undoes_every_later_move_and_erased_rows_do_not_return(fresh_settings, tmp_path):
+    site = install_datasets(fresh_settings, tmp_path, "social_posts")
     posts = [{"_id": n, "publish_time": days_ago(200), "author": {"user_id": f"user-{n % 2}"}} for n in range(10)]
     extra = {"platform": "x", "message_id": "m", "symbol": "AAPL"}
     with site.mongo() as database:
@@ -136,25 +145,23 @@ def test_since_undoes_every_later_move_and_erased_rows_do_not_return(site):
         ["news", "--since", ""],
     ],
 )
-@slow
-def test_bad_arguments_are_refused(site, words):
-    assert site.tiering("undo", *words).code == 2
+def test_bad_arguments_are_refused(empty_site, words):
+    assert empty_site.tiering("undo", *words).code == 2
 
 
 def on_terminal(site, answer, *words):
     """Run the command with a terminal as stdin and stderr; return its exit code, its stdout and the terminal's text."""
     ours, theirs = pty.openpty()
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("TIERING_")}
-    command = [sys.executable, "-m", "tiering.cli", *words, "--at", FAR.isoformat(), "--json"]
-    with Popen(command, cwd=site.directory, env=variables, stdin=theirs, stderr=theirs, stdout=PIPE) as process:
-        os.close(theirs)
-        os.write(ours, answer)
-        shown = b""
-        with open(ours, "rb", buffering=0) as terminal, pytest.raises(OSError, match="Input/output"):  # noqa: PT012
-            while part := terminal.read(4096):
-                shown += part
-        printed = process.stdout.read()
-    return process.returncode, printed, shown.decode()
+    os.write(ours, answer)
+    printed = io.StringIO()
+    stdin = sys.stdin
+    try:
+        with open(theirs) as sys.stdin, terminal() as written, redirect_stdout(printed), site.entered():
+            code = cli.run([*words, "--at", FAR.isoformat(), "--json"])
+    finally:
+        sys.stdin = stdin
+        os.close(ours)
+    return code, printed.getvalue().encode(), b"".join(written).decode()
 
 
 @slow

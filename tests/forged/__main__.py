@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import argparse
 import ctypes
 import gc
 import json
 import multiprocessing
 import random
 import resource
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -58,23 +58,23 @@ def attempt(kind: Kind, number: int, chance: random.Random) -> dict[str, object]
     return {"forge": forge.__name__, "outcome": outcome, "seconds": seconds, "bytes": peak_bytes(), "size": len(data)}
 
 
-def read_kind(name: str, make: Callable[[], Kind]) -> None:
+def read_kind(name: str, make: Callable[[], Kind], count: int) -> None:
     """Read the real one, then the forgeries; print a line of JSON for each."""
     kind, chance = make(), random.Random(f"{SEED} {name}")
     kind.read(kind.real)
     gc.collect()
     gc.freeze()  # what is imported, by this kind too, need not be looked through again for each forgery
-    for number in range(COUNT):
+    for number in range(count):
         print(json.dumps({"kind": name, "number": number} | attempt(kind, number, chance)), flush=True)
 
 
-def main(names: list[str]) -> None:
+def main(names: list[str], count: int) -> None:
     """Read the forgeries of the kinds with these names; none: of every kind."""
     with tempfile.TemporaryDirectory(prefix="tiering-forged-") as place:
         for name, make in kinds(Path(place)).items():
             if not names or name in names:
                 # A process for each: none has the memory of another, nor ends with it.
-                child = multiprocessing.get_context("fork").Process(target=read_kind, args=(name, make))
+                child = multiprocessing.get_context("fork").Process(target=read_kind, args=(name, make, count))
                 child.start()
                 child.join()
 
@@ -82,4 +82,9 @@ def main(names: list[str]) -> None:
 if __name__ == "__main__":
     # A guard for the machine. What counts is the memory that is resident, which includes all that is imported.
     resource.setrlimit(resource.RLIMIT_AS, (_GUARD_BYTES, _GUARD_BYTES))
-    main(sys.argv[1:])
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("kinds", nargs="*")
+    parser.add_argument("--count", type=int, default=COUNT, help="forgeries of each kind")
+    options = parser.parse_args()
+    gc.freeze()  # or each child would look through the imports, and copy their pages
+    main(options.kinds, options.count)

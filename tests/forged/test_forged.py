@@ -1,4 +1,4 @@
-"""Forty forged objects of each stored kind are refused by the project's own errors, in bounded memory and time."""
+"""Forged objects of each stored kind are refused by the project's own errors, in bounded memory and time."""
 
 from __future__ import annotations
 
@@ -17,12 +17,15 @@ from tests.forged import forgery
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
+COUNT = 18
+"""Each way to forge a kind, at least three times. `python -m tests.forged` tries more."""
 
 
 @pytest.fixture(scope="module")
 def attempts() -> dict[str, list[dict[str, Any]]]:
     """Read all forgeries in one child, which prints what became of each; a crash ends it, and the rest is missing."""
-    child = subprocess.run([sys.executable, "-m", "tests.forged"], cwd=ROOT, capture_output=True, text=True)
+    command = [sys.executable, "-m", "tests.forged", "--count", str(COUNT)]
+    child = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     print(child.stderr[-4000:])
     found = defaultdict(list)
     for line in child.stdout.splitlines():
@@ -34,7 +37,7 @@ def attempts() -> dict[str, list[dict[str, Any]]]:
 @pytest.mark.parametrize("kind", forged.kinds(Path()))
 def test_every_forgery_is_refused(kind: str, attempts: dict[str, list[dict[str, Any]]]) -> None:
     read = attempts[kind]
-    assert len(read) == forged.COUNT, f"seed {forgery.SEED}: it ended after {len(read)}"
+    assert len(read) == COUNT, f"seed {forgery.SEED}: it ended after {len(read)}"
     assert not [one for one in read if one["outcome"] != "refused"], f"seed {forgery.SEED}"
     assert not [one for one in read if one["bytes"] > forged.MEMORY_MAX], "resident memory, imports included"
     assert not [one for one in read if one["seconds"] > forged.SECONDS_MAX], "processor seconds"

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from contextlib import chdir, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.support.setups.table_dataset import POLICIES
+from tests.support.setups.installation import SHIPPED
+from tiering.cli import commands as cli
 from tiering.cli.main import main
 from tiering.settings import Settings
 
 AT = "2024-06-20T12:00Z"
+Install = Callable[..., None]
 Run = Callable[..., "subprocess.CompletedProcess[str]"]
 
 
@@ -32,9 +36,30 @@ def environment(settings: Settings) -> dict[str, str]:
         "TIERING_S3_SECRET_KEY": settings.s3_secret_key.get_secret_value(),
         "TIERING_LAKE_BUCKET": settings.lake_bucket,
         "TIERING_FILES_BUCKET": settings.files_bucket,
-        "TIERING_POLICIES": str(POLICIES),
-        "PYTHONPATH": str(POLICIES.parents[1]),
+        "TIERING_POLICIES": str(SHIPPED),
+        "PYTHONPATH": str(SHIPPED.parents[1]),
     }
+
+
+def run_in_process(
+    variables: Mapping[str, str], directory: Path | str, *words: str
+) -> subprocess.CompletedProcess[str]:
+    """Run a command with exactly these variables, without the seconds that a new process spends on imports."""
+    out = io.StringIO()
+    err = io.StringIO()
+    before = dict(os.environ)
+    _set_environment(variables)
+    try:
+        with chdir(directory), redirect_stdout(out), redirect_stderr(err):
+            code = cli.run(words)
+    finally:
+        _set_environment(before)
+    return subprocess.CompletedProcess(words, code, out.getvalue(), err.getvalue())
+
+
+def _set_environment(variables: Mapping[str, str]) -> None:
+    os.environ.clear()
+    os.environ.update(variables)
 
 
 @pytest.fixture

@@ -52,11 +52,13 @@ def covers(*outputs: str) -> Callable[[Callable[..., None]], Callable[..., None]
     def decorate(test: Callable[..., None]) -> Callable[..., None]:
         @functools.wraps(test)
         def watched(*arguments: Any, **named: Any) -> None:
-            ran = set[str]()
+            missing = {str(ROOT / name) for name in outputs}
 
             def note(frame: Any, event: str, _: object) -> None:
                 if event == "call":
-                    ran.add(f"{frame.f_code.co_filename}:{frame.f_code.co_name}")
+                    missing.discard(f"{frame.f_code.co_filename}:{frame.f_code.co_name}")
+                    if not missing:
+                        sys.setprofile(None)  # it makes the test several times slower
 
             threading.setprofile(note)
             sys.setprofile(note)
@@ -65,7 +67,6 @@ def covers(*outputs: str) -> Callable[[Callable[..., None]], Callable[..., None]
             finally:
                 sys.setprofile(None)
                 threading.setprofile(None)  # type: ignore[arg-type]
-            missing = [name for name in outputs if str(ROOT / name) not in ran]
             assert not missing, f"nothing went through {missing}"
 
         return watched

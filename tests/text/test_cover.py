@@ -52,11 +52,18 @@ EXCUSED = {
 }
 
 
+def last_name(node: ast.AST) -> str:
+    """Return `c` for the expression `a.b.c` or `c`."""
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""
+
+
 def outputs(source: Source) -> Iterator[str]:
     """List the functions that output text, as `path:function`."""
     for node in source.nodes:
-        text = ast.unparse(node) if isinstance(node, ast.Name | ast.Attribute) else ""
-        if {text.rpartition(".")[2], ".".join(text.split(".")[-2:])} & MOUTHS:
+        name = last_name(node)
+        if name in MOUTHS or (isinstance(node, ast.Attribute) and f"{last_name(node.value)}.{name}" in MOUTHS):
             yield f"{source.path}:{source.function_at(node.lineno)}"
 
 
@@ -71,7 +78,8 @@ def covered(source: Source) -> Iterator[str]:
 @pytest.mark.slow
 def test_every_output_is_tried_with_difficult_text() -> None:
     found = {place for source in sources() if not source.within(*OWN_WORDS) for place in outputs(source)}
-    tried = {place for source in sources() if source.within("tests") for place in covered(source)}
+    tests = [source for source in sources() if source.within("tests") and "@covers(" in source.text]
+    tried = {place for source in tests for place in covered(source)}
     untried = sorted(found - tried - EXCUSED.keys())
     assert not untried, "send tests.support.difficult.TEXTS through each, in a test that says @covers(place)"
     assert not EXCUSED.keys() - found, "these put nothing out any more"
