@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -78,7 +76,7 @@ def store_before_backups(life: CommandRecorder) -> dict[str, Any]:
 
 def store(life: CommandRecorder) -> dict[str, Any]:
     """Create the rest. The drill needs the backups and a running WAL archiver."""
-    subprocess.run([sys.executable, "-c", DEPLOY_PRELOAD_MODEL], check=True)
+    exec(DEPLOY_PRELOAD_MODEL, {})
     life.must("alerts silence StorageFills --reason upgrade")
     life.must("scale apply")
     return {"recovery": drill(life, "drill.json")} | inspect(life)

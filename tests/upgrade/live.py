@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import csv
+import gc
 import json
 import os
 import shutil
@@ -30,6 +31,7 @@ from typing import Any
 
 import features  # this file runs as a script, so its siblings are top-level modules
 import psycopg2
+from dotenv import dotenv_values
 from offered import call, entry_point
 
 AT = ("--at", "2024-06-20T12:00Z")
@@ -103,15 +105,25 @@ class CommandRecorder:
         return found
 
 
+def database_url() -> str:
+    return str(dotenv_values(".env")["TIERING_WARM_PG_URL"])
+
+
+def make_logins_cheap() -> None:
+    """As in tests/support/logins.py, which cannot be imported beside a release's code."""
+    with closing(psycopg2.connect(database_url())) as connection, connection, connection.cursor() as cursor:
+        cursor.execute("SET scram_iterations = 1")
+        cursor.execute("ALTER ROLE CURRENT_USER PASSWORD %s", (connection.info.password,))
+
+
 def views() -> dict[str, list[str]]:
     """List the columns of every view in the `live` schema, and the arguments of its functions."""
-    (url,) = (line.partition("=")[2] for line in Path(".env").read_text().splitlines() if "WARM_PG_URL" in line)
     statement = """
         SELECT table_name, array_agg(column_name::text || ' ' || data_type ORDER BY ordinal_position)
         FROM information_schema.columns WHERE table_schema = 'live' GROUP BY 1
         UNION ALL SELECT proname || '()', ARRAY[pg_get_function_arguments(oid)]
         FROM pg_proc WHERE pronamespace = 'live'::regnamespace"""
-    with closing(psycopg2.connect(url)) as connection, connection.cursor() as cursor:
+    with closing(psycopg2.connect(database_url())) as connection, connection.cursor() as cursor:
         cursor.execute(statement)
         return dict(cursor.fetchall())
 
@@ -122,6 +134,7 @@ def live(life: CommandRecorder) -> dict[str, Any]:
     (life.directory / "application").mkdir()
     (life.directory / "application" / "weights.bin").write_bytes(bytes(range(256)) * 100)
     life.must("stack up")
+    make_logins_cheap()
     with (life.directory / ".env").open("a", encoding="utf-8") as file:
         file.write("TIERING_APP_DATA_DIR=application\n")
     life.must("install", *AT)
@@ -183,7 +196,7 @@ def look(life: CommandRecorder) -> dict[str, Any]:
     life.run("run hot-to-warm --dataset market_bars", *AT)
     found["features"] = features.reopen(life) if before["features"] else {}
     life.load(BAD_DAY, LATE_HOUR)  # these write, and run here only so that the keys of their output are compared
-    life.must("seed --symbols 2 --days 1", *AT)
+    life.must("seed --symbols 2 --days 1 --class audit_logs", *AT)
     life.must(f"hold place market_bars/{BAD_DAY} --reason upgrade")
     life.must("backup configuration --kind full --no-prove")
     life.run("fsck", *AT)
@@ -240,6 +253,7 @@ async def recover() -> dict[str, Any]:
 
 def main() -> None:
     what, project, directory = sys.argv[1], *(Path(name).resolve() for name in sys.argv[2:4])
+    gc.set_threshold(50_000, 20, 20)  # otherwise imports take a tenth longer
     sys.path[0] = str(project)
     os.chdir(directory)
     life = CommandRecorder(project, directory)

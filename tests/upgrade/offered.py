@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import copy
 import dis
+import gc
 import importlib
 import inspect
 import io
@@ -436,6 +437,8 @@ def as_text(offer: Offer) -> str:
 
 
 if __name__ == "__main__":
+    gc.disable()  # nearly all objects come from imports, and stay
     chosen = Path(sys.argv[1] if len(sys.argv) > 1 else ".").resolve()
     sys.path[0] = str(chosen)
     sys.stdout.write(as_text(offered(chosen)))
+    gc.freeze()

@@ -10,8 +10,6 @@ import pytest
 from tests.upgrade.compare import gone, lost
 from tests.upgrade.releases import PROJECT, RELEASES, offered_by, read_record
 
-pytestmark = pytest.mark.slow
-
 RECORD = read_record("offered", RELEASES[-1])
 CODE = ("tiering", "tasks", "flows", "deployments", "Makefile", "prefect.yaml", "pyproject.toml")
 
@@ -77,6 +75,7 @@ def problems(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     return list(gone(RECORD, offered_by(copy)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", RENAMED)
 def test_a_rename_is_reported_with_its_users(problems: list[str], kind: str) -> None:
     found = [problem for problem in problems if problem.startswith(RENAMED[kind][2])]

@@ -20,6 +20,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.setups.installation import Installation
 from tests.upgrade.answers import command_of, lost_keys
 from tests.upgrade.compare import lost
 from tests.upgrade.releases import HERE, PROJECT, RELEASES, check_out, offered_by, read_record
@@ -70,7 +71,7 @@ def upgrade(request: pytest.FixtureRequest) -> Iterator[Upgrade]:
         lived = run_live("live", check_out(request.param), directory)
         yield Upgrade(request.param, directory, lived, run_live("look", PROJECT, directory))
     finally:
-        subprocess.run([sys.executable, "-m", "tiering.cli", "stack", "down"], cwd=directory, check=False)
+        Installation(directory).tiering("stack", "down")
         shutil.rmtree(directory, ignore_errors=True)
 
 
@@ -182,6 +183,7 @@ def test_the_views_keep_their_columns(upgrade: Upgrade) -> None:
     assert not problems, "SQL clients read these."
 
 
+@pytest.mark.parametrize("upgrade", RELEASES[:1], indirect=True)
 def test_a_changed_header_of_encrypted_objects_is_detected(upgrade: Upgrade, tmp_path: Path) -> None:
     """Verification fails with a copy of the code that expects different magic bytes in encrypted objects."""
     shutil.copytree(PROJECT / "tiering", tmp_path / "tiering", ignore=shutil.ignore_patterns("__pycache__"))

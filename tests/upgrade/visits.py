@@ -7,6 +7,13 @@ import sys
 from tests.support.setups.installation import Installation
 from tests.upgrade.releases import check_out
 
+MOVE = """
+from tiering.cli.main import run
+assert run("init visits --after 6mo --out deployments/policies.yaml".split()) == 0
+assert run(["install"]) == 0
+assert run("run warm-to-cold --at 2022-01-16T00:00Z".split()) == 0
+"""
+
 
 def move_with_release(settings, directory, table):
     site = Installation.configured(settings, directory)
@@ -14,12 +21,6 @@ def move_with_release(settings, directory, table):
     site.sql(table)
     release = check_out("554dd816")
     with site.entered():
-        for words in (
-            "init visits --after 6mo --out deployments/policies.yaml",
-            "install",
-            "run warm-to-cold --at 2022-01-16T00:00Z",
-        ):
-            command = [sys.executable, "-P", "-m", "tiering.cli", *words.split()]
-            subprocess.run(command, env={**os.environ, "PYTHONPATH": str(release)}, check=True)
+        subprocess.run([sys.executable, "-P", "-c", MOVE], env={**os.environ, "PYTHONPATH": str(release)}, check=True)
     site.ok("install")
     return site
