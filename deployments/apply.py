@@ -230,7 +230,7 @@ def former_limits() -> list[str]:
     return [f"tiering-{dataset.name}" for dataset in load_policies(configured_policies()).datasets]
 
 
-def main() -> int:
+def main(arguments: Sequence[str] | None = None) -> int:
     """Apply everything, and print the number of changed deployments as the last line."""
     parser = argparse.ArgumentParser(prog="python -m deployments.apply", description=__doc__)
     parser.add_argument("project", type=Path)
@@ -246,7 +246,7 @@ def main() -> int:
     parser.add_argument(
         "--reset", action="append", default=[], metavar="NAME", help="discard this deployment's edits; '*' for all"
     )
-    options = parser.parse_args()
+    options = parser.parse_args(arguments)
     os.chdir(options.project)
     try:
         with closing(require_prefect_server()) as server:

@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+import psutil
+
 from deployments.external import (
     BACKUP_WORKER,
     UI_PATH,
@@ -27,7 +29,7 @@ from deployments.external import (
 from deployments.external import SERVER as SERVER
 from deployments.external import WORKER as WORKER
 from deployments.ownership import DEFAULT_POOL, choose_pool, is_our_pool
-from deployments.runtime import backup_queue, monitor_settings
+from deployments.runtime import backup_queue, engine, monitor_settings
 from deployments.runtime.detached_gateway import detach_gateway, replacing_detached_gateway, stop_detached_gateway
 from deployments.runtime.monitor_settings import MONITOR as MONITOR
 from deployments.runtime.monitor_settings import monitor_url as monitor_url
@@ -56,6 +58,7 @@ from tiering.embedded.processes import (
     stop_process,
     wait_ready,
 )
+from tiering.embedded.progress import WaitProgress
 from tiering.embedded.restored import require_restored
 from tiering.embedded.scratch.directories import configured_scratch_dir, remove_abandoned
 from tiering.embedded.stack import Report, ignore_report
@@ -160,7 +163,7 @@ def _start_platform(stack_dir: Path, project: Path, report: Report, guarded: boo
     services = [name for name in services if _service_has_work(stack, name)]
     if not any(env.get("TIERING_GATEWAY_LISTEN") for env in read_variables(project / ".env")):
         services = [name for name in services if name != "gateway"]
-    _start_fork_server(stack, project, services, report)  # it preloads while the deployments are applied
+    _start_fork_server(stack, project, services, report)
     if MONITOR in services:
         _write_address(stack, project / ".env", given, "TIERING_MONITOR_EXTERNAL_URL", monitor_url(stack.directory))
     if external is None:
@@ -360,11 +363,27 @@ def _start_server(stack: Stack, report: Report) -> None:
 def _apply_deployments(stack: Stack, project: Path, report: Report, options: Collection[str] = ()) -> None:
     """Run `deployments.apply` in a process that has this stack's Prefect settings."""
     report("deployments", "applying")
-    command = launch.command_of("deployments.apply", str(project), *options)
+    if _has_our_fork_server(stack):  # it has already imported Prefect and the flows, which is most of the work
+        command = launch.command_of("deployments.engine", engine.APPLY, str(project), *options)
+    else:
+        command = launch.command_of("deployments.apply", str(project), *options)
     environment = _child_environment(stack, project)
     output = run_tool(ServerCommand("deployments", command, _log_path(stack, "deployments"), environment, project))
     for line in output.strip().splitlines():  # the user's edits, what is not deployed, and the number of changes
         report("deployments", line)
+
+
+def _has_our_fork_server(stack: Stack) -> bool:
+    """Return whether the fork server imports the same files as this process. Otherwise it would deploy other code."""
+    process = stack.state.process(FORK_SERVER)
+    if process is None or not is_running(process):
+        return False
+    command = launch.command_of("deployments.resident")
+    with contextlib.suppress(psutil.Error):
+        server = psutil.Process(process.pid)
+        has_our_path = server.environ().get("PYTHONPATH") == inherited_environment().get("PYTHONPATH")
+        return bool(has_our_path and server.cmdline()[: len(command)] == command)
+    return False
 
 
 def _start_worker(stack: Stack, project: Path, report: Report, *, has_monitor: bool, name: str = WORKER) -> None:
@@ -410,7 +429,12 @@ def _start_fork_server(stack: Stack, project: Path, services: Collection[str], r
         **unless_set(project, {"TIERING_MONITOR_FILE": str(stack.directory / "monitor.npz"), **_monitor_login(stack)}),
         "TIERING_STACK_DIR": str(stack.directory),
     }
+    socket_file = prefect_home / engine.SOCKET
+    socket_file.unlink(missing_ok=True)
     _spawn(stack, FORK_SERVER, arguments, project, environment)
+    if engine.has_fork_server():  # a launcher that finds no socket repeats the imports
+        progress = WaitProgress(partial(stack.state.pids, [FORK_SERVER]))
+        progress.wait(lambda: socket_file.exists() or not is_running(stack.state.process(FORK_SERVER)))
     report(FORK_SERVER, f"up, with {', '.join(services) or 'no services'}")
 
 

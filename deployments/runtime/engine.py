@@ -1,6 +1,7 @@
 """The work pool's command, `python -m deployments.engine`: runs one flow run, which dies with its worker.
 
 With arguments, it runs Prefect's CLI instead. The worker is started this way, because it needs the same imports.
+So does `deployments.apply`, which runs if the first argument is `--apply`.
 
 A flow run spends three quarters of its CPU time on imports. This launcher therefore sends its environment, directory
 and streams to the fork server (`forks`), forwards signals, and exits as the run does. If the fork server is disabled
@@ -25,6 +26,7 @@ from typing import NoReturn
 from tiering.launch import command_of
 
 SOCKET = "engine.sock"
+APPLY = "--apply"
 ACCEPTED = b"\x01"
 """The fork server's reply if it takes the run. After any other reply, or a disconnect, the run executes here."""
 SILENCE_SECONDS_MAX = 60.0
@@ -53,7 +55,10 @@ def main() -> None:
         if prefect_home and not arguments:
             warn_slow_start_once(prefect_home)
     if arguments:
-        command = command_of("prefect", *arguments)
+        if arguments[0] == APPLY:
+            command = command_of("deployments.apply", *arguments[1:])
+        else:
+            command = command_of("prefect", *arguments)
         os.execv(command[0], command)
     watch_parent(os.getppid(), signal.SIGKILL)
     run_flow(os.environ["PREFECT__FLOW_RUN_ID"])

@@ -27,7 +27,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from deployments.runtime.engine import ACCEPTED, SOCKET, run_flow
+from deployments.runtime.engine import ACCEPTED, APPLY, SOCKET, run_flow
 from deployments.runtime.memory import release_memory
 from deployments.runtime.prefect_cli import run_prefect
 from tiering.launch import PLACES, PROJECT
@@ -179,7 +179,7 @@ def _wait_for_run(connection: socket.socket, run: int) -> int:
 
 
 def _run_request(keeper: int, request: Mapping[str, Any], streams: list[int]) -> int:
-    """Take over the request's streams and environment, and run Prefect's engine or CLI. Dies with the keeper."""
+    """Adopt the request's streams and environment, and run a flow, Prefect's CLI or a deploy. Dies with the keeper."""
     environment: Mapping[str, str] = request["environment"]
     exit_with_parent(keeper, signal.SIGKILL)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -197,6 +197,10 @@ def _run_request(keeper: int, request: Mapping[str, Any], streams: list[int]) ->
         prefect.context.refresh_global_settings_context()
         if has_other_logging:  # takes a tenth of a short run's CPU time
             setup_logging()
+    if request["arguments"][:1] == [APPLY]:
+        from deployments import apply
+
+        return apply.main(request["arguments"][1:])
     if request["arguments"]:
         run_prefect(request["arguments"])
     else:
