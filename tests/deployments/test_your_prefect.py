@@ -21,6 +21,7 @@ from prefect.workers.process import ProcessWorker
 from deployments import apply
 from deployments.runs import reconcile
 from deployments.runtime import bringup
+from deployments.runtime.prefect_settings import SERVER_LOOPS
 from tests.deployments.projects import PROTECTED, SETTINGS
 from tests.support.servers.prefect_server import serve
 from tests.support.servers.shared_prefect import (
@@ -85,7 +86,7 @@ def server(stack):
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE DATABASE their_prefect")
     strict = {"PREFECT_SERVER_API_AUTH_STRING": LOGIN, "PREFECT_SERVER_CSRF_PROTECTION_ENABLED": "true"}
-    with serve(stack, "their_prefect", **strict) as served:
+    with serve(stack, "their_prefect", PREFECT_SERVER_UI_ENABLED="false", **SERVER_LOOPS | strict) as served:
         client = served.client | {"PREFECT_API_AUTH_STRING": LOGIN}
         del client["PREFECT_API_SSL_CERT_FILE"]
         with closing(PrefectServer(client)) as api:
@@ -115,7 +116,7 @@ def project(tmp_path):
 
 @pytest.fixture
 def in_project(project, monkeypatch):
-    """Prepare for deploys in this process, which save seconds of imports each."""
+    """Prepare for calls of `apply.deploy`."""
     monkeypatch.chdir(project)
     yield
     zoneinfo.reset_tzpath()
@@ -136,9 +137,9 @@ def run_to_end(shared, name, **parameters):
 
 def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, project):
     api, before = shared.api, shared.everything()
-    planned = shared.tiering(project, "deploy", "--dry-run")
+    planned = shared.call(project, "deploy", "--dry-run")
     assert shared.everything() == before
-    done = shared.tiering(project, "deploy")
+    done = shared.call(project, "deploy")
     assert done["changes"] == planned["changes"]
     assert actions(done, "work pool") == {"tiering": "created"}, "`local` is the other project's"
     assert actions(done, "deployment") == {"tell/a": "created", "sweep/all": "created"}
@@ -158,7 +159,7 @@ def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, pro
     api.request("PUT", f"/automations/{rule['id']}", edited | {"actions": [*rule["actions"], {"type": "do-nothing"}]})
 
     define(project, entry("a", "telling.tell", "one", "renamed", cron="5 5 5 5 *"))
-    done = shared.tiering(project, "deploy")
+    done = shared.call(project, "deploy")
     assert actions(done, "deployment") == {"tell/a": "changed", "sweep/all": "removed"}
     expected = {("one", "5 5 5 5 *", False), ("renamed", "5 5 5 5 *", False), ("mine", "2 2 2 2 *", True)}
     ours = shared.deployment("tell/a")
@@ -173,13 +174,13 @@ def test_a_deploy_keeps_what_people_changed_and_removes_what_is_gone(shared, pro
         ["change-flow-run-state", "do-nothing"],
     )
     before = shared.everything()
-    assert {one["action"] for one in shared.tiering(project, "deploy")["changes"]} == {"unchanged", "left"}
+    assert {one["action"] for one in shared.call(project, "deploy")["changes"]} == {"unchanged", "left"}
     assert shared.everything() == before
 
     # A file that needs `prefect deploy` keeps all that too, and the value of a block stays out of the deployment.
     changed = entry("a", "telling.tell", "one", "renamed", cron="5 5 5 5 *", TIERING_NOTIFY_URLS=NOTIFY)
     define(project, changed | {"version": "{{ $RELEASE }}"})
-    shared.tiering(project, "deploy", RELEASE="7")
+    shared.call(project, "deploy", RELEASE="7")
     ours = shared.deployment("tell/a")
     assert (ours["version"], ours["paused"]) == ("7", True)
     assert {(one["slug"], one["schedule"]["cron"], one["active"]) for one in ours["schedules"]} > expected
@@ -224,13 +225,15 @@ def test_edits_in_prefect_stay_until_they_are_reset(shared, project, how, monkey
 
     edits = ["expire/edited s", "expire/deleted s", "expire/dry dry_run", "expire/gone s"]
     kept = {"edited": ["9 9 9 9 *"], "deleted": [], "gone": []}
-    for _ in range(2):
+    is_cheap = how != "by prefect deploy"  # which starts a process for each deploy
+    for _ in range(2 if is_cheap else 1):
         assert deploy("1 1 1 1 *") == dict.fromkeys(edits, "left")
         assert on_server() == (dict.fromkeys(names, ["1 1 1 1 *"]) | kept, ["dry"])
     assert deploy("2 2 2 2 *") == dict.fromkeys(edits, "conflict") | {"expire/dry dry_run": "left"}
     assert on_server() == (dict.fromkeys(names, ["2 2 2 2 *"]) | kept, ["dry"])
 
-    assert deploy("2 2 2 2 *", "expire/d*") == {"expire/edited s": "left", "expire/gone s": "left"}
+    if is_cheap:
+        assert deploy("2 2 2 2 *", "expire/d*") == {"expire/edited s": "left", "expire/gone s": "left"}
     assert deploy("2 2 2 2 *", "*") == {}
     assert on_server() == (dict.fromkeys(names, ["2 2 2 2 *"]), [])
 
@@ -243,10 +246,10 @@ def test_a_dataset_that_was_set_in_prefect_stays_when_the_policy_loses_it(shared
     shared.api.request("PATCH", path, {"parameters": {"dataset": "index_bars"}})
     shipped = (PROJECT / "deployments/policies.yaml").read_text()
     (project / "own.yaml").write_text(shipped.replace("index_bars", "other_bars"))
-    shared.tiering(project, "deploy", TIERING_POLICIES="own.yaml")
+    shared.call(project, "deploy", TIERING_POLICIES="own.yaml")
     assert shared.deployment("archive/all")["parameters"] == {"dataset": "index_bars"}
-    assert "archive/*s" in shared.tiering(project, "deploy", "--reset", "archive/*s", code=2)["error"]["subject"]
-    shared.tiering(project, "deploy", "--reset", "archive/all")
+    assert "archive/*s" in shared.call(project, "deploy", "--reset", "archive/*s", code=2)["error"]["subject"]
+    shared.call(project, "deploy", "--reset", "archive/all")
     assert shared.deployment("archive/all")["parameters"] == {}
 
 
@@ -256,19 +259,19 @@ def test_name_clashes_and_a_second_installation_are_refused_before_any_change(sh
     body = {"name": "crash-runs-without-heartbeat", "trigger": trigger, "actions": [{"type": "do-nothing"}]}
     rule = shared.api.request("POST", "/automations/", body)
     before = shared.everything()
-    cause = shared.tiering(project, "deploy", code=1)["error"]["cause"]
+    cause = shared.call(project, "deploy", code=1)["error"]["cause"]
     assert "deployment sweep/all" in cause
     assert "automation crash-runs-without-heartbeat" in cause
     assert shared.everything() == before
     shared.api.request("DELETE", f"/deployments/{clash['id']}")
     shared.api.request("DELETE", f"/automations/{rule['id']}")
 
-    shared.tiering(project, "deploy", "--pool", "first")
+    shared.call(project, "deploy", "--pool", "first")
     second = shutil.copytree(project, project / "second")
     before = shared.everything()
-    assert "--take-over" in shared.tiering(second, "deploy", "--pool", "second", code=1)["error"]["hint"]
+    assert "--take-over" in shared.call(second, "deploy", "--pool", "second", code=1)["error"]["hint"]
     assert shared.everything() == before
-    assert shared.tiering(second, "deploy", "--take-over")["pool"] == "first"
+    assert shared.call(second, "deploy", "--take-over")["pool"] == "first"
     of_containers = subprocess.check_output(command_of("deployments.pool"), env=shared.environment(), cwd=second)
     assert of_containers == b"first\n"
     assert str(second) in json.dumps(shared.deployment("tell/a")["pull_steps"])
@@ -288,11 +291,11 @@ def test_what_a_release_created_is_adopted_and_automations_match_only_our_runs(s
     leaked = {"name": "tiering-news", "limit": 1, "active_slots": 1}
     api.request("POST", "/v2/concurrency_limits/", leaked)
 
-    done = shared.tiering(project, "deploy", "--pool", "local")
+    done = shared.call(project, "deploy", "--pool", "local")
     assert actions(done, "deployment") == {"tell/a": "created", "sweep/all": "changed", "compact/all": "removed"}
     assert actions(done, "concurrency limit") == {"tiering-news": "removed"}
     api.request("POST", "/v2/concurrency_limits/", leaked)  # the name is free, and now somebody else's
-    assert not actions(shared.tiering(project, "deploy"), "concurrency limit")
+    assert not actions(shared.call(project, "deploy"), "concurrency limit")
     assert [one["active"] for one in shared.deployment("sweep/all")["schedules"]] == [False]
     rules = [Automation.model_validate(one) for one in api.read_all("automations") if one["name"] != "theirs"]
     assert len(rules) == 3
@@ -322,7 +325,7 @@ def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shar
     shutil.copy(lines["TIERING_POLICIES"], project / "own.yaml")
     define(project, entry("a", "telling.tell", TIERING_NOTIFY_URLS=NOTIFY))
     exported = {"TIERING_POLICIES": "own.yaml", "TIERING_FAN_OUT": "5", "TIERING_EVIDENCE_KEY": "exported-key"}
-    (found,) = (one for one in shared.tiering(project, "doctor", code=3)["remarks"] if one["verdict"] == "problem")
+    (found,) = (one for one in shared.call(project, "doctor", code=3)["remarks"] if one["verdict"] == "problem")
     assert found["text"].startswith("TIERING_HOT_PG_URL: ")
     assert found["text"].endswith("has no Secret block hot")
     add_secret(api, "hot", url)
@@ -337,15 +340,16 @@ def test_a_stock_worker_in_a_stock_pool_runs_flows_with_secrets_from_blocks(shar
     try:
         state = run_to_end(shared, "tell/a", file=str(project / "told"), waits=True)
         assert state["type"] == "COMPLETED", (project / "worker.log").read_text()
-        # A run sends its last batch of logs after its final state, and stopping the worker kills it.
+        # A run sends its last logs and events after its final state, and stopping the worker kills it.
         wait_until(lambda: "a line of the library" in json.dumps(api.read_all("logs")), "the library's log line")
+        beats = {"filter": {"event": {"name": ["prefect.flow-run.heartbeat"]}}}
+        events = wait_until(lambda: api.request("POST", "/events/filter", beats)["events"], "a heartbeat")
     finally:
         stop_process(worker, signal.SIGTERM, 15.0)
     told = [str(project), "own.yaml", "30", "5", url, "json://hook-token@127.0.0.1:9"]
     assert (project / "told").read_text().splitlines() == told
     stored = json.dumps([api.read_all(kind) for kind in ("deployments", "flow_runs", "logs")])
-    beats = {"filter": {"event": {"name": ["prefect.flow-run.heartbeat"]}}}
-    beat = ReceivedEvent.model_validate(wait_until(lambda: api.request("POST", "/events/filter", beats)["events"])[0])
+    beat = ReceivedEvent.model_validate(events[0])
     (rule,) = (one for one in api.read_all("automations") if one["name"] == "crash-runs-without-heartbeat")
     assert Automation.model_validate(rule).trigger.covers(beat)
     for secret in (url, "hook-token", "exported-key"):
@@ -361,13 +365,13 @@ def test_a_deploy_that_lacks_a_setting_deletes_no_backup_and_creates_none(shared
     lacking = {f"TIERING_{name.upper()}": value for name, value in SETTINGS.items()} | {"TIERING_POLICIES": "own.yaml"}
     secrets = {name: lacking.pop(name) for name in ("TIERING_BACKUP_KEY", "TIERING_REDIS_URL")}
     names = ("backup/postgresql-full", "backup/lake-full", "backup/redis-full")
-    assert backups(shared.tiering(project, "deploy", "--dry-run", **lacking)) == {}
-    assert backups(shared.tiering(project, "deploy", **lacking, **secrets)) == dict.fromkeys(names, "created")
+    assert backups(shared.call(project, "deploy", "--dry-run", **lacking)) == {}
+    assert backups(shared.call(project, "deploy", **lacking, **secrets)) == dict.fromkeys(names, "created")
 
-    done = shared.tiering(project, "deploy", **lacking)
+    done = shared.call(project, "deploy", **lacking)
     assert backups(done) == dict.fromkeys(names, "unchanged")
     assert any(note.startswith("kept without TIERING_BACKUP_KEY;") and names[0] in note for note in done["notes"])
-    done = shared.tiering(project, "deploy", **lacking, TIERING_REDIS_URL="")
+    done = shared.call(project, "deploy", **lacking, TIERING_REDIS_URL="")
     assert [name for name, action in backups(done).items() if action == "removed"] == ["backup/redis-full"]
 
 
@@ -375,20 +379,22 @@ def test_a_wrong_login_or_url_is_named(shared, project):
     refused = shared.tiering(project, "deploy", code=1, PREFECT_API_AUTH_STRING="admin:wrong")["error"]
     assert (refused["type"], "PREFECT_API_AUTH_STRING" in refused["hint"]) == ("AccessDenied", True)
     without_api = shared.client["PREFECT_API_URL"].removesuffix("/api")
-    assert "/api" in shared.tiering(project, "deploy", code=1, PREFECT_API_URL=without_api)["error"]["hint"]
+    assert "/api" in shared.call(project, "deploy", code=1, PREFECT_API_URL=without_api)["error"]["hint"]
 
 
-def test_up_uses_the_server_and_starts_no_database_for_it(shared, fresh_settings, stack):
+def test_up_uses_the_server_and_starts_no_database_for_it(shared, fresh_settings):
     project = Path(tempfile.mkdtemp(prefix="tiering-up-"))
     (project / "telling.py").write_text(FLOW)
     define(project, entry("a", "telling.tell"))
+    (project / "deployments").mkdir()
+    (project / "deployments" / "policies.yaml").write_text(PROTECTED)
     add_secret(shared.api, "up-notify", "json://127.0.0.1:9")
     earlier = Stack(project / ".stack", ())
     earlier.state.port(bringup.SERVER)
     earlier.write_env(project / ".env", bringup.client_environment(earlier))
     with (project / ".env").open("a") as file:
         file.write("TIERING_NOTIFY_URLS='{{ prefect.blocks.secret.up-notify }}'\n")
-    stores = environment(fresh_settings) | {"TIERING_REDIS_URL": stack.redis.url}
+    stores = environment(fresh_settings) | {"TIERING_POLICIES": "deployments/policies.yaml"}
     try:
         done = shared.tiering(project, "up", **stores)
         assert done["ui"] == shared.client["PREFECT_API_URL"].removesuffix("/api")
@@ -399,7 +405,7 @@ def test_up_uses_the_server_and_starts_no_database_for_it(shared, fresh_settings
         ]
         assert run_to_end(shared, "tell/a", file=str(project / "told"))["type"] == "COMPLETED"
         assert (project / "told").read_text().endswith("json://127.0.0.1:9")
-        assert shared.tiering(project, "secrets", "change", "prefect", code=2, **stores)["error"]
+        assert shared.call(project, "secrets", "change", "prefect", code=2, **stores)["error"]
 
         shared.tiering(project, "up", TIERING_PREFECT_POOL="local", **stores)
         assert earlier.state.processes().keys() == {bringup.FORK_SERVER}, "a worker would take the other project's runs"

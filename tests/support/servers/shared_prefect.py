@@ -10,6 +10,7 @@ from pathlib import Path
 
 from prefect.workers.process import ProcessWorker
 
+from tests.support.in_process import run_in_process
 from tiering.embedded.processes import inherited_environment
 from tiering.prefect_api import PrefectServer
 
@@ -43,13 +44,21 @@ class SharedPrefectServer:
         return own | servers | self.client | variables
 
     def tiering(self, project: Path, *words, code=0, **variables):
-        """Run a command with --json; return its document."""
+        """Run a command with --json in a process of its own; return its document."""
         command = [sys.executable, "-m", "tiering.cli", *words, "--json"]
         environment = self.environment(**variables)
         done = subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True, check=False)
-        assert done.returncode == code, done.stdout + done.stderr
-        assert LOGIN.partition(":")[2] not in done.stdout + done.stderr
-        return json.loads(done.stdout)
+        return _read_document(done, code)
+
+    def call(self, project: Path, *words, code=0, **variables):
+        """Like `tiering`, in this process."""
+        return _read_document(run_in_process([*words, "--json"], project, self.environment(**variables)), code)
+
+
+def _read_document(done, code):
+    assert done.returncode == code, done.stdout + done.stderr
+    assert LOGIN.partition(":")[2] not in done.stdout + done.stderr
+    return json.loads(done.stdout)
 
 
 def add_deployment(api, name, **fields):
