@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 import httpx
 import psutil
 import pytest
+from pymongo import MongoClient
 
 from deployments.external import BACKUP_WORKER, WORKER, worker_name
 from deployments.runs import read_runs, reconcile
@@ -19,16 +20,26 @@ from deployments.runtime import bringup
 from deployments.runtime.lost_runs import SILENCE_MAX, LostRuns
 from tests.faults.power_cuts import BACKUP, TO_COLD, TO_WARM, installed
 from tests.support.servers.shared_prefect import add_run
+from tests.support.servers.standalone_mongo import standalone_mongo
 from tests.support.wait import run_program
-from tiering.embedded.ports import choose_port
+from tiering.embedded.ports import choose_port, is_port_open
 from tiering.embedded.processes import ServerCommand, is_running, spawn, stop_process
 from tiering.launch import command_of
 
 
 @pytest.fixture(scope="module")
-def site():
+def installation():
     with installed() as site:
         yield site
+        site.ok("down", "--gateway")
+
+
+@pytest.fixture
+def site(installation):
+    """The installation, started again if a test has stopped it."""
+    if not installation.processes():
+        installation.run("up")
+    return installation
 
 
 @contextmanager
@@ -79,9 +90,9 @@ def test_a_backup_runs_while_blocked_moves_fill_the_worker(site):
 
 @pytest.mark.slow
 def test_runs_of_different_flows_on_one_dataset_need_no_other_lock_than_the_lease(site):
-    site.add_old_days()
+    site.add_old_days(2)
     site.complete(site.submit(TO_WARM))
-    site.add_old_days()
+    site.add_old_days(2)
     for run in [site.submit(TO_WARM), site.submit(TO_COLD), site.submit("expire/telemetry")]:
         site.complete(run)
     site.check_data()
@@ -181,6 +192,10 @@ def test_a_run_that_is_being_submitted_survives_a_crash_of_prefects_database(sit
 
 def restart_services(site, **variables):
     stop_process(site.stack.state.process(bringup.FORK_SERVER), signal.SIGTERM, 60)
+    return run_up(site, **variables)
+
+
+def run_up(site, **variables):
     done = run_program(command_of("tiering.cli", "up", "--json"), site.directory, site.environment | variables)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout), done.stderr
@@ -209,17 +224,17 @@ def test_links_open_the_ui_that_the_printed_address_opens(site):
 
 
 @contextmanager
-def supervised(site):
+def supervised(site, **variables):
     log = site.directory / "supervisor.log"
     log.unlink(missing_ok=True)
     command = command_of("tiering.cli", "up", "--foreground")
-    supervisor = spawn(ServerCommand("supervisor", command, log, site.environment, site.directory))
+    supervisor = spawn(ServerCommand("supervisor", command, log, site.environment | variables, site.directory))
     try:
         site.wait_until(lambda: "supervising" in log.read_text() or not is_running(supervisor), "the supervisor")
         assert is_running(supervisor), log.read_text()
         yield supervisor, log
     finally:
-        stop_process(supervisor, signal.SIGTERM, 60)
+        stop_process(supervisor, signal.SIGKILL, 60)  # on SIGTERM it would stop the stack, which the next test needs
 
 
 def kill_and_await_restart(site, *names):
@@ -236,12 +251,12 @@ def kill_and_await_restart(site, *names):
 
 @pytest.mark.slow
 def test_the_supervisor_restarts_what_dies_but_not_what_was_stopped(site):
-    with supervised(site) as (supervisor, log):
+    with supervised(site) as (_, log):
         assert "already running" in site.run("up", "--foreground", code=1).stderr
         kill_and_await_restart(site, "postgres", bringup.BACKUP_WORKER, bringup.FORK_SERVER)
-        site.run("status", "--check")
+        site.ok("status", "--check")
 
-        site.run("stack", "stop", "s3")
+        site.ok("stack", "stop", "s3")
         kill_and_await_restart(site, "postgres")
         os.kill(site.stack.state.process(bringup.WORKER).pid, signal.SIGKILL)
         site.wait_until(lambda: f"not restarting {bringup.WORKER}" in log.read_text(), "the supervisor to wait")
@@ -251,12 +266,43 @@ def test_the_supervisor_restarts_what_dies_but_not_what_was_stopped(site):
         site.add_old_days(1)
         site.complete(site.submit(TO_WARM))
 
-        processes = list(site.stack.state.processes().values())
-        site.run("down")
-        assert not any(map(is_running, [supervisor, *processes]))
+
+def assert_gateway_serves(site, port):
+    site.wait_until(lambda: is_port_open(port), "a gateway")
+    with MongoClient("127.0.0.1", port, username="admin", password="of-a-test") as client:
+        assert client.app.users.find_one() == {"_id": 1}
+
+
+@pytest.fixture
+def gateway(site, tmp_path):
+    """The port and the variables of a gateway to an application's MongoDB, which the next `up` with them starts."""
+    with standalone_mongo(tmp_path) as url:
+        with MongoClient(url.get_secret_value()) as client:
+            client.app.users.insert_one({"_id": 1})
+        stop_process(site.stack.state.process(bringup.FORK_SERVER), signal.SIGTERM, 60)
+        port = choose_port(set())
+        yield port, {"TIERING_PLATFORM_URL": url.get_secret_value(), "TIERING_GATEWAY_LISTEN": f"127.0.0.1:{port}"}
+
+
+@pytest.mark.slow
+def test_down_ends_the_supervisor_and_everything_but_a_gateway_which_serves_until_up(site, gateway):
+    port, variables = gateway
+    with supervised(site, **variables) as (_, log):
+        assert_gateway_serves(site, port)
+        processes = site.processes()
+        assert "tiering down --gateway" in site.run("down").stderr  # in a shell that lacks the variables
+        assert not any(map(is_running, processes))
     assert log.read_text().endswith("stopped\n")
-    rows = json.loads(site.run("status", "--check", "--json", code=1).stdout)["servers"]
-    assert {row["server"] for row in rows} == {"postgres", "s3", bringup.SERVER, bringup.FORK_SERVER, *bringup.WORKERS}
+    assert not site.stack.state.processes()
+    checked = site.tiering("status", "--check", "--json")
+    assert checked.code == 1
+    listed = {row["server"] for row in checked.json["servers"]}
+    assert listed == {"postgres", "s3", bringup.SERVER, bringup.FORK_SERVER, *bringup.WORKERS}
+    assert_gateway_serves(site, port)
+
+    run_up(site, **variables)
+    assert site.stack.state.detached_gateway() is None
+    assert_gateway_serves(site, port)
 
 
 @pytest.mark.slow
@@ -276,4 +322,3 @@ def test_the_supervisor_backs_off_while_a_restart_fails_and_stops_all_on_sigterm
         site.wait_until(lambda: not is_running(supervisor), "the supervisor to exit")
         assert not any(map(is_running, processes))
     assert "database system is shut down" in (site.stack.directory / "logs" / "postgres.log").read_text()
-    site.run("up")
