@@ -33,17 +33,24 @@ OPEN, SHUT = "open", "shut"
 
 @dataclass(frozen=True)
 class FileFence:
-    """A reference fence: a file records whether the region may write."""
+    """A reference fence: a file records whether the region may write.
+
+    As in PostgreSQL, fencing defeats a process that was paused while it lifted the fence: it holds the replaced file.
+    """
 
     file: Path
     name: str = "file"
 
     def block_writes(self) -> None:
-        self.file.write_text(SHUT)
+        replacement = self.file.with_suffix(f".{os.getpid()}")
+        replacement.write_text(SHUT)
+        replacement.replace(self.file)
 
     def allow_writes(self, confirm) -> None:
-        confirm()
-        self.file.write_text(OPEN)
+        self.file.touch()
+        with self.file.open("r+") as session:
+            confirm()
+            session.write(OPEN)
 
 
 def lease_in(directory: Path, ttl: timedelta = timedelta(seconds=8)) -> RegionLease:
@@ -207,6 +214,7 @@ def server() -> Iterator[Stack]:
     shutil.rmtree(directory, ignore_errors=True)
 
 
+@pytest.mark.slow
 def test_fenced_server_rejects_writes_from_old_and_new_sessions(server: Stack) -> None:
     settings = server.settings()
     url, fence = settings.hot_pg_url.get_secret_value(), PostgresFence("postgresql/main", settings.hot_pg_url)
