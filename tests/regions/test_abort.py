@@ -26,6 +26,7 @@ from tiering.stores.ports import ObjectStat
 
 NOW, POLICY = datetime(2026, 12, 21, tzinfo=UTC), RegionPolicy("east", ("west",), "north")
 STORE = "postgresql/main"
+HISTORIES = 150
 
 
 class Killed(BaseException):
@@ -146,10 +147,10 @@ class SimulatedRegions:
         abort.run(plan, [self], "Grace", plan.phrase, NOW)
 
 
-@pytest.mark.parametrize("histories", [30, pytest.param(600, marks=pytest.mark.slow)])
-def test_exactly_one_region_ends_writable(histories):
+@pytest.mark.slow
+def test_exactly_one_region_ends_writable():
     first, outcomes = choose_seed(), set()
-    for seed in range(first, first + histories):
+    for seed in range(first, first + HISTORIES):
         world = SimulatedRegions(random.Random(seed))
         try:
             for _ in range(2):

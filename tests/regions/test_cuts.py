@@ -17,8 +17,6 @@ from tiering.regions.failover import open_failover
 from tiering.regions.guard import take_over_if_due
 from tiering.regions.status import collect_status
 
-pytestmark = pytest.mark.slow
-
 DAY = timedelta(days=1)
 
 
@@ -28,6 +26,7 @@ def campaign():
         yield opened
 
 
+@pytest.mark.slow
 def test_two_failovers_in_a_row_leave_one_writer_and_count_what_is_lost(campaign):
     campaign.play(CUT, is_synchronous=False, fails_over=True)
     campaign.play(PAUSE, is_synchronous=True, fails_over=True)
@@ -35,6 +34,7 @@ def test_two_failovers_in_a_row_leave_one_writer_and_count_what_is_lost(campaign
     assert campaign.counts["failovers"] == 2
 
 
+@pytest.mark.slow
 def test_standby_that_requires_a_missing_synchronous_replica_cannot_take_over(campaign):
     pair = campaign.pair
     failover, copy = open_failover(pair.settings, POLICY, pair.follower, print), pair.stacks[pair.follower]
@@ -45,6 +45,7 @@ def test_standby_that_requires_a_missing_synchronous_replica_cannot_take_over(ca
     wait_until(lambda: not failover.plan().refusals)
 
 
+@pytest.mark.slow
 def test_automatic_failover_runs_unless_the_replica_is_behind(campaign):
     pair = campaign.pair
 
@@ -65,11 +66,11 @@ def test_automatic_failover_runs_unless_the_replica_is_behind(campaign):
     assert collect_status(pair.settings, POLICY).primary == ""
     assert take_over_if_due(pair.settings, failover()) == ""
     assert collect_status(pair.settings, POLICY).primary == pair.follower
+    pair.turn()
 
 
 def test_clock_skew_does_not_prevent_a_failover(campaign):
     pair = campaign.pair
-    pair.turn()
     pair.stacks[pair.leader].kill("postgres")
     failover = open_failover(pair.settings, POLICY, pair.follower, print, LIFE)
     with open_candidate(pair.settings, POLICY, pair.follower) as candidate:

@@ -6,9 +6,10 @@ import tempfile
 from pathlib import Path
 
 import pytest
+import yaml
 from pymongo import ReadPreference
 
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.installation import NOW, SHIPPED, Installation, days_ago
 from tests.support.wait import wait_until
 from tiering.embedded import Stack
 
@@ -17,12 +18,21 @@ pytestmark = pytest.mark.slow
 WEST = "us-west-2"
 
 
+def write_policy(site):
+    """Keep one table and one collection of the shipped policy, and its regions."""
+    shipped = yaml.safe_load(SHIPPED.read_text())
+    policy = {name: shipped[name] for name in ("market_data", "news_data", "regions")}
+    policy["datasets"] = {name: shipped["datasets"][name] for name in ("market_bars", "news")}
+    (site.directory / "deployments").mkdir()
+    (site.directory / "deployments" / "policies.yaml").write_text(yaml.safe_dump(policy, sort_keys=False))
+
+
 @pytest.fixture
 def east():
     """The primary of two embedded regions."""
     site = Installation(tempfile.mkdtemp(prefix="tiering-failover-"))
     site.directory.chmod(0o711)  # root runs PostgreSQL as another user
-    site.set_policy()
+    write_policy(site)
     try:
         site.ok("stack", "up", "--regions", 2)
         site.ok("install")
@@ -34,7 +44,7 @@ def east():
 
 def test_a_failover_keeps_the_rows_whose_objects_were_not_mirrored(east, tmp_path):
     west = Installation(tmp_path)
-    west.set_policy()
+    write_policy(west)
     shutil.copy(east.directory / f".env.{WEST}", tmp_path / ".env")
     for add, dataset in ((east.add_articles, "news"), (east.add_bars, "market_bars")):
         add(NOW, 10)
@@ -51,7 +61,7 @@ def test_a_failover_keeps_the_rows_whose_objects_were_not_mirrored(east, tmp_pat
         last = replica.get_collection("last", read_preference=ReadPreference.NEAREST)
         wait_until(last.find_one, "the replica has the move")
     stack = Stack(Path(east.directory, ".stack"))
-    for service in ("postgres", "mongo", "redis", "s3"):
+    for service in ("postgres", "mongo", "s3"):
         stack.kill(service)
 
     phrase = re.search("--confirm '(.*?)'", east.tiering("failover", "--to", WEST).err)[1]

@@ -111,6 +111,7 @@ def test_regions_may_share_backups_only_at_a_separate_endpoint(tmp_path) -> None
     assert "does not exist" in unmirrored_reason("backups", east, west)
 
 
+@pytest.mark.slow
 def test_objects_are_copied_and_corrupt_or_missing_ones_are_reported(pair: BucketPair) -> None:
     keys = [
         "log/a/1",

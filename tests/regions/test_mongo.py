@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import socket
 from contextlib import closing, contextmanager, suppress
+from dataclasses import replace
 
 import pytest
 from pydantic import SecretStr
@@ -23,9 +24,21 @@ from tiering.regions.stores.mongo import RegionMembers
 pytestmark = pytest.mark.slow
 
 
+def spawn_with_small_oplog(stack):
+    """An oplog keeps the size with which it was created, and `replSetResizeOplog` allows no less than 990 MB."""
+    stack.prepare_programs()
+    stack.mongo.prepare()
+    [command] = stack.mongo.commands()
+    arguments = [*command.arguments, "--syncdelay=1"]  # it is truncated only up to the last periodic checkpoint
+    arguments[arguments.index("--oplogSize") + 1] = "1"
+    stack.state.record_process("mongo", spawn(replace(command, arguments=arguments)))
+
+
 @pytest.fixture(scope="module")
 def regions(tmp_path_factory):
-    with Stack(tmp_path_factory.mktemp("regions"), {"mongo"}) as east:
+    east = Stack(tmp_path_factory.mktemp("regions"), {"mongo"})
+    spawn_with_small_oplog(east)
+    with east:
         west = RegionStack(east, "west")
         west.up()
         yield east, west
@@ -70,6 +83,28 @@ def assert_cut_stops_replication(primary, secondary, name):
     assert name not in orders(secondary.mongo)
 
 
+def test_secondary_that_fell_off_the_oplog_is_resynced(regions):
+    """Runs first: after a restart, the primary truncates its oplog only once a minute."""
+    east, west = regions
+    west.stop("mongo")
+    with MongoClient(east.mongo.url("trading")) as client:
+        client.admin.command("replSetResizeOplog", 1, minRetentionHours=0.0)
+        client.trading.filler.insert_one({"_id": 1})
+        newest = client.local["oplog.rs"].find_one(sort=[("$natural", -1)])["ts"]
+
+        def fill():
+            for _ in range(3):
+                client.trading.filler.insert_one({"text": " " * 1_000_000})
+            client.trading.filler.drop()
+            return client.local["oplog.rs"].find_one({}, {"ts": 1})["ts"] > newest
+
+        wait_until(fill, "the oplog to be truncated")
+    write(east, "beyond the oplog")
+    west.up()
+    assert "beyond the oplog" in orders(west.mongo)
+    assert (west.directory / "mongo.before-sync-1" / "data").is_dir()
+
+
 def test_the_primary_takes_majority_writes_and_restarts_while_the_link_is_cut(regions):
     east, west = regions
     replicates(east, west, "before")
@@ -88,6 +123,7 @@ def test_the_primary_takes_majority_writes_and_restarts_while_the_link_is_cut(re
 
 def test_each_region_starts_without_the_other_and_on_another_port(regions):
     east, west = regions
+    set_aside = set(west.directory.glob("mongo.*"))
     west.down()
     write(east, "alone")
     east.stop("mongo")
@@ -102,7 +138,7 @@ def test_each_region_starts_without_the_other_and_on_another_port(regions):
         west.up()
     assert not {east.port("mongo"), west.port("mongo"), west.port("line.mongo")} & set(ports)
     wait_until(lambda: {"alone", "moved"} <= orders(west.mongo), "the secondary to catch up")
-    assert not list(west.directory.glob("mongo.*")), "it needed no initial sync"
+    assert set(west.directory.glob("mongo.*")) == set_aside, "it needed no initial sync"
 
 
 def test_a_new_password_reaches_the_secondary(regions):
@@ -126,28 +162,6 @@ def test_up_leaves_a_fence_in_place(regions):
         here.allow_writes()
         wait_until(lambda: here.most_advanced().is_primary, "the election")
     replicates(east, west, "lifted")
-
-
-def test_secondary_that_fell_off_the_oplog_is_resynced(regions):
-    east, west = regions
-    west.stop("mongo")
-    with MongoClient(east.mongo.url("trading")) as client:
-        client.admin.command("replSetResizeOplog", 1, minRetentionHours=0.0)
-        client.trading.filler.insert_one({"_id": 1})
-        newest = client.local["oplog.rs"].find_one(sort=[("$natural", -1)])["ts"]
-
-        def fill():
-            for _ in range(100):
-                client.trading.filler.insert_one({"text": " " * 1_000_000})
-            client.trading.filler.drop()
-            client.admin.command("fsync")  # the oplog is truncated only up to the last checkpoint
-            return client.local["oplog.rs"].find_one({}, {"ts": 1})["ts"] > newest
-
-        wait_until(fill, "the oplog to be truncated")
-    write(east, "beyond the oplog")
-    west.up()
-    assert "beyond the oplog" in orders(west.mongo)
-    assert (west.directory / "mongo.before-sync-1" / "data").is_dir()
 
 
 def test_regions_of_an_earlier_release_join_fail_over_and_keep_what_was_not_replicated(tmp_path):

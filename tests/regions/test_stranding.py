@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -12,17 +11,21 @@ import pytest
 from pydantic import SecretStr
 
 from tests.faults.regions.pair import Documents, Rows, Writer, execute, open_pair
+from tests.support.logins import make_logins_cheap
 from tests.support.servers.http_proxy import Answer, http_proxy
 from tests.support.servers.moto import Moto
+from tests.support.setups.installation import Installation
 from tests.support.setups.redis_backup import single  # noqa: F401
 from tests.support.setups.two_regions import EAST, LIFE, POLICY, WEST
-from tests.support.wait import run_program, wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.plan.heartbeat import first_beat
-from tiering.launch import command_of
 from tiering.model.regions import Step
+from tiering.regions.abort import FailoverAbort
 from tiering.regions.candidate import open_candidate
+from tiering.regions.config import load_all_region_settings
 from tiering.regions.failover import open_failover, run_switch
+from tiering.regions.servers import open_fences
 from tiering.regions.stores.mongo import RegionMembers
 from tiering.settings import load_settings
 
@@ -39,6 +42,7 @@ class Killed(BaseException):
 def pair():
     with open_pair() as opened:
         opened.line.change(delay_ms=0)
+        make_logins_cheap(opened.stacks[EAST])
         yield opened
 
 
@@ -90,7 +94,7 @@ def die():
 
 def abort(pair, phrase=""):
     words = ("--approve", "Grace", "--confirm", phrase or f"{pair.leader} stays primary", "--json")
-    return run_program(command_of("tiering.cli", "failover", "--to", pair.follower, "--abort", *words), pair.env.parent)
+    return Installation(pair.env.parent).tiering("failover", "--to", pair.follower, "--abort", *words)
 
 
 def require_only_the_leader_writes(pair):
@@ -101,19 +105,24 @@ def require_only_the_leader_writes(pair):
         rows.write(0)
 
 
+@pytest.fixture(scope="module")
+def moto():
+    with Moto() as server:
+        yield server
+
+
 @pytest.mark.parametrize("fault", ["ignores", "does not implement"])
-def test_witness_without_conditional_writes_is_refused(pair, fault):
+def test_witness_without_conditional_writes_is_refused(pair, moto, fault):
     def answer(request):
         return Answer(501) if request.headers.pop("if-none-match", None) and fault != "ignores" else None
 
-    with Moto() as moto, http_proxy(moto.url, answer) as url, changed(pair, POLICY.witness, s3_url=url):
+    with http_proxy(moto.url, answer) as url, changed(pair, POLICY.witness, s3_url=url):
         failover(pair).lease.witness.objects.ensure_bucket()
         assert f"{fault} conditional writes" in str(failover(pair).plan().refusals)
 
 
 def test_missing_privileges_are_named_before_the_fence_and_suffice(pair):
     with as_role(pair, pair.leader, "plain", ", pg_monitor"):
-        assert failover(pair).plan().refusals
         (refusal,) = failover(pair).plan().refusals
         with pytest.raises(errors.HeldError, match="plain may not fence it"):
             run(pair)
@@ -121,7 +130,7 @@ def test_missing_privileges_are_named_before_the_fence_and_suffice(pair):
         replicate(pair, *refusal.partition("fence it: ")[2].split("; "))
         with pytest.raises(Killed):
             run(pair, {f"{Step.DRAINED}:": die})  # without the privilege to call pg_switch_wal
-        assert abort(pair).returncode == 0
+        assert abort(pair).code == 0
     require_only_the_leader_writes(pair)
 
 
@@ -129,8 +138,8 @@ def test_missing_privileges_are_named_before_the_fence_and_suffice(pair):
 def test_killed_switchover_is_aborted(pair, step):
     with pytest.raises(Killed):
         run(pair, {f"{step}:": die})
-    assert "it is not approved" in " ".join((done := abort(pair, "yes")).stdout.split() + done.stderr.split())
-    assert json.loads(abort(pair).stdout)["old"] == failover(pair).lease.primary() == pair.leader
+    assert "it is not approved" in " ".join((done := abort(pair, "yes")).out.split() + done.err.split())
+    assert abort(pair).json["old"] == failover(pair).lease.primary() == pair.leader
     require_only_the_leader_writes(pair)
 
 
@@ -145,7 +154,7 @@ def test_refused_promotion_is_aborted(pair):
         replicate(pair, "GRANT EXECUTE ON FUNCTION pg_promote TO fickle")
         with pytest.raises(errors.TieringError, match="permission denied"):
             run(pair, {f"{Step.FENCED}:": lambda: replicate(pair, "REVOKE ALL ON FUNCTION pg_promote FROM fickle")})
-    assert abort(pair).returncode == 0
+    assert abort(pair).code == 0
     require_only_the_leader_writes(pair)
 
 
@@ -155,9 +164,12 @@ def test_promotion_with_an_unknown_result_is_aborted_only_once_its_server_is_off
     one, phrase = failover(pair), f"{pair.leader} stays primary and {pair.follower} will not accept writes"
     with open_candidate(pair.settings, POLICY, pair.follower) as candidate, pytest.raises(Killed):
         one.run(one.plan(), replace(candidate, promote={"postgresql/main": die}), "Ada", datetime.now(UTC))
-    assert abort(pair, phrase).returncode == 1
+    assert abort(pair, phrase).code == 1
     pair.stacks[pair.follower].stop("postgres")
-    assert [abort(pair, words).returncode for words in ("", phrase)] == [1, 0]
+    assert abort(pair).code == 1
+    aborting = FailoverAbort(failover(pair))  # the command would wait for the default TTL of the lease
+    fences = open_fences(load_all_region_settings(pair.settings, POLICY), pair.leader)
+    aborting.run(aborting.plan(), fences, "Grace", phrase, datetime.now(UTC))
     pair.start()
     require_only_the_leader_writes(pair)
 
@@ -182,7 +194,7 @@ def test_person_fences_and_promotes_a_managed_database(pair):
         assert ask(new, "SELECT pg_is_in_recovery()")
         run(pair, hooks | {"ACTION: Promote postgresql": lambda: execute(new, "SELECT pg_promote()")})
     assert not writer.lost_in(new)
-    assert abort(pair, f"{pair.leader} stays primary and {pair.follower} will not accept writes").returncode == 1
+    assert abort(pair, f"{pair.leader} stays primary and {pair.follower} will not accept writes").code == 1
     pair.turn()
     require_only_the_leader_writes(pair)
 

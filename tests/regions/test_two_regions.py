@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -17,13 +16,14 @@ from redis.backoff import NoBackoff
 from redis.exceptions import TimeoutError as RedisTimeout
 from redis.retry import Retry
 
-from tests.faults.recovery.region_defects import DEFECTS, DRILL_LIFE, Defect, guarded
+from tests.faults.recovery.region_defects import DEFECTS_BY_DRILL, DRILL_LIFE, guarded
 from tests.faults.regions.pair import Documents, Keys, Rows, Writer
+from tests.support.setups.installation import Installation
 from tests.support.setups.two_regions import EAST, LIFE, POLICY, STORES, WEST, TwoRegions, open_regions
-from tests.support.wait import run_program, wait_until
+from tests.support.wait import wait_until
 from tiering import errors
 from tiering.launch import command_of
-from tiering.model.regions import Role, Step
+from tiering.model.regions import Role, Step, Switch
 from tiering.recovery.plan.report import title_of
 from tiering.regions.candidate import open_candidate
 from tiering.regions.drill import drill_regions
@@ -33,6 +33,8 @@ from tiering.regions.status import collect_status, lag_metrics
 from tiering.regions.switchover import open_incumbent
 from tiering.settings import load_settings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[TwoRegions]:
@@ -40,8 +42,12 @@ def world() -> Iterator[TwoRegions]:
         yield opened
 
 
-def test_every_store_replicates_and_is_read_only(world: TwoRegions) -> None:
+def await_replicas(world: TwoRegions) -> None:
     wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
+
+
+def test_every_store_replicates_and_is_read_only(world: TwoRegions) -> None:
+    await_replicas(world)
     copies = world.copies()
     assert copies.keys() == set(STORES)
     assert {copy.role for copy in copies.values()} == {Role.COPY}
@@ -54,18 +60,22 @@ def test_every_store_replicates_and_is_read_only(world: TwoRegions) -> None:
         connection.cursor().execute("CREATE TABLE public.astray (n int)")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("defect", DEFECTS, ids=lambda defect: defect.name)
-def test_the_drill_finds_a_planted_defect(world: TwoRegions, defect: Defect) -> None:
-    with defect.plant(world):
+@pytest.mark.parametrize("name", DEFECTS_BY_DRILL)
+def test_the_drill_finds_planted_defects(world: TwoRegions, name: str) -> None:
+    defects = DEFECTS_BY_DRILL[name]
+    await_replicas(world)
+    with ExitStack() as planted:
+        for defect in defects:
+            planted.enter_context(defect.plant(world))
         report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
     assert report is not None
     assert not report.passed
-    assert (defect.code, defect.subject) in {(one.code, one.subject) for one in report.defects}, report.defects
+    reported = {(defect.code, defect.subject) for defect in report.defects}
+    assert reported >= {(defect.code, defect.subject) for defect in defects}, report.defects
 
 
-@pytest.mark.slow
 def test_drill_of_healthy_regions_passes_and_leaves_the_primary_running(world: TwoRegions) -> None:
+    await_replicas(world)
     with guarded(world):
         report = drill_regions(world.settings, datetime.now(UTC), DRILL_LIFE)
     assert report is not None
@@ -92,7 +102,7 @@ def test_cut_link_is_reported_as_lag_and_replication_catches_up(world: TwoRegion
         wait_until(is_reported, "the lag of both is reported")
     finally:
         world.west.link.change(is_cut=False)
-    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
+    await_replicas(world)
     with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client:
         wait_until(lambda: client["trading"]["users"].find_one({"_id": 2}), "the user has arrived")
         assert client["trading"]["news"].count_documents({}) == 100
@@ -103,15 +113,21 @@ class Killed(BaseException):
     """Interrupts a failover like a signal: the product does not catch it."""
 
 
-def test_region_that_still_accepts_writes_is_not_replaced(world: TwoRegions) -> None:
-    """Its lease is revoked but it has no guard, so an operator must stop it."""
+@pytest.fixture(scope="module")
+def refusal(world: TwoRegions) -> errors.HeldError:
+    """Ada approves a failover. The primary's lease is revoked but it has no guard, so an operator must stop it."""
+    await_replicas(world)
     one = open_failover(world.settings, POLICY, WEST, print, LIFE)
     one.lease.take(EAST, datetime.now(UTC))
     plan = one.plan()
     assert (plan.old, plan.refusals, plan.is_guarded) == (EAST, (), True)
-    refused = pytest.raises(errors.HeldError, match="still accepts writes")
-    with open_candidate(world.settings, POLICY, WEST) as candidate, refused:
+    with open_candidate(world.settings, POLICY, WEST) as candidate, pytest.raises(errors.HeldError) as raised:
         one.run(plan, candidate, "Ada", datetime.now(UTC))
+    return raised.value
+
+
+def test_region_that_still_accepts_writes_is_not_replaced(world: TwoRegions, refusal: errors.HeldError) -> None:
+    assert "still accepts writes" in str(refusal)
     assert {copy.role for copy in world.copies().values()} == {Role.COPY}
     assert world.status().primary == EAST
 
@@ -123,10 +139,14 @@ def _cut(world: TwoRegions) -> None:
     wait_until(lambda: (world.copies()["postgresql/main"].lag or cut) > cut, "nothing arrives any more")
 
 
-def test_failover_resumes_after_being_killed_at_every_step(world: TwoRegions) -> None:
+@pytest.fixture(scope="module")
+def switch(world: TwoRegions, refusal: errors.HeldError) -> Switch:
+    """The primary is lost with writes that were not replicated. The failover is killed after each step, and resumed."""
+    with MongoClient[dict[str, object]](world.east.mongo.url("admin"), w=2) as client:
+        client["trading"]["users"].insert_one({"name": "taken"})
     with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE TABLE public.orders AS SELECT 1 AS n")
-    wait_until(lambda: all(copy.lag == timedelta(0) for copy in world.copies().values()), "every replica has caught up")
+    await_replicas(world)
     with world.east.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE TABLE public.fills (n int)")
         cursor.execute("BEGIN; INSERT INTO public.fills SELECT generate_series(1, 3)")
@@ -158,11 +178,14 @@ def test_failover_resumes_after_being_killed_at_every_step(world: TwoRegions) ->
         one = open_failover(world.settings, POLICY, WEST, die, LIFE)
         with suppress(Killed), open_candidate(world.settings, POLICY, WEST) as candidate:
             done = one.run(one.plan(), candidate, f"killed after {last}", datetime.now(UTC))
-    assert (done.old, done.to, done.epoch) == (EAST, WEST, 2)
-    assert done.approved_by == "Ada"  # the first approval counts
-    assert all(dict(done.reached)[store] for store in STORES)
-
     world.west.link.change(is_cut=False)
+    return done
+
+
+def test_failover_resumes_after_being_killed_at_every_step(world: TwoRegions, switch: Switch) -> None:
+    assert (switch.old, switch.to, switch.epoch) == (EAST, WEST, 2)
+    assert switch.approved_by == "Ada"  # the first approval counts
+    assert all(dict(switch.reached)[store] for store in STORES)
     wait_until(lambda: world.status().primary == WEST, "the other region is seen as the primary")
     with world.west.postgres.connect("trading") as connection, connection.cursor() as cursor:
         cursor.execute("INSERT INTO public.orders VALUES (2)")
@@ -170,13 +193,13 @@ def test_failover_resumes_after_being_killed_at_every_step(world: TwoRegions) ->
         assert cursor.fetchall() == [(1,), (2,)]
     refused = pytest.raises(DuplicateKeyError)
     with MongoClient[dict[str, object]](world.west.mongo.url("admin")) as client, refused:
-        client["trading"]["users"].insert_one({"_id": 3, "name": "one"})
-    tenure = one.lease.current_tenure()
+        client["trading"]["users"].insert_one({"name": "taken"})
+    tenure = open_failover(world.settings, POLICY, WEST, print).lease.current_tenure()
     assert tenure is not None
     assert (tenure.region, tenure.epoch, tenure.is_revoked) == (WEST, 2, False)
 
 
-@pytest.mark.slow
+@pytest.mark.usefixtures("switch")
 def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: TwoRegions) -> None:
     env = world.env
     with pytest.raises(errors.HeldError, match="us-west-2 has replaced it"):
@@ -184,9 +207,9 @@ def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: Two
     start_embedded_regions(world.east, POLICY, env)
     settings = load_settings(env)
     kept = world.east.directory / "postgres.before-epoch-2"
-    result = run_program(command_of("tiering.cli", "regions", "--lost", str(kept), "--json"), env.parent)
-    assert result.returncode == 3, result.stderr
-    lost = [tuple(one.values()) for one in json.loads(result.stdout)["lost"]]
+    result = Installation(env.parent).tiering("regions", "--lost", kept, "--json")
+    assert result.code == 3, result.err
+    lost = [tuple(one.values()) for one in result.json["lost"]]
     assert lost == [("trading", "public.fills", 3, 0, 0), ("trading", "public.orders", 7, 0, 1)]
 
     def can_take_over() -> bool:
@@ -212,7 +235,6 @@ def test_lost_region_rejoins_as_a_replica_and_fails_back_without_loss(world: Two
     require_primary(world.east, env)
 
 
-@pytest.mark.slow
 def test_guard_fences_a_region_whose_lease_was_revoked(world: TwoRegions) -> None:
     """The command, as a service runs it: writes to PostgreSQL and MongoDB are refused, and those to Redis wait."""
     log = world.env.with_name("guard.log")

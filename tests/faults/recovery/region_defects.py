@@ -21,14 +21,13 @@ from tiering.regions.mirror import open_mirrors
 DRILL_LIFE = timedelta(seconds=12)
 """The lease duration. Bucket timestamps have one-second resolution, and renewals may be late on a busy machine."""
 
-KEY, DATA = "planted/object", b"as it is at home"
+DATA = b"as it is at home"
 
 
 @dataclass(frozen=True)
 class Defect:
     """One planted defect, and what the drill has to say of whom."""
 
-    name: str
     plant: Callable[[TwoRegions], AbstractContextManager[None]]
     code: str
     subject: str
@@ -79,7 +78,7 @@ def lease_not_renewed(world: TwoRegions) -> Iterator[None]:
 @contextmanager
 def standby_stopped(world: TwoRegions) -> Iterator[None]:
     """It answers, is in recovery, and gets nothing any more."""
-    with guarded(world), world.west.postgres.connect("postgres") as connection, connection.cursor() as cursor:
+    with world.west.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("ALTER SYSTEM SET primary_conninfo = ''")
         cursor.execute("SELECT pg_reload_conf()")
         try:
@@ -92,7 +91,7 @@ def standby_stopped(world: TwoRegions) -> Iterator[None]:
 @contextmanager
 def secondary_locked(world: TwoRegions) -> Iterator[None]:
     """It answers, is a secondary, and applies nothing."""
-    with guarded(world), world.west.mongo.connect_as_member() as client:
+    with world.west.mongo.connect_as_member() as client:
         client.admin.command("fsync", lock=True)
         try:
             yield
@@ -103,7 +102,7 @@ def secondary_locked(world: TwoRegions) -> Iterator[None]:
 @contextmanager
 def redis_copy_refused(world: TwoRegions) -> Iterator[None]:
     """A replica whose master rejects its password."""
-    with guarded(world), world.west.redis.connect("redis-1") as node:
+    with world.west.redis.connect("redis-1") as node:
         password = node.config_get("masterauth")["masterauth"]
         node.config_set("masterauth", "changed elsewhere")
         node.execute_command("CLIENT", "KILL", "TYPE", "master")
@@ -114,28 +113,28 @@ def redis_copy_refused(world: TwoRegions) -> Iterator[None]:
 
 
 @contextmanager
-def _object(world: TwoRegions, harm: Callable[[object, str], None]) -> Iterator[None]:
-    bucket = world.settings.lake_bucket
-    world.east.s3.client().put_object(Bucket=bucket, Key=KEY, Body=DATA)
-    with guarded(world):
-        harm(world.west.s3.client(), bucket)
-        # What was written at home a moment ago may still be under way.
-        policy = read_region_policy(world.settings.policies)
-        written = world.east.s3.client().head_object(Bucket=bucket, Key=KEY)["LastModified"]
-        wait_until(lambda: datetime.now(UTC) - policy.lag > written + timedelta(seconds=1), "it should be there")
-        try:
-            yield
-        finally:
-            world.west.s3.client().delete_object(Bucket=bucket, Key=KEY)
+def _object(world: TwoRegions, key: str, mirrored_data: bytes | None) -> Iterator[None]:
+    """Write an object to the primary's lake, and other data or nothing to its mirror."""
+    place = {"Bucket": world.settings.lake_bucket, "Key": key}
+    world.east.s3.client().put_object(**place, Body=DATA)
+    if mirrored_data:
+        world.west.s3.client().put_object(**place, Body=mirrored_data)
+    # What was written at home a moment ago may still be under way.
+    policy = read_region_policy(world.settings.policies)
+    written = world.east.s3.client().head_object(**place)["LastModified"]
+    wait_until(lambda: datetime.now(UTC) - policy.lag > written + timedelta(seconds=1), "it should be there")
+    try:
+        yield
+    finally:
+        world.west.s3.client().delete_object(**place)
 
 
 def object_missing(world: TwoRegions) -> AbstractContextManager[None]:
-    return _object(world, lambda client, bucket: client.delete_object(Bucket=bucket, Key=KEY))
+    return _object(world, "planted/missing", None)
 
 
 def object_flipped(world: TwoRegions) -> AbstractContextManager[None]:
-    flipped = bytes([DATA[0] ^ 0x10]) + DATA[1:]
-    return _object(world, lambda client, bucket: client.put_object(Bucket=bucket, Key=KEY, Body=flipped))
+    return _object(world, "planted/flipped", bytes([DATA[0] ^ 0x10]) + DATA[1:])
 
 
 @contextmanager
@@ -143,12 +142,11 @@ def _described(world: TwoRegions, region: str, change: Callable[[str], str]) -> 
     """Change the lines that say where a region is."""
     file = world.env.with_name(f".env.{region}")
     text = file.read_text()
-    with guarded(world):
-        file.write_text("".join(map(change, text.splitlines(keepends=True))))
-        try:
-            yield
-        finally:
-            file.write_text(text)
+    file.write_text("".join(map(change, text.splitlines(keepends=True))))
+    try:
+        yield
+    finally:
+        file.write_text(text)
 
 
 def witness_closed(world: TwoRegions) -> AbstractContextManager[None]:
@@ -168,6 +166,9 @@ def role_without_rights(world: TwoRegions) -> Iterator[None]:
     """Programs there log in with a role that may read, and not promote."""
     with world.east.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("CREATE ROLE reader LOGIN PASSWORD 'reader' IN ROLE pg_read_all_data")
+        with world.west.postgres.connect("postgres") as standby, standby.cursor() as roles:
+            query = "SELECT 1 FROM pg_roles WHERE rolname = 'reader'"
+            wait_until(lambda: roles.execute(query) or roles.fetchone(), "the role is replicated")
         port = world.west.state.port("postgres")
 
         def change(line: str) -> str:
@@ -181,15 +182,22 @@ def role_without_rights(world: TwoRegions) -> Iterator[None]:
             cursor.execute("DROP ROLE reader")
 
 
-DEFECTS = (
-    Defect("nobody guards", nobody_guards, "no_guard", EAST),
-    Defect("a lease that nobody renews", lease_not_renewed, "guard_silent", EAST),
-    Defect("a standby that silently stopped", standby_stopped, "copy_stands_still", f"{WEST}, postgresql/main"),
-    Defect("a MongoDB secondary left locked", secondary_locked, "copy_stands_still", f"{WEST}, mongodb/main"),
-    Defect("a Redis copy that does not follow", redis_copy_refused, "copy_stands_still", f"{WEST}, redis/main"),
-    Defect("a missing object", object_missing, "object_missing", f"{WEST}, lake"),
-    Defect("a flipped object", object_flipped, "object_differs", f"{WEST}, lake"),
-    Defect("a witness that takes nothing", witness_closed, "witness_unwritable", "eu-west-1"),
-    Defect("an address of the primary", address_of_the_primary, "wrong_region", f"{WEST}, postgresql/main"),
-    Defect("a role without rights", role_without_rights, "copy_unfit", f"{WEST}, postgresql/main"),
-)
+DEFECTS_BY_DRILL = {
+    "no guard, a wrong address, a missing object": (
+        Defect(nobody_guards, "no_guard", EAST),
+        Defect(object_missing, "object_missing", f"{WEST}, lake"),
+        Defect(address_of_the_primary, "wrong_region", f"{WEST}, postgresql/main"),
+    ),
+    "a closed witness, stalled replicas": (
+        Defect(standby_stopped, "copy_stands_still", f"{WEST}, postgresql/main"),
+        Defect(secondary_locked, "copy_stands_still", f"{WEST}, mongodb/main"),
+        Defect(redis_copy_refused, "copy_stands_still", f"{WEST}, redis/main"),
+        Defect(witness_closed, "witness_unwritable", "eu-west-1"),
+    ),
+    "a silent guard, missing rights, a flipped object": (
+        Defect(lease_not_renewed, "guard_silent", EAST),
+        Defect(object_flipped, "object_differs", f"{WEST}, lake"),
+        Defect(role_without_rights, "copy_unfit", f"{WEST}, postgresql/main"),
+    ),
+}
+"""The defects of one drill have different subjects, so that none can stand in for another."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from pymongo import MongoClient
 
+from tests.support.logins import make_logins_cheap
 from tiering.embedded import Stack
 from tiering.embedded.regions import RegionStack
 from tiering.model.regions import Copy, Picture, RegionPolicy
@@ -51,6 +52,7 @@ def open_regions() -> Iterator[TwoRegions]:
     directory = Path(tempfile.mkdtemp(prefix="tiering-regions-"))
     try:
         with Stack(directory / "stack") as east:
+            make_logins_cheap(east)
             env = directory / ".env"
             file = directory / "policies.yaml"
             file.write_text(f"{RULES}\nregions: {{primary: {EAST}, backups: [{WEST}], witness: eu-west-1, lag: 6s}}\n")
