@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import sys
 from pathlib import Path
 
 import pytest
 from pydantic import SecretStr
 
-from tests.support.commands import environment
+from tests.support.setups.installation import Installation
 from tests.support.setups.table_dataset import POLICIES, open_world
-from tests.support.wait import run_program
 from tiering.embedded.ports import choose_port
 from tiering.monitor.doctor import run_checks
 from tiering.monitor.plan.doctor import DoctorRemark, DoctorVerdict
@@ -56,6 +53,7 @@ def test_failing_servers_are_reported_and_the_others_are_still_checked(fresh_set
     assert found["hot.market_bars", "table"].verdict is DoctorVerdict.OK
 
 
+@pytest.mark.slow
 def test_missing_programs_are_a_limit_with_the_command_that_installs_them(fresh_settings, tmp_path, monkeypatch):
     monkeypatch.setenv("TIERING_SERVERS_DIR", str(tmp_path))
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -69,12 +67,10 @@ def test_missing_programs_are_a_limit_with_the_command_that_installs_them(fresh_
 @pytest.mark.slow
 def test_exit_code_reports_problems(fresh_settings: Settings, tmp_path: Path) -> None:
     """Before `tiering install`: buckets and servers are there, tables are not, which is not a problem."""
-    command = [sys.executable, "-m", "tiering.cli", "doctor", "--json"]
-    done = run_program(command, tmp_path, environment(fresh_settings))
-    assert done.returncode == 0, done.stdout + done.stderr
-    by_server = {one["server"]: one for one in json.loads(done.stdout)["remarks"]}
+    done = Installation.configured(fresh_settings, tmp_path).ok("doctor", "--json")
+    by_server = {one["server"]: one for one in done.json["remarks"]}
     assert by_server["hot.market_bars"]["text"] == "there is no such table"
     wrong = fresh_settings.model_copy(update={"lake_bucket": "not-there"})
-    done = run_program(command, tmp_path, environment(wrong))
-    assert done.returncode == 3
-    assert json.loads(done.stdout)["problems"] == 1
+    done = Installation.configured(wrong, tmp_path).tiering("doctor", "--json")
+    assert done.code == 3
+    assert done.json["problems"] == 1

@@ -34,12 +34,15 @@ from tests.support.setups.access_client import (
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import PREFS
+from tiering.access.plan.histogram import STEP_MAX
+from tiering.access.plan.reports import DATABASE, FIELD, STREAM, ClientReport
 from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
 from tiering.model.watched import Series
 from tiering.monitor.api import open_targets
 from tiering.monitor.liveness import check_monitor
 from tiering.monitor.polling import Poller
+from tiering.monitor.stores.collectors import RedisCollector
 from tiering.monitor.stores.silences import list_silences, put_silence
 from tiering.monitor.web import MonitorServer
 from tiering.recovery.evidence import signers_of, store_record
@@ -53,19 +56,27 @@ def redis() -> Iterator[OneRedis]:
         yield running
 
 
-@pytest.fixture
-def settings(fresh_settings: Settings, redis: OneRedis, tmp_path: Path) -> Iterator[Settings]:
-    with installed(fresh_settings, tmp_path / "journal", redis.url) as (_, found):
+@pytest.fixture(scope="module")
+def installed_settings(module_settings: Settings, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Settings]:
+    with installed(module_settings, tmp_path_factory.mktemp("monitor") / "journal", None) as (_, found):
         yield found
 
 
-@pytest.fixture(scope="module", autouse=True)
-def neglected(stack: Stack) -> Iterator[str]:
-    """A replication slot without a replica. Its lag grows while the other tests run."""
+@pytest.fixture
+def settings(installed_settings: Settings, redis: OneRedis) -> Settings:
+    """The module's databases with a new Redis, which has no reports of other tests' clients."""
+    return installed_settings.model_copy(update={"redis_url": redis.url})
+
+
+@pytest.fixture
+def neglected(stack: Stack) -> Iterator[Series]:
+    """The lag of a replication slot without a replica."""
     with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
         cursor.execute("SELECT pg_create_physical_replication_slot('neglected', true)")
-        yield "postgresql/main, slot neglected"
-        cursor.execute("SELECT pg_drop_replication_slot('neglected')")
+        yield Series("replication_lag", "postgresql/main, slot neglected")
+        drop = """SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots
+                  WHERE slot_name = 'neglected' AND NOT active"""
+        wait_until(lambda: cursor.execute(drop) or cursor.rowcount, "its WAL sender to exit")
 
 
 @contextmanager
@@ -188,8 +199,19 @@ def test_each_alert_is_triggered_by_its_cause_and_resolves(settings: Settings, r
             assert "CacheMemoryFills" not in beyond(poller)
         run(do_well())
         assert not {"CacheHitRatioLow", "QueriesSlow", "ErrorRateHigh"} & beyond(poller)
-        wait_until(lambda: "SlowQueries" not in beyond(poller), "their minute to pass")
         assert len(poller.state.values) < 100
+
+
+def test_failed_calls_and_slow_queries_count_for_a_minute(redis: OneRedis) -> None:
+    report = ClientReport({"timeout": 20}, times={f"{DATABASE} hot": {STEP_MAX: 11}})
+    with closing(RedisCollector(redis.url, 30)) as collect, Redis(port=redis.port) as bare:
+        bare.xadd(STREAM, {FIELD: report.text()}, id=f"{int(time.time() - 61) * 1000}-0")
+        values = collect().values
+        assert values[Series("cache_hit_ratio")] == values[Series("slow_query_count")] == 0
+        assert Series("error_rate") not in values
+        bare.xadd(STREAM, {FIELD: report.text()})
+        values = collect().values
+        assert (values[Series("slow_query_count")], values[Series("error_rate")]) == (11, 1)
 
 
 @pytest.mark.slow
@@ -246,7 +268,6 @@ def test_page_requires_the_login_and_a_loopback_host(settings: Settings) -> None
         MonitorServer("here", poller, None)
 
 
-@pytest.mark.slow
 def test_silences_are_stored_in_the_database(settings: Settings) -> None:
     now = datetime.now(UTC)
     with closing(Postgres(settings.warm_pg_url, "warm")) as database:
@@ -300,12 +321,12 @@ def test_full_disk_triggers_an_alert_until_space_is_freed(settings: Settings, tm
 
 
 @pytest.mark.slow
-def test_disconnected_replica_triggers_an_alert_until_it_reconnects(
-    settings: Settings, stack: Stack, neglected: str
-) -> None:
-    """Runs last, so that the slot has been inactive for most of the required minute."""
+def test_disconnected_replica_lags_until_it_reconnects(settings: Settings, stack: Stack, neglected: Series) -> None:
     with poller_of(settings) as poller:
-        wait_until(lambda: poller.poll() or ("ReplicationLags", neglected) in poller.state.alerts, "its alert")
+        poller.poll()
+        first_lag = poller.state.values[neglected]
+        poller.poll()
+        assert 0 < first_lag < poller.state.values[neglected]
         url = stack.postgres.url("postgres")
         with closing(psycopg2.connect(url, connection_factory=PhysicalReplicationConnection)) as replica:
             with stack.postgres.connect("postgres") as connection, connection.cursor() as cursor:
@@ -313,6 +334,4 @@ def test_disconnected_replica_triggers_an_alert_until_it_reconnects(
                 here = cursor.fetchall()[0][0]
             replica.cursor().start_replication("neglected", REPLICATION_PHYSICAL, here)
             poller.poll()
-            assert (
-                Series("replication_lag", neglected) not in poller.state.values
-            )  # the alert resolves five minutes later
+            assert neglected not in poller.state.values

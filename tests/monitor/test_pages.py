@@ -49,9 +49,18 @@ SLOW = pytest.mark.slow
 NEEDS_BROWSER = pytest.mark.skipif(not shutil.which("chromium"), reason="no chromium on the PATH")
 
 
+@pytest.fixture(scope="module")
+def settings(module_settings, tmp_path_factory):
+    """One dataset of each kind, for the tests that only read."""
+    laid_out = lay_out(module_settings, tmp_path_factory.mktemp("pages"), NOW, NAMES, **SECTIONS)
+    with site_of(laid_out) as (_, stores), stores.hot.transaction("insert", "a late and an early row") as connection:
+        execute(connection, "INSERT INTO hot.trades VALUES (0, %s), (0, %s)", (NOW - 900 * DAY, NOW + 90 * DAY))
+    return laid_out
+
+
 @pytest.fixture
-def settings(fresh_settings, tmp_path):
-    return lay_out(fresh_settings, tmp_path, NOW, NAMES, **SECTIONS)
+def own_settings(fresh_settings, tmp_path):
+    return lay_out(fresh_settings, tmp_path, NOW, ("trades",), **SECTIONS)
 
 
 @pytest.fixture
@@ -102,10 +111,9 @@ def read(site, path="/"):
     return text_of(site.get(path)[1].decode())
 
 
+@pytest.mark.slow
 def test_map_has_the_numbers_of_explain(settings, command, visit):
-    with site_of(settings) as (site, stores), serving(site) as url:
-        with stores.hot.transaction("insert", "a late row, and one without a partition") as connection:
-            execute(connection, "INSERT INTO hot.trades VALUES (0, %s), (0, %s)", (NOW - 900 * DAY, NOW + 90 * DAY))
+    with site_of(settings) as (site, _), serving(site) as url:
         page = visit(url)
     assert re.search(r"B in the trash, .*B reusable.*B returned", page)
     status = {one["dataset"]: one["tiers"] for one in json.loads(command("status", "--json"))["datasets"]}
@@ -144,11 +152,11 @@ def test_map_has_the_hot_rows_of_children_and_the_last_move(fresh_settings, tmp_
     assert "events no move yet" in page
 
 
-def test_hostile_text_stays_text(settings, visit):
+def test_hostile_text_stays_text(own_settings, visit):
     hold = "INSERT INTO tiering.hold (dataset, begin_at, reason, placed_by) VALUES ('trades', %s, %s, 'test')"
     move = """INSERT INTO tiering.move (dataset, begin_at, end_at, generation, transition, state, problem, lease_owner)
               VALUES ('trades', %s, %s, 1, 'compress', 'QUARANTINED', %s, %s)"""
-    with site_of(settings) as (site, stores), serving(site) as url:
+    with site_of(own_settings) as (site, stores), serving(site) as url:
         with stores.warm.transaction("fill", "the ledger") as connection:
             for age, text in enumerate(TEXTS.values(), 10):
                 execute(connection, hold, (NOW - age * DAY, text))
@@ -166,19 +174,19 @@ def test_hostile_text_stays_text(settings, visit):
 
 
 @pytest.mark.slow
-def test_recovery_follows_backups_and_drills(settings):
-    catalogue, now = open_catalogue(settings), datetime.now(UTC)
-    with site_of(settings) as (site, _):
+def test_recovery_follows_backups_and_drills(own_settings):
+    catalogue, now = open_catalogue(own_settings), datetime.now(UTC)
+    with site_of(own_settings) as (site, _):
         assert "No backup yet postgresql" in read(site)
         assert "run tiering backup postgresql" in read(site)
         assert "Backups share the data's disk" in read(site)
-        backups.take_backup(settings, catalogue, StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
+        backups.take_backup(own_settings, catalogue, StoreName.POSTGRESQL, BackupKind.FULL, "main", now)
         assert "No backup yet" not in read(site)
         assert "No drill yet" in read(site)
         for number, has_passed in enumerate((True, False)):
             measured = [{"rto": 70.0 + number, "rpo": 2.0}, {"rto": 1.0, "rpo": 0.0}]
             report = {"passed": has_passed, "began_at": now.isoformat(), "measured": measured, "failed_by": ["rto"]}
-            store_record(catalogue.vault, signers_of(settings)[0], f"{number}-tier1-complete_outage", report, None)
+            store_record(catalogue.vault, signers_of(own_settings)[0], f"{number}-tier1-complete_outage", report, None)
             assert f"{70 + number} s / 15 min 2 s / 24 h" in read(site)
             assert ("The last drill of recovery tier 1 failed" in read(site)) != has_passed
 

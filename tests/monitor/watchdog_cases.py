@@ -10,6 +10,7 @@ import threading
 import time
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
@@ -39,6 +40,12 @@ def step(limit=LIMIT, give_up=lambda error, steps: None):
 def ask(database, statement):
     with database.transaction("ask", "the server") as connection:
         return fetch(connection, statement)
+
+
+@pytest.fixture(scope="session")
+def stack():
+    """The running servers of the session of test_watchdog.py."""
+    return Stack(Path(os.environ["WATCHDOG_STACK"]), {"postgres", "s3", "mongo"})
 
 
 @pytest.fixture
@@ -81,7 +88,6 @@ def test_a_long_statement_is_progress_also_in_a_thread_of_the_step(settings):
     assert found == [(1,)]
 
 
-@pytest.mark.slow
 def test_a_backend_that_is_suspended_in_a_statement_stops_the_run(database):
     pids = []
 
@@ -98,7 +104,6 @@ def test_a_backend_that_is_suspended_in_a_statement_stops_the_run(database):
         os.kill(pids[0], signal.SIGCONT)
 
 
-@pytest.mark.slow
 def test_a_server_that_is_suspended_stops_the_run(stack_directory):
     with (
         Stack(stack_directory / "suspended", {"postgres"}) as stack,
@@ -120,7 +125,6 @@ def test_a_server_that_is_suspended_stops_the_run(stack_directory):
                 os.kill(pid, signal.SIGCONT)
 
 
-@pytest.mark.slow
 def test_a_lock_on_the_iceberg_catalog_stops_the_run(fresh_settings):
     with open_world(fresh_settings) as world, world.stores.warm.transaction("hold", "the catalog") as holder:
         catalog = open_catalog(fresh_settings.warm_pg_url, world.stores.objects)
@@ -130,7 +134,6 @@ def test_a_lock_on_the_iceberg_catalog_stops_the_run(fresh_settings):
         catalog.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("words", [b"swallowed", b"BASE_BACKUP"])
 def test_a_connection_that_swallows_a_request_stops_the_run_while_its_lease_is_renewed(fresh_settings, words):
     records, over = PlainRecords(open_backup_location(fresh_settings)), threading.Event()
@@ -146,7 +149,6 @@ def test_a_connection_that_swallows_a_request_stops_the_run_while_its_lease_is_r
         pass
 
 
-@pytest.mark.slow
 def test_a_copy_over_a_slow_link_is_progress(settings):
     with proxied(settings.hot_pg_url) as (proxy, url), closing(Postgres(url, "hot")) as database:
         proxy.held_up[b"~~~"] = 0.01
@@ -156,7 +158,6 @@ def test_a_copy_over_a_slow_link_is_progress(settings):
             assert cursor.rowcount == 100
 
 
-@pytest.mark.slow
 def test_calls_that_succeed_are_progress(fresh_settings):
     objects = open_backup_location(fresh_settings)
     with step(3):
@@ -165,7 +166,6 @@ def test_calls_that_succeed_are_progress(fresh_settings):
             threading.Event().wait(1)
 
 
-@pytest.mark.slow
 def test_work_of_the_process_and_of_its_children_is_progress():
     with step():
         ends = time.monotonic() + LONG
@@ -184,7 +184,6 @@ def test_time_between_steps_does_not_count():
         threading.Event().wait(0.4)
 
 
-@pytest.mark.slow
 def test_a_step_that_cannot_be_interrupted_is_reported_although_older_threads_use_the_store(database):
     given_up, reports = threading.Event(), []
 

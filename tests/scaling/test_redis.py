@@ -108,11 +108,13 @@ def test_scale_out_and_in(settings: Settings, cluster: Stack, url: SecretStr) ->
         scaling.scale_to(RedisStore(settings), 2, now)
 
 
-def test_external_redis_is_unsupported(settings: Settings) -> None:
+def test_external_redis_is_unsupported(stack: Stack) -> None:
+    settings = stack.settings()
     with one_redis() as server, pytest.raises(errors.Unsupported, match="embedded stack"):
         scaling.inspect_store(RedisStore(settings.model_copy(update={"redis_url": server.url})), datetime.now(UTC))
 
 
+@pytest.mark.slow
 def test_master_is_drained(settings: Settings, url: SecretStr) -> None:
     """Clients see no error and lose nothing. An interrupted migration is finished first."""
     masters = read_topology(url).masters
