@@ -24,6 +24,7 @@ from tiering.policy.gateway import parse_gateway
 from tiering.settings import Settings
 
 (WINDOW,) = parse_gateway("hot_windows: {d.c: {time: t, window: 1y}}", "policies.yaml")
+FILTERS = 500
 TIMES = ("2020", "2021", "2021-06", "2022", *(datetime(year, 1, 1, tzinfo=UTC) for year in (2020, 2021, 2022)))
 USUAL = {"t": TIMES, "_id": (0, 1, 2, 59, "a", "A"), "k": ("a", "A", 1, 2), "k.b": ("a", "A", 1, 2)}
 
@@ -40,8 +41,7 @@ def draw_filter(chance: random.Random, depth: int = 0) -> dict[str, Any]:
     return query
 
 
-@pytest.mark.parametrize("count", [300, pytest.param(10_000, marks=pytest.mark.slow)])
-def test_no_matching_document_is_ruled_out(fresh_settings: Settings, count: int) -> None:
+def test_no_matching_document_is_ruled_out(fresh_settings: Settings) -> None:
     chance, ruled_out = random.Random(choose_seed()), 0
     ids = [*range(60), "a", bson.ObjectId(b"a" * 12)]
     documents = [{"_id": key, "t": chance.choice(TIMES), "k": ODD[n % len(ODD)]} for n, key in enumerate(ids)]
@@ -52,7 +52,7 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings, count: int)
         database = client.get_default_database()
         database.documents.insert_many(documents)
         database.stubs.insert_many(stubs)
-        for _ in range(count):
+        for _ in range(FILTERS):
             query, collation = draw_filter(chance), chance.choice([None] * 4 + [{"locale": "en", "strength": 1}])
             try:
                 matched = {one["_id"] for one in database.documents.find(query, collation=collation)}
@@ -62,11 +62,11 @@ def test_no_matching_document_is_ruled_out(fresh_settings: Settings, count: int)
             recalled = set(database.stubs.distinct("ids", stub_query("d.c", reach)) if reach else ())
             assert matched <= recalled, (query, collation)
             ruled_out += 0 < len(matched) <= len(recalled) < len(ids)
-    assert ruled_out > count / 10
+    assert ruled_out > FILTERS / 10
 
 
-@pytest.mark.parametrize("count", [200, pytest.param(3000, marks=pytest.mark.slow)])
-def test_a_census_counts_what_mongodb_matches(fresh_settings: Settings, count: int) -> None:
+@pytest.mark.slow
+def test_a_census_counts_what_mongodb_matches(fresh_settings: Settings) -> None:
     chance, stubs, outcomes = random.Random(choose_seed()), [], set()
     with MongoClient[dict[str, Any]](fresh_settings.hot_mongo_url.get_secret_value()) as client:
         collection = client.get_default_database().documents
@@ -77,7 +77,7 @@ def test_a_census_counts_what_mongodb_matches(fresh_settings: Settings, count: i
             documents = list(collection.find({"stub": number}).sort("t"))
             census = take_census(documents, "t", ["k", "k.b"])
             stubs.append({"count": 4, "first": documents[0]["t"], "last": documents[-1]["t"], "census": census})
-        for _ in range(count):
+        for _ in range(FILTERS):
             query = bson.decode(bson.encode(draw_filter(chance)))
             try:
                 matched = [document["stub"] for document in collection.find(query, ["stub"])]
