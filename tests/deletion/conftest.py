@@ -1,20 +1,27 @@
-"""A table and a collection with the same rows, on one database or two."""
+"""A table of notes on one database. Tests choose otherwise with the parameters `dataset` and `databases`."""
 
 import pytest
 
-from tests.deletion.notes import NotesInstallation
+from tests.deletion.notes import TABLE, NotesInstallation
+from tests.support.setups.few_shipped import without_mongo
+from tiering.context import reuse_stores
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return NotesInstallation.create(fresh_settings, tmp_path)
+def dataset():
+    return TABLE
 
 
 @pytest.fixture
-def two_databases(fresh_two_database_settings, tmp_path):
-    return NotesInstallation.create(fresh_two_database_settings, tmp_path)
+def databases():
+    return 1
 
 
-@pytest.fixture(params=["site", "two_databases"])
-def either(request):
-    return request.getfixturevalue(request.param)
+@pytest.fixture
+def site(request, dataset, databases, tmp_path):
+    """Its commands share their connections, as the tasks of a flow do."""
+    settings = request.getfixturevalue("fresh_settings" if databases == 1 else "fresh_two_database_settings")
+    if dataset == TABLE:
+        settings = without_mongo(settings)
+    with reuse_stores():
+        yield NotesInstallation.create(settings, tmp_path, dataset)

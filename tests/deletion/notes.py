@@ -1,4 +1,4 @@
-"""An installation with a table and a collection of notes, and a dictionary that says which rows they should have."""
+"""An installation with a table or a collection of notes, and a dictionary that says which rows it should have."""
 
 from __future__ import annotations
 
@@ -10,22 +10,16 @@ TABLE, DOCUMENTS = DATASETS = ("visits", "comments")
 HOT, WARM, COMPRESSED, COLD, OLDER = 0, 12, 22, 40, 41
 """Ages in days."""
 
-POLICY = f"""
-user_data: {{hot_to_warm: 10d, compression: 20d, warm_to_cold: 30d, retention: 1000y}}
-sweep: {{undo_window: 1d, grace: 1d}}
+POLICY = """
+user_data: {hot_to_warm: 10d, compression: 20d, warm_to_cold: 30d, retention: 1000y}
+sweep: {undo_window: 1d, grace: 1d}
 datasets:
-  {TABLE}: {{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false}}
-  {DOCUMENTS}:
-    class: user_data
-    hot: mongodb
-    warm: mongodb
-    time_column: ts
-    key: [ts, _id]
-    unit: 1d
-    fields: {{person: text, note: text}}
-    subject: person
-    overrides: {{compression: never}}
 """
+DEFINITIONS = {
+    TABLE: "{class: user_data, time_column: ts, key: [person, ts], unit: 1d, subject: person, lock: false}",
+    DOCUMENTS: """{class: user_data, hot: mongodb, warm: mongodb, time_column: ts, key: [ts, _id], unit: 1d,
+        fields: {person: text, note: text}, subject: person, overrides: {compression: never}}""",
+}
 TODAY = datetime(2024, 3, 20, 12, tzinfo=UTC)
 
 
@@ -41,16 +35,17 @@ class NotesInstallation(Installation):
     """Each person has at most one note per day. `expected` maps a dataset to (person, age) → note."""
 
     @classmethod
-    def create(cls, settings, directory):
+    def create(cls, settings, directory, dataset):
         site = cls.configured(settings, directory)
-        site.expected = {dataset: {} for dataset in DATASETS}
-        site.policy_file.write_text(POLICY)
+        site.expected = {dataset: {}}
+        site.policy_file.write_text(f"{POLICY}  {dataset}: {DEFINITIONS[dataset]}\n")
         with (directory / ".env").open("a") as file:  # for commands that run in another directory
             file.write(f"TIERING_POLICIES='{site.policy_file}'\n")
-        site.sql(
-            f"""CREATE SCHEMA hot; CREATE TABLE hot.{TABLE} (person text, ts timestamptz, note text,
-                PRIMARY KEY (person, ts)) PARTITION BY RANGE (ts)"""
-        )
+        if dataset == TABLE:
+            site.sql(
+                f"""CREATE SCHEMA hot; CREATE TABLE hot.{TABLE} (person text, ts timestamptz, note text,
+                    PRIMARY KEY (person, ts)) PARTITION BY RANGE (ts)"""
+            )
         site.ok("install", "--at", TODAY)
         return site
 

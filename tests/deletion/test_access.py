@@ -5,6 +5,7 @@ from contextlib import contextmanager
 import pytest
 
 from tests.deletion.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, WARM, NotesInstallation, time_of
+from tests.support.setups.few_shipped import without_mongo
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.access import LATEST, open_sync_access
@@ -39,7 +40,8 @@ def test_a_range_and_where_choose_the_rows(site, dataset):
 
 
 def test_the_cache_follows_a_delete_and_its_undo(fresh_settings, redis_url, tmp_path):
-    site = NotesInstallation.create(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
+    settings = without_mongo(fresh_settings).model_copy(update={"redis_url": redis_url})
+    site = NotesInstallation.create(settings, tmp_path, TABLE)
     site.fill(TABLE, (HOT, WARM))
     with client_of(site) as access:
         key = LATEST.key(TABLE, "anna")

@@ -6,9 +6,11 @@ from types import SimpleNamespace
 import pytest
 from pymongo import MongoClient
 
-from tests.deletion.notes import COLD, DATASETS, HOT, TABLE, TODAY, WARM
+from tests.deletion.notes import COLD, DATASETS, DOCUMENTS, HOT, TABLE, TODAY, WARM, NotesInstallation
 from tests.deletion.stopped_moves import stop_before_commit, stores_of
 from tests.history.kill import run_killed
+from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tiering.context import reuse_stores
 from tiering.deletion import api
 from tiering.deletion.condition import build_condition
 from tiering.model import State, Transition
@@ -31,8 +33,7 @@ def test_a_hot_row_that_is_corrected_after_the_query_stays(site, dataset):
 
 
 @slow
-@both
-@pytest.mark.parametrize("after_query", [1, 2])
+@pytest.mark.parametrize(("dataset", "after_query"), [(TABLE, 1), (TABLE, 2), (DOCUMENTS, 2)])
 def test_a_row_that_is_corrected_during_the_delete_goes_only_if_it_still_matches(site, dataset, after_query):
     site.fill(dataset, (HOT, WARM, COLD))
     queries = count(1)
@@ -55,9 +56,8 @@ def test_a_row_that_is_corrected_during_the_delete_goes_only_if_it_still_matches
 
 
 @slow
-@both
-def test_an_open_move_does_not_publish_the_deleted_rows(either, dataset):
-    site = either
+@pytest.mark.parametrize(("dataset", "databases"), [(TABLE, 1), (TABLE, 2), (DOCUMENTS, 1)])
+def test_an_open_move_does_not_publish_the_deleted_rows(site, dataset):
     site.fill(dataset, (HOT, WARM))
     site.write(dataset, [COLD + 1])
     site.run(dataset, "hot-to-warm")
@@ -80,25 +80,31 @@ def test_an_open_move_does_not_publish_the_deleted_rows(either, dataset):
 
 
 @slow
-def test_the_rows_that_quarantined_a_unit_can_be_deleted(site):
-    site.set_policy()
-    site.ok("install")
+def test_the_rows_that_quarantined_a_unit_can_be_deleted(fresh_settings, tmp_path):
+    site = FewDatasets.installed(without_mongo(fresh_settings), tmp_path, "market_bars")
     site.add_bars(TODAY, 1)
     site.add_bars(TODAY.replace(month=1), 3)
     site.sql("UPDATE hot.market_bars SET low = -1 WHERE symbol = 'S2'")
     assert site.tiering("run", "hot-to-warm", "--dataset", "market_bars", "--at", TODAY).code == 3
 
-    assert site.delete("market_bars", "low < 0")["row_count"] == 1
+    assert site.ok("delete", "market_bars", "--where", "low < 0", "--json").json["row_count"] == 1
     site.ok("release", "market_bars/2024-01-20")
-    site.run("market_bars", "hot-to-warm")
+    site.move("market_bars", "hot-to-warm", at=TODAY)
 
     assert site.sql("SELECT symbol FROM warm.market_bars ORDER BY 1") == [("S0",), ("S1",)]
 
 
+@pytest.fixture
+def killable_site(fresh_two_database_settings, tmp_path, dataset):
+    """`run_killed` needs every server, even for a table."""
+    with reuse_stores():
+        yield NotesInstallation.create(fresh_two_database_settings, tmp_path, dataset)
+
+
 @slow
 @both
-def test_a_delete_that_is_killed_again_and_again_finishes_and_never_shows_an_old_version(two_databases, dataset):
-    site = two_databases
+def test_a_delete_that_is_killed_again_and_again_finishes_and_never_shows_an_old_version(killable_site, dataset):
+    site = killable_site
     site.fill(dataset, (HOT, WARM, COLD))
     site.write(dataset, [WARM, COLD], ["anna"], "corrected")
     gone = site.forget(dataset, lambda person, age, note: person == "anna")

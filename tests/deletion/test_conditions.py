@@ -3,7 +3,9 @@
 import pytest
 
 from tests.deletion.notes import DOCUMENTS, HOT, TABLE, time_of
+from tests.support.setups.few_shipped import without_mongo
 from tests.support.setups.reporting import DASHBOARD, ReportingInstallation
+from tiering.context import reuse_stores
 
 CONDITIONS = (
     "id <= 50 AND path !~ '^/api/'",
@@ -26,7 +28,7 @@ def test_a_regular_expression_matches_a_part_of_the_text(site):
 
 @pytest.mark.slow
 def test_conditions_select_the_rows_that_they_select_in_the_twin(fresh_settings, tmp_path, caplog):
-    with ReportingInstallation.open(fresh_settings, tmp_path, DASHBOARD) as site:
+    with reuse_stores(), ReportingInstallation.open(without_mongo(fresh_settings), tmp_path, DASHBOARD) as site:
         site.both("UPDATE events SET amount = 'NaN' WHERE id = 4000")
         caplog.clear()
         for where in CONDITIONS:
@@ -52,7 +54,7 @@ def test_a_subquery_sees_all_rows_although_the_condition_gets_them_in_chunks(sit
     assert site.delete(TABLE, where)["row_count"] == 10
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("dataset", [DOCUMENTS])
 def test_a_field_of_another_type_is_not_taken_for_null(site):
     with site.mongo() as database:
         database[DOCUMENTS].insert_one({"ts": time_of(HOT), "note": ["not", "text"]})

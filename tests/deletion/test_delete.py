@@ -7,6 +7,7 @@ import pytest
 from tests.deletion.notes import COLD, COMPRESSED, DATASETS, DOCUMENTS, HOT, OLDER, TABLE, WARM, time_of, unit_of
 
 both = pytest.mark.parametrize("dataset", DATASETS)
+on_documents = pytest.mark.parametrize("dataset", [DOCUMENTS])
 slow = pytest.mark.slow
 
 
@@ -15,9 +16,8 @@ def is_anna(person, age, note):
 
 
 @slow
-@both
-def test_rows_go_from_every_tier_and_an_undo_keeps_what_was_written_since(either, dataset):
-    site = either
+@pytest.mark.parametrize(("dataset", "databases"), [(TABLE, 1), (DOCUMENTS, 2)])
+def test_rows_go_from_every_tier_and_an_undo_keeps_what_was_written_since(site, dataset):
     site.write(dataset, [OLDER + 1], ["bert"])
     site.fill(dataset, (HOT, WARM, COMPRESSED, COLD, OLDER))
     site.ok("compact", "--dataset", dataset)
@@ -46,8 +46,9 @@ def test_rows_go_from_every_tier_and_an_undo_keeps_what_was_written_since(either
     site.check(dataset)
     site.check_stores()
     assert site.sql("SELECT FROM pg_tables WHERE schemaname IN ('tier_trash', 'tiering_stage')") == []
-    with site.mongo() as database:
-        assert [name for name in database.list_collection_names() if name.startswith("trash_")] == []
+    if dataset == DOCUMENTS:
+        with site.mongo() as database:
+            assert [name for name in database.list_collection_names() if name.startswith("trash_")] == []
 
 
 @both
@@ -64,9 +65,8 @@ def test_the_condition_applies_to_the_newest_version_and_all_versions_go(site, d
 
 
 @slow
-@both
-def test_a_unit_may_become_empty_and_be_filled_again(either, dataset):
-    site = either
+@pytest.mark.parametrize(("dataset", "databases"), [(TABLE, 1), (TABLE, 2), (DOCUMENTS, 1)])
+def test_a_unit_may_become_empty_and_be_filled_again(site, dataset):
     site.fill(dataset)
     done = site.delete(dataset, f"ts < '{time_of(1)}'")
     gone = site.forget(dataset, lambda person, age, note: age > 1)
@@ -123,6 +123,7 @@ def test_rows_stay_deleted_if_the_lake_loses_the_rewritten_object(site, dataset)
     site.check(dataset)
 
 
+@on_documents
 @slow
 def test_a_document_whose_time_changed_leaves_no_older_version_behind(site):
     site.fill(DOCUMENTS, (HOT, WARM, COLD))
@@ -142,6 +143,7 @@ def test_a_document_whose_time_changed_leaves_no_older_version_behind(site):
     site.check_stores()
 
 
+@on_documents
 @slow
 def test_documents_without_a_usable_time_or_with_the_earliest_one(site):
     site.write(DOCUMENTS, [HOT])

@@ -47,10 +47,11 @@ def test_an_object_lock_stops_the_whole_delete(site):
     site.check(TABLE)
 
 
+@pytest.mark.parametrize("databases", [2])
 @slow
 @pytest.mark.parametrize("dataset", DATASETS)
-def test_an_erasure_finds_the_person_in_the_trash_and_nowhere_in_the_audit_trail(two_databases, dataset):
-    site, person = two_databases, "person-4711"
+def test_an_erasure_finds_the_person_in_the_trash_and_nowhere_in_the_audit_trail(site, dataset):
+    person = "person-4711"
     site.write(dataset, [HOT, WARM, COLD], [person])
     site.fill(dataset, (HOT, WARM, COLD))
     done = site.delete(dataset, f"person IN ('{person}', 'anna')", "--reason", "ticket 17")

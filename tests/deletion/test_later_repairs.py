@@ -10,6 +10,7 @@ from tiering.model import Transition
 from tiering.recovery.plan.reconcile import parse_hot_trash
 
 pytestmark = pytest.mark.slow
+on_documents = pytest.mark.parametrize("dataset", [DOCUMENTS])
 
 
 def move_and_delete(site, age):
@@ -21,6 +22,7 @@ def move_and_delete(site, age):
     site.forget(DOCUMENTS, lambda person, days, note: (person, days) == ("anna", age))
 
 
+@on_documents
 @pytest.mark.parametrize(("age", "is_merged_first"), [(COLD, True), (COLD, False), (WARM, True)])
 def test_an_undo_does_not_bring_back_a_document_that_was_deleted_in_another_unit(site, age, is_merged_first):
     site.fill(DOCUMENTS, (HOT, age))
@@ -38,6 +40,7 @@ def test_an_undo_does_not_bring_back_a_document_that_was_deleted_in_another_unit
         site.check(DOCUMENTS)
 
 
+@on_documents
 def test_an_undo_does_not_bring_back_the_warm_documents_of_a_killed_delete(site):
     site.fill(DOCUMENTS, (HOT, WARM))
     site.write(DOCUMENTS, [WARM], note="corrected")
@@ -73,8 +76,8 @@ def test_reconcile_says_when_it_returns_to_a_copy_from_before_a_delete(site, has
     assert (is_reported, site.count(TABLE, "person = 'anna'")) == ((False, 0) if has_newer_copy else (True, 1))
 
 
-def test_an_undo_refuses_a_row_that_conflicts_on_another_unique_index(either):
-    site = either
+@pytest.mark.parametrize("databases", [1, 2])
+def test_an_undo_refuses_a_row_that_conflicts_on_another_unique_index(site):
     site.write(TABLE, [HOT], ["anna"])
     site.sql(f"CREATE UNIQUE INDEX ON hot.{TABLE} (note, ts)")
     number = site.delete(TABLE, "true")["number"]
@@ -105,9 +108,10 @@ def test_an_undo_gives_back_the_values_that_a_trigger_would_change(site):
     assert site.sql("SELECT DISTINCT tgenabled FROM pg_trigger WHERE tgname = 'stamp'") == [("O",)]
 
 
+@pytest.mark.parametrize("databases", [2])
 @pytest.mark.parametrize("next_run", ["move", "delete"])
-def test_the_move_of_a_unit_that_a_killed_delete_has_emptied_is_closed(two_databases, next_run):
-    site, where = two_databases, f"ts < '{time_of(1)}'"
+def test_the_move_of_a_unit_that_a_killed_delete_has_emptied_is_closed(site, next_run):
+    where = f"ts < '{time_of(1)}'"
     site.write(TABLE, [HOT, WARM])
     stop_before_commit(site, TABLE, Transition.HOT_TO_WARM)
     site.delete(TABLE, where)
@@ -130,8 +134,8 @@ def test_the_move_of_a_unit_that_a_killed_delete_has_emptied_is_closed(two_datab
     site.check_stores()
 
 
-def test_a_unit_that_an_erasure_has_emptied_takes_any_insert(two_databases):
-    site = two_databases
+@pytest.mark.parametrize("databases", [2])
+def test_a_unit_that_an_erasure_has_emptied_takes_any_insert(site):
     site.write(TABLE, [WARM, COLD], ["person-4711"])
     site.write(TABLE, [HOT])
     site.run(TABLE, "hot-to-warm", "warm-to-cold")
