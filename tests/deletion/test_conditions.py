@@ -19,6 +19,7 @@ CONDITIONS = (
 )
 
 
+@pytest.mark.slow
 def test_a_regular_expression_matches_a_part_of_the_text(site):
     site.write(TABLE, [HOT])
     site.delete(TABLE, "person !~ '^an'")

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
@@ -9,13 +12,15 @@ import pytest
 from pydantic import SecretStr
 from redis import RedisCluster
 
-from tests.support.setups.document_dataset import open_documents
-from tests.support.setups.personal_data import NEIGHBOUR, PERSON, open_people
+from tests.erasure.sites import open_tables
+from tests.support.setups.document_dataset import InstalledCollection, open_documents
+from tests.support.setups.personal_data import NEIGHBOUR, PERSON
 from tests.support.setups.table_dataset import NOW, days_ago
+from tiering import errors
 from tiering.access import SESSION
 from tiering.erasure.api import erase_person, plan_erasure, verify_erasure
 from tiering.erasure.plan import DataSubject
-from tiering.model import Tier
+from tiering.model import Tier, Transition
 from tiering.settings import Settings
 
 WHO = DataSubject(PERSON)
@@ -32,8 +37,16 @@ def posts(days: int, seed: str) -> list[dict[str, Any]]:
     return made
 
 
-def check(settings: Settings) -> None:
+@contextmanager
+def open_posts(settings: Settings) -> Iterator[InstalledCollection]:
+    """Open stores in which an erasure has only one dataset to search."""
     with open_documents(settings, "social_posts") as world:
+        policies = replace(world.stores.policies, datasets=(world.dataset,))
+        yield replace(world, stores=replace(world.stores, policies=policies))
+
+
+def check(settings: Settings) -> None:
+    with open_posts(settings) as world:
         for days, seed in ((0, "hot"), (3, "warm"), (200, "cold")):
             world.hot.insert_many(posts(days, seed))
         world.run()
@@ -52,6 +65,7 @@ def check(settings: Settings) -> None:
         assert verify_erasure(world.stores, DataSubject(NEIGHBOUR)).hits
 
 
+@pytest.mark.slow
 def test_documents_of_every_tier(fresh_settings: Settings) -> None:
     check(fresh_settings)
 
@@ -62,8 +76,30 @@ def test_documents_on_two_servers(fresh_two_database_settings: Settings) -> None
 
 
 @pytest.mark.slow
+def test_erasure_waits_for_a_move_that_a_lock_keeps_unfinished(fresh_settings: Settings) -> None:
+    """To finish, the move reads the lake file that the erasure would destroy."""
+    with open_posts(fresh_settings) as world:
+        world.insert(posts(200, "cold")[:3])
+        world.run(Transition.HOT_TO_WARM)
+        before = world.seen()
+        with world.warm.database.client.start_session() as session:
+            session.start_transaction()
+            world.warm.delete_one({"_id": "cold-1"}, session=session)
+            world.run(Transition.WARM_TO_COLD)
+            with pytest.raises(errors.CommitConflict, match="its last move has not finished"):
+                erase_person(world.stores, WHO, "request 33", "test", NOW, wait_seconds=0)
+            session.abort_transaction()
+        assert world.seen() == before
+
+        assert erase_person(world.stores, WHO, "request 33", "test", NOW)["complete"]
+
+        others = {key: value for key, value in before.items() if not WHO.is_mentioned_in(value[0])}
+        assert (world.seen(), len(others), world.left(world.warm)) == (others, 2, 0)
+
+
+@pytest.mark.slow
 def test_keys_on_every_node_of_a_cluster(fresh_settings: Settings, redis_url: SecretStr) -> None:
-    with open_people(fresh_settings.model_copy(update={"redis_url": redis_url})) as people:
+    with open_tables(fresh_settings.model_copy(update={"redis_url": redis_url})) as people:
         client = RedisCluster.from_url(redis_url.get_secret_value())
         for who in (PERSON, NEIGHBOUR):
             client.set(f"session:{who}", who)

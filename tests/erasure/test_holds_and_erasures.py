@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.erasure.sites import install_activity
 from tests.support import undone
 from tests.support.people import (
     OTHER,
@@ -17,7 +18,13 @@ from tests.support.people import (
     rows_of,
     stored_rows,
 )
+from tests.support.setups.few_shipped import FewDatasets, without_mongo
 from tests.support.setups.installation import NOW, days_ago
+
+
+@pytest.fixture
+def site(fresh_settings, tmp_path):
+    return install_activity(fresh_settings, tmp_path)
 
 
 @pytest.fixture
@@ -30,7 +37,8 @@ def reconcile(site):
     return site.tiering("reconcile", "--at", NOW, "--json")
 
 
-def test_a_restore_drops_no_hold(site):
+def test_a_restore_drops_no_hold(fresh_settings, tmp_path):
+    site = FewDatasets.installed(without_mongo(fresh_settings), tmp_path, "market_bars")
     site.add_bars(NOW, 1)
     site.add_bars(days_ago(4000), 10)
     with undone.in_postgres(site):
@@ -49,9 +57,8 @@ def test_a_restore_drops_no_hold(site):
 
 @pytest.mark.slow
 def test_a_restore_brings_back_no_erased_person(site):
-    fill_activity(site)
     add_activity(site, days_ago(900), users=[PERSON])
-    site.move("user_activity", "hot-to-warm", "warm-to-cold")
+    fill_activity(site)
     with undone.in_postgres(site):
         first = erase(site).json
 
@@ -82,18 +89,6 @@ def test_an_object_that_returns_after_the_reconciliation_is_erased_by_the_next(s
     assert stored_rows(site, PERSON) == 0
     assert (rows_of(site, PERSON), rows_of(site, OTHER)) == (0, 15)
     assert (done.code, again.code) in ((0, 0), (3, 0))
-
-
-def test_an_erasure_deletes_in_the_other_region(site, west):
-    fill_activity(site)
-    site.ok("mirror", "--once")
-    assert stored_rows(site, PERSON, west.bucket) == 5
-
-    done = erase(site)
-
-    assert (stored_rows(site, PERSON, west.bucket), stored_rows(site, OTHER, west.bucket)) == (0, 5)
-    assert not [key for key, body in contents(site, west.bucket) if PERSON.encode() in body]
-    assert (done.code, done.json["complete"]) == (0, True)
 
 
 @pytest.mark.slow
@@ -133,10 +128,11 @@ def test_reconcile_finishes_an_erasure_in_a_region_that_was_down(site, west):
 
 
 @pytest.mark.slow
-def test_an_erasure_deletes_what_only_the_mirror_still_has(site, west):
+def test_an_erasure_deletes_in_the_other_region_even_what_only_the_mirror_still_has(site, west):
     """The mirror keeps a swept object for another undo window."""
     fill_activity(site)
     site.ok("mirror", "--once")
+    assert stored_rows(site, PERSON, west.bucket) == 5
     add_activity(site, days_ago(800), users=[OTHER])
     site.move("user_activity", "merge")
     site.sweep_at_once()
@@ -145,4 +141,5 @@ def test_an_erasure_deletes_what_only_the_mirror_still_has(site, west):
     done = erase(site)
 
     assert (stored_rows(site, PERSON, west.bucket), stored_rows(site, OTHER, west.bucket)) == (0, 10)
-    assert done.json["complete"]
+    assert not [key for key, body in contents(site, west.bucket) if PERSON.encode() in body]
+    assert (done.code, done.json["complete"]) == (0, True)

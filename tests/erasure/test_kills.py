@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import random
-from multiprocessing.connection import Connection
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from tests.support.children import DONE, GO, kill_after
+from tests.erasure.sites import TABLES
+from tests.history.kill import run_killed
 from tests.support.seeds import choose_seed
+from tests.support.setups.few_shipped import FewDatasets
 from tests.support.setups.personal_data import PERSON, fill, open_people
 from tests.support.setups.table_dataset import NOW
-from tiering.erasure.api import erase_person as erase
-from tiering.erasure.api import plan_erasure
+from tiering.erasure.api import erase_person, plan_erasure
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.compliance.audit import check_chain
 from tiering.lifecycle.fsck import fsck
@@ -20,35 +22,38 @@ from tiering.settings import Settings
 
 pytestmark = pytest.mark.slow
 
-KILLS = 6
+KILLS = 5
+STRIDE = 7
+"""Each run is killed about this many changes later than the one before."""
 
 
-def erase_person(line: Connection, settings: Settings) -> None:
-    """Run the erasure in a child process."""
-    with open_people(settings) as people:
-        line.send(GO)
-        erase(people.stores, DataSubject(PERSON), "request 27", "child", NOW)
-        line.send(DONE)
-
-
-def test_rerun_completes_a_killed_erasure(fresh_settings: Settings) -> None:
+def test_rerun_completes_a_killed_erasure(fresh_settings: Settings, tmp_path: Path) -> None:
     seed = choose_seed()
     dice = random.Random(seed)
-    with open_people(fresh_settings) as people:
+    site = FewDatasets.create(fresh_settings, tmp_path, *TABLES)
+    with (tmp_path / ".env").open("a") as file:  # the killed command runs in another directory
+        file.write(f"TIERING_POLICIES='{site.policy_file}'\n")
+    words = ("erase", "--user", PERSON, "--reason", "request 27", "--at", NOW)
+    with open_people(fresh_settings, only=TABLES) as people, site.mongo() as database:
+        world = SimpleNamespace(site=site, directory=tmp_path, mongo=lambda _: database)
         fill(people, users=10)
         before = people.others()
         found = {item.place: item.row_count for item in plan_erasure(people.stores, DataSubject(PERSON)).found}
         kills = 0
-        while kills < KILLS and not kill_after(dice.uniform(0.05, 0.4) * (1 + kills), erase_person, fresh_settings):
+        while kills < KILLS:
+            if ran := run_killed(world, words, kills * STRIDE + dice.randint(1, STRIDE)):
+                assert ran.code == 0, ran.err
+                break
             kills += 1
         print("kills", kills)
         assert kills > 2
-        certificate = erase(people.stores, DataSubject(PERSON), "request 27", "test", NOW)
+        certificate = erase_person(people.stores, DataSubject(PERSON), "request 27", "test", NOW)
         assert certificate["proof"]["hits"] == []
         assert certificate["complete"]
         assert (people.persons_rows(), people.others()) == (0, before)
-        if kills == KILLS:  # otherwise the child finished and issued the certificate
-            erased = {place["place"]: place["row_count"] for place in certificate["places"]}
-            assert found.items() <= erased.items()
+        # A child may have got far enough to issue the first certificate.
+        [(first,)] = site.sql("SELECT certificate FROM tiering.erasure ORDER BY erasure_id LIMIT 1")
+        erased = {place["place"]: place["row_count"] for place in first["places"]}
+        assert found.items() <= erased.items()
         assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
         assert check_chain(people.stores) == []

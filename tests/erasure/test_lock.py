@@ -9,7 +9,8 @@ from datetime import UTC, datetime
 import pytest
 from botocore.exceptions import ClientError
 
-from tests.support.setups.personal_data import PERSON, PersonalDatasets, open_people
+from tests.erasure.sites import open_tables
+from tests.support.setups.personal_data import PERSON, PersonalDatasets
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase_person
@@ -26,11 +27,10 @@ WHO = DataSubject(PERSON)
 
 @pytest.fixture
 def people(fresh_settings: Settings) -> Iterator[PersonalDatasets]:
-    with open_people(fresh_settings, lock=True) as opened:
+    with open_tables(fresh_settings, lock=True) as opened:
         for days in (0, 500):
             opened.insert(days_ago(days), 5, dataset="audit_log")
-            opened.insert(days_ago(days), 5)
-        opened.run()
+        opened.insert(days_ago(0), 5)
         opened.run(opened.audit_log)
         yield opened
 
@@ -79,7 +79,7 @@ def test_superseded_locked_file_is_kept_until_the_lock_expires(people: PersonalD
 @pytest.mark.slow
 def test_a_bucket_without_locks_is_refused_for_locked_datasets(fresh_settings: Settings) -> None:
     plain = fresh_settings.model_copy(update={"lake_bucket": fresh_settings.backup_bucket})
-    with open_people(plain, lock=True) as people:
+    with open_tables(plain, lock=True) as people:
         for days in (0, 500):
             people.insert(days_ago(days), 5, dataset="audit_log")
         people.run(people.audit_log, rounds=1)

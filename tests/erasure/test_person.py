@@ -8,7 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.support.setups.personal_data import NEIGHBOUR, PERSON, PersonalDatasets, fill, open_people
+from tests.erasure.sites import open_tables
+from tests.support.setups.personal_data import NEIGHBOUR, PERSON, PersonalDatasets, fill
 from tests.support.setups.table_dataset import NOW, days_ago
 from tiering import errors
 from tiering.erasure.api import erase_person, plan_erasure, verify_erasure
@@ -26,10 +27,11 @@ WHO = DataSubject(PERSON)
 
 @pytest.fixture
 def people(fresh_settings: Settings) -> Iterator[PersonalDatasets]:
-    with open_people(fresh_settings) as opened:
+    with open_tables(fresh_settings) as opened:
         yield opened
 
 
+@pytest.mark.slow
 def test_one_of_many_is_erased_from_every_tier(people: PersonalDatasets) -> None:
     fill(people)
     plan = plan_erasure(people.stores, WHO)
@@ -50,14 +52,18 @@ def test_one_of_many_is_erased_from_every_tier(people: PersonalDatasets) -> None
     assert verify_erasure(people.stores, DataSubject(NEIGHBOUR)).hits != ()
     assert [f for f in fsck(people.stores, NOW, deep=True).findings if not f.is_note] == []
     assert PERSON not in str(certificate)
-    people.run()
-    people.run(people.audit_log)
+    with people.stores.warm.transaction("read", "erasures") as connection:
+        for table in ("erasure", "erasure_place", "audit"):
+            assert PERSON not in str(fetch(connection, f"TABLE tiering.{table}")), table
+    assert check_chain(people.stores) == []
+    people.run(rounds=1)
+    people.run(people.audit_log, rounds=1)
     assert people.others() == before
 
 
 @pytest.mark.slow
 def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_settings: Settings) -> None:
-    with open_people(fresh_two_database_settings) as people:
+    with open_tables(fresh_two_database_settings) as people:
         fill(people)
         before = people.others()
         certificate = erase_person(people.stores, WHO, "request 17", "test", NOW)
@@ -69,7 +75,6 @@ def test_erasure_with_separate_hot_and_warm_databases(fresh_two_database_setting
 @pytest.mark.slow
 def test_unknown_person_gets_an_empty_certificate(people: PersonalDatasets) -> None:
     people.insert(days_ago(40))
-    people.run()
     certificate = erase_person(people.stores, DataSubject("user-none"), "request 18", "test", NOW)
     assert (certificate["places"], certificate["complete"]) == ([], True)
     assert check_chain(people.stores) == []
@@ -95,7 +100,11 @@ def test_erasing_the_only_person_removes_the_unit(people: PersonalDatasets) -> N
 
 @pytest.mark.slow
 def test_legal_hold_blocks_the_erasure_before_any_change(people: PersonalDatasets) -> None:
-    fill(people)
+    for days in (0, 40, 800):
+        people.insert(days_ago(days), users=3)
+    people.run()
+    people.insert(days_ago(40), users=3, each=3)
+    people.run(rounds=1)  # the merge leaves a copy of the held unit in the trash
     people.stores.ledger.place_hold("user_activity", days_ago(40), "case 9", "lawyer")
     rows = people.persons_rows()
     with pytest.raises(ErasureRefused, match="case 9") as caught:
@@ -116,8 +125,10 @@ def test_legal_hold_blocks_the_erasure_before_any_change(people: PersonalDataset
 
 @pytest.mark.slow
 def test_unfinished_moves_are_redone_without_the_person(people: PersonalDatasets) -> None:
-    fill(people)
-    people.insert(days_ago(50))
+    for days in (0, 800):
+        people.insert(days_ago(days), users=3)
+    people.run()
+    people.insert(days_ago(800).replace(hour=1), users=3)  # late rows
     people.insert(days_ago(900))
     ids = people.world(people.activity).begin(Transition.HOT_TO_WARM, Transition.MERGE)
     for move_id in ids:
@@ -146,19 +157,6 @@ def test_erasure_waits_for_a_running_move(people: PersonalDatasets) -> None:
     assert erase_person(people.stores, WHO, "request 22", "test", NOW)["complete"]
 
 
-@pytest.mark.slow
-def test_ledger_does_not_contain_the_name(people: PersonalDatasets) -> None:
-    people.insert(days_ago(40))
-    people.run()
-    erase_person(people.stores, WHO, "request 23", "test", NOW)
-    with people.stores.warm.transaction("read", "erasures") as connection:
-        rows = fetch(connection, "SELECT * FROM tiering.erasure") + fetch(connection, "SELECT * FROM tiering.audit")
-        rows += fetch(connection, "SELECT * FROM tiering.erasure_place")
-    assert PERSON not in str(rows)
-    assert check_chain(people.stores) == []
-
-
-@pytest.mark.slow
 def test_short_name_does_not_match_longer_names(people: PersonalDatasets) -> None:
     people.insert(days_ago(0))
     people.insert(days_ago(40))
@@ -194,7 +192,7 @@ def test_second_run_erases_concurrently_written_rows(people: PersonalDatasets) -
 
     def write() -> None:
         number = 0
-        while not stop.is_set():
+        while not stop.wait(0.01):
             number += 1
             with people.stores.hot.transaction("insert", "meanwhile") as connection:
                 for who in (PERSON, "user-8"):
@@ -219,4 +217,4 @@ def test_second_run_erases_concurrently_written_rows(people: PersonalDatasets) -
     assert certificate["complete"]
     assert people.persons_rows() == 0
     others = people.others()
-    assert sum(f"m{n}" in row for n in written for row in others) == len(written)
+    assert sorted(row[2] for row in others if "late" in row) == sorted(f"m{n}" for n in written)

@@ -10,6 +10,7 @@ from datetime import timedelta
 import pytest
 from redis import RedisCluster
 
+from tests.erasure.sites import install_activity, open_tables
 from tests.support import undone
 from tests.support.people import (
     OTHER,
@@ -23,9 +24,10 @@ from tests.support.people import (
     stored_rows,
 )
 from tests.support.setups import personal_data
-from tests.support.setups.installation import NOW, Installation, days_ago
+from tests.support.setups.few_shipped import FewDatasets
+from tests.support.setups.installation import NOW, days_ago
 from tiering.access.plan.sessions import user_key
-from tiering.context import load_policies
+from tiering.context import load_policies, reuse_stores
 from tiering.erasure import api
 from tiering.erasure.plan import DataSubject
 from tiering.lifecycle.integrity import marks
@@ -37,8 +39,15 @@ LATER = NOW + timedelta(hours=1)
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    return Installation.on(fresh_settings, tmp_path)
+def site(request, fresh_settings, tmp_path):
+    if other_datasets := getattr(request, "param", ()):
+        return FewDatasets.installed(fresh_settings, tmp_path, "user_activity", *other_datasets)
+    return install_activity(fresh_settings, tmp_path)
+
+
+def with_datasets(*names):
+    """Give a test's site MongoDB, and these datasets beside `user_activity`."""
+    return pytest.mark.parametrize("site", [names], indirect=True, ids="+".join)
 
 
 @contextmanager
@@ -61,6 +70,7 @@ def certificates(site):
     return [row[0] for row in site.sql("SELECT certificate FROM tiering.erasure ORDER BY erasure_id")]
 
 
+@with_datasets("analysis_results", "user_configurations")
 def test_restored_rows_are_erased_again_and_later_ones_stay(site):
     postdated = NOW + timedelta(days=1)
     for at in (NOW, postdated):
@@ -92,7 +102,7 @@ def test_restored_rows_are_erased_again_and_later_ones_stay(site):
 @pytest.mark.slow
 def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
     """The erasure falls within each unit, and an import then brings back the rows from before it."""
-    with personal_data.open_people(fresh_settings) as people:
+    with open_tables(fresh_settings) as people:
         stores = people.stores
         people.insert(personal_data.NOW, users=2)
         for days, expected in ((800, 2), (300, 4), (40, 6)):
@@ -103,7 +113,7 @@ def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
                     insert = "INSERT INTO hot.user_activity VALUES (%s, 'a', %s, 'view', NULL, NULL, NULL, NULL)"
                     execute(connection, insert, (who, day + timedelta(minutes=minutes)))
             people.insert(day, users=2)
-            people.run(rounds=3)
+            people.run()
             others = [row for row in people.everybody() if who not in row]
 
             assert len(api.reapply_erasures(stores, NOW, "test")) == 1
@@ -116,6 +126,7 @@ def test_later_rows_stay_in_warm_compressed_and_cold_units(fresh_settings):
         ]  # fmt: skip
 
 
+@reuse_stores()
 @pytest.mark.slow
 def test_old_objects_and_versions_are_found_and_the_others_are_not_read(site):
     fill_activity(site)
@@ -158,6 +169,7 @@ def test_a_missing_object_is_outstanding_until_it_is_back(site):
     assert reapply(site) == []
 
 
+@with_datasets("analysis_results")
 @pytest.mark.slow
 def test_a_hold_keeps_restored_rows_until_it_is_lifted(site):
     add_activity(site, NOW)
@@ -176,6 +188,8 @@ def test_a_hold_keeps_restored_rows_until_it_is_lifted(site):
     assert (rows_of(site, PERSON), certificates(site)[-1]["complete"]) == (0, True)
 
 
+@reuse_stores()
+@with_datasets("analysis_results")
 @pytest.mark.slow
 def test_read_copies_do_not_keep_the_person(site):
     for at in (NOW, days_ago(400)):
@@ -196,7 +210,7 @@ def test_read_copies_do_not_keep_the_person(site):
 
 @pytest.mark.slow
 def test_a_restored_redis_is_erased_from_and_a_new_session_stays(fresh_settings, redis_url, tmp_path):
-    site = Installation.on(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
+    site = install_activity(fresh_settings.model_copy(update={"redis_url": redis_url}), tmp_path)
     with RedisCluster.from_url(redis_url.get_secret_value()) as redis:
         mine, others = user_key("session", PERSON), user_key("session", OTHER)
         redis.set(mine, "old")

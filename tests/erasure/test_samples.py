@@ -4,10 +4,11 @@ import json
 
 import pytest
 
+from tests.erasure.sites import install_activity
 from tests.support import undone
 from tests.support.people import OTHER, PERSON, add_activity, erase
-from tests.support.setups.installation import NOW, Installation, days_ago
-from tiering.context import open_current_stores
+from tests.support.setups.installation import NOW, days_ago
+from tiering.context import open_current_stores, reuse_stores
 from tiering.lifecycle import api as lifecycle
 from tiering.lifecycle.plan.steps import MoveStep
 from tiering.lifecycle.steps import run_step
@@ -17,9 +18,10 @@ UNIT, BARS = (f"{name}/{DAY:%Y-%m-%d}" for name in ("user_activity", "market_bar
 
 
 @pytest.fixture
-def site(fresh_settings, tmp_path):
-    """A unit of personal data that is quarantined for the rows of both users."""
-    site = Installation.on(fresh_settings, tmp_path)
+@reuse_stores()
+def site(request, fresh_settings, tmp_path):
+    """A unit of personal data that is quarantined for the rows of both users. A parameter names more datasets."""
+    site = install_activity(fresh_settings, tmp_path, *getattr(request, "param", ()))
     for at in (NOW, DAY):
         add_activity(site, at, each=1)
     site.sql("UPDATE hot.user_activity SET action = '' WHERE ts = %s", (DAY,))
@@ -36,6 +38,8 @@ def traces(site):
     return [hit["place"] for hit in site.tiering("erase", "--user", PERSON, "--verify", "--json").json["hits"]]
 
 
+@pytest.mark.parametrize("site", [["market_bars"]], indirect=True, ids=["with bars"])
+@reuse_stores()
 def test_samples_are_found_erased_and_certified(site):
     for at in (NOW, DAY):
         site.add_bars(at, 1)
@@ -97,7 +101,7 @@ def test_observed_values_and_errors_do_not_reach_the_audit_trail(site):
         {"type": "unexpected_rows_expectation", "kwargs": {"unexpected_rows_query": query}},
     ]
     (site.directory / "deployments" / "own.json").write_text(json.dumps({"name": "own", "expectations": expectations}))
-    site.set_policy(("suite: user_activity", "suite: own.json"))
+    site.edit_policy("suite: user_activity", "suite: own.json")
     site.ok("release", UNIT)
     ran = site.tiering("run", "hot-to-warm", "--dataset", "user_activity", "--at", NOW)
     assert (ran.code, PERSON in ran.out + ran.err) == (3, False)

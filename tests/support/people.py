@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 import pyarrow.parquet as pq
 
 from tests.support.setups.installation import NOW, days_ago
+from tiering.context import reuse_stores
 
 PERSON, OTHER = "user-0001", "user-0002"
 EAST, WEST = "us-east-1", "us-west-2"
@@ -29,6 +30,7 @@ def add_results(site, at, users=(PERSON, OTHER)):
         )
 
 
+@reuse_stores()
 def fill_activity(site):
     """Give both users five hot, five warm and five cold rows."""
     for at in (NOW, days_ago(40), days_ago(800)):

@@ -18,7 +18,8 @@ class FewDatasets(Installation):
         policy["datasets"] = {name: policy["datasets"][name] for name in names}
         for section in ("schedules", "disaster_recovery", "hot_windows"):  # they name the other datasets
             del policy[section]
-        site.policy_file.write_text(yaml.safe_dump(policy, sort_keys=False))
+        # `sweep_at_once` edits the section `sweep` as one line.
+        site.policy_file.write_text(yaml.safe_dump(policy, sort_keys=False, default_flow_style=None))
         return site
 
     @classmethod

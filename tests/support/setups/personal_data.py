@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -92,11 +92,18 @@ class PersonalDatasets:
 
 
 @contextmanager
-def open_people(settings: Settings, *, lock: bool = False, compress: bool = True) -> Iterator[PersonalDatasets]:
-    """Open stores on empty databases, with tiering enabled for the datasets of personal data."""
+def open_people(
+    settings: Settings, *, lock: bool = False, compress: bool = True, only: Collection[str] = ()
+) -> Iterator[PersonalDatasets]:
+    """Open stores on empty databases, with tiering enabled for the datasets of personal data.
+
+    `only` limits the shipped policy to the named datasets.
+    """
     policies = parse_policies(POLICIES.read_text(), str(POLICIES))
     changed = []
     for dataset in policies.datasets:
+        if only and dataset.name not in only:
+            continue
         if dataset.name == "user_activity" and compress:
             dataset = replace(dataset, policy=replace(dataset.policy, compression=Span(days=200)))
         if dataset.name in ("user_activity", "audit_log"):
@@ -117,15 +124,15 @@ def open_people(settings: Settings, *, lock: bool = False, compress: bool = True
 
 def fill(people: PersonalDatasets, users: int = 50) -> None:
     """Put rows everywhere: hot, late, warm, compressed, cold, merged, staging and trash, and a state table."""
-    for days in (0, 3, 40, 41, 300, 301, 800, 801, 802):
+    for days in (0, 40, 300, 801, 802):
         people.insert(days_ago(days), users)
+    for days in (0, 3):
         people.insert(days_ago(days), users, dataset="audit_log")
     people.run()
-    people.run(people.audit_log)
-    people.run()  # one more round moves the compressed units to cold
+    people.run(people.audit_log, rounds=1)
     people.insert(days_ago(801), 3, each=400)  # late rows of a cold unit …
     people.insert(days_ago(40), 3, each=400)
-    people.run()  # … merged: the old file waits in the trash
+    people.run(rounds=1)  # … merged: the old file waits in the trash
     people.insert(days_ago(802), 3, each=300)  # late rows that are not merged yet
     with people.stores.hot.transaction("insert", "positions") as connection:
         for who in (PERSON, NEIGHBOUR, "user-9"):
