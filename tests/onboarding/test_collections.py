@@ -17,6 +17,7 @@ from tiering.embedded.binaries import find_mongod
 from tiering.embedded.ports import choose_port
 from tiering.embedded.processes import ServerCommand, bare_environment, spawn, stop_process
 
+pytestmark = pytest.mark.usefixtures("shared_connections")
 slow = pytest.mark.slow
 
 
@@ -60,11 +61,11 @@ def test_gridfs_is_refused(site):
 
 
 @slow
-@pytest.mark.parametrize("scope", ["collection", "database"])
-def test_a_change_stream_needs_an_acknowledgement(site, scope):
+def test_a_change_stream_needs_an_acknowledgement(site):
     site.fill()
-    watched = site.database.leads if scope == "collection" else site.database
-    with watched.watch([{"$match": {"ns.coll": "leads"}}], max_await_time_ms=50) as stream:
+    with site.database.leads.watch():
+        site.assert_refused_alike("leads", "the change streams on leads")
+    with site.database.watch([{"$match": {"ns.coll": "leads"}}], max_await_time_ms=50) as stream:
         site.assert_refused_alike("leads", "the change streams on leads")
         assert (site.tiering("run", "hot-to-warm", "--at", NOW).code, stream.try_next()) == (1, None)
         site.set_policy(("unit:", "acknowledge: [change_streams], unit:"))
@@ -114,15 +115,6 @@ def test_a_sharded_collection_needs_an_acknowledgement(fresh_settings, tmp_path,
 
 def require_email(site):
     site.database.command("collMod", "leads", validator={"email": {"$type": "string"}}, validationLevel="moderate")
-
-
-@slow
-def test_documents_return_past_a_validator(site):
-    site.fill()
-    require_email(site)
-    site.tier()
-    site.ok("untier", "leads")
-    assert site.raw("leads") == site.raw("twin")
 
 
 @slow

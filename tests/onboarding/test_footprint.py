@@ -4,18 +4,22 @@ import psycopg2
 import pytest
 
 from tests.support.setups.application import OneTableApplication
+from tests.support.setups.few_shipped import without_mongo
 from tests.support.setups.installation import NOW
 
 ENUM = "CREATE TYPE st AS ENUM ('new', 'done', 'unused')"
 REPLACE_ENUM = """ALTER TYPE st RENAME TO st_old; CREATE TYPE st AS ENUM ('done', 'failed', 'new');
                   DROP INDEX open_rows;
                   ALTER TABLE t ALTER s TYPE st USING s::text::st, ALTER past TYPE st[] USING past::text::st[]"""
+pytestmark = pytest.mark.usefixtures("shared_connections")
 slow = pytest.mark.slow
 
 
 def open_with_enum(settings, directory, tier, is_partitioned=False):
     columns, values = "s st, past st[]", "(enum_range(NULL::st))[n % 3], '{new}'"
-    site = OneTableApplication.create(settings, directory, columns, values, before=ENUM, is_partitioned=is_partitioned)
+    site = OneTableApplication.create(
+        without_mongo(settings), directory, columns, values, before=ENUM, is_partitioned=is_partitioned
+    )
     site.both("CREATE INDEX open_rows ON t (id) WHERE s = 'new'")
     site.ok("install")
     site.move("t", "hot-to-warm", tier, at="2025-06-01T00:00Z" if tier == "compress" else NOW)
@@ -31,12 +35,13 @@ def assert_way_back(site):
     site.ok("uninstall")
 
 
+@slow
 @pytest.mark.parametrize(
     ("tier", "is_partitioned"),
     [
         ("hot-to-warm", True),
-        pytest.param("compress", False, marks=slow),
-        pytest.param("warm-to-cold", False, marks=slow),
+        ("compress", False),
+        ("warm-to-cold", False),
     ],
 )
 def test_an_enum_is_replaced_between_the_commands_that_the_failure_names(
@@ -87,7 +92,7 @@ def test_warm_rows_with_a_lost_label_are_converted_after_the_migration(fresh_set
 
 @slow
 def test_a_swapped_table_can_be_dropped_at_once(fresh_settings, tmp_path):
-    site = OneTableApplication.create(fresh_settings, tmp_path, "v int", "n")
+    site = OneTableApplication.create(without_mongo(fresh_settings), tmp_path, "v int", "n")
     site.ok("install")
     site.move("t", "hot-to-warm")
     site.both("""ALTER TABLE t RENAME TO previous; CREATE TABLE t (LIKE previous INCLUDING ALL);
@@ -96,8 +101,9 @@ def test_a_swapped_table_can_be_dropped_at_once(fresh_settings, tmp_path):
     assert_way_back(site)
 
 
+@slow
 def test_install_refuses_before_it_adds_tables_to_a_publication(fresh_settings, tmp_path):
-    site = OneTableApplication.create(fresh_settings, tmp_path, "v int", "n", is_partitioned=True)
+    site = OneTableApplication.create(without_mongo(fresh_settings), tmp_path, "v int", "n", is_partitioned=True)
     site.own("CREATE PUBLICATION everything FOR ALL TABLES; CREATE PUBLICATION feed FOR TABLE t")
     published = site.sql("SELECT count(*) FROM pg_publication_tables")
     assert "publication everything" in site.tiering("install").err
@@ -110,7 +116,7 @@ def test_install_refuses_before_it_adds_tables_to_a_publication(fresh_settings, 
 
 
 def test_the_role_tiering_goes_on_creating_its_tables_in_public(fresh_settings, tmp_path):
-    site = OneTableApplication.create(fresh_settings, tmp_path, "v int", "n")
+    site = OneTableApplication.create(without_mongo(fresh_settings), tmp_path, "v int", "n")
     before = site.sql("SHOW search_path")
     site.ok("install")
     site.sql("CREATE TABLE audit (id int); INSERT INTO audit VALUES (1)")

@@ -9,7 +9,7 @@ from psycopg2.extensions import make_dsn
 from tests.onboarding.round_trip import OBJECTS, create_shop
 from tests.support.difficult import TEXTS, covers
 from tests.support.setups.installation import NOW, Installation
-from tiering.context import open_current_stores
+from tiering.context import open_current_stores, reuse_stores
 
 DRAFT = "deployments/policies.yaml"
 
@@ -82,6 +82,7 @@ def test_a_sample_gives_the_size_by_age(site):
     assert logs["freed_bytes"] / logs["size_bytes"] == pytest.approx(float(due), abs=0.03)
 
 
+@reuse_stores()
 @pytest.mark.slow
 def test_drafted_collections_move(site):
     times = [NOW - timedelta(days=days) for days in (0, 1, 800)]

@@ -6,7 +6,9 @@ import re
 import pytest
 import yaml
 
+from tests.support.setups.few_shipped import without_mongo
 from tests.support.setups.installation import NOW, Installation
+from tiering.context import reuse_stores
 
 DRAFT = "deployments/policies.yaml"
 
@@ -14,7 +16,7 @@ DRAFT = "deployments/policies.yaml"
 @pytest.fixture
 def site(fresh_settings, tmp_path):
     """An installation with the view `source`: 100 rows of February 2024, and 100 of the current month."""
-    site = Installation.configured(fresh_settings, tmp_path)
+    site = Installation.configured(without_mongo(fresh_settings), tmp_path)
     site.sql(
         """CREATE VIEW source AS SELECT n, at, date_part('epoch', at) AS epoch, old,
                                         CASE WHEN n % 5 < 2 THEN old ELSE at END AS copied
@@ -39,6 +41,7 @@ def values_of(datasets, key):
     return {name: entry.get(key) for name, entry in datasets.items()}
 
 
+@reuse_stores()
 def move(site):
     site.ok("install")
     site.ok("run", "warm-to-cold", "--at", NOW)
@@ -93,6 +96,7 @@ def test_a_natural_key_is_preferred_and_every_unique_index_is_named(site):
         assert index in report
 
 
+@pytest.mark.slow
 def test_children_are_the_tables_whose_rows_are_as_old_as_their_parents(site):
     dated, cascade = "id int PRIMARY KEY, created_at date", "ON DELETE CASCADE"
     create(

@@ -3,8 +3,10 @@
 import pytest
 
 from tests.support import undone
+from tests.support.setups.few_shipped import without_mongo
 from tests.support.setups.installation import NOW, days_ago
 from tests.support.setups.leads import TIMES, LeadsApplication
+from tiering.context import reuse_stores
 
 slow = pytest.mark.slow
 AS_TABLE = ("collection: leads", "table: public.leads"), ("[_id]", "[id]")
@@ -36,6 +38,8 @@ def make_indexes_of_a_release(site):
         collection.create_index("at", name="tiering_at_arrays", partialFilterExpression={"at": {"$type": "array"}})
 
 
+@slow
+@reuse_stores()
 def test_the_applications_warm_collection_is_not_taken_over(site):
     copy_twin(site, "warm_leads")
     site.assert_refused_alike("leads", "not ours: warm_leads")
@@ -47,6 +51,7 @@ def test_the_applications_warm_collection_is_not_taken_over(site):
     assert list(site.database.warm_leads.index_information()) == ["_id_"]
 
 
+@reuse_stores()
 @slow
 def test_collections_that_the_application_creates_later_stay(site):
     site.database.leads.create_index("tiering_level")
@@ -114,7 +119,7 @@ def test_a_taken_index_name_is_refused(site):
 
 @pytest.fixture
 def table_site(fresh_settings, tmp_path):
-    site = LeadsApplication.configured(fresh_settings, tmp_path)
+    site = LeadsApplication.configured(without_mongo(fresh_settings), tmp_path)
     site.set_policy(*AS_TABLE)
     site.sql("CREATE TABLE public.leads (id int PRIMARY KEY, at timestamptz NOT NULL)")
     site.sql("INSERT INTO public.leads VALUES (1, %s), (2, %s)", (days_ago(200), NOW))
@@ -149,6 +154,7 @@ def test_a_first_installation_refuses_a_schema_that_is_in_use(table_site, table)
     assert table_site.sql(f"SELECT *, to_regnamespace('warm') FROM {table}") == [(7, None)]
 
 
+@reuse_stores()
 @slow
 def test_our_tables_stay_ours_in_a_dump_without_comments(table_site):
     site = table_site

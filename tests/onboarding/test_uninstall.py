@@ -2,8 +2,10 @@
 
 import pytest
 
+from tests.support.setups.few_shipped import without_mongo
 from tests.support.setups.installation import NOW, Installation, days_ago
 from tests.support.setups.shop import OrdersInstallation
+from tiering.context import reuse_stores
 
 SCHEMAS = "SELECT nspname FROM pg_namespace WHERE nspname ~ '^(hot|warm|live|tier)' ORDER BY 1"
 
@@ -14,8 +16,10 @@ def refusal(site):
     return ran.err
 
 
+@pytest.mark.slow
+@reuse_stores()
 def test_it_refuses_until_nothing_would_be_lost(fresh_settings, tmp_path):
-    shop = OrdersInstallation.open(fresh_settings, tmp_path)
+    shop = OrdersInstallation.open(without_mongo(fresh_settings), tmp_path)
     shop.move("events", "hot-to-warm")
     assert "tiering untier events" in refusal(shop)
     shop.set_policy(("  events:", "  # events:"))
@@ -37,6 +41,7 @@ def test_it_refuses_until_nothing_would_be_lost(fresh_settings, tmp_path):
     assert shop.ok("uninstall").out == "Nothing is installed.\n"
 
 
+@reuse_stores()
 @pytest.mark.slow
 def test_the_shipped_datasets_stay_as_plain_tables_and_collections(fresh_two_database_settings, tmp_path):
     site = Installation.on(fresh_two_database_settings, tmp_path)

@@ -10,6 +10,7 @@ from dotenv import set_key
 
 from tests.support import undone
 from tests.support.setups.installation import NOW, Installation, days_ago
+from tiering.context import reuse_stores
 
 POLICY = """
 web: {hot_to_warm: 3mo, warm_to_cold: 1y, retention: 10y}
@@ -20,6 +21,7 @@ datasets:
 
 
 @pytest.fixture
+@reuse_stores()
 def site(fresh_settings, tmp_path):
     """700 documents are cold, 700 warm, and 700 hot."""
     site = Installation.configured(fresh_settings, tmp_path)
@@ -44,6 +46,8 @@ def raw(site, name):
         return sorted(one.raw for one in database.get_collection(name, CodecOptions(RawBSONDocument)).find())
 
 
+@pytest.mark.slow
+@reuse_stores()
 def test_documents_come_back_byte_for_byte_and_can_leave_again(site):
     both(site, lambda one: one.replace_one({"_id": 1}, {"token": -1, "at": NOW}, upsert=True))
     site.ok("untier", "views")
@@ -57,6 +61,7 @@ def test_documents_come_back_byte_for_byte_and_can_leave_again(site):
     assert (len(raw(site, "pageViews")), site.count("views")) == (701, 2098)
 
 
+@reuse_stores()
 @pytest.mark.slow
 def test_a_repeated_untier_does_not_bring_back_what_was_deleted_meanwhile(site):
     with site.mongo() as database:
@@ -82,6 +87,7 @@ def test_a_restore_of_one_store_to_before_the_untier_loses_nothing(site, restore
     assert raw(site, "pageViews") == raw(site, "twin")
 
 
+@reuse_stores()
 @pytest.mark.slow
 def test_documents_move_and_return_with_the_url_of_an_application_that_reads_secondaries(site):
     """A transaction takes the client's read preference and read concern, and accepts neither of these."""

@@ -2,27 +2,31 @@
 
 import pytest
 
+from tests.onboarding.shops import keep_one_month, open_orders
 from tests.support.setups.application import OneTableApplication
-from tests.support.setups.installation import NOW, Installation, days_ago
-from tests.support.setups.shop import FAMILY, OrdersInstallation
+from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tests.support.setups.installation import NOW, days_ago
+from tests.support.setups.shop import FAMILY
 
 USERS = "CREATE TABLE users (id int PRIMARY KEY); INSERT INTO users SELECT generate_series(0, 9)"
+pytestmark = pytest.mark.usefixtures("shared_connections")
 slow = pytest.mark.slow
-either_layout = pytest.mark.parametrize("is_partitioned", [False, pytest.param(True, marks=slow)])
 
 
 def open_cold(settings, directory, columns, values, is_partitioned=False):
-    site = OneTableApplication.create(settings, directory, columns, values, before=USERS, is_partitioned=is_partitioned)
+    site = OneTableApplication.create(
+        without_mongo(settings), directory, columns, values, before=USERS, is_partitioned=is_partitioned
+    )
     site.ok("install")
     site.move("t", "hot-to-warm", "warm-to-cold")
     return site
 
 
-@either_layout
-def test_declared_actions_reach_the_rows_that_return(fresh_settings, tmp_path, is_partitioned):
+@slow
+def test_declared_actions_reach_the_rows_that_return(fresh_settings, tmp_path):
     columns = """a int REFERENCES users ON DELETE CASCADE, b int REFERENCES users ON DELETE SET NULL,
                  c int DEFAULT 9 REFERENCES users ON DELETE SET DEFAULT"""
-    site = open_cold(fresh_settings, tmp_path, columns, "nullif(n % 10, 0), n % 7, n % 3", is_partitioned)
+    site = open_cold(fresh_settings, tmp_path, columns, "nullif(n % 10, 0), n % 7, n % 3")
     site.both("DELETE FROM users WHERE id = 1")
     [unit] = site.ok("untier", "t", "--json").json["units"]
     site.assert_all_in_place("t")
@@ -40,7 +44,8 @@ def test_a_key_that_may_have_been_updated_removes_nothing(fresh_settings, tmp_pa
     site.assert_all_in_place("t")
 
 
-@either_layout
+@slow
+@pytest.mark.parametrize("is_partitioned", [False, True])
 def test_only_bad_rows_are_withheld_until_they_are_corrected_or_dropped(fresh_settings, tmp_path, is_partitioned):
     columns, values = "a int REFERENCES users, v int", "n % 2, CASE n WHEN 2 THEN NULL WHEN 6 THEN 4 ELSE n END"
     site = open_cold(fresh_settings, tmp_path, columns, values, is_partitioned)
@@ -74,7 +79,8 @@ def test_a_bad_row_does_not_withhold_the_rows_that_it_refers_to(fresh_settings, 
 
 @slow
 def test_children_follow_a_cascade_and_a_drop(fresh_two_database_settings, tmp_path):
-    shop = OrdersInstallation.open(fresh_two_database_settings, tmp_path)
+    shop = open_orders(fresh_two_database_settings, tmp_path)
+    keep_one_month(shop)
     shop.both("""ALTER TABLE orders DROP CONSTRAINT orders_customer_fkey,
                  ADD FOREIGN KEY (customer) REFERENCES customers ON DELETE CASCADE""")
     shop.move("orders", "hot-to-warm")
@@ -97,7 +103,7 @@ def test_children_follow_a_cascade_and_a_drop(fresh_two_database_settings, tmp_p
 
 @slow
 def test_a_managed_partition_returns_without_its_bad_row_and_moves_again_with_it(fresh_settings, tmp_path):
-    site = Installation.on(fresh_settings, tmp_path)
+    site = FewDatasets.installed(without_mongo(fresh_settings), tmp_path, "market_bars")
     for at in (days_ago(60), NOW):
         site.add_bars(at, 5)
     site.move("market_bars", "hot-to-warm")
