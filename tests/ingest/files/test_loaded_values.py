@@ -9,19 +9,24 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.support.setups.installation import Installation
+from tests.support.setups.few_shipped import FewDatasets, without_mongo
+from tiering.context import reuse_stores
 
 OHLCV = "open,high,low,close,volume"
 
 
+@pytest.fixture(scope="module")
+def installation(module_settings, tmp_path_factory):
+    return FewDatasets.installed(without_mongo(module_settings), tmp_path_factory.mktemp("site"), "index_bars")
+
+
 @pytest.fixture
-def load(fresh_settings, tmp_path):
+def load(installation):
     """Load lines into index_bars, and return the selected columns of the new rows, or the error."""
-    installation = Installation.on(fresh_settings, tmp_path)
 
     def loaded(lines, constants, select, *options):
         if lines:
-            (tmp_path / "bars").write_text("\n".join(lines) + "\n", encoding="utf-8")
+            (installation.directory / "bars").write_text("\n".join(lines) + "\n", encoding="utf-8")
         installation.sql("TRUNCATE hot.index_bars")
         settings = [word for pair in constants.split() for word in ("--set", pair)]
         ran = installation.tiering("load", "bars", "--dataset", "index_bars", *settings, *options)
@@ -30,7 +35,8 @@ def load(fresh_settings, tmp_path):
         rows = installation.sql(f"SELECT {select} FROM hot.index_bars ORDER BY ts")
         return [row[0] if len(row) == 1 else row for row in rows]
 
-    return loaded
+    with reuse_stores():
+        yield loaded
 
 
 def utc(form):
@@ -112,18 +118,18 @@ def test_digits_cut(load):
 
 
 @pytest.mark.slow
-def test_binary_text(load, tmp_path):
+def test_binary_text(load, installation):
     columns = {"symbol": [b"ACME"] * 2, "date": [date(2024, 3, 4), date(2024, 3, 5)], "close": [10.5, 10.75]}
-    pq.write_table(pa.table(columns), tmp_path / "bars", store_schema=False)
+    pq.write_table(pa.table(columns), installation.directory / "bars", store_schema=False)
     assert load(None, "market=US timeframe=1d source=mine", "symbol") == ["ACME", "ACME"]
 
 
 @pytest.mark.slow
-def test_json_array_on_one_line_is_loaded_beside_existing_rows(load, tmp_path):
+def test_json_array_on_one_line_is_loaded_beside_existing_rows(load, installation):
     constants = "symbol=A market=US timeframe=1d source=mine"
     rows = ['{"date": "2024-03-04", "close": 1}', '{"date": "2024-03-05", "close": 2}']
     assert load([f"[{rows[0]}]"], constants, "close") == [1]
-    (tmp_path / "bars").write_text(f"[{', '.join(rows)}]")
+    (installation.directory / "bars").write_text(f"[{', '.join(rows)}]")
     settings = [word for pair in constants.split() for word in ("--set", pair)]
-    loaded = Installation(tmp_path).ok("load", "bars", "--dataset", "index_bars", *settings, "--json").json
+    loaded = installation.ok("load", "bars", "--dataset", "index_bars", *settings, "--json").json
     assert (loaded["inserted"], loaded["unchanged"]) == (1, 1)

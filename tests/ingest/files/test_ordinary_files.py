@@ -9,14 +9,16 @@ from decimal import Decimal
 import pytest
 
 from tests.ingest.files.parsing import write_workbook
-from tests.support.setups.installation import Installation, days_ago
+from tests.support.setups.few_shipped import FewDatasets
+from tests.support.setups.installation import days_ago
+from tiering.context import reuse_stores
 
 EVENTS = """  events: {class: news_data, hot: mongodb, warm: mongodb, time_column: at, key: [at, _id], unit: 1d,
     time_format: epoch_millis, fields: {likes: {path: counts.likes, type: long}, seen: bool}}
 """
 
 
-class Loader(Installation):
+class Loader(FewDatasets):
     def write(self, *lines):
         (self.directory / "file").write_text("\n".join(lines) + "\n", encoding="utf-8")
 
@@ -43,15 +45,21 @@ def utc(*parts):
     return datetime(*parts, tzinfo=UTC)
 
 
-@pytest.fixture
-def site(fresh_settings, tmp_path):
-    site = Loader.configured(fresh_settings, tmp_path)
-    site.set_policy(("\ndatasets:\n", f"\ndatasets:\n{EVENTS}"))
+@pytest.fixture(scope="module")
+def installation(module_settings, tmp_path_factory):
+    site = Loader.create(module_settings, tmp_path_factory.mktemp("site"), "index_bars", "news")
+    site.edit_policy("\ndatasets:\n", f"\ndatasets:\n{EVENTS}")
+    site.ok("install")
     return site
 
 
+@pytest.fixture
+def site(installation):
+    with reuse_stores():
+        yield installation
+
+
 def test_units(site):
-    site.ok("install", "--class", "market_data")
     names = {"日期Date": "ts", "最高High": "high", "最低Low": "low", "收盘Close": "close"}
     names |= {"成交量（万手）Volume(M Shares)": "volume", "成交金额（亿元）Turnover": "amount"}
     write_workbook(site.directory / "file", {"perf": [",".join(names), "20240304,3510,3490,3500,25.5,3.57"]})
@@ -73,8 +81,8 @@ def test_units(site):
     assert [site.stored("amount", india + option) for option in options] == [[(500_000,)], [(5,)]]
 
 
+@pytest.mark.slow
 def test_layouts(site):
-    site.ok("install", "--class", "market_data")
     daily = bars("symbol=A market=US timeframe=1d")
     site.write("Date,Close", "230201,10")
     assert "--date-order" in site.refusal(daily)
@@ -107,7 +115,6 @@ def test_layouts(site):
 
 
 def test_text_into_a_collection(site):
-    site.ok("install", "--class", "news_data")
     site.write("publish_time,symbol,title", *["2024-03-04 09:30,000001,Up"] * 2)
     assert site.ok("load", "file", "--dataset", "news", "--dry-run", "--json").json["would_load"]["inserted"] == 1
     assert site.counts("--dataset news") == {"inserted": 1, "unchanged": 1}
@@ -125,7 +132,6 @@ def test_text_into_a_collection(site):
 
 @pytest.mark.slow
 def test_documents_are_typed_and_compared_with_every_tier(site):
-    site.ok("install", "--class", "news_data")
     header, old, new = "_id,at,counts.likes,seen", days_ago(400), days_ago(0)
     site.write(header, f"a,{old},1,true", f"b,{new},2,perhaps")
     assert "line 3: seen 'perhaps'" in site.refusal("--dataset events")

@@ -20,14 +20,29 @@ from tiering.ingest.files.api import describe_target, load, load_file, validate_
 from tiering.ingest.files.plan.columns import ColumnOptions
 from tiering.ingest.files.plan.values import Notation
 from tiering.settings import Settings
+from tiering.stores.postgres.connection import execute
 
 GOOD = "A,US,1d,2024-06-19T00:00:00Z,0.12345678,1.1,0.1,1,5,9999999999999999.99,file\n"
 
 
 @pytest.fixture
-def world(fresh_settings: Settings) -> Iterator[InstalledTable]:
+def own_world(fresh_settings: Settings) -> Iterator[InstalledTable]:
     with open_world(fresh_settings) as opened:
         yield opened
+
+
+@pytest.fixture(scope="module")
+def shared_world(module_settings: Settings) -> Iterator[InstalledTable]:
+    with open_world(module_settings) as opened:
+        yield opened
+
+
+@pytest.fixture
+def world(shared_world: InstalledTable) -> InstalledTable:
+    """An empty table, for a test that moves nothing."""
+    with shared_world.stores.hot.transaction("empty", "bars") as connection:
+        execute(connection, "DELETE FROM hot.market_bars")
+    return shared_world
 
 
 def write(directory: Path, text: str, name: str = "bars.csv") -> Path:
@@ -36,7 +51,6 @@ def write(directory: Path, text: str, name: str = "bars.csv") -> Path:
     return path
 
 
-@pytest.mark.slow
 def test_csv_numbers_keep_every_digit(world: InstalledTable, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER.upper() + GOOD + 'B,US,1d,2024-06-19,1,2,1,1.50000000,,,"fi""le"\n')
     loaded = load_file(world.stores, path, "market_bars")
@@ -68,7 +82,6 @@ def test_partition_creation_reports_progress(world: InstalledTable, tmp_path: Pa
     assert reported == ["partition 1 of 2", "partition 2 of 2"]
 
 
-@pytest.mark.slow
 def test_loading_again_changes_nothing(world: InstalledTable, tmp_path: Path) -> None:
     path = write(tmp_path, HEADER + GOOD)
     load_file(world.stores, path, "market_bars")
@@ -77,7 +90,6 @@ def test_loading_again_changes_nothing(world: InstalledTable, tmp_path: Path) ->
     assert len(world.rows()) == 1
 
 
-@pytest.mark.slow
 def test_parquet_decimals_floats_and_times_keep_their_values(world: InstalledTable, tmp_path: Path) -> None:
     count = 3
     table = pa.table(
@@ -101,7 +113,6 @@ def test_parquet_decimals_floats_and_times_keep_their_values(world: InstalledTab
     assert [row[8] for row in rows] == [1, None, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "cause"),
     [
@@ -124,7 +135,6 @@ def test_bad_rows_are_reported_and_nothing_is_loaded(
     assert world.rows() == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "cause"),
     [
@@ -151,7 +161,6 @@ def test_missing_and_mislabelled_files_are_rejected(world: InstalledTable, tmp_p
     assert world.rows() == []
 
 
-@pytest.mark.slow
 def test_conflicting_row_is_refused_skipped_or_replaced(world: InstalledTable, tmp_path: Path) -> None:
     load_file(world.stores, write(tmp_path, HEADER + GOOD), "market_bars")
     other = write(tmp_path, HEADER + GOOD.replace(",5,", ",6,"))
@@ -163,16 +172,17 @@ def test_conflicting_row_is_refused_skipped_or_replaced(world: InstalledTable, t
     assert [row[8] for row in world.rows()] == [6]
 
 
-def test_new_keys_are_loaded_into_units_that_have_moved(world: InstalledTable, tmp_path: Path) -> None:
-    world.insert_day(days_ago(30))
-    world.insert_day(days_ago(0))
-    world.run()
+@pytest.mark.slow
+def test_new_keys_are_loaded_into_units_that_have_moved(own_world: InstalledTable, tmp_path: Path) -> None:
+    own_world.insert_day(days_ago(30))
+    own_world.insert_day(days_ago(0))
+    own_world.run()
     line = GOOD.replace("2024-06-19", f"{days_ago(30):%Y-%m-%d}")
     file = write(tmp_path, HEADER + line + GOOD)
-    loaded = load_file(world.stores, file, "market_bars")
+    loaded = load_file(own_world.stores, file, "market_bars")
     assert (loaded.inserted, loaded.late) == (2, 1)
-    assert [r.unit.generation for r in world.run() if r.transition == "merge"] == [2]
-    assert len(world.rows()) == 122
+    assert [r.unit.generation for r in own_world.run() if r.transition == "merge"] == [2]
+    assert len(own_world.rows()) == 122
 
 
 def test_naive_timestamps_use_the_given_zone(world: InstalledTable, tmp_path: Path) -> None:

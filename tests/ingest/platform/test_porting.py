@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.setups.access_client import EASY
 from tests.support.setups.adoption import open_adoption, quiet
-from tests.support.setups.platform_database import HOURS, LATE
+from tests.support.setups.platform_database import FEW_STAYING, HOURS, LATE
 from tests.support.setups.table_dataset import POLICIES
 from tiering.access import INFERENCE, SESSION, open_sync_access
 from tiering.ingest.platform import api
@@ -44,19 +44,44 @@ def add_cases(adoption):
     adoption.client[adoption.other].users.insert_one({"_id": "new", "username": "new", "created_at": AT})
 
 
-@pytest.fixture
-def ported(stack, fresh_settings, redis_url, tmp_path):
-    """The page's functions, a client and the id of a user, after an adoption."""
-    with open_adoption(fresh_settings) as adoption:
+@pytest.fixture(scope="module")
+def ported(module_settings, redis_url, tmp_path_factory):
+    """The page's functions, a client and the id of a user, after an adoption. The test that adds news comes last."""
+    with open_adoption(module_settings, FEW_STAYING) as adoption:
         add_cases(adoption)
         api.copy(adoption.stores, adoption.platform, quiet)
-        more = {"redis_url": redis_url, "journal_dir": tmp_path / "journal", "policies": POLICIES}
-        with open_sync_access(fresh_settings.model_copy(update=more), budgets=EASY) as access:
+        more = {
+            "redis_url": redis_url,
+            "journal_dir": tmp_path_factory.mktemp("ported") / "journal",
+            "policies": POLICIES,
+        }
+        with open_sync_access(module_settings.model_copy(update=more), budgets=EASY) as access:
             names = {"open_sync_access": lambda: nullcontext(access)}
             for block in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL):
                 code = block.replace("from tiering.access import open_sync_access\n", "")
                 exec(code, names)  # noqa: S102 - the page's own text
             yield SimpleNamespace(**names), access, adoption.database.trader
+
+
+def test_the_calls_in_the_table_find_the_adopted_data(ported):
+    _, access, user = ported
+
+    async def load():
+        return "an answer"
+
+    row = {"event_id": uuid4(), "ts": datetime.now(UTC), "actor": "li", "action_type": "login", "action": "login"}
+    names = {name: getattr(access, name) for name in ("read", "read_row", "write", "get", "put", "forget")}
+    names |= {"begin": BEGIN, "end": END, "user": user, "row": row | {"success": True}, "value": {"a": 1}}
+    names |= {"load": load, "INFERENCE": INFERENCE, "SESSION": SESSION}
+    calls = re.findall(r"`([a-z_]+\(.*?\))`", PAGE.partition("## Other calls")[2])
+    news, posts, reports, _, answer, _, session, _, position, orders = (
+        eval(call, names)  # noqa: S307 - the page's own text
+        for call in calls
+    )
+    assert [len(found) for found in (news, posts, reports, orders)] == [2, 1, 3, 1]
+    assert (answer, session, position["quantity"]) == ("an answer", {"a": 1}, 200)
+    assert access.flush()
+    assert len(access.read("audit_log", row["ts"], row["ts"] + timedelta(seconds=1))) == 1
 
 
 def test_the_functions_answer_as_the_platform_does(ported):
@@ -96,24 +121,3 @@ def test_the_functions_answer_as_the_platform_does(ported):
 
     assert page.get_user_favorites(access, user)[0]["stock_code"] == "600519"
     assert page.get_user_favorites(access, "new") == page.get_user_favorites(access, "unknown") == []
-
-
-def test_the_calls_in_the_table_find_the_adopted_data(ported):
-    _, access, user = ported
-
-    async def load():
-        return "an answer"
-
-    row = {"event_id": uuid4(), "ts": datetime.now(UTC), "actor": "li", "action_type": "login", "action": "login"}
-    names = {name: getattr(access, name) for name in ("read", "read_row", "write", "get", "put", "forget")}
-    names |= {"begin": BEGIN, "end": END, "user": user, "row": row | {"success": True}, "value": {"a": 1}}
-    names |= {"load": load, "INFERENCE": INFERENCE, "SESSION": SESSION}
-    calls = re.findall(r"`([a-z_]+\(.*?\))`", PAGE.partition("## Other calls")[2])
-    news, posts, reports, _, answer, _, session, _, position, orders = (
-        eval(call, names)  # noqa: S307 - the page's own text
-        for call in calls
-    )
-    assert [len(found) for found in (news, posts, reports, orders)] == [2, 1, 3, 1]
-    assert (answer, session, position["quantity"]) == ("an answer", {"a": 1}, 200)
-    assert access.flush()
-    assert len(access.read("audit_log", row["ts"], row["ts"] + timedelta(seconds=1))) == 1

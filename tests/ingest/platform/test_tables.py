@@ -7,6 +7,7 @@ from datetime import date, timedelta
 
 import pytest
 
+from tests.support.setups.table_dataset import open_world
 from tiering.ingest.platform.plan import records
 from tiering.ingest.platform.tables import PART_CHARACTERS, load_differences, open_comparison
 from tiering.lifecycle.planning.survey import require_dataset
@@ -19,6 +20,12 @@ NOTES = "x" * (PART_CHARACTERS // 11)
 """Sized so that three days fill a part."""
 
 
+@pytest.fixture
+def stores(fresh_settings):
+    with open_world(fresh_settings, "financial_statements") as world:
+        yield world.stores
+
+
 def statement(day, company, revenue):
     announced = date(2024, 4, 1) + timedelta(days=day)
     document = {
@@ -28,8 +35,8 @@ def statement(day, company, revenue):
     return records.convert_statement(document).values
 
 
-def test_long_rows_in_any_order_are_loaded_once_and_compared_in_every_part(adoption):
-    stores, dice = adoption.stores, random.Random(SEED)
+def test_long_rows_in_any_order_are_loaded_once_and_compared_in_every_part(stores):
+    dice = random.Random(SEED)
     dataset = require_dataset(stores, "financial_statements")
     keys = [(day, company) for day in range(DAYS) for company in range(COMPANIES)]
     rows = [("later", statement(*key, 2)) for key in keys] + [("earlier", statement(*key, 1)) for key in keys[::3]]

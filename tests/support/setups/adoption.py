@@ -11,7 +11,7 @@ from typing import Any
 
 from pymongo import MongoClient
 
-from tests.support.setups.platform_database import PASSWORD, Expected, PlatformDatabase
+from tests.support.setups.platform_database import PASSWORD, STAYING, Expected, PlatformDatabase
 from tests.support.setups.table_dataset import POLICIES
 from tiering.ingest.platform.api import install_targets
 from tiering.ingest.platform.set_aside import ASIDE
@@ -48,7 +48,7 @@ def quiet(_count: int, _name: str) -> None:
 
 
 @contextmanager
-def open_adoption(fresh_settings: Settings) -> Iterator[Adoption]:
+def open_adoption(fresh_settings: Settings, staying: str = STAYING) -> Iterator[Adoption]:
     """Fill a source database and install its target datasets."""
     other = f"tradingagentscn_{secrets.token_hex(3)}"
     url = fresh_settings.hot_mongo_url
@@ -56,7 +56,7 @@ def open_adoption(fresh_settings: Settings) -> Iterator[Adoption]:
     with MongoClient[dict[str, Any]](url.get_secret_value()) as client, open_stores(fresh_settings, policies) as stores:
         client.drop_database(MAIN_DATABASE)
         database = PlatformDatabase(client, other)
-        expected = database.fill()
+        expected = database.fill(staying)
         install_targets(stores)
         platform = PlatformServer(url, [other])
         yield Adoption(stores, platform, database, expected, fresh_settings, other, client)

@@ -28,6 +28,7 @@ STAYING = """market_quotes market_quotes_hk market_quotes_us stock_basic_info st
     paper_market_rules system_config favorites tags model_config screening_results analysis_progress system_logs
     user_activities login_attempts"""
 """The platform's collections that are not migrated."""
+FEW_STAYING = "market_quotes llm_providers tags"
 
 
 @dataclass
@@ -65,12 +66,13 @@ class PlatformDatabase:
         self.expected, self._number = Expected(), 0
         self._home, self._other = client[MAIN_DATABASE], client[other]
 
-    def fill(self) -> Expected:
+    def fill(self, staying: str = STAYING) -> Expected:
+        """Fill the migrated collections and those named in `staying`. Each one adds to the cost of every pass."""
         self._bars()
         self._texts()
         self._work()
         self._older_writers()
-        self._what_stays()
+        self._what_stays(staying)
         self._home["cache"].insert_one({"_id": "0a1b", "data": "80049500"})
         self._users()
         return self.expected
@@ -182,8 +184,8 @@ class PlatformDatabase:
         for name, count in (more | {"research_reports": 1, "audit_log": 4}).items():
             self.expected.counts[name] += count
 
-    def _what_stays(self) -> None:
-        for name in STAYING.split():
+    def _what_stays(self, staying: str) -> None:
+        for name in staying.split():
             self._add(self._other, name, LATE, api_key=PASSWORD)
         self._other.create_collection("stock_screening_view", viewOn="stock_basic_info", pipeline=[])
 
