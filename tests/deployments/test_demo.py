@@ -1,6 +1,6 @@
 """The full demo works on any date: on the seeded units, the planner produces what the demo expects.
 
-Tests a sample of the days of three years, and the calendar's edge cases; `test_demo_days.py` covers all days.
+Tests the calendar's edge cases in three years; `test_demo_days.py` covers the other days.
 """
 
 from __future__ import annotations
@@ -24,16 +24,11 @@ def odd_days() -> list[datetime]:
     return [day for day in days if 1 in (day.day, (day + timedelta(days=1)).day) or (day.month, day.day) == (2, 28)]
 
 
+@pytest.mark.slow
 def test_demo_works_on_calendar_edge_cases() -> None:
     dice = Random(SEED)
     for day in odd_days():
         check_story(dice.choice(instants(day)))
-
-
-def test_demo_works_on_random_days() -> None:
-    dice = Random(SEED)
-    for _ in range(10):
-        check_story(dice.choice(instants(FIRST + timedelta(days=dice.randrange(DAYS)))))
 
 
 def test_policies_without_a_suitable_unit_are_reported() -> None:

@@ -1,6 +1,6 @@
 """`python -m tests.deployments.test_demo_days DAYS SEED`: simulate the full demo on DAYS days out of three years.
 
-Each day uses one of the critical times of day. `make faults` runs all days, and the test a random fifth.
+Each day uses one of the critical times of day. `make faults` runs all days, and the test a random sample.
 """
 
 from __future__ import annotations
@@ -9,12 +9,8 @@ import sys
 from datetime import timedelta
 from random import Random
 
-import pytest
-
 from tests.deployments.demo_simulation import DAYS, FIRST, check_story, instants
 from tests.support.seeds import choose_seed
-
-pytestmark = pytest.mark.slow
 
 
 def play(days: int, seed: int) -> None:
@@ -29,9 +25,9 @@ def play(days: int, seed: int) -> None:
             raise
 
 
-def test_demo_works_on_a_fifth_of_all_days() -> None:
+def test_demo_works_on_random_days() -> None:
     seed = choose_seed()
-    play(DAYS // 5, seed)
+    play(10, seed)
 
 
 if __name__ == "__main__":

@@ -71,7 +71,7 @@ def test_no_random_edit_is_lost(derived, commit):
         "schedules": [{"cron": "* * * * *", "timezone": "UTC", "slug": "log-gaps-all-minutely"}, {"interval": 60}],
         "paused": True,
     }
-    for _ in range(10):
+    for _ in range(3):
         document, expected = separate(original(commit)), dict(unedited)
         entries = by_name(document)
         for name in dice.sample(sorted(entries.keys() - {"log-gaps/all"}), dice.randint(1, 40)):

@@ -45,7 +45,6 @@ def test_prefect_knows_every_key_of_the_file() -> None:
     PrefectYamlModel.model_validate(DOCUMENT)
 
 
-@pytest.mark.slow
 @each_deployment
 def test_prefect_knows_every_key_of_a_deployment(entry: dict[str, Any]) -> None:
     assert not unknown_keys(entry, DeploymentConfig)
@@ -55,7 +54,6 @@ def test_prefect_knows_every_key_of_a_deployment(entry: dict[str, Any]) -> None:
         assert not unknown_keys(schedule, RawScheduleConfig)
 
 
-@pytest.mark.slow
 @each_deployment
 def test_its_parameters_fit_the_flow(entry: dict[str, Any]) -> None:
     flow = flow_of(entry)
@@ -72,7 +70,6 @@ def test_deployment_has_a_description_and_queues_its_runs(entry: dict[str, Any])
     assert entry["work_pool"]["name"] == "local"
 
 
-@pytest.mark.slow
 @each_deployment
 def test_its_schedules_are_valid_and_named(entry: dict[str, Any]) -> None:
     for schedule in entry["schedules"]:

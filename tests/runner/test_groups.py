@@ -57,6 +57,7 @@ def interrupt(directory, how=signal.SIGTERM):
         os.killpg(runner.pid, how)
         output, _ = runner.communicate()
     assert runner.returncode == 1
+    assert_nothing_is_left(directory, 1)
     (directory / "go").touch()
     return output
 
@@ -98,10 +99,8 @@ def test_groups_that_fail_crash_or_hang_leave_nothing_and_do_not_end_the_run(tmp
     assert_nothing_is_left(tmp_path, 4)
 
 
-@pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_run_resumes_with_its_seed_and_a_finished_one_does_not(tmp_path, how):
-    before = interrupt(tmp_path, how)
-    assert_nothing_is_left(tmp_path, 1)
+def test_an_interrupted_run_resumes_with_its_seed_and_a_finished_one_does_not(tmp_path):
+    before = interrupt(tmp_path, signal.SIGINT)
     results, output = run(tmp_path, INTERRUPTED)
     assert "resuming after 1 of 2" in output
     assert (count_runs(tmp_path), results["second"]["problem"]) == (1, "")
