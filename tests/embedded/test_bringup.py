@@ -26,12 +26,14 @@ from tests.embedded.canary import cores, leaks, secrets_of
 from tests.embedded.programs import running_programs
 from tests.embedded.stranger import as_stranger, open_files, open_ports, ports_of
 from tests.support.seeds import choose_seed
+from tests.support.setups.installation import Installation
 from tests.support.wait import wait_until
 from tiering import errors
 from tiering.backup.catalogue import Catalogue
 from tiering.backup.postgres.wal.watch import check_wal_archive
 from tiering.backup.vault.opening import open_vault
 from tiering.embedded import Stack
+from tiering.embedded.processes import is_running, stop_process
 from tiering.model.backup import StoreName
 from tiering.settings import RecoverySettings, Settings
 from tiering.stores.mongo.documents import MongoDatabase
@@ -89,12 +91,10 @@ def _request(project: Path, path: str, method: str = "POST", **body: object) -> 
     return PrefectApiClient.of(Stack(project / ".stack")).ask(method, path, body)
 
 
-def _run(project: Path, *more: str) -> subprocess.CompletedProcess[str]:
-    arguments = ["deployment", "run", "leave-mark/every-hour", *more]
-    # In the project's directory, so that Prefect finds the server through the .env that `up` wrote.
-    return subprocess.run(
-        [sys.executable, "-m", "prefect", *arguments], cwd=project, capture_output=True, text=True, check=False
-    )
+def _submit(project: Path, mark: Path, seconds: float) -> None:
+    (deployment,) = _request(project, "/deployments/filter")
+    parameters = {"file": str(mark), "seconds": seconds}
+    _request(project, f"/deployments/{deployment['id']}/create_flow_run", parameters=parameters)
 
 
 def test_a_cron_deployment_gets_scheduled_runs(project: Path) -> None:
@@ -106,7 +106,7 @@ def test_a_cron_deployment_gets_scheduled_runs(project: Path) -> None:
 def test_runs_die_with_their_worker_and_the_next_up_marks_them_crashed(project: Path, tmp_path: Path) -> None:
     stack = Stack(project / ".stack")
     mark = tmp_path / "mark"
-    assert _run(project, "--param", f"file={mark}", "--param", "seconds=600").returncode == 0
+    _submit(project, mark, seconds=600)
     run = int(wait_until(lambda: mark.exists() and mark.read_text(), "the flow body"))
     worker = stack.state.process(bringup.WORKER)
     assert worker is not None
@@ -136,6 +136,14 @@ def test_reapplying_keeps_paused_schedules_and_prunes_removed_ones(project: Path
     assert {slug: (one["id"], one["active"]) for slug, one in after.items()} == {
         "hourly": (before["hourly"]["id"], False)
     }
+
+
+def test_deployments_are_applied_in_a_fork_that_reads_the_current_flow(project: Path) -> None:
+    described = '@flow(description=Path("/proc/self/cmdline").read_text().replace(chr(0), " "))'
+    (project / "marking.py").write_text(FLOW.replace("@flow", described))
+    bringup.up(project / ".stack", project)
+    (deployment,) = _request(project, "/deployments/filter")
+    assert "deployments.resident" in deployment["description"]
 
 
 def test_up_starts_backups_archiving_and_the_heartbeat(project: Path) -> None:
@@ -210,13 +218,14 @@ def test_all_secrets_rotate_while_applications_keep_working(project: Path, tmp_p
     """The rotation is killed at a random point and repeated; afterwards every store refuses the old secrets."""
     seed = choose_seed()
     command = [sys.executable, "-m", "tiering.cli"]
-    subprocess.run([*command, "install"], cwd=project, capture_output=True, check=True)
+    Installation(project).ok("install")
     stack, old_file = Stack(project / ".stack"), tmp_path / "old.env"
     former = PrefectApiClient.of(stack)
     old_file.write_bytes((project / ".env").read_bytes())
     old_secrets = secrets_of(stack.state)
     with running_programs(project / ".env") as programs:
-        assert _run(project, "--param", f"file={tmp_path / 'mark'}", "--param", "seconds=5").returncode == 0
+        _submit(project, tmp_path / "mark", seconds=5)
+        wait_until((tmp_path / "mark").exists, "the flow body")
         change = [*command, "secrets", "change", "--all"]
         with subprocess.Popen(change, cwd=project, stderr=subprocess.PIPE, text=True) as killed:
             assert killed.stderr is not None
@@ -249,3 +258,19 @@ def test_all_secrets_rotate_while_applications_keep_working(project: Path, tmp_p
     )
     assert list(leaks(stack, old_secrets | secrets_of(stack.state))) == []
     assert list(cores(stack)) == []
+
+
+def test_ctrl_c_during_the_deploy_stops_only_what_that_up_has_started(project: Path) -> None:
+    state = Stack(project / ".stack").state
+    others = state.processes()
+    stop_process(others.pop(bringup.FORK_SERVER), signal.SIGTERM, 60)
+    command = [sys.executable, "-m", "tiering.cli", "up"]
+    with subprocess.Popen(command, cwd=project, stderr=subprocess.PIPE, text=True, start_new_session=True) as up:
+        assert up.stderr is not None
+        assert any("resident: up" in line for line in up.stderr)
+        fork_server = state.process(bringup.FORK_SERVER)
+        os.killpg(up.pid, signal.SIGINT)
+        assert "Traceback" not in up.stderr.read()
+    assert up.returncode == 130
+    assert not is_running(fork_server)
+    assert all(map(is_running, others.values()))

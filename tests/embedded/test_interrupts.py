@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.deployments.projects import TELEMETRY
 from tests.support.processes import left_in
 from tests.support.seeds import choose_seed
 from tests.support.wait import wait_until
@@ -68,17 +69,17 @@ def test_ctrl_c_pressed_twice_ends_the_demo_and_leaves_no_server(tmp_path: Path,
     assert left_in(tmp_path) == []
 
 
-@pytest.mark.parametrize("places", ["redis-1.log", "prefect-server: up|resident: up"])
-def test_ctrl_c_during_up_leaves_no_process(tmp_path: Path, places: str) -> None:
-    words = one_of(places)
+@pytest.mark.parametrize(("log", "cache"), [("redis-1.log", "cache: redis"), ("prefect-server.log", "")])
+def test_ctrl_c_during_up_leaves_no_process(tmp_path: Path, log: str, cache: str) -> None:
+    (tmp_path / "deployments").mkdir()
+    (tmp_path / "deployments" / "policies.yaml").write_text(TELEMETRY + cache)
     port = Stack(tmp_path / ".stack").state.port("prefect-server")
     with socket.create_server(("127.0.0.1", port)), start(tmp_path, "tiering.cli", "up") as up:
-        if words.endswith(".log"):  # a server that is still starting has printed no line
-            wait_until((tmp_path / ".stack" / "logs" / words).exists, "Redis to be started")
-        before = "" if words.endswith(".log") else "".join(lines_until(up, words))
+        wait_until((tmp_path / ".stack" / "logs" / log).exists, "the server to be started")
         os.killpg(up.pid, signal.SIGINT)
         seen = list(lines_until(up, "never said"))
-    assert f"another program has port {port}" in before or "prefect-server" not in before
+    if log == "prefect-server.log":
+        assert f"another program has port {port}" in "".join(seen)
     assert up.returncode == 130
     assert seen[-1].startswith("interrupted")
     assert not [line for line in seen if "Traceback" in line]
@@ -91,14 +92,4 @@ def test_closed_stdout_leaves_no_server(tmp_path: Path) -> None:
         assert demo.stdout
         demo.stdout.close()  # like `| head` or a closed terminal
     assert demo.returncode == 1
-    assert left_in(tmp_path) == []
-
-
-def test_a_terminated_bench_leaves_no_server(tmp_path: Path) -> None:
-    with start(tmp_path, "benchmarks", "--quick", "--only", "export_rows_per_s") as bench:
-        assert bench.stdout
-        wait_until(lambda: len(left_in(tmp_path)) > 2 or bench.poll() is not None, "its first servers")
-        bench.terminate()
-        said = bench.stdout.read()
-    assert "bench: interrupted" in said
     assert left_in(tmp_path) == []

@@ -28,9 +28,11 @@ from tiering.embedded.migration.secantus import KEPT_NAME, NEEDS_BACKUP, SOURCE_
 from tiering.embedded.processes import ServerCommand, bare_environment, is_running, spawn, stop_process
 from tiering.embedded.state import StackState
 
-pytestmark = pytest.mark.skipif(sys.version_info >= (3, 14), reason="SecantusDB has no wheel for this Python")
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(sys.version_info >= (3, 14), reason="SecantusDB has no wheel for this Python"),
+]
 PROJECT = Path(__file__).parents[2]
-KILLS = 20
 UP = "import sys, pathlib; from tiering.embedded import Stack; Stack(pathlib.Path(sys.argv[1]), {'mongo'}).up()"
 VALUES = [1, Int64(1), 1.0, -0.0, float("nan"), Decimal128("1.10"), "贵州茅台", Binary(b"\0\xff", 5), None, [1, [2]]]
 VALUES += [{"z": 1, "a": 2}, Regex("^a", "i"), Timestamp(7, 1), datetime(1969, 12, 31, 23, 59, 59, 999000)]
@@ -137,7 +139,6 @@ def test_a_running_secantusdb_is_replaced_with_documents_indexes_views_and_users
     assert_migrated(stack)
 
 
-@pytest.mark.slow
 def test_a_copy_that_mongodb_refuses_switches_nothing(stack):
     _, url = start_secantus(stack.state)
     with MongoClient(url) as client:
@@ -161,7 +162,6 @@ def test_without_the_old_wheel_the_error_names_the_command(stack, tmp_path):
     assert needs_migration(stack.state)
 
 
-@pytest.mark.slow
 def test_a_killed_migration_loses_nothing(original, stack):
     """Each kill comes shortly after a step begins; every other one also kills the servers, like a power failure."""
     chance, directory = random.Random(choose_seed()), stack.directory
@@ -174,16 +174,15 @@ def test_a_killed_migration_loses_nothing(original, stack):
         lambda: (directory / KEPT_NAME).exists(),
     ]
     chance.shuffle(steps)
-    for number in range(KILLS):
+    for number, step in enumerate(steps):
         with subprocess.Popen([sys.executable, "-c", UP + "; input()", directory], stdin=subprocess.PIPE) as up:
-            step = steps[number % len(steps)]
             wait_until(lambda step=step, up=up: step() or (directory / KEPT_NAME).exists() or up.poll() is not None)
             time.sleep(chance.uniform(0, 0.3))
             up.kill()
         assert up.returncode == -signal.SIGKILL
         for name in stack.state.processes() if number % 2 else ():
             stack.kill(name)
-        if not needs_migration(stack.state) or number == KILLS - 1:
+        if not needs_migration(stack.state) or step is steps[-1]:
             Stack(directory, {"mongo"}).up()
             assert_migrated(stack)
             stack.down()

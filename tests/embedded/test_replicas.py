@@ -53,7 +53,7 @@ def writing(stack: Stack) -> Iterator[list[int]]:
     def write() -> None:
         try:
             with stack.postgres.connect("trading") as connection, connection.cursor() as cursor:
-                while not until.is_set():
+                while not until.wait(0.01):
                     number = len(acknowledged)
                     cursor.execute("INSERT INTO written VALUES (%s)", (number,))
                     acknowledged.append(number)

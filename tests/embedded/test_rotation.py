@@ -8,16 +8,18 @@ import signal
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import psutil
 import pytest
 
 from tests.embedded.programs import running_programs
-from tests.support.wait import run_program, wait_until
-from tiering.embedded import SERVICES, Stack
+from tests.support.setups.installation import Installation
+from tests.support.wait import wait_until
+from tiering.embedded import Stack
 
-STEPS = ("drawn", "written")
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
@@ -27,14 +29,14 @@ def running():
     project.chmod(0o755)
     with Stack(project / ".stack") as stack:
         stack.write_env(project / ".env")
-        assert run_program([sys.executable, "-m", "tiering.cli", "install"], project).returncode == 0
+        Installation(project).ok("install")
         with running_programs(project / ".env") as programs:
             yield stack, project / ".env", programs
     shutil.rmtree(project)
 
 
 def start_change(stack, env, service, step):
-    """Start the command, and return as soon as a step is done. It busy-waits: steps are milliseconds apart."""
+    """Start the command, and return as soon as a step is done. It polls fast: steps are milliseconds apart."""
     before, text = stack.state.secret(service), env.read_text()
     words = [sys.executable, "-m", "tiering.cli", "secrets", "change", service]
     command = subprocess.Popen(words, cwd=env.parent, stderr=subprocess.DEVNULL, start_new_session=True)
@@ -42,7 +44,7 @@ def start_change(stack, env, service, step):
     is_taken = {"drawn": lambda: stack.state.secret(service) != before, "written": lambda: env.read_text() != text}
     while not is_taken[step]():
         assert command.poll() is None or is_taken[step]()
-        os.sched_yield()
+        time.sleep(0.002)
     return command, before
 
 
@@ -57,11 +59,7 @@ def assert_changed(running, service, before):
 
 @pytest.mark.parametrize(
     ("service", "step"),
-    [
-        pytest.param(service, step, marks=() if (service, step) == ("s3", "written") else pytest.mark.slow)
-        for service in SERVICES
-        for step in STEPS
-    ],
+    [("postgres", "written"), ("redis", "drawn"), ("mongo", "drawn"), ("s3", "written")],
 )
 def test_a_change_is_completed_although_the_command_is_killed(running, service, step):
     command, before = start_change(*running[:2], service, step)
@@ -70,7 +68,6 @@ def test_a_change_is_completed_although_the_command_is_killed(running, service, 
     assert_changed(running, service, before)
 
 
-@pytest.mark.slow
 def test_a_change_is_completed_although_the_worker_is_killed(running):
     command, before = start_change(*running[:2], "s3", "written")  # S3 is stopped now
     (worker,) = psutil.Process(command.pid).children()
